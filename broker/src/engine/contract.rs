@@ -10,6 +10,7 @@ use vela_codec::{Accounting, Frame};
 
 use super::context::{ConnId, Counters};
 use super::message::CoreId;
+use super::principal::PeerCertificate;
 use super::time::Now;
 
 /// Bytes that wait to be sent on one connection.
@@ -104,6 +105,12 @@ pub trait CoreEngine: 'static {
     fn count_in(&mut self, _accounting: Option<&Arc<dyn Accounting>>) {}
     /// A connection came in.
     fn accept(&mut self, peer: SocketAddr, local: SocketAddr, now: Now) -> ConnId;
+    /// The peer showed this certificate in its TLS handshake. Called before the connection's first frame.
+    fn peer_certificate(&mut self, _conn: ConnId, _certificate: PeerCertificate) {}
+    /// Whether the connection is past authentication. Always true where authentication is off.
+    fn is_authenticated(&mut self, _conn: ConnId) -> bool {
+        true
+    }
     /// Largest frame accepted, its size field included, in bytes.
     fn max_frame(&self) -> usize;
     /// Whether the next frame of this connection may be handed over.

@@ -17,6 +17,7 @@ mod meter;
 mod murmur;
 pub mod name;
 pub mod output;
+pub mod principal;
 mod reply;
 pub mod schema;
 mod session;

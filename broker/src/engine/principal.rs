@@ -1,0 +1,26 @@
+//! Who is at the other end of a connection or an HTTP request.
+
+use std::sync::Arc;
+
+/// An authenticated client. Authorization requires a permission of both roles.
+#[derive(Clone, Eq, PartialEq, Debug)]
+pub struct Principal {
+    /// The role that the peer's own credentials prove. Never empty.
+    pub role: Arc<str>,
+    /// The role of the client behind a proxy. Present exactly if `role` is one of `proxyRoles`.
+    pub original: Option<Arc<str>>,
+}
+
+impl Principal {
+    /// A client that connects without a proxy.
+    pub fn new(role: impl Into<Arc<str>>) -> Self {
+        Self {
+            role: role.into(),
+            original: None,
+        }
+    }
+}
+
+/// The leaf of a client's certificate chain, in DER, which the TLS handshake has verified against the trusted CAs.
+#[derive(Clone, Eq, PartialEq, Debug)]
+pub struct PeerCertificate(pub Arc<[u8]>);
