@@ -4,6 +4,8 @@
 //! exactly these messages. Messages from one core to another arrive in the order they were sent, and that order is the order in which the
 //! commands of a connection take effect: a SEND behind a PRODUCER, a FLOW behind a SUBSCRIBE need no answer in between.
 
+mod open;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,11 +13,11 @@ use vela_codec::Frame;
 use vela_limiter::Reason;
 use vela_proto::{BaseCommand, ServerError};
 
+pub use self::open::{KeySharedMeta, OpenConsumer, OpenProducer, OpenSchema};
 use super::admin::{Asker, Request};
 pub use super::client::{AccessMode, ClientKey, ClientRef, CoreId, SessionRef, SubType};
 use super::layout::{Member, Share};
 use super::name::TopicName;
-use super::schema::Schema;
 use super::schema::ask::{Ask, Decided};
 use crate::store::log::Position;
 
@@ -52,108 +54,6 @@ pub enum SendKind {
     Chunk,
     /// Not for consumers.
     Marker,
-}
-
-/// The fields of PRODUCER that a topic looks at.
-#[derive(Debug)]
-pub struct OpenProducer {
-    /// The topic.
-    pub topic: TopicName,
-    /// Request to answer.
-    pub request_id: u64,
-    /// The client's name for it; absent = the broker makes one.
-    pub name: Option<String>,
-    /// Rises with every reconnect of the client.
-    pub epoch: u64,
-    /// How it shares the topic.
-    pub access: AccessMode,
-    /// The topic's epoch when it had the topic for itself before.
-    pub topic_epoch: Option<u64>,
-    /// It promises to encrypt its messages.
-    pub encrypted: bool,
-    /// The client's user chose the name.
-    pub user_named: bool,
-    /// Kept for statistics.
-    pub metadata: Vec<(String, String)>,
-    /// `host:port` of the client.
-    pub address: String,
-    /// Wall clock when it asked, milliseconds since 1970.
-    pub asked_ms: u64,
-    /// The topic may be created.
-    pub create: bool,
-    /// A subscription to create from the earliest message, if it is missing.
-    pub initial_subscription: Option<String>,
-    /// Its schema.
-    pub schema: OpenSchema,
-}
-
-/// The schema of a producer or consumer that is being opened.
-#[derive(Debug)]
-pub enum OpenSchema {
-    /// The client sent none, or one that takes whatever the topic has.
-    Absent,
-    /// To be looked at by the core that answers for the topic's schema.
-    Given(Schema),
-    /// It was: its version, if it is kept under one.
-    Decided(Option<u64>),
-}
-
-/// How a Key_Shared consumer wants keys to be shared out, or which keys an Exclusive one wants at all.
-#[derive(Clone, Eq, PartialEq, Debug)]
-pub struct KeySharedMeta {
-    /// It names its own ranges; otherwise the broker divides the hashes.
-    pub sticky: bool,
-    /// Messages of a key may be delivered out of order while its consumer changes.
-    pub allow_out_of_order: bool,
-    /// Ranges of hashes, both ends included. An Exclusive consumer that names any, in whatever mode, is sent only what lies in them.
-    pub ranges: Vec<(i32, i32)>,
-}
-
-/// The fields of SUBSCRIBE that a topic looks at.
-#[derive(Debug)]
-pub struct OpenConsumer {
-    /// The topic.
-    pub topic: TopicName,
-    /// Request to answer.
-    pub request_id: u64,
-    /// The subscription.
-    pub subscription: String,
-    /// How messages are shared out.
-    pub sub_type: SubType,
-    /// What a Key_Shared consumer said about keys.
-    pub key_shared: Option<KeySharedMeta>,
-    /// The client's name for it, possibly empty.
-    pub name: String,
-    /// 0 is served first.
-    pub priority: i32,
-    /// A cursor that outlives its consumers.
-    pub durable: bool,
-    /// Where a non-durable cursor starts: ledger, entry. `None` = latest.
-    pub start: Option<Position>,
-    /// Start this many seconds back.
-    pub rollback_seconds: u64,
-    /// A new durable cursor starts at the first message instead of behind the last.
-    pub earliest: bool,
-    /// The topic may be created.
-    pub create_topic: bool,
-    /// The subscription may be created.
-    pub create_subscription: bool,
-    /// Kept with a new subscription.
-    pub properties: Vec<(String, String)>,
-    /// The redelivery epoch of Exclusive consumers.
-    pub epoch: Option<u64>,
-    /// What the client says of it, for statistics. Each key once.
-    pub metadata: Vec<(String, String)>,
-    /// `host:port` of the client, for statistics.
-    pub address: String,
-    /// Consumers that its connection has already.
-    pub siblings: u32,
-    /// Protocol version of the client.
-    pub version: i32,
-    /// Its schema.
-    pub schema: OpenSchema,
-    /// It takes messages of any schema (AUTO_CONSUME).
-    pub any_schema: bool,
 }
 
 /// One acknowledged id.

@@ -22,7 +22,7 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("broker/src/admin/stats/mod.rs topic", 124),
     ("broker/src/engine/schema/avro/mod.rs canonical", 86),
     ("broker/src/engine/session/events.rs client_event", 78),
-    ("broker/src/engine/session/mod.rs message", 72),
+    ("broker/src/engine/session/messages.rs message", 72),
     ("broker/src/engine/topic/admin/stats.rs stats", 73),
     (
         "broker/src/engine/topic/admin/subscriptions.rs subscription",
@@ -48,7 +48,6 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
 ];
 /// The same of files.
 const LONG_FILES: &[(&str, usize)] = &[
-    ("broker/src/engine/session/mod.rs", 669),
     ("broker/src/store/file/recover.rs", 611),
     ("client/src/message.rs", 647),
 ];

@@ -1,0 +1,107 @@
+//! Settings of ports, HTTP and connections.
+
+macro_rules! network { ($($before:tt)*) => { settings! { $($before)*
+    /// Port of the binary protocol. 0 takes any free port.
+    broker_service_port: u16 = 6650,
+    "brokerServicePort" in 0..=65535 aka "port";
+
+    /// Port of HTTP: admin API and metrics. 0 takes any free port.
+    web_service_port: u16 = 8080,
+    "webServicePort" in 0..=65535 aka "web-port";
+
+    /// HTTP connections that are served at once. Further ones wait to be accepted.
+    max_http_server_connections: u64 = 2048,
+    "maxHttpServerConnections" in 1..=1000000 as "connections";
+
+    /// How long an HTTP connection may be idle, and how long the headers of a request, its body, or reading a part of the answer may take.
+    http_server_idle_timeout: u64 = 30_000,
+    "httpServerIdleTimeout" in 100..=86400000 as "milliseconds";
+
+    /// Largest headers of an HTTP request.
+    http_max_request_header_size: u64 = 8192,
+    "httpMaxRequestHeaderSize" in 8192..=1048576 as "bytes";
+
+    /// Largest body of an HTTP request. All bodies at once take at most 64 MiB.
+    http_max_request_size: u64 = 1_048_576,
+    "httpMaxRequestSize" in 1024..=67108864 as "bytes";
+
+    /// A file that has to exist for /status.html to answer OK: whoever removes it takes the broker out of a load balancer. Empty: none.
+    status_file_path: Option<String> = None,
+    "statusFilePath";
+
+    /// Have metrics of single topics and subscriptions. Off: sums of namespaces in their place.
+    expose_topic_level_metrics_in_prometheus: bool = true,
+    "exposeTopicLevelMetricsInPrometheus", dynamic;
+
+    /// Have metrics of single consumers, too, where those of topics are exposed.
+    expose_consumer_level_metrics_in_prometheus: bool = false,
+    "exposeConsumerLevelMetricsInPrometheus", dynamic;
+
+    /// Have metrics of single producers, too, where those of topics are exposed.
+    expose_producer_level_metrics_in_prometheus: bool = false,
+    "exposeProducerLevelMetricsInPrometheus", dynamic;
+
+    /// Address that both ports listen on.
+    bind_address: String = "0.0.0.0".to_owned(),
+    "bindAddress" aka "bind";
+
+    /// Host name or address that lookups answer with. Empty: the address the client connected to.
+    advertised_address: Option<String> = None,
+    "advertisedAddress";
+
+    /// Addresses that lookups answer with instead, by the listener that a client names: a list like external:pulsar://HOST:PORT,external:http://HOST:PORT.
+    advertised_listeners: AdvertisedListeners = AdvertisedListeners::default(),
+    "advertisedListeners";
+
+    /// The listener of clients that name none. Where advertisedListeners has no address of it, advertisedAddress counts. Empty: the first of advertisedListeners.
+    internal_listener_name: Option<String> = Some("internal".to_owned()),
+    "internalListenerName";
+
+    /// Further addresses to listen on, each for the clients of a listener: a list like external:pulsar://0.0.0.0:6652,external:http://0.0.0.0:8082.
+    bind_addresses: BindAddresses = BindAddresses::default(),
+    "bindAddresses";
+
+    /// Name of the cluster this broker is.
+    cluster_name: String = "standalone".to_owned(),
+    "clusterName";
+
+    /// Largest payload of one message. A frame may be 10 KiB larger.
+    max_message_size: u64 = 5_242_880,
+    "maxMessageSize" in 1024..=1073741824 as "bytes";
+
+    /// How often an idle connection is pinged; a connection silent for twice as long is closed.
+    keep_alive_interval_seconds: u64 = 30,
+    "keepAliveIntervalSeconds" in 1..=86400 as "seconds";
+
+    /// How long a probe of an older connection may take before its producer or consumer name is given away. 0 turns the probe off.
+    connection_liveness_check_timeout_millis: u64 = 5000,
+    "connectionLivenessCheckTimeoutMillis" in 0..=3600000 as "milliseconds", dynamic;
+
+    /// Publishes of one connection that may wait for their receipt before its socket is read no further.
+    max_pending_publish_requests_per_connection: u64 = 1000,
+    "maxPendingPublishRequestsPerConnection" in 1..=10000000 as "messages", dynamic;
+
+    /// Read no requests of a connection whose socket takes no more, from pulsarChannelWriteBufferHighWaterMark on. Without it that happens at 8 MiB of waiting output.
+    pulsar_channel_pause_receiving_requests_if_unwritable: bool = false,
+    "pulsarChannelPauseReceivingRequestsIfUnwritable";
+
+    /// Waiting output of a connection at which its requests are not read, if pulsarChannelPauseReceivingRequestsIfUnwritable is on.
+    pulsar_channel_write_buffer_high_water_mark: u64 = 65_536,
+    "pulsarChannelWriteBufferHighWaterMark" in 1..=8388608 as "bytes";
+
+    /// Waiting output of a connection at which its requests are read again, if pulsarChannelPauseReceivingRequestsIfUnwritable is on.
+    pulsar_channel_write_buffer_low_water_mark: u64 = 32_768,
+    "pulsarChannelWriteBufferLowWaterMark" in 0..=1048576 as "bytes";
+
+    /// How long such a connection is served slowly when its requests are read again. 0: not at all.
+    pulsar_channel_pause_receiving_cooldown_ms: u64 = 5000,
+    "pulsarChannelPauseReceivingCooldownMs" in 0..=3600000 as "milliseconds";
+
+    /// Requests that are taken of it in each pulsarChannelPauseReceivingCooldownRateLimitPeriodMs of that time.
+    pulsar_channel_pause_receiving_cooldown_rate_limit_permits: u64 = 5,
+    "pulsarChannelPauseReceivingCooldownRateLimitPermits" in 1..=1000000 as "requests";
+
+    /// Length of such a period.
+    pulsar_channel_pause_receiving_cooldown_rate_limit_period_ms: u64 = 10,
+    "pulsarChannelPauseReceivingCooldownRateLimitPeriodMs" in 1..=3600000 as "milliseconds";
+}}}
