@@ -29,6 +29,7 @@ mod recover;
 mod removal;
 mod segment;
 mod source;
+mod streaming;
 #[cfg(test)]
 mod tests;
 

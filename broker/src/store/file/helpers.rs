@@ -98,6 +98,7 @@ pub(super) struct Shared {
     /// Spares, at most.
     pub(super) spares_max: usize,
     pub(super) spares_half_life: Duration,
+    pub(super) streaming_within: Duration,
     /// Bytes.
     pub(super) remove_step: u64,
     pub(super) remove_pause: Duration,
@@ -135,6 +136,7 @@ impl Shared {
             segment_len: options.segment_len(),
             spares_max: options.spares_max(),
             spares_half_life: options.spares_half_life,
+            streaming_within: options.streaming_within,
             remove_step: options.remove_step,
             remove_pause: options.remove_pause,
             faults: options.faults.clone(),

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,8 @@ use super::manifest::{Hole, Manifest, Seal, store_checkpoint};
 use super::need::{Need, SPARES_MIN};
 use super::recover::{reserve_path, spare_path};
 use super::removal::Removals;
-use super::segment::{SegmentHeader, put_in_service, segment_path, zeroed};
+use super::segment::{SegmentHeader, allocated, put_in_service, segment_path, zeroed};
+use super::streaming::Streaming;
 use super::{Operation, SyncMode};
 use crate::invariant::broken;
 
@@ -49,6 +50,9 @@ pub(super) struct Housekeeper<'a> {
     manifest: Manifest,
     /// The newest last.
     spares: Vec<PathBuf>,
+    /// The spare that was only allocated.
+    unzeroed: Option<PathBuf>,
+    streaming: Streaming,
     need: Need,
     removals: Removals,
     next_spare: u64,
@@ -76,6 +80,8 @@ impl<'a> Housekeeper<'a> {
             // What is there was worth keeping when the shard was last open.
             need: Need::new(spares.len(), Instant::now(), shared.spares_half_life),
             spares,
+            unzeroed: None,
+            streaming: Streaming::new(shared.segment_len, shared.streaming_within),
             removals: Removals::default(),
             next_spare: 0,
             next_checkpoint,
@@ -141,6 +147,7 @@ impl<'a> Housekeeper<'a> {
     fn work(&mut self, chore: Chore) {
         match chore {
             Chore::Open { id, first_seq } => {
+                self.streaming.opened(first_seq, Instant::now());
                 self.waiting = Some((id, first_seq));
                 self.open_waiting();
             }
@@ -226,7 +233,7 @@ impl<'a> Housekeeper<'a> {
         let len = RESERVE.min(self.shared.segment_len);
         let unfinished = path.with_extension("tmp");
         let made = self
-            .with_room(|keeper| zeroed(&unfinished, len, &keeper.shared.stop))
+            .with_room(|keeper| allocated(&unfinished, len, &keeper.shared.stop))
             .and_then(|()| fs::rename(&unfinished, &path));
         if made.is_err() {
             // Gives the room back; without a reserve all goes on as long as there is room.
@@ -238,6 +245,7 @@ impl<'a> Housekeeper<'a> {
     fn prepare(&mut self) {
         if self.waiting.is_none() && !self.shared.stopping() {
             self.make_reserve();
+            self.zero_allocated();
         }
         if !self.spares.is_empty() || self.waiting.is_some() || self.shared.stopping() {
             return;
@@ -260,6 +268,22 @@ impl<'a> Housekeeper<'a> {
                 self.retry_at.get_or_insert(Instant::now() + RETRY);
             }
         }
+    }
+
+    /// Zeroes the spare that was only allocated, once the log has calmed down.
+    fn zero_allocated(&mut self) {
+        let calm = !self.streaming.is_on(Instant::now());
+        if let Some(path) = self.unzeroed.take_if(|_| calm)
+            && self.spares.contains(&path)
+        {
+            // The spare serves as it is if this fails.
+            let _ = self.zero(&path);
+        }
+    }
+
+    fn zero(&self, path: &Path) -> io::Result<()> {
+        self.shared.fault(Operation::Zero)?;
+        zeroed(path, self.shared.segment_len, &self.shared.stop)
     }
 
     fn announce(&mut self, space: Space) {
@@ -312,7 +336,12 @@ impl<'a> Housekeeper<'a> {
         }
         self.shared.fault(Operation::NewSegment)?;
         let unfinished = path.with_extension("zeroing");
-        let made = zeroed(&unfinished, self.shared.segment_len, &self.shared.stop);
+        let made = if self.streaming.is_on(Instant::now()) {
+            self.unzeroed = Some(path.clone());
+            allocated(&unfinished, self.shared.segment_len, &self.shared.stop)
+        } else {
+            self.zero(&unfinished)
+        };
         made.and_then(|()| fs::rename(&unfinished, &path))
             .inspect_err(|_| {
                 // Gives the room back; a leftover is removed at the next start.

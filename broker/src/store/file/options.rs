@@ -34,6 +34,8 @@ pub enum Operation {
     },
     /// Make a new segment file.
     NewSegment,
+    /// Fill a new segment file with zeros.
+    Zero,
     /// Open a segment file for writing and give it its name.
     UseSegment,
     /// Make a spare of a dropped segment.
@@ -70,6 +72,8 @@ pub struct FileOptions {
     pub spares_bytes_max: u64,
     /// Time after which a segment that was opened counts half as much for that.
     pub spares_half_life: Duration,
+    /// A log that fills a segment within this time, in large blocks, gets new segments that are not zeroed.
+    pub streaming_within: Duration,
     /// Bytes of a file that are removed in one step.
     pub remove_step: u64,
     /// Pause behind each step, so that the disk gets on with other things.
@@ -95,6 +99,7 @@ impl Default for FileOptions {
             spares_bytes_max: 2 << 30,
             // Ledgers are rolled, and so dropped, every ten minutes at the earliest by default.
             spares_half_life: Duration::from_secs(300),
+            streaming_within: Duration::from_secs(2),
             remove_step: 4 << 20,
             remove_pause: Duration::from_millis(20),
             sync: SyncMode::Always,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 
 use super::super::block::{
@@ -233,6 +233,18 @@ fn put_in_service_by(
 /// extents. Stops early, with an error, when `stop` says so.
 pub(super) fn zeroed(path: &Path, len: u64, stop: &AtomicBool) -> io::Result<()> {
     zeroed_by(Calls::SYSTEM, path, len, stop)
+}
+
+/// Like [`zeroed`], but the room is only set aside, where the file system can do that. The file reads as zeros all the
+/// same; the first write to each of its pages also changes the file system's metadata.
+pub(super) fn allocated(path: &Path, len: u64, stop: &AtomicBool) -> io::Result<()> {
+    let file = File::create(path)?;
+    match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, len) {
+        Ok(()) => file.sync_all(),
+        Err(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
+        // The file system does not know the call, or a seccomp profile forbids it.
+        Err(_) => zeroed(path, len, stop),
+    }
 }
 
 fn zeroed_by(calls: Calls, path: &Path, len: u64, stop: &AtomicBool) -> io::Result<()> {

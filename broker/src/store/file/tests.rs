@@ -23,6 +23,7 @@ mod crash;
 mod faults;
 mod own_faults;
 mod removal;
+mod streaming;
 
 use faults::broken;
 

@@ -1,0 +1,45 @@
+//! Segments that are only allocated.
+
+use std::sync::atomic::AtomicUsize;
+
+use super::*;
+
+#[derive(Default)]
+struct Zeroed(AtomicUsize);
+
+impl Faults for Zeroed {
+    fn before(&self, operation: Operation) -> std::io::Result<()> {
+        let zeroes = usize::from(operation == Operation::Zero);
+        self.0.fetch_add(zeroes, Ordering::SeqCst);
+        Ok(())
+    }
+}
+
+/// Fills ten segments with blocks of `bytes`, reads them back after a restart, and tells how many files were zeroed.
+fn zeroed_for(bytes: usize) -> usize {
+    let data = tempfile::tempdir().unwrap();
+    let zeroed = Arc::new(Zeroed::default());
+    let options = FileOptions {
+        streaming_within: Duration::from_secs(3600),
+        faults: Some(zeroed.clone()),
+        ..small()
+    };
+    let (mut wal, _) = open(data.path(), 1, options);
+    let mut written = Vec::new();
+    while wal.segments().len() < 10 {
+        let seq = wal.next_seq();
+        let records = vec![vec![seq as u8; bytes]];
+        put(&mut wal, &records);
+        written.push((seq, records));
+    }
+    drop(wal);
+    let (found, torn, _) = recover(data.path(), 2).unwrap();
+    assert_eq!((found, torn), (Contents::from_iter(written), None));
+    zeroed.0.load(Ordering::SeqCst)
+}
+
+#[test]
+fn a_log_of_large_blocks_is_written_once_and_one_of_small_blocks_into_zeros() {
+    assert!(zeroed_for(40_000) <= 2);
+    assert!(zeroed_for(5_000) >= 10);
+}
