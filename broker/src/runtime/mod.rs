@@ -26,6 +26,7 @@ mod reading;
 mod shards;
 mod start;
 mod trickle;
+mod volume;
 mod watchdog;
 mod web;
 mod writing;

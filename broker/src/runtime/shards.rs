@@ -6,6 +6,7 @@ use super::error::StartError;
 use super::post::Post;
 use super::reactor::Kind;
 use super::start::{mebibytes, to_usize};
+use super::volume::Volume;
 use crate::config::{Settings, Sync};
 use crate::engine::Message;
 use crate::store::file::{Faults, FileOptions, FileWal, Operation, SyncMode, shard_dir};
@@ -44,6 +45,7 @@ pub(super) fn open_shards(
     post: &Arc<Post<Message>>,
 ) -> Result<Vec<OpenShard>, StartError> {
     let config = shard_config(settings, data.shards());
+    let segment_bytes = segment_bytes(settings, data, &config);
     let open = |shard: u32, epoch: u64| {
         let path = data.path();
         let fail = |cause: String| StartError::DataDir {
@@ -57,6 +59,7 @@ pub(super) fn open_shards(
         let core = core_of(shard, post.cores());
         let waker = Arc::clone(post);
         let options = FileOptions {
+            segment_bytes,
             hand_out: reactor == Kind::Uring,
             wake: Some(Arc::new(move || waker.wake(core))),
             ..wal_options(settings, &config)
@@ -103,10 +106,21 @@ fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
     }
 }
 
+/// The size of segment files: `segmentSizeMb`, or what fits a small volume.
+fn segment_bytes(settings: &Settings, data: &DataDir, config: &ShardConfig) -> usize {
+    let wanted = mebibytes(settings.segment_size_mb) as u64;
+    // The segment's own header is less than a block's overhead.
+    let largest = (config.max_entry + 2 * BLOCK_OVERHEAD) as u64;
+    let bytes = Volume::of(data.path()).segment_bytes(wanted, data.shards(), largest);
+    if bytes < wanted {
+        tracing::info!("the volume is small: log segments have {} MiB", bytes >> 20);
+    }
+    to_usize(bytes)
+}
+
 /// The log below a shard takes whatever the shard has on its way at once, so it never pushes back.
 fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOptions {
     FileOptions {
-        segment_bytes: mebibytes(settings.segment_size_mb),
         spares_bytes_max: mebibytes(settings.spare_segments_max_mb) as u64,
         unacked_bytes_max: config.in_flight_bytes_max(),
         reads_max: READS_MAX,

@@ -14,6 +14,7 @@ use super::post::Post;
 use super::preflight;
 use super::rates::RateTable;
 use super::shards::{OpenShard, core_of, open_shards, reserve_ids};
+use super::volume::Volume;
 use super::web::Web;
 use crate::admin::{self, Place};
 use crate::config::{self, Settings, Switch};
@@ -221,11 +222,8 @@ fn raise_open_files() {
 
 fn open_data_dir(settings: &Settings, cores: u16) -> Result<DataDir, StartError> {
     let asked = (settings.shards > 0).then_some(settings.shards);
-    Ok(DataDir::open(
-        Path::new(&settings.data_dir),
-        asked,
-        u32::from(cores),
-    )?)
+    let dir = Path::new(&settings.data_dir);
+    Ok(DataDir::open(dir, asked, Volume::of(dir).shards(cores))?)
 }
 
 /// What the metadata store had to say.

@@ -17,7 +17,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     cores: u16 = 0,
     "cores" in 0..=1024 as "cores";
 
-    /// Log streams of a new data directory; fixed when it is created. 0: one per core.
+    /// Log streams of a new data directory; fixed when it is created. 0: one per core, and at most one for every 64 MiB of the volume.
     shards: u32 = 0,
     "shards" in 0..=1024 as "shards";
 
@@ -29,7 +29,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     tick_us: u64 = 2000,
     "tickUs" in 0..=10000 as "microseconds";
 
-    /// Size of one segment file of the log.
+    /// Size of one segment file of the log. On a volume that has no room for 16 of them per shard they are smaller.
     segment_size_mb: u64 = 64,
     "segmentSizeMb" in 8..=4096 as "MiB";
 
