@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -111,6 +112,7 @@ impl DataDir {
             });
         }
         fs::create_dir_all(path).map_err(io(path))?;
+        make_private(path).map_err(io(path))?;
         let lock = lock(path)?;
         let file = path.join(FORMAT);
         regular::check(&file).map_err(io(&file))?;
@@ -150,6 +152,22 @@ impl DataDir {
     pub fn shards(&self) -> u32 {
         self.shards
     }
+}
+
+/// Closes an empty directory to everybody but its owner. One that holds something keeps its mode, on which a backup
+/// may depend, and so does a volume that belongs to somebody else.
+fn make_private(dir: &Path) -> io::Result<()> {
+    let is_empty = fs::read_dir(dir)?.next().is_none();
+    let mode = fs::metadata(dir)?.permissions().mode() & 0o777;
+    let private = fs::Permissions::from_mode(mode & 0o700);
+    let closed = is_empty && fs::set_permissions(dir, private).is_ok();
+    if !closed && mode & 0o007 != 0 {
+        tracing::warn!(
+            "the data directory {} has mode {mode:o}, which lets every user of this machine in: chmod it to 700",
+            dir.display()
+        );
+    }
+    Ok(())
 }
 
 fn lock(dir: &Path) -> Result<File, DataDirError> {
