@@ -30,7 +30,6 @@ NOT_SERVED = {
     **{n: "isolation policies" for n in (54, 55, 56, 57, 58, 59, 60)},
     61: "migration of a cluster",
     355: "offload policies",
-    **{n: "permissions of a subscription" for n in (369, 370, 371)},
     483: "internal-info",
     520: "backlog size",
     **{n: "analyzing a backlog" for n in (521, 522, 523)},
@@ -40,7 +39,6 @@ NOT_SERVED = {
     **{n: "policies of a topic that nothing goes by" for numbers in (
         range(612, 618), range(626, 632), range(637, 657), range(663, 668), range(703, 718), range(738, 747), range(911, 914),
     ) for n in numbers},
-    **{n: "permissions of a topic" for n in range(747, 752)},
     **{n: "compaction, offload, trim" for n in (757, 758, 759, 760, 761, 762)},
     **{n: "splitting bundles" for n in (775, 776)},
     **{n: "clearing and unsubscribing a whole namespace" for n in (778, 779, 780, 781, 782)},

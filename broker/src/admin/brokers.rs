@@ -1,27 +1,35 @@
 //! `/admin/v2/brokers`: this broker, which is all brokers there are.
 
+use super::routes::{Operation, Routes, get};
 use super::{Answer, Shared, answer};
-use axum::Router;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use axum::routing::get;
 use serde_json::json;
 
-pub(super) fn routes() -> Router<Shared> {
-    Router::new()
-        .route("/admin/v2/brokers", get(list))
-        .route("/admin/v2/brokers/{cluster}", get(list))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .route("/admin/v2/brokers", get(Operation::ManageBroker, list))
+        .route(
+            "/admin/v2/brokers/{cluster}",
+            get(Operation::ManageBroker, list),
+        )
         // Not clusters of these names.
         .route(
             "/admin/v2/brokers/internal-configuration",
-            get(answer::unrouted),
+            get(Operation::ManageBroker, answer::unrouted),
         )
         .route(
             "/admin/v2/brokers/backlog-quota-check",
-            get(answer::unrouted),
+            get(Operation::ManageBroker, answer::unrouted),
         )
-        .route("/admin/v2/brokers/leaderBroker", get(leader))
-        .route("/admin/v2/brokers/version", get(version))
+        .route(
+            "/admin/v2/brokers/leaderBroker",
+            get(Operation::ManageBroker, leader),
+        )
+        .route(
+            "/admin/v2/brokers/version",
+            get(Operation::ReadVersion, version),
+        )
 }
 
 async fn list(State(shared): State<Shared>, headers: HeaderMap) -> Answer {

@@ -1,14 +1,13 @@
 //! `/admin/v2/clusters`: what is known of clusters. A broker is a cluster of its own; the rest is kept for clients that ask.
 
 use super::answer::{self, Refusal};
+use super::routes::{Operation, Routes, get};
 use super::{Answer, Shared};
 use crate::store::meta::Versioned;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use axum::routing::get;
 use serde_json::{Map, Value, json};
 
 /// Keys of clusters in the metadata store: `cluster/NAME`, a JSON document.
@@ -18,21 +17,29 @@ const DOMAIN: &str = "failure-domain/";
 
 const NO_CLUSTER: &str = "Cluster does not exist";
 
-pub(super) fn routes() -> Router<Shared> {
-    Router::new()
-        .route("/admin/v2/clusters", get(list))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .route("/admin/v2/clusters", get(Operation::ManageBroker, list))
         .route(
             "/admin/v2/clusters/{cluster}",
-            get(cluster).put(create).post(update).delete(remove),
+            get(Operation::ManageBroker, cluster)
+                .put(Operation::ManageBroker, create)
+                .post(Operation::ManageBroker, update)
+                .delete(Operation::ManageBroker, remove),
         )
         .route(
             "/admin/v2/clusters/{cluster}/peers",
-            get(peers).post(set_peers),
+            get(Operation::ManageBroker, peers).post(Operation::ManageBroker, set_peers),
         )
-        .route("/admin/v2/clusters/{cluster}/failureDomains", get(domains))
+        .route(
+            "/admin/v2/clusters/{cluster}/failureDomains",
+            get(Operation::ManageBroker, domains),
+        )
         .route(
             "/admin/v2/clusters/{cluster}/failureDomains/{domain}",
-            get(domain).post(set_domain).delete(remove_domain),
+            get(Operation::ManageBroker, domain)
+                .post(Operation::ManageBroker, set_domain)
+                .delete(Operation::ManageBroker, remove_domain),
         )
 }
 

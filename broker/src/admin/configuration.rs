@@ -1,21 +1,35 @@
 //! `/admin/v2/brokers/configuration`: the settings, and those that change while the broker runs.
 
+use super::routes::{Operation, Routes, delete, get, post};
 use super::{Answer, Shared, answer};
 use crate::config::{DEFINITIONS, DYNAMIC, definition};
-use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use axum::routing::{delete, get, post};
 use serde_json::{Map, Value};
 
-pub(super) fn routes() -> Router<Shared> {
-    Router::new()
-        .route("/admin/v2/brokers/configuration", get(names))
-        .route("/admin/v2/brokers/configuration/values", get(values))
-        .route("/admin/v2/brokers/configuration/runtime", get(runtime))
-        .route("/admin/v2/brokers/configuration/{name}", delete(unset))
-        .route("/admin/v2/brokers/configuration/{name}/{value}", post(set))
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .route(
+            "/admin/v2/brokers/configuration",
+            get(Operation::ManageBroker, names),
+        )
+        .route(
+            "/admin/v2/brokers/configuration/values",
+            get(Operation::ManageBroker, values),
+        )
+        .route(
+            "/admin/v2/brokers/configuration/runtime",
+            get(Operation::ManageBroker, runtime),
+        )
+        .route(
+            "/admin/v2/brokers/configuration/{name}",
+            delete(Operation::ManageBroker, unset),
+        )
+        .route(
+            "/admin/v2/brokers/configuration/{name}/{value}",
+            post(Operation::ManageBroker, set),
+        )
 }
 
 /// The names of all settings that may change.
@@ -63,6 +77,10 @@ async fn set(State(shared): State<Shared>, Path((name, value)): Path<(String, St
             StatusCode::PRECONDITION_FAILED,
             "Can't update non-dynamic configuration",
         ));
+    }
+    // The value outlives a restart and goes before the flag, so nobody could ever take it back.
+    if name == "superUserRoles" && value.split(',').all(|role| role.trim().is_empty()) {
+        return Err(answer::failed("superUserRoles must name at least one role"));
     }
     let _one = shared.changes.lock().await;
     shared.put(format!("{DYNAMIC}{name}"), value, None).await?;

@@ -2,24 +2,27 @@
 
 use super::answer;
 use super::params::Params;
+use super::routes::{Operation, Routes, get};
 use super::target::Target;
 use super::{Answer, Shared, Way};
 use crate::engine::admin::{Answer as Reply, Ask};
 use crate::engine::listeners::{HTTP, HTTPS, PULSAR, PULSAR_TLS};
+use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::routing::get;
-use axum::{Extension, Router};
 use serde_json::json;
 use std::sync::Once;
 
 const LISTENER: &str = "x-pulsar-listenername";
 
-pub(super) fn routes() -> Router<Shared> {
+pub(super) fn routes() -> Routes {
     let topic = "/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}";
-    Router::new()
-        .route(topic, get(lookup))
-        .route(&format!("{topic}/bundle"), get(bundle))
+    Routes::new()
+        .route(topic, get(Operation::Lookup, lookup))
+        .route(
+            &format!("{topic}/bundle"),
+            get(Operation::ListTopics, bundle),
+        )
 }
 
 /// Says once that clients may be sent to a port that is not theirs.

@@ -3,16 +3,15 @@
 use super::answer::{self, Refusal};
 use super::message_headers::{self, Told};
 use super::params::Params;
+use super::routes::{Operation, Routes, get};
 use super::target::Target;
 use super::{Answer, Shared};
 use crate::engine::admin::{Answer as Reply, Ask, SubscriptionAsk};
 use crate::store::log::Position;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
-use axum::routing::get;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::OwnedSemaphorePermit;
@@ -29,15 +28,18 @@ const PAYLOAD_UNIT: usize = 64 << 10;
 /// The end of the year 9999, milliseconds since the Unix epoch.
 const LAST_MS: u64 = 253_402_300_799_999;
 
-pub(super) fn routes(base: &str) -> Router<Shared> {
+pub(super) fn routes(base: &str) -> Routes {
     let at = |path: &str| format!("{base}/{{topic}}/{path}");
-    Router::new()
+    Routes::new()
         .route(
             &at("subscription/{subscription}/position/{position}"),
-            get(peek),
+            get(Operation::ReadMessages, peek),
         )
-        .route(&at("examinemessage"), get(examine))
-        .route(&at("ledger/{ledger}/entry/{entry}"), get(by_id))
+        .route(&at("examinemessage"), get(Operation::ReadMessages, examine))
+        .route(
+            &at("ledger/{ledger}/entry/{entry}"),
+            get(Operation::ReadMessages, by_id),
+        )
 }
 
 async fn peek(State(shared): State<Shared>, target: Target) -> Answer {

@@ -3,10 +3,12 @@
 
 mod answer;
 mod api;
+mod authorization;
 mod brokers;
 mod clusters;
 mod configuration;
 mod cores;
+mod cross_site;
 mod header_case;
 mod inactive;
 mod lookup;
@@ -17,8 +19,10 @@ mod names;
 mod namespaces;
 mod params;
 mod partitioned;
+mod permissions;
 mod policies;
 mod rates;
+mod routes;
 mod schemas;
 mod server;
 mod stats;
@@ -36,6 +40,7 @@ mod topics;
 mod urls;
 
 use self::metrics::Metrics;
+use self::routes::{Operation, Routes, get};
 use crate::config::Settings;
 use crate::engine::EngineStats;
 use crate::engine::admin::{Asker, Request};
@@ -45,7 +50,6 @@ use crate::store::meta::{MetaRequest, MetaResult};
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{Extensions, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use axum::{Extension, Router};
 use std::collections::BTreeMap;
 use std::io;
@@ -58,7 +62,6 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 
 pub(crate) use self::clusters::CLUSTER;
-pub(crate) use self::tenants::TENANT;
 
 /// One core, as metrics show it.
 #[derive(Debug, Clone, Default)]
@@ -303,17 +306,24 @@ fn shared(broker: Arc<dyn Broker>, limit: Duration, header_case: Extensions) -> 
 }
 
 fn router(shared: Shared) -> Router {
-    let mut resources = Router::new()
-        .route("/admin/v2/brokers/health", get(health))
-        .route("/admin/v2/brokers/ready", get(ready))
-        .route("/status.html", get(status))
-        .route("/metrics", get(metrics::scrape))
+    let mut resources = Routes::new()
+        .route(
+            "/admin/v2/brokers/health",
+            get(Operation::ManageBroker, health),
+        )
+        .route(
+            "/admin/v2/brokers/ready",
+            get(Operation::ReadVersion, ready),
+        )
+        .route("/status.html", get(Operation::Public, status))
+        .route("/metrics", get(Operation::ReadMetrics, metrics::scrape))
         .merge(configuration::routes())
         .merge(rates::routes())
         .merge(brokers::routes())
         .merge(clusters::routes())
         .merge(tenants::routes())
         .merge(namespaces::routes())
+        .merge(permissions::routes())
         .merge(policies::routes())
         .merge(lookup::routes())
         .merge(schemas::routes());
@@ -322,24 +332,28 @@ fn router(shared: Shared) -> Router {
         resources = resources
             .merge(topics::routes(&base))
             .merge(policies::topic::routes(&base))
+            .merge(permissions::topic_routes(&base))
             .merge(partitioned::routes(&base))
             .merge(stats::routes(&base))
             .merge(subscriptions::routes(&base))
             .merge(messages::routes(&base));
     }
     let resources = resources
-        .fallback(answer::unrouted)
+        .into_router(&shared)
         // Bodies are bounded before they come here.
-        .layer(DefaultBodyLimit::disable())
-        .with_state(shared.clone());
+        .layer(DefaultBodyLimit::disable());
     // The layer goes around a router of its own: it changes paths, which must happen before they are matched.
     Router::new()
         .fallback_service(resources)
         .layer(axum::middleware::from_fn_with_state(
-            shared,
+            shared.clone(),
             server::read_body,
         ))
         .layer(axum::middleware::from_fn(answer::framework))
+        .layer(axum::middleware::from_fn_with_state(
+            shared,
+            cross_site::refuse,
+        ))
 }
 
 /// Why the broker cannot do its work. Not while it stops, and not while a core makes no turn: what hangs there would

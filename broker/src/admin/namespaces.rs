@@ -3,18 +3,17 @@
 use super::answer::{self, Refusal};
 use super::clusters::document;
 use super::params::Params;
+use super::routes::{Operation, Routes, get, put};
 use super::topics::is_system;
 use super::{Answer, Shared};
 use crate::engine::admin::{Answer as Reply, Ask};
 use crate::engine::metadata::{NAMESPACE, TOPIC_POLICIES};
 use crate::engine::name::TopicName;
 use crate::engine::schema::SCHEMA;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use axum::routing::{get, put};
 use serde_json::{Map, Value, json};
 
 /// Bundles of a namespace that says nothing else: Pulsar's `defaultNumberOfNamespaceBundles`.
@@ -25,16 +24,27 @@ const BUNDLES_MAX: u64 = 1 << 16;
 pub(super) type Policies = Map<String, Value>;
 type Name = Path<(String, String)>;
 
-pub(super) fn routes() -> Router<Shared> {
+pub(super) fn routes() -> Routes {
     let one = "/admin/v2/namespaces/{tenant}/{namespace}";
     let at = |path: &str| format!("{one}/{path}");
-    Router::new()
-        .route("/admin/v2/namespaces/{tenant}", get(list))
-        .route(one, get(policies).put(create).delete(remove))
-        .route(&at("topics"), get(topics))
-        .route(&at("bundles"), get(bundles))
-        .route(&at("unload"), put(unload))
-        .route(&at("{bundle}/unload"), put(unload_bundle))
+    Routes::new()
+        .route(
+            "/admin/v2/namespaces/{tenant}",
+            get(Operation::ManageNamespaces, list),
+        )
+        .route(
+            one,
+            get(Operation::ManagePolicies, policies)
+                .put(Operation::ManageNamespaces, create)
+                .delete(Operation::ManageNamespaces, remove),
+        )
+        .route(&at("topics"), get(Operation::ListTopics, topics))
+        .route(&at("bundles"), get(Operation::ListTopics, bundles))
+        .route(&at("unload"), put(Operation::UnloadNamespace, unload))
+        .route(
+            &at("{bundle}/unload"),
+            put(Operation::UnloadNamespace, unload_bundle),
+        )
 }
 
 /// All fields of the policies document that are kept.
@@ -94,7 +104,6 @@ pub(super) const FIELDS: [&str; 50] = [
 /// What a document says that says nothing.
 fn defaults(cluster: &str) -> Policies {
     let defaults = json!({
-        "auth_policies": { "namespace_auth": {}, "destination_auth": {}, "subscription_auth_roles": {} },
         "replication_clusters": [cluster],
         "allowed_clusters": [],
         "backlog_quota_map": {},
@@ -245,6 +254,9 @@ async fn policies(State(shared): State<Shared>, Path((tenant, name)): Name) -> A
     let mut all = defaults(&shared.cluster);
     all.insert("bundles".into(), bundles_json(&stored));
     all.extend(stored);
+    shared
+        .show_permissions(&format!("{tenant}/{name}"), &mut all)
+        .await?;
     all.retain(|field, value| FIELDS.contains(&field.as_str()) && !value.is_null());
     Ok(answer::value(&Value::Object(all)))
 }
@@ -308,13 +320,23 @@ async fn create(
             );
         }
     }
-    let key = format!("{NAMESPACE}{tenant}/{name}");
+    store_new(&shared, &format!("{tenant}/{name}"), stored).await
+}
+
+async fn store_new(shared: &Shared, name: &str, mut stored: Policies) -> Answer {
+    let of_topics = super::permissions::take_of_topics(name, &mut stored);
+    let key = format!("{NAMESPACE}{name}");
     let text = Value::Object(stored).to_string();
     if !shared.put(key, text, Some(0)).await? {
         return Ok(answer::reason(
             StatusCode::CONFLICT,
             "Namespace already exists",
         ));
+    }
+    for (topic, given) in of_topics {
+        shared
+            .change_topic_permissions(&topic, |by_role| *by_role = given)
+            .await?;
     }
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -2,6 +2,7 @@
 
 use super::answer::{self, Refusal};
 use super::params::Params;
+use super::routes::{Operation, Routes, get};
 use super::target::{self, Target};
 use super::topics::exists;
 use super::{Answer, Shared};
@@ -10,12 +11,10 @@ use crate::engine::admin::{Answer as Reply, Ask, CursorTarget, SubscriptionAsk};
 use crate::engine::metadata::{Metadata, PARTITIONED, PartitionedTopic, topic_policies_key};
 use crate::engine::name::{Domain, TopicName};
 use crate::store::log::Position;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
-use axum::routing::get;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -23,14 +22,17 @@ use std::future::Future;
 /// Most partitions of one topic: each is a topic that takes memory.
 pub(super) const PARTITIONS_MAX: u32 = 10_000;
 
-pub(super) fn routes(base: &str) -> Router<Shared> {
+pub(super) fn routes(base: &str) -> Routes {
     let create =
         |shared, target, headers, bytes| to_the_end(create(shared, target, headers, bytes));
     let update =
         |shared, target, headers, bytes| to_the_end(update(shared, target, headers, bytes));
-    Router::new().route(
+    Routes::new().route(
         &format!("{base}/{{topic}}/partitions"),
-        get(partitions).put(create).post(update).delete(remove),
+        get(Operation::Lookup, partitions)
+            .put(Operation::ManageTopics, create)
+            .post(Operation::ManageTopics, update)
+            .delete(Operation::ManageTopics, remove),
     )
 }
 

@@ -4,15 +4,14 @@ use super::answer::{self, Refusal, failed, is_name};
 use super::clusters::document as policies;
 use super::namespaces::Policies;
 use super::policies::Policy;
+use super::routes::{Operation, Routes, get, post};
 use super::{Answer, Shared};
 use crate::engine::metadata::{NAMESPACE, RESOURCE_GROUP};
 use crate::store::meta::Versioned;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use axum::routing::{get, post};
 use serde_json::{Map, Value};
 
 /// Fields as the policies of a namespace name them.
@@ -34,26 +33,31 @@ const RESOURCE_GROUP_RATES: [Number; 4] = [
     ("dispatchRateInBytes", true),
 ];
 
-pub(super) fn routes() -> Router<Shared> {
-    Router::new()
+pub(super) fn routes() -> Routes {
+    Routes::new()
         .route(
             "/admin/v2/namespaces/{tenant}/{namespace}/publishRate",
-            get(show_rate)
-                .post(set_publish_rate)
-                .delete(remove_publish_rate),
+            get(Operation::ManagePolicies, show_rate)
+                .post(Operation::ManagePolicies, set_publish_rate)
+                .delete(Operation::ManagePolicies, remove_publish_rate),
         )
         .route(
             "/admin/v2/namespaces/{tenant}/{namespace}/resourcegroup",
-            get(group_of).delete(leave_group),
+            get(Operation::ManagePolicies, group_of).delete(Operation::ManagePolicies, leave_group),
         )
         .route(
             "/admin/v2/namespaces/{tenant}/{namespace}/resourcegroup/{group}",
-            post(join_group),
+            post(Operation::ManagePolicies, join_group),
         )
-        .route("/admin/v2/resourcegroups", get(groups))
+        .route(
+            "/admin/v2/resourcegroups",
+            get(Operation::ManageBroker, groups),
+        )
         .route(
             "/admin/v2/resourcegroups/{group}",
-            get(group).put(set_group).delete(remove_group),
+            get(Operation::ManageBroker, group)
+                .put(Operation::ManageBroker, set_group)
+                .delete(Operation::ManageBroker, remove_group),
         )
 }
 

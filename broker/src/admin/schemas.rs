@@ -3,18 +3,17 @@
 
 use super::answer::{self, Refusal};
 use super::params::Params;
+use super::routes::{Operation, Routes, get, post};
 use super::{Answer, Shared};
 use crate::engine::metadata::TOPIC_POLICIES;
 use crate::engine::name::TopicName;
 use crate::engine::schema::{
     Put, Schema, SchemaError, SchemaId, SchemaRules, SchemaType, StoredSchema, Strategy, Versions,
 };
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use axum::routing::{get, post};
 use serde_json::{Map, Value, json};
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -22,16 +21,24 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// How often a change is decided anew because another came first.
 const TRIES: usize = 8;
 
-pub(super) fn routes() -> Router<Shared> {
+pub(super) fn routes() -> Routes {
     let topic = "/admin/v2/schemas/{tenant}/{namespace}/{topic}";
     let at = |path: &str| format!("{topic}/{path}");
-    Router::new()
-        .route(&at("schema"), get(newest).post(add).delete(remove))
-        .route(&at("schema/{version}"), get(version))
-        .route(&at("schemas"), get(all))
-        .route(&at("metadata"), get(metadata))
-        .route(&at("compatibility"), post(compatibility))
-        .route(&at("version"), post(find))
+    Routes::new()
+        .route(
+            &at("schema"),
+            get(Operation::ReadSchema, newest)
+                .post(Operation::AddSchema, add)
+                .delete(Operation::ManageSchemas, remove),
+        )
+        .route(&at("schema/{version}"), get(Operation::ReadSchema, version))
+        .route(&at("schemas"), get(Operation::ReadSchema, all))
+        .route(&at("metadata"), get(Operation::ReadSchema, metadata))
+        .route(
+            &at("compatibility"),
+            post(Operation::ManageSchemas, compatibility),
+        )
+        .route(&at("version"), post(Operation::ReadSchema, find))
 }
 
 type Parts = Path<HashMap<String, String>>;

@@ -2,17 +2,16 @@
 
 use super::answer::{self, Refusal};
 use super::params::Params;
+use super::routes::{Operation, Routes, get, post, put};
 use super::target::{self, Target};
 use super::topics::change;
 use super::{Answer, Shared};
 use crate::engine::admin::{Answer as Reply, Ask, CursorTarget, SubscriptionAsk};
 use crate::store::log::Position;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use axum::routing::{get, post, put};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -20,23 +19,44 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// Bytes of a subscription's properties, as for clients.
 const PROPERTIES_MAX: usize = 64 << 10;
 
-pub(super) fn routes(base: &str) -> Router<Shared> {
+pub(super) fn routes(base: &str) -> Routes {
     let one = format!("{base}/{{topic}}/subscription/{{subscription}}");
     let at = |path: &str| format!("{one}/{path}");
-    Router::new()
-        .route(&format!("{base}/{{topic}}/subscriptions"), get(list))
-        .route(&one, put(create).delete(remove))
-        .route(&at("skip_all"), post(skip_all))
-        .route(&at("skip/{count}"), post(skip))
-        .route(&at("resetcursor"), post(reset_to))
-        .route(&at("resetcursor/{timestamp}"), post(reset_to_time))
-        .route(&at("expireMessages"), post(expire_to))
-        .route(&at("expireMessages/{seconds}"), post(expire))
+    Routes::new()
+        .route(
+            &format!("{base}/{{topic}}/subscriptions"),
+            get(Operation::ListSubscriptions, list),
+        )
+        .route(
+            &one,
+            put(Operation::UseSubscription, create).delete(Operation::UseSubscription, remove),
+        )
+        .route(&at("skip_all"), post(Operation::UseSubscription, skip_all))
+        .route(&at("skip/{count}"), post(Operation::UseSubscription, skip))
+        .route(
+            &at("resetcursor"),
+            post(Operation::UseSubscription, reset_to),
+        )
+        .route(
+            &at("resetcursor/{timestamp}"),
+            post(Operation::UseSubscription, reset_to_time),
+        )
+        .route(
+            &at("expireMessages"),
+            post(Operation::UseSubscription, expire_to),
+        )
+        .route(
+            &at("expireMessages/{seconds}"),
+            post(Operation::UseSubscription, expire),
+        )
         .route(
             &format!("{base}/{{topic}}/all_subscription/expireMessages/{{seconds}}"),
-            post(expire_all),
+            post(Operation::UseAllSubscriptions, expire_all),
         )
-        .route(&at("properties"), get(properties))
+        .route(
+            &at("properties"),
+            get(Operation::UseSubscription, properties),
+        )
 }
 
 fn about(target: &Target, ask: SubscriptionAsk) -> Ask {

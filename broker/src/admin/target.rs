@@ -33,6 +33,15 @@ pub(super) struct Target {
     pub(super) path: HashMap<String, String>,
 }
 
+/// The domain that a path names.
+pub(super) fn domain(parts: &Parts, path: &HashMap<String, String>) -> Option<&'static str> {
+    let named = path.get("domain").map(String::as_str);
+    let named = named.or_else(|| parts.uri.path().split('/').nth(3))?;
+    ["persistent", "non-persistent"]
+        .into_iter()
+        .find(|domain| *domain == named)
+}
+
 impl FromRequestParts<Shared> for Place {
     type Rejection = Refusal;
 
@@ -40,18 +49,9 @@ impl FromRequestParts<Shared> for Place {
         let Path(path) = Path::<HashMap<String, String>>::from_request_parts(parts, shared)
             .await
             .map_err(|_| Refusal::from(answer::bare(StatusCode::NOT_FOUND)))?;
-        let domain = path.get("domain").map(String::as_str);
-        let domain = domain.or_else(|| parts.uri.path().split('/').nth(3));
-        let domain = match domain {
-            Some("persistent") => "persistent",
-            Some("non-persistent") => "non-persistent",
-            // Only lookups have it as a parameter.
-            _ => {
-                return Err(
-                    answer::page_of(StatusCode::INTERNAL_SERVER_ERROR, "Request failed.").into(),
-                );
-            }
-        };
+        // Only lookups have it as a parameter, which may be anything.
+        let domain = domain(parts, &path)
+            .ok_or_else(|| answer::page_of(StatusCode::INTERNAL_SERVER_ERROR, "Request failed."))?;
         let part = |name: &str| path.get(name).map(String::as_str).unwrap_or_default();
         let (tenant, namespace) = (part("tenant"), part("namespace"));
         if !answer::is_name(tenant) || !answer::is_name(namespace) {

@@ -3,24 +3,25 @@
 use super::answer::{self, Refusal};
 use super::clusters::document;
 use super::params::Params;
+use super::routes::{Operation, Routes, get};
 use super::{Answer, Shared};
-use crate::engine::metadata::NAMESPACE;
-use axum::Router;
+use crate::engine::metadata::{NAMESPACE, TENANT};
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use axum::routing::get;
 use serde_json::{Map, Value};
 
-/// Keys of tenants in the metadata store: `tenant/NAME`, a JSON document.
-pub(crate) const TENANT: &str = "tenant/";
-
-pub(super) fn routes() -> Router<Shared> {
-    Router::new().route("/admin/v2/tenants", get(list)).route(
-        "/admin/v2/tenants/{tenant}",
-        get(tenant).put(create).post(update).delete(remove),
-    )
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .route("/admin/v2/tenants", get(Operation::ManageTenants, list))
+        .route(
+            "/admin/v2/tenants/{tenant}",
+            get(Operation::ReadTenant, tenant)
+                .put(Operation::ManageTenants, create)
+                .post(Operation::ManageTenants, update)
+                .delete(Operation::ManageTenants, remove),
+        )
 }
 
 fn missing(text: &str) -> Refusal {

@@ -2,6 +2,7 @@
 
 use super::answer::{self, Refusal};
 use super::params::Params;
+use super::routes::{Operation, Routes, delete, get, post, put};
 use super::target::{Place, Target};
 use super::{Answer, Shared};
 use crate::engine::TOO_MANY;
@@ -9,33 +10,51 @@ use crate::engine::admin::{Answer as Reply, Ask};
 use crate::engine::name::{Domain, TopicName};
 use crate::engine::watch::is_system_topic;
 use crate::store::log::Position;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get, post, put};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
-pub(super) fn routes(base: &str) -> Router<Shared> {
+pub(super) fn routes(base: &str) -> Routes {
     let at = |path: &str| format!("{base}/{path}");
-    Router::new()
-        .route(base, get(list))
-        .route(&at("partitioned"), get(list_partitioned))
-        .route(&at("{topic}"), put(create).delete(remove))
-        .route(&at("{topic}/unload"), put(unload))
-        .route(&at("{topic}/truncate"), delete(truncate))
-        .route(&at("{topic}/terminate"), post(terminate))
+    Routes::new()
+        .route(base, get(Operation::ListTopics, list))
+        .route(
+            &at("partitioned"),
+            get(Operation::ListTopics, list_partitioned),
+        )
+        .route(
+            &at("{topic}"),
+            put(Operation::ManageTopics, create).delete(Operation::ManageTopics, remove),
+        )
+        .route(&at("{topic}/unload"), put(Operation::MaintainTopic, unload))
+        .route(
+            &at("{topic}/truncate"),
+            delete(Operation::MaintainTopic, truncate),
+        )
+        .route(
+            &at("{topic}/terminate"),
+            post(Operation::MaintainTopic, terminate),
+        )
         .route(
             &at("{topic}/terminate/partitions"),
-            post(terminate_partitions),
+            post(Operation::MaintainTopic, terminate_partitions),
         )
-        .route(&at("{topic}/lastMessageId"), get(last_message_id))
-        .route(&at("{topic}/messageid/{timestamp}"), get(message_id))
+        .route(
+            &at("{topic}/lastMessageId"),
+            get(Operation::ReadMessages, last_message_id),
+        )
+        .route(
+            &at("{topic}/messageid/{timestamp}"),
+            get(Operation::ReadMessages, message_id),
+        )
         .route(
             &at("{topic}/properties"),
-            get(properties).put(set_properties).delete(remove_property),
+            get(Operation::InspectTopic, properties)
+                .put(Operation::ManageProperties, set_properties)
+                .delete(Operation::ManageProperties, remove_property),
         )
 }
 

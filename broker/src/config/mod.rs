@@ -20,8 +20,8 @@ pub use listeners::{AdvertisedListeners, BindAddresses};
 pub use resolve::{Effective, Lookup, SettingError, Source, resolve, resolve_with};
 pub use settings::{DEFINITIONS, Settings};
 pub use value::{
-    BufferSize, CacheSize, CorePorts, InactiveTopicMode, LogFormat, LogLevel, SchemaStrategy,
-    Switch, Sync, TopicType, Uring, Value,
+    BufferSize, CacheSize, CommaList, CorePorts, InactiveTopicMode, LogFormat, LogLevel,
+    SchemaStrategy, Switch, Sync, TopicType, Uring, Value,
 };
 
 /// Keys of the metadata store with values that were set while running: `config/NAME`, the value is the text as it was given.

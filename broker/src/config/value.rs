@@ -76,6 +76,28 @@ impl Value for bool {
     }
 }
 
+/// Texts that are written with commas between them. Blanks around each, and empty ones, are dropped.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CommaList(pub Vec<String>);
+
+impl Value for CommaList {
+    fn parse(text: &str, _: Option<(u64, u64)>) -> Option<Self> {
+        let items = text
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty());
+        Some(Self(items.map(str::to_owned).collect()))
+    }
+
+    fn show(&self) -> String {
+        self.0.join(",")
+    }
+
+    fn allowed(_: Option<(u64, u64)>) -> String {
+        "a list with commas, or empty".to_owned()
+    }
+}
+
 impl Value for String {
     fn parse(text: &str, _: Option<(u64, u64)>) -> Option<Self> {
         (!text.is_empty()).then(|| text.to_owned())

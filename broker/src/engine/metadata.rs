@@ -13,6 +13,8 @@ pub use self::sub_types::SubTypes;
 use super::name::TopicName;
 use super::schema::{SchemaId, SchemaRules, Strategy};
 
+/// Keys of tenants: `tenant/NAME`, a JSON document.
+pub const TENANT: &str = "tenant/";
 /// Keys of namespaces: `namespace/TENANT/NAMESPACE`.
 pub const NAMESPACE: &str = "namespace/";
 /// Keys of partitioned topics: `partitioned/DOMAIN/TENANT/NAMESPACE/TOPIC`, the value is a [`PartitionedTopic`].

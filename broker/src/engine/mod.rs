@@ -4,6 +4,7 @@
 //! out on sockets and disks, the simulator on imagined ones. It never waits, locks, reads a clock or draws a random number.
 
 pub mod admin;
+pub mod authorization;
 mod client;
 mod commit;
 pub mod context;

@@ -296,7 +296,10 @@ fn furnish(meta: &mut RedbMeta, cluster: &str) -> Result<(), MetaError> {
         ));
     }
     for name in TENANTS {
-        keys.push((format!("{}{name}", admin::TENANT), tenant.clone()));
+        keys.push((
+            format!("{}{name}", engine::metadata::TENANT),
+            tenant.clone(),
+        ));
     }
     // Last: a start that was cut short goes on here at the next.
     keys.push((FURNISHED.to_owned(), "1".to_owned()));

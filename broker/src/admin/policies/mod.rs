@@ -11,13 +11,12 @@ use self::quotas::*;
 
 use crate::admin::answer::{self, Refusal};
 use crate::admin::namespaces::Policies;
+use crate::admin::routes::{Methods, Operation, Routes, get, post, put};
 use crate::admin::{Answer, Shared};
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use axum::routing::{MethodRouter, get, post, put};
 use serde_json::{Map, Value, json};
 
 const NO_NAMESPACE: &str = "Namespace does not exist";
@@ -233,38 +232,61 @@ static POLICIES: [Policy; 33] = [
 
 const BASE: &str = "/admin/v2/namespaces/{tenant}/{namespace}";
 
-pub(super) fn routes() -> Router<Shared> {
+pub(super) fn routes() -> Routes {
     let at = |path: &str| format!("{BASE}/{path}");
-    let mut router = Router::new();
+    let mut router = Routes::new();
     for policy in &POLICIES {
         router = router.route(&at(policy.path), methods(policy));
     }
     router
-        .route(&at("backlogQuotaMap"), get(quotas))
-        .route(&at("backlogQuota"), post(set_quota).delete(remove_quota))
-        .route(&at("replication"), get(replication).post(set_replication))
-        .route(&at("allowedClusters"), get(allowed).post(set_allowed))
+        .route(
+            &at("backlogQuotaMap"),
+            get(Operation::ManagePolicies, quotas),
+        )
+        .route(
+            &at("backlogQuota"),
+            post(Operation::ManagePolicies, set_quota)
+                .delete(Operation::ManagePolicies, remove_quota),
+        )
+        .route(
+            &at("replication"),
+            get(Operation::ManagePolicies, replication)
+                .post(Operation::ManagePolicies, set_replication),
+        )
+        .route(
+            &at("allowedClusters"),
+            get(Operation::ManagePolicies, allowed).post(Operation::ManagePolicies, set_allowed),
+        )
         .route(
             &at("properties"),
-            get(properties)
-                .put(set_properties)
-                .delete(remove_properties),
+            get(Operation::ManageProperties, properties)
+                .put(Operation::ManageProperties, set_properties)
+                .delete(Operation::ManageProperties, remove_properties),
         )
-        .route(&at("property/{key}"), get(property).delete(remove_property))
-        .route(&at("property/{key}/{value}"), put(set_property))
+        .route(
+            &at("property/{key}"),
+            get(Operation::ManageProperties, property)
+                .delete(Operation::ManageProperties, remove_property),
+        )
+        .route(
+            &at("property/{key}/{value}"),
+            put(Operation::ManageProperties, set_property),
+        )
         .route(
             &at("antiAffinity"),
-            get(affinity).post(set_affinity).delete(remove_affinity),
+            get(Operation::ManagePolicies, affinity)
+                .post(Operation::ManagePolicies, set_affinity)
+                .delete(Operation::ManagePolicies, remove_affinity),
         )
         .route(
             &at("dispatcherPauseOnAckStatePersistent"),
-            get(pause).post(set_pause).delete(remove_pause),
+            get(Operation::ManagePolicies, pause)
+                .post(Operation::ManagePolicies, set_pause)
+                .delete(Operation::ManagePolicies, remove_pause),
         )
-        .route(&at("permissions"), get(permissions))
-        .route(&at("permissions/{role}"), post(grant).delete(revoke))
 }
 
-fn methods(policy: &'static Policy) -> MethodRouter<Shared> {
+fn methods(policy: &'static Policy) -> Methods {
     let show = move |State(shared): State<Shared>, Path((tenant, name)): Name| async move {
         let stored = shared.policies(&tenant, &name).await?;
         Ok::<_, Refusal>(policy.show(&stored, &shared.cluster))
@@ -283,16 +305,20 @@ fn methods(policy: &'static Policy) -> MethodRouter<Shared> {
     let remove = move |State(shared): State<Shared>, Path((tenant, name)): Name| async move {
         policy.store(&shared, &tenant, &name, None).await
     };
-    let methods = get(show);
+    let change = match policy.path {
+        "delayedDelivery" => Operation::SetDelayedDelivery,
+        _ => Operation::ManagePolicies,
+    };
+    let methods = get(Operation::ManagePolicies, show);
     let methods = if policy.put {
-        methods.put(set)
+        methods.put(change, set)
     } else {
-        methods.post(set)
+        methods.post(change, set)
     };
     if policy.delete {
-        methods.delete(remove)
+        methods.delete(change, remove)
     } else {
-        methods.delete(move || no_bundle(policy.path))
+        methods.delete(change, move || no_bundle(policy.path))
     }
 }
 

@@ -1,6 +1,5 @@
-//! What a namespace has by name: properties, permissions, and the few policies without a form of their own.
+//! What a namespace has by name: properties, and the few policies without a form of their own.
 
-use super::checks::one_of;
 use super::{NO_NAMESPACE, Name};
 use crate::admin::answer::{self, Refusal};
 use crate::admin::namespaces::Policies;
@@ -9,7 +8,7 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 impl Shared {
     async fn own_properties(
@@ -182,80 +181,4 @@ pub(super) async fn remove_pause(
     shared
         .change_policies(&tenant, &name, NO_NAMESPACE, change)
         .await
-}
-
-pub(super) const AUTH: &str = "auth_policies";
-pub(super) const GRANTS: &str = "namespace_auth";
-
-pub(super) async fn permissions(
-    State(shared): State<Shared>,
-    Path((tenant, name)): Name,
-) -> Answer {
-    let stored = shared.policies(&tenant, &name).await?;
-    let grants = stored.get(AUTH).and_then(|auth| auth.get(GRANTS));
-    Ok(answer::value(grants.unwrap_or(&json!({}))))
-}
-
-pub(super) async fn change_grants(
-    shared: &Shared,
-    tenant: &str,
-    name: &str,
-    change: impl Fn(&mut Map<String, Value>),
-) -> Answer {
-    let _one = shared.changes.lock().await;
-    let change = |policies: &mut Policies| {
-        let mut auth = match policies.remove(AUTH) {
-            Some(Value::Object(auth)) => auth,
-            _ => Map::new(),
-        };
-        for part in [GRANTS, "destination_auth", "subscription_auth_roles"] {
-            auth.entry(part).or_insert_with(|| json!({}));
-        }
-        if let Some(Value::Object(grants)) = auth.get_mut(GRANTS) {
-            change(grants);
-        }
-        policies.insert(AUTH.to_owned(), Value::Object(auth));
-    };
-    shared
-        .change_policies(tenant, name, NO_NAMESPACE, change)
-        .await
-}
-
-pub(super) async fn grant(
-    State(shared): State<Shared>,
-    Path((tenant, name, role)): Path<(String, String, String)>,
-    headers: HeaderMap,
-    bytes: Bytes,
-) -> Answer {
-    let body = answer::body(&headers, &bytes)?;
-    let words = [
-        "produce",
-        "consume",
-        "functions",
-        "sources",
-        "sinks",
-        "packages",
-    ];
-    let given = answer::strings(&body, "permissions")?;
-    let mut actions: Vec<Value> = Vec::new();
-    for action in given {
-        let action = one_of(Some(&Value::from(action)), &words);
-        if !actions.contains(&action) {
-            actions.push(action);
-        }
-    }
-    let change = |grants: &mut Map<String, Value>| {
-        grants.insert(role.clone(), Value::from(actions.as_slice()));
-    };
-    change_grants(&shared, &tenant, &name, change).await
-}
-
-pub(super) async fn revoke(
-    State(shared): State<Shared>,
-    Path((tenant, name, role)): Path<(String, String, String)>,
-) -> Answer {
-    let change = |grants: &mut Map<String, Value>| {
-        grants.remove(&role);
-    };
-    change_grants(&shared, &tenant, &name, change).await
 }

@@ -7,17 +7,17 @@ use crate::admin::answer::{self, Refusal};
 use crate::admin::clusters::document;
 use crate::admin::params::Params;
 use crate::admin::rates::{PUBLISH_RATES, publish_rate};
+use crate::admin::routes::{Methods, Operation, Routes, delete, get};
 use crate::admin::target::Target;
 use crate::admin::{Answer, Shared};
 use crate::config::Settings;
 use crate::engine::admin::{Answer as Reply, Ask};
+use crate::engine::authorization::permissions::DESTINATION_AUTH;
 use crate::engine::metadata::topic_policies_key;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use axum::routing::{MethodRouter, delete, get};
 use serde_json::{Map, Value, json};
 
 /// How often a change is tried again because somebody else changed the same document.
@@ -174,16 +174,19 @@ static POLICIES: [Own; 14] = [
     },
 ];
 
-pub(in crate::admin) fn routes(base: &str) -> Router<Shared> {
+pub(in crate::admin) fn routes(base: &str) -> Routes {
     let at = |path: &str| format!("{base}/{{topic}}/{path}");
-    let mut router = Router::new().route(&at("policies"), delete(remove_all));
+    let mut router = Routes::new().route(
+        &at("policies"),
+        delete(Operation::ManagePolicies, remove_all),
+    );
     for own in &POLICIES {
         router = router.route(&at(own.policy.path), methods(own));
     }
     router
 }
 
-fn methods(own: &'static Own) -> MethodRouter<Shared> {
+fn methods(own: &'static Own) -> Methods {
     let show = move |State(shared): State<Shared>, target: Target, params: Params| async move {
         own.show(&shared, &target, params.flag("applied")).await
     };
@@ -201,20 +204,27 @@ fn methods(own: &'static Own) -> MethodRouter<Shared> {
     let remove = move |State(shared): State<Shared>, target: Target| async move {
         own.store(&shared, &target, None).await
     };
-    let methods = get(show);
+    let operation = match own.policy.path {
+        "maxMessageSize" => Operation::LimitMessageSize,
+        _ => Operation::ManagePolicies,
+    };
+    let methods = get(operation, show);
     let methods = match own.policy.put {
-        true => methods.put(set),
-        false => methods.post(set),
+        true => methods.put(operation, set),
+        false => methods.post(operation, set),
     };
     match own.policy.delete {
-        true => methods.delete(remove),
+        true => methods.delete(operation, remove),
         false => methods,
     }
 }
 
 impl Shared {
     /// What is stored of a topic's policies, and the version; 404 if there is no such topic.
-    async fn own_policies(&self, target: &Target) -> Result<(Map<String, Value>, u64), Refusal> {
+    pub(in crate::admin) async fn own_policies(
+        &self,
+        target: &Target,
+    ) -> Result<(Map<String, Value>, u64), Refusal> {
         let is_there = target.partitions.is_some()
             || match self.ask(&target.name, Ask::Clients).await? {
                 Reply::NoTopic => false,
@@ -309,10 +319,20 @@ impl Own {
     }
 }
 
-/// Everything that a topic says itself goes.
+/// Everything that a topic says itself goes, except its permissions.
 async fn remove_all(State(shared): State<Shared>, target: Target) -> Answer {
     let _one = shared.changes.lock().await;
-    shared.own_policies(&target).await?;
-    shared.delete(topic_policies_key(&target.name)).await?;
+    let (mut own, version) = shared.own_policies(&target).await?;
+    own.retain(|field, _| field == DESTINATION_AUTH);
+    let key = topic_policies_key(&target.name);
+    // Another version means that the topic was deleted meanwhile, and its policies with it.
+    match own.is_empty() {
+        true => shared.delete(key).await?,
+        false => {
+            shared
+                .put(key, Value::Object(own).to_string(), Some(version))
+                .await?
+        }
+    };
     Ok(StatusCode::NO_CONTENT.into_response())
 }

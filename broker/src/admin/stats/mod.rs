@@ -5,6 +5,7 @@ mod sum;
 
 use self::internal::{internal_stats, partitioned_internal_stats};
 use self::sum::sum;
+use super::routes::{Operation, Routes, get};
 use crate::admin::answer::{self, Refusal};
 use crate::admin::messages::time;
 use crate::admin::params::Params;
@@ -16,23 +17,27 @@ use crate::engine::admin::{
 };
 use crate::engine::message::{CoreId, SessionRef};
 use crate::store::log::RANGE_BYTES;
-use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
-use axum::routing::get;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-pub(super) fn routes(base: &str) -> Router<Shared> {
+pub(super) fn routes(base: &str) -> Routes {
     let at = |path: &str| format!("{base}/{{topic}}/{path}");
-    Router::new()
-        .route(&at("stats"), get(stats))
-        .route(&at("partitioned-stats"), get(partitioned_stats))
-        .route(&at("internalStats"), get(internal_stats))
+    Routes::new()
+        .route(&at("stats"), get(Operation::InspectTopic, stats))
+        .route(
+            &at("partitioned-stats"),
+            get(Operation::InspectTopic, partitioned_stats),
+        )
+        .route(
+            &at("internalStats"),
+            get(Operation::InspectTopic, internal_stats),
+        )
         .route(
             &at("partitioned-internalStats"),
-            get(partitioned_internal_stats),
+            get(Operation::InspectTopic, partitioned_internal_stats),
         )
 }
 

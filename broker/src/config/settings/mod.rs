@@ -2,6 +2,8 @@
 //! it, so that all of them make one flat [`Settings`].
 
 #[macro_use]
+mod authorization;
+#[macro_use]
 mod machine;
 #[macro_use]
 mod network;
@@ -70,5 +72,6 @@ settings! {[
     network
     topics
     subscriptions
+    authorization
     machine
 ]}

@@ -1,0 +1,45 @@
+//! Refuses requests that a browser sends on behalf of another site's page.
+//!
+//! Such a request comes from inside the firewall, and with the user's client certificate. Browsers mark it by
+//! `Sec-Fetch-Site`, or over plain HTTP by `Origin` alone. Programs send neither header and are not concerned.
+
+use super::{Shared, answer};
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::middleware::Next;
+use axum::response::Response;
+
+const REFUSED: &str =
+    "Cross-site request refused; to allow a site, add its origin to httpAllowedOrigins";
+
+pub(super) async fn refuse(State(shared): State<Shared>, request: Request, next: Next) -> Response {
+    let settings = shared.settings();
+    if is_allowed(
+        request.method(),
+        request.headers(),
+        &settings.http_allowed_origins.0,
+    ) {
+        return next.run(request).await;
+    }
+    answer::reason(StatusCode::FORBIDDEN, REFUSED)
+}
+
+fn is_allowed(method: &Method, headers: &HeaderMap, origins: &[String]) -> bool {
+    let header = |name: &str| Some(headers.get(name)?.to_str().unwrap_or_default());
+    let is = |name, value: &str| header(name).is_some_and(|sent| sent.eq_ignore_ascii_case(value));
+    if origins
+        .iter()
+        .any(|origin| is("origin", origin.trim_end_matches('/')))
+    {
+        return true;
+    }
+    match (header("sec-fetch-site"), header("origin")) {
+        (Some("same-origin" | "none"), _) | (None, None) => true,
+        // A link that somebody follows, from a dashboard for instance.
+        (Some(_), _) => method == Method::GET && is("sec-fetch-dest", "document"),
+        // A page can set X-Forwarded-Host only after a preflight request, which is refused here.
+        (None, Some(origin)) => origin
+            .split_once("://")
+            .is_some_and(|(_, host)| is("host", host) || is("x-forwarded-host", host)),
+    }
+}

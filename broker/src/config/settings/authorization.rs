@@ -1,0 +1,24 @@
+//! Settings of who may do what.
+
+macro_rules! authorization { ($($before:tt)*) => { settings! { $($before)*
+    /// Check the permissions of each role. Needs authenticationEnabled. Off: whoever is let in may do anything.
+    authorization_enabled: bool = false,
+    "authorizationEnabled";
+
+    /// Roles that may do anything.
+    super_user_roles: CommaList = CommaList::default(),
+    "superUserRoles", dynamic;
+
+    /// Let a permission of app.* count for all roles that begin with "app.", and one of *.svc for all that end with
+    /// ".svc".
+    authorization_allow_wildcards_matching: bool = false,
+    "authorizationAllowWildcardsMatching";
+
+    /// Empty, or the class name of Pulsar's default provider. With any other, authorization refuses to start.
+    authorization_provider: Option<String> = None,
+    "authorizationProvider";
+
+    /// Other sites whose pages may send requests to the web port, such as https://console.example.com.
+    http_allowed_origins: CommaList = CommaList::default(),
+    "httpAllowedOrigins";
+}}}

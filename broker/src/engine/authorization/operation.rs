@@ -1,0 +1,105 @@
+//! The table of operations and what each needs. Every binary command and every HTTP route names one of them.
+
+/// What a role must have. A super user has everything, and a tenant's admin everything within the tenant.
+#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+pub enum Need {
+    /// Not even credentials.
+    Nothing,
+    /// Valid credentials of any role.
+    Login,
+    /// Either permission, on the namespace or on the topic.
+    ProduceOrConsume,
+    /// The permission `produce`.
+    Produce,
+    /// The permission `consume`, and the use of the subscription if one is named.
+    Consume,
+    /// The same, but naming no subscription means all of them.
+    ConsumeAll,
+    /// Both permissions, and the use of the subscription.
+    ProduceAndConsume,
+    /// A place in the tenant's `adminRoles`.
+    TenantAdmin,
+    /// A place in `superUserRoles`.
+    SuperUser,
+}
+
+impl Need {
+    /// Its name in refusals and in the list of routes.
+    pub fn name(self) -> &'static str {
+        match self {
+            Need::Nothing => "nothing",
+            Need::Login => "login",
+            Need::ProduceOrConsume => "produce or consume",
+            Need::Produce => "produce",
+            Need::Consume | Need::ConsumeAll => "consume",
+            Need::ProduceAndConsume => "produce and consume",
+            Need::TenantAdmin => "tenant admin",
+            Need::SuperUser => "super user",
+        }
+    }
+}
+
+macro_rules! operations {
+    ($($name:ident $need:ident $status:literal $text:literal;)+) => {
+        /// Something that a client asks for.
+        #[derive(Copy, Clone, Eq, PartialEq, Debug)]
+        pub enum Operation {
+            $( #[doc = concat!("To ", $text, ".")] $name, )+
+        }
+
+        impl Operation {
+            /// What a role must have for it.
+            pub fn need(self) -> Need {
+                match self { $( Self::$name => Need::$need, )+ }
+            }
+
+            /// The HTTP status of a refusal. Pulsar answers 401 for some operations and 403 for others.
+            pub fn status(self) -> u16 {
+                match self { $( Self::$name => $status, )+ }
+            }
+
+            /// Completes "is not authorized to".
+            pub fn text(self) -> &'static str {
+                match self { $( Self::$name => $text, )+ }
+            }
+        }
+    };
+}
+
+operations! {
+    Public                  Nothing           401 "read what is public";
+    // With `authenticateMetricsEndpoint`, authentication has asked for credentials before.
+    ReadMetrics             Nothing           401 "read metrics";
+    ReadVersion             Login             401 "read the broker's version and readiness";
+    // The topics are in the body: the handler checks `ManageTopicPermissions` for each.
+    SubmitTopicPermissions  Login             401 "submit permissions of several topics";
+
+    ListTopics              ProduceOrConsume  403 "list topics and bundles";
+    Lookup                  ProduceOrConsume  401 "look the topic up";
+    InspectTopic            ProduceOrConsume  401 "read statistics and properties";
+    ReadSchema              ProduceOrConsume  401 "read schemas";
+    Produce                 Produce           401 "produce";
+    AddSchema               Produce           401 "add a schema";
+    ProduceAndSubscribe     ProduceAndConsume 401 "produce with an initial subscription";
+    ReadMessages            Consume           401 "read messages and backlogs";
+    ListSubscriptions       Consume           401 "list subscriptions";
+    UseSubscription         Consume           401 "use the subscription";
+    UseAllSubscriptions     ConsumeAll        401 "change all subscriptions";
+    ClearNamespace          ConsumeAll        403 "clear or delete subscriptions of all topics";
+
+    ReadTenant              TenantAdmin       401 "read the tenant";
+    ManageNamespaces        TenantAdmin       401 "list, create and delete namespaces";
+    ManagePolicies          TenantAdmin       403 "read and change policies";
+    LimitMessageSize        TenantAdmin       401 "read and change the largest message size";
+    ManageProperties        TenantAdmin       401 "manage properties";
+    ManagePermissions       TenantAdmin       403 "manage permissions of the namespace";
+    ManageTopicPermissions  TenantAdmin       401 "manage permissions of the topic";
+    ManageTopics            TenantAdmin       403 "create, grow and delete topics";
+    MaintainTopic           TenantAdmin       401 "maintain the topic";
+    ManageSchemas           TenantAdmin       401 "test and delete schemas";
+
+    ManageTenants           SuperUser         401 "manage tenants";
+    ManageBroker            SuperUser         401 "inspect and manage the broker";
+    UnloadNamespace         SuperUser         401 "unload a namespace";
+    SetDelayedDelivery      SuperUser         401 "change delayed delivery of a namespace";
+}
