@@ -218,7 +218,7 @@ mod tests {
         ] {
             match run(line, &|_| None) {
                 Invocation::Broker(effective) => {
-                    assert_eq!(effective.settings.broker_service_port, 0, "{line}");
+                    assert_eq!(effective.settings.broker_service_port, Some(0), "{line}");
                 }
                 Invocation::Config(..) => panic!("{line} is not config"),
             }
@@ -230,7 +230,7 @@ mod tests {
         let all = settings(
             "vela --web-port 1 --bind 127.0.0.1 --data-dir /d --cores 2 --core-ports --allow-auto-topic-creation false",
         );
-        assert_eq!(all.web_service_port, 1);
+        assert_eq!(all.web_service_port, Some(1));
         assert_eq!(all.bind_address, "127.0.0.1");
         assert_eq!(all.data_dir, "/d");
         assert_eq!(all.cores, 2);

@@ -8,3 +8,4 @@ mod invariant;
 pub mod logging;
 pub mod runtime;
 pub mod store;
+pub mod tls;

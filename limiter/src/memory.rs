@@ -14,11 +14,19 @@ pub enum Holder {
     Cache,
     /// Bytes queued to sockets, as far as they are copies of their own.
     Outbound,
+    /// What TLS connections keep between reads and writes: incomplete records, unread plaintext, unsent records.
+    Tls,
 }
 
 impl Holder {
     /// All holders, in the order of their declaration.
-    pub const ALL: [Self; 4] = [Self::Inbound, Self::Log, Self::Cache, Self::Outbound];
+    pub const ALL: [Self; 5] = [
+        Self::Inbound,
+        Self::Log,
+        Self::Cache,
+        Self::Outbound,
+        Self::Tls,
+    ];
 
     /// The holder's name in metrics.
     #[must_use]
@@ -28,6 +36,7 @@ impl Holder {
             Self::Log => "log",
             Self::Cache => "cache",
             Self::Outbound => "outbound",
+            Self::Tls => "tls",
         }
     }
 }
@@ -55,6 +64,7 @@ pub struct BufferMemory {
     log: Bytes,
     cache: Bytes,
     outbound: Bytes,
+    tls: Bytes,
     budget: AtomicU64,
 }
 
@@ -67,6 +77,7 @@ impl BufferMemory {
             log: Bytes::new(),
             cache: Bytes::new(),
             outbound: Bytes::new(),
+            tls: Bytes::new(),
             budget: AtomicU64::new(budget),
         }
     }
@@ -106,6 +117,7 @@ impl BufferMemory {
             .saturating_add(log)
             .saturating_add(cache)
             .saturating_add(outbound)
+            .saturating_add(self.tls.get())
     }
 
     /// Bytes there may be in use; 0: not known.
@@ -163,6 +175,7 @@ impl BufferMemory {
             Holder::Log => &self.log,
             Holder::Cache => &self.cache,
             Holder::Outbound => &self.outbound,
+            Holder::Tls => &self.tls,
         }
     }
 }
@@ -182,10 +195,10 @@ mod tests {
         for (index, holder) in Holder::ALL.into_iter().enumerate() {
             memory.allocated(holder, 10_usize.pow(u32::try_from(index).unwrap_or(0)));
         }
-        assert_eq!(memory.in_use(), 1_111);
+        assert_eq!(memory.in_use(), 11_111);
         memory.released(Holder::Cache, 40);
         assert_eq!(memory.held_by(Holder::Cache), 60);
-        assert_eq!(memory.in_use(), 1_071);
+        assert_eq!(memory.in_use(), 11_071);
         assert_eq!(memory.held_by(Holder::Inbound), 1);
         assert_eq!(memory.held_by(Holder::Log), 10);
         assert_eq!(memory.held_by(Holder::Outbound), 1_000);

@@ -14,7 +14,7 @@ import urllib.request
 from pathlib import Path
 from urllib.parse import urlparse
 
-READY = re.compile(r"vela is ready: (pulsar://\S+) (http://\S+)")
+READY = re.compile(r"vela is ready: (.+)")
 START_LIMIT_SECONDS = 120
 STOP_LIMIT_SECONDS = 60
 
@@ -111,7 +111,9 @@ class BrokerProcess(Broker):
         if not match:
             self.kill()
             raise RuntimeError(f"the broker's first line must be 'vela is ready: pulsar://… http://…', it is {line!r}")
-        super().__init__(*match.groups())
+        urls = {urlparse(url).scheme: url for url in match[1].split()}
+        self.url_tls, self.admin_tls = urls.get("pulsar+ssl"), urls.get("https")
+        super().__init__(urls.get("pulsar", self.url_tls), urls.get("http", self.admin_tls))
         return self
 
     @property

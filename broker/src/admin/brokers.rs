@@ -39,7 +39,7 @@ async fn list(State(shared): State<Shared>, headers: HeaderMap) -> Answer {
 async fn leader(State(shared): State<Shared>, headers: HeaderMap) -> Answer {
     let urls = shared.urls(&headers);
     Ok(answer::value(&json!({
-        "serviceUrl": urls.http,
+        "serviceUrl": urls.https.or(urls.http),
         "brokerId": urls.broker_id,
     })))
 }

@@ -119,8 +119,14 @@ async fn cluster(
     if name.as_str() == shared.cluster.as_ref() {
         // Ports may change with each start.
         let urls = shared.urls(&headers);
-        all.insert("serviceUrl".into(), urls.http.into());
-        all.insert("brokerServiceUrl".into(), urls.broker.into());
+        for (field, url) in [
+            ("serviceUrl", urls.http),
+            ("serviceUrlTls", urls.https),
+            ("brokerServiceUrl", urls.broker),
+            ("brokerServiceUrlTls", urls.broker_tls),
+        ] {
+            all.extend(url.map(|url| (field.to_owned(), url.into())));
+        }
         for store in [
             "brokerClientTlsTrustStoreType",
             "brokerClientTlsKeyStoreType",

@@ -61,22 +61,32 @@ async fn lookup(
     }
     let url = |scheme| place.listeners.url(listener, scheme);
     let mut broker = url(PULSAR);
-    if broker.is_none() && listener == place.listeners.internal {
-        broker = Some(urls.broker_of(shared.core_of(name)));
+    let internal = listener == place.listeners.internal;
+    if broker.is_none() && internal {
+        broker = urls.broker_of(shared.core_of(name));
         let own = port_of(asked) == Some(place.web_port);
-        if !own && port == place.web_port && place.advertised.is_none() {
-            MAPPED.call_once(|| warn_of_mapping(asked, &urls.broker));
+        if !own
+            && port == place.web_port
+            && place.advertised.is_none()
+            && let Some(told) = &urls.broker
+        {
+            MAPPED.call_once(|| warn_of_mapping(asked, told));
         }
     }
     let mut found = json!({
         "brokerId": urls.broker_id,
-        "httpUrl": url(HTTP).unwrap_or(urls.http),
+        // The C++ and Python clients crash on an answer without it, even if they want the URL with TLS.
+        "brokerUrl": "",
         "brokerUrlSsl": "",
     });
     let others = [
         ("brokerUrl", broker.clone()),
-        ("brokerUrlTls", url(PULSAR_TLS)),
-        ("httpUrlTls", url(HTTPS)),
+        (
+            "brokerUrlTls",
+            url(PULSAR_TLS).or(urls.broker_tls.filter(|_| internal)),
+        ),
+        ("httpUrl", url(HTTP).or(urls.http)),
+        ("httpUrlTls", url(HTTPS).or(urls.https)),
         ("nativeUrl", broker),
     ];
     if let Some(found) = found.as_object_mut() {

@@ -46,7 +46,9 @@ use crate::engine::EngineStats;
 use crate::engine::admin::{Asker, Request};
 use crate::engine::listeners::Listeners;
 use crate::engine::message::CoreId;
+use crate::runtime::UnauthenticatedCounts;
 use crate::store::meta::{MetaRequest, MetaResult};
+use crate::tls::{Tls, TlsCounts};
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{Extensions, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -96,7 +98,7 @@ pub struct MemorySample {
     /// Bytes that all buffers may take; 0: not known.
     pub budget: u64,
     /// Bytes in use by holder.
-    pub holders: [(&'static str, u64); 4],
+    pub holders: [(&'static str, u64); 5],
     /// Times reading was stopped, since the start.
     pub throttles: u64,
     /// Times it was allowed again.
@@ -126,6 +128,10 @@ pub struct Sample {
     pub ready: bool,
     /// Buffer memory and its limiter.
     pub memory: MemorySample,
+    /// TLS handshakes and certificates.
+    pub tls: TlsCounts,
+    /// Connections of the binary protocol that have not authenticated.
+    pub unauthenticated: UnauthenticatedCounts,
     /// All cores, by number.
     pub cores: Vec<CoreSample>,
 }
@@ -171,10 +177,14 @@ pub struct Place {
     pub shards: u32,
     /// Host name or address given to clients; `None`: the one they already use.
     pub advertised: Option<String>,
-    /// Port of the binary protocol.
+    /// Port of the binary protocol. This and the next three are 0 where they are off.
     pub port: u16,
+    /// The same with TLS.
+    pub port_tls: u16,
     /// Port of HTTP.
     pub web_port: u16,
+    /// Port of HTTPS.
+    pub web_port_tls: u16,
     /// A port of each core's own, by core; empty: there are none.
     pub core_ports: Vec<u16>,
     /// Other addresses, by the listener that a client names.
@@ -223,19 +233,23 @@ pub struct Server {
     thread: Option<JoinHandle<()>>,
 }
 
+/// A port to serve.
+pub struct WebPort {
+    /// Its socket.
+    pub listener: TcpListener,
+    /// The certificates, if it is for HTTPS.
+    pub tls: Option<Arc<Tls>>,
+}
+
 /// Serves HTTP on all of `ports` (set to non-blocking).
 ///
 /// # Errors
 /// If the thread or its event loop cannot be made.
-pub fn start(ports: Vec<TcpListener>, broker: Arc<dyn Broker>) -> io::Result<Server> {
+pub fn start(ports: Vec<WebPort>, broker: Arc<dyn Broker>) -> io::Result<Server> {
     start_with(ports, broker, cores::LIMIT)
 }
 
-fn start_with(
-    ports: Vec<TcpListener>,
-    broker: Arc<dyn Broker>,
-    limit: Duration,
-) -> io::Result<Server> {
+fn start_with(ports: Vec<WebPort>, broker: Arc<dyn Broker>, limit: Duration) -> io::Result<Server> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .enable_time()
@@ -246,13 +260,13 @@ fn start_with(
     let app = router(shared.clone());
     let limits = server::Limits::of(&shared.settings(), shards);
     let (mut stop, mut served) = (Vec::new(), Vec::new());
-    for port in ports {
+    for WebPort { listener, tls } in ports {
         let _inside = runtime.enter();
-        let way = Way(port.local_addr()?.port());
-        let listener = tokio::net::TcpListener::from_std(port)?;
+        let way = Way(listener.local_addr()?.port());
+        let listener = tokio::net::TcpListener::from_std(listener)?;
         let (sender, stopped) = oneshot::channel();
         let app = app.clone().layer(Extension(way));
-        served.push(server::serve(listener, app, limits.clone(), stopped));
+        served.push(server::serve(listener, tls, app, limits.clone(), stopped));
         stop.push(sender);
     }
     let thread = std::thread::Builder::new()

@@ -7,26 +7,33 @@
 use super::Shared;
 use super::answer;
 use crate::config::Settings;
+use crate::engine::principal::PeerCertificate;
+use crate::runtime::{HANDSHAKE_TIMEOUT, Pending, Unauthenticated};
+use crate::tls::{Tls, peer_certificate};
 use axum::Router;
 use axum::body::{Body, HttpBody};
-use axum::extract::{Request, State};
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use std::future::{Future, poll_fn};
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpListener;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::time::{Instant, Sleep};
+use tokio_rustls::TlsAcceptor;
 
 /// Bytes of request bodies at once. Whoever brings more waits until others are done, as long as his own body may take.
 pub(super) const BODIES_MAX: usize = 64 << 20;
@@ -40,11 +47,14 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 const LAST_CALL: Duration = Duration::from_secs(5);
 
 /// What connections may cost.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(super) struct Limits {
     connections: usize,
     /// A place for each of them, whatever port it comes by.
     places: Arc<Semaphore>,
+    /// Those that have not authenticated get half of the places at most, so that there is one for the next client.
+    unauthenticated: Arc<Unauthenticated>,
+    authentication: bool,
     header: usize,
     idle: Duration,
     /// The descriptor from which on sockets are not kept.
@@ -60,6 +70,8 @@ impl Limits {
         Self {
             connections,
             places: Arc::new(Semaphore::new(connections)),
+            unauthenticated: Unauthenticated::new(settings, connections / 2),
+            authentication: false,
             header: usize::try_from(settings.http_max_request_header_size).unwrap_or(8192),
             idle: Duration::from_millis(settings.http_server_idle_timeout),
             descriptors: crate::runtime::connection_descriptors(shards),
@@ -70,6 +82,7 @@ impl Limits {
 /// Serves connections until `stop` is sent or dropped.
 pub(super) async fn serve(
     listener: TcpListener,
+    tls: Option<Arc<Tls>>,
     app: Router,
     limits: Limits,
     stop: oneshot::Receiver<()>,
@@ -87,7 +100,7 @@ pub(super) async fn serve(
             accepted = accepted => accepted,
             _ = &mut stop => break,
         };
-        let (Ok((socket, _)), Ok(place)) = (accepted, place) else {
+        let (Ok((socket, peer)), Ok(place)) = (accepted, place) else {
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
@@ -97,23 +110,26 @@ pub(super) async fn serve(
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         }
-        let io = TokioIo::new(Patient::new(socket, limits.idle));
-        let service = TowerToHyperService::new(app.clone());
-        let mut ended = ended.clone();
+        let evicted = Arc::new(Notify::new());
+        let pending = (tls.is_some() || limits.authentication).then(|| {
+            let evicted = Arc::clone(&evicted);
+            limits
+                .unauthenticated
+                .admit(peer.ip(), move || evicted.notify_one())
+        });
+        let connection = Connection {
+            peer,
+            pending: PendingLogin(Arc::new(Mutex::new(pending))),
+            app: app.clone(),
+            limits: limits.clone(),
+            ended: ended.clone(),
+        };
+        let tls = tls.clone();
         tokio::spawn(async move {
-            let connection = http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(limits.idle)
-                .max_buf_size(limits.header.max(8192))
-                .serve_connection(io, service);
-            let mut connection = pin!(connection);
             tokio::select! {
-                // Whatever ended it: the peer is gone, or was let go of.
-                _ = connection.as_mut() => {}
-                _ = ended.changed() => {
-                    connection.as_mut().graceful_shutdown();
-                    let _ = connection.await;
-                }
+                biased;
+                () = evicted.notified() => {}
+                () = connection.run(socket, tls) => {}
             }
             drop(place);
         });
@@ -121,6 +137,80 @@ pub(super) async fn serve(
     drop((listener, ending));
     let all = u32::try_from(limits.connections).unwrap_or(u32::MAX);
     let _ = tokio::time::timeout(LAST_CALL, places.acquire_many(all)).await;
+}
+
+/// In the extensions of each request: its connection's place among those that have not authenticated.
+#[derive(Clone)]
+pub(super) struct PendingLogin(Arc<Mutex<Option<Pending>>>);
+
+impl PendingLogin {
+    /// From now on the connection is not closed to make room for others.
+    pub(super) fn complete(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+}
+
+/// One accepted connection.
+struct Connection {
+    peer: SocketAddr,
+    pending: PendingLogin,
+    app: Router,
+    limits: Limits,
+    ended: watch::Receiver<()>,
+}
+
+impl Connection {
+    async fn run(self, socket: TcpStream, tls: Option<Arc<Tls>>) {
+        let socket = Patient::new(socket, self.limits.idle);
+        let Some(tls) = tls else {
+            return self.serve(socket, None).await;
+        };
+        let handshake = TlsAcceptor::from(tls.web()).accept(socket);
+        let Ok(outcome) =
+            tokio::time::timeout(HANDSHAKE_TIMEOUT.min(self.limits.idle), handshake).await
+        else {
+            return;
+        };
+        tls.note_handshake(self.peer, outcome.as_ref().err());
+        if let Ok(stream) = outcome {
+            if !self.limits.authentication {
+                self.pending.complete();
+            }
+            let certificate = peer_certificate(stream.get_ref().1);
+            self.serve(stream, certificate).await;
+        }
+    }
+
+    async fn serve(
+        mut self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        certificate: Option<PeerCertificate>,
+    ) {
+        let app = TowerToHyperService::new(self.app);
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            let extensions = request.extensions_mut();
+            extensions.insert(ConnectInfo(self.peer));
+            extensions.insert(self.pending.clone());
+            if let Some(certificate) = &certificate {
+                extensions.insert(certificate.clone());
+            }
+            app.call(request)
+        });
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.limits.idle)
+            .max_buf_size(self.limits.header.max(8192))
+            .serve_connection(TokioIo::new(stream), service);
+        let mut connection = pin!(connection);
+        tokio::select! {
+            // Whatever ended it: the peer is gone, or was let go of.
+            _ = connection.as_mut() => {}
+            _ = self.ended.changed() => {
+                connection.as_mut().graceful_shutdown();
+                let _ = connection.await;
+            }
+        }
+    }
 }
 
 /// Around all resources: the body is read before anything is done.

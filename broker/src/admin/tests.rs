@@ -151,6 +151,8 @@ impl Broker for Fake {
             advertised: None,
             port: 6650,
             web_port: 8080,
+            port_tls: 0,
+            web_port_tls: 0,
             core_ports: Vec::new(),
             listeners: Arc::clone(&self.listeners),
         }
@@ -230,7 +232,15 @@ impl Http {
         let port = listener.local_addr().unwrap().port();
         let fake = Arc::clone(&self.fake);
         let broker = Arc::clone(&fake) as Arc<dyn Broker>;
-        let server = start_with(vec![listener], broker, cores::LIMIT).unwrap();
+        let server = start_with(
+            vec![WebPort {
+                listener,
+                tls: None,
+            }],
+            broker,
+            cores::LIMIT,
+        )
+        .unwrap();
         Self {
             fake,
             port,
@@ -396,7 +406,13 @@ fn metrics_of_cores_memory_and_throttles() {
         let mut sample = http.fake.sample.lock().unwrap();
         sample.memory = MemorySample {
             budget: 1000,
-            holders: [("inbound", 77), ("log", 8), ("cache", 9), ("outbound", 10)],
+            holders: [
+                ("inbound", 77),
+                ("log", 8),
+                ("cache", 9),
+                ("outbound", 10),
+                ("tls", 0),
+            ],
             retained: 77,
             limit: 500,
             active: true,

@@ -64,7 +64,7 @@ fn lookups_lead_back_to_where_a_client_comes_from() {
     }
     let tls = found(&http, &format!("{LOOKUP}?listenerName=tls"), "a:8080");
     assert_eq!(tls["brokerUrlTls"], "pulsar+ssl://c.example:6651");
-    assert!(tls.get("brokerUrl").is_none(), "{tls}");
+    assert_eq!(tls["brokerUrl"], "");
     let unknown = http.get(&format!("{LOOKUP}?listenerName=nosuch"));
     assert_eq!(unknown.status, 500);
     assert!(unknown.body.contains("'nosuch'"), "{}", unknown.body);

@@ -1,25 +1,28 @@
 //! The addresses that answers tell clients.
 
 use super::Shared;
+use crate::engine::listeners::{HTTP, HTTPS, PULSAR, PULSAR_TLS, authority, url};
 use crate::engine::message::CoreId;
 use axum::http::{HeaderMap, header};
 
-/// Where the broker can be reached, for one client.
+/// Where the broker can be reached, for one client. A port that is off has no URL.
 #[derive(Debug, Clone)]
 pub(super) struct Urls {
     /// Host and HTTP port: how Pulsar names a broker.
     pub(super) broker_id: String,
-    pub(super) http: String,
-    pub(super) broker: String,
+    pub(super) http: Option<String>,
+    pub(super) https: Option<String>,
+    pub(super) broker: Option<String>,
+    pub(super) broker_tls: Option<String>,
     host: String,
     core_ports: Vec<u16>,
 }
 
 impl Urls {
     /// The address of the binary protocol that leads straight to a core.
-    pub(super) fn broker_of(&self, core: CoreId) -> String {
+    pub(super) fn broker_of(&self, core: CoreId) -> Option<String> {
         match self.core_ports.get(usize::from(core)) {
-            Some(port) => format!("pulsar://{}:{port}", self.host),
+            Some(port) => url(PULSAR, &self.host, *port),
             None => self.broker.clone(),
         }
     }
@@ -38,14 +41,16 @@ impl Shared {
                 without_port(host.unwrap_or("localhost")).to_owned()
             }
         };
-        let host = match host.contains(':') && !host.starts_with('[') {
-            true => format!("[{host}]"),
-            false => host,
+        let id_port = match place.web_port {
+            0 => place.web_port_tls,
+            port => port,
         };
         Urls {
-            broker_id: format!("{host}:{}", place.web_port),
-            http: format!("http://{host}:{}", place.web_port),
-            broker: format!("pulsar://{host}:{}", place.port),
+            broker_id: authority(&host, id_port),
+            http: url(HTTP, &host, place.web_port),
+            https: url(HTTPS, &host, place.web_port_tls),
+            broker: url(PULSAR, &host, place.port),
+            broker_tls: url(PULSAR_TLS, &host, place.port_tls),
             core_ports: place.core_ports,
             host,
         }

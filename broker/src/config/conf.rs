@@ -73,7 +73,21 @@ impl Conf {
             Place::Variable => Source::Environment,
         };
         let none = value.is_empty() || NO_VALUES.contains(&(definition.name, value));
-        (!none).then_some((value, source))
+        // Files without a certificate say 0 or -1 for "no TLS port".
+        let no_tls = definition.name.ends_with("PortTls")
+            && unserved::is_off(value)
+            && self
+                .said
+                .get("tlsCertificateFilePath")
+                .is_none_or(|(path, _)| path.is_empty());
+        (!none && !no_tls).then_some((value, source))
+    }
+
+    /// Whether `name` is there with an empty value.
+    pub(super) fn is_emptied(&self, name: &str) -> bool {
+        self.said
+            .get(name)
+            .is_some_and(|(value, _)| value.is_empty())
     }
 
     /// Where the value of `name` stands, for a person.
@@ -356,7 +370,37 @@ mod tests {
         let file =
             b"authenticationEnabled=true\nauthorizationEnabled=false\nbrokerServicePortTls=\n";
         conf(file, &[("PULSAR_PREFIX_authenticationEnabled", "")]).unwrap();
-        conf(b"brokerServicePortTls=6651", &[]).unwrap_err();
+    }
+
+    #[test]
+    fn an_emptied_port_is_off_only_beside_one_with_tls() {
+        for (file, expected) in [
+            ("brokerServicePort=", (Some(6650), None)),
+            (
+                "brokerServicePort=\nbrokerServicePortTls=0",
+                (Some(6650), None),
+            ),
+            ("brokerServicePortTls=6651", (Some(6650), Some(6651))),
+            (
+                "brokerServicePort=\nbrokerServicePortTls=6651",
+                (None, Some(6651)),
+            ),
+            (
+                "brokerServicePort=\nbindAddresses=internal:pulsar+ssl://h:1",
+                (None, None),
+            ),
+            (
+                "brokerServicePortTls=0\ntlsCertificateFilePath=c",
+                (Some(6650), Some(0)),
+            ),
+        ] {
+            let settings = effective(file.as_bytes(), &[]).unwrap().settings;
+            let ports = (
+                settings.broker_service_port,
+                settings.broker_service_port_tls,
+            );
+            assert_eq!(ports, expected, "{file}");
+        }
     }
 
     #[test]

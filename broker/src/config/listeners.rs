@@ -1,14 +1,11 @@
 //! Settings that name listeners.
 
 use super::Value;
-use crate::engine::listeners::{Endpoint, HTTPS, PULSAR_TLS};
+use crate::engine::listeners::Endpoint;
 
-/// What is wrong with a list of endpoints, by the rules of a setting.
-type Rule = fn(&[Endpoint]) -> Result<(), String>;
-
-fn read(text: &str, rule: Rule) -> Result<Vec<Endpoint>, String> {
+fn read_advertised(text: &str) -> Result<Vec<Endpoint>, String> {
     let endpoints = Endpoint::list(text)?;
-    rule(&endpoints)?;
+    advertised(&endpoints)?;
     Ok(endpoints)
 }
 
@@ -48,7 +45,7 @@ fn advertised(endpoints: &[Endpoint]) -> Result<(), String> {
 
 impl Value for AdvertisedListeners {
     fn parse(text: &str, _: Option<(u64, u64)>) -> Option<Self> {
-        read(text, advertised).ok().map(Self)
+        read_advertised(text).ok().map(Self)
     }
 
     fn show(&self) -> String {
@@ -60,7 +57,7 @@ impl Value for AdvertisedListeners {
     }
 
     fn fault(text: &str) -> Option<String> {
-        read(text, advertised).err()
+        read_advertised(text).err()
     }
 }
 
@@ -68,19 +65,9 @@ impl Value for AdvertisedListeners {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BindAddresses(pub Vec<Endpoint>);
 
-fn bound(endpoints: &[Endpoint]) -> Result<(), String> {
-    let mut endpoints = endpoints.iter();
-    match endpoints.find(|each| matches!(each.scheme, PULSAR_TLS | HTTPS)) {
-        Some(each) => Err(format!(
-            "\"{each}\" is TLS, which the broker does not speak"
-        )),
-        None => Ok(()),
-    }
-}
-
 impl Value for BindAddresses {
     fn parse(text: &str, _: Option<(u64, u64)>) -> Option<Self> {
-        read(text, bound).ok().map(Self)
+        Endpoint::list(text).ok().map(Self)
     }
 
     fn show(&self) -> String {
@@ -92,7 +79,7 @@ impl Value for BindAddresses {
     }
 
     fn fault(text: &str) -> Option<String> {
-        read(text, bound).err()
+        Endpoint::list(text).err()
     }
 }
 
@@ -134,7 +121,7 @@ mod tests {
                 assert!(text.contains(part), "{text}");
             }
         }
-        let text = refused("bindAddresses", "a:pulsar+ssl://0.0.0.0:6651");
-        assert!(text.contains("is TLS"), "{text}");
+        let text = refused("bindAddresses", "a:pulsar+ssl://0.0.0.0");
+        assert!(text.contains("does not end in HOST:PORT"), "{text}");
     }
 }

@@ -2,6 +2,7 @@
 
 use super::conf::{Conf, on_a_line};
 use super::{DEFINITIONS, Definition, Settings};
+use crate::engine::listeners::{HTTPS, PULSAR_TLS};
 use std::fmt;
 
 /// Where a value was found. The first of these that has one wins.
@@ -106,7 +107,38 @@ pub fn resolve_with(
         }
         sources.push(source);
     }
+    for (definition, source) in DEFINITIONS.iter().zip(&sources) {
+        if *source == Source::Default && conf.is_emptied(definition.name) {
+            turn_off_plain_port(definition.name, &mut settings);
+        }
+    }
     Ok(Effective { settings, sources })
+}
+
+/// An empty value in Pulsar's forms means the default, but beside a TLS port it is how the plain one is turned off.
+fn turn_off_plain_port(name: &str, settings: &mut Settings) {
+    let (plain, tls, scheme) = match name {
+        "brokerServicePort" => (
+            &mut settings.broker_service_port,
+            settings.broker_service_port_tls,
+            PULSAR_TLS,
+        ),
+        "webServicePort" => (
+            &mut settings.web_service_port,
+            settings.web_service_port_tls,
+            HTTPS,
+        ),
+        _ => return,
+    };
+    if tls.is_some()
+        || settings
+            .bind_addresses
+            .0
+            .iter()
+            .any(|each| each.scheme == scheme)
+    {
+        *plain = None;
+    }
 }
 
 fn refused(
@@ -152,17 +184,17 @@ mod tests {
         let both = resolve(&flag, &environment).unwrap();
         assert_eq!(
             (both.settings.broker_service_port, both.sources[0]),
-            (0, Source::Flag)
+            (Some(0), Source::Flag)
         );
         let one = resolve(&none, &environment).unwrap();
         assert_eq!(
             (one.settings.broker_service_port, one.sources[0]),
-            (7000, Source::Environment)
+            (Some(7000), Source::Environment)
         );
         let neither = resolve(&none, &none).unwrap();
         assert_eq!(
             (neither.settings.broker_service_port, neither.sources[0]),
-            (6650, Source::Default)
+            (Some(6650), Source::Default)
         );
     }
 

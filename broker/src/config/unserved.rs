@@ -2,14 +2,8 @@
 //!
 //! A name that becomes a setting of Vela's counts as one from then on, whatever stands here.
 
-/// Those that keep strangers out, or would let clients in by TLS only.
-pub(super) const PROTECTION: &[&str] = &[
-    "authenticationEnabled",
-    "authorizationEnabled",
-    "brokerServicePortTls",
-    "tlsEnabled",
-    "webServicePortTls",
-];
+/// Those that keep strangers out.
+pub(super) const PROTECTION: &[&str] = &["authenticationEnabled", "authorizationEnabled"];
 
 /// Those that turn on or bound something that people notice, unless they are off.
 const WISHES: &[&str] = &[
@@ -50,6 +44,8 @@ const WISHES: &[&str] = &[
     "strictlyVerifySubscriptionName",
     "subscribeThrottlingRatePerConsumer",
     "subscriptionExpirationTimeMinutes",
+    "tlsAllowInsecureConnection",
+    "tlsEnabledWithKeyStore",
     "transactionCoordinatorEnabled",
     "ttlDurationDefaultInSeconds",
     "webServiceHaProxyProtocolEnabled",

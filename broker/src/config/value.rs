@@ -41,6 +41,24 @@ macro_rules! numbers {
 
 numbers!(u16, u32, u64);
 
+/// A port that can be turned off.
+impl Value for Option<u16> {
+    fn parse(text: &str, range: Option<(u64, u64)>) -> Option<Self> {
+        if text.is_empty() || text.eq_ignore_ascii_case("off") {
+            return Some(None);
+        }
+        u16::parse(text, range).map(Some)
+    }
+
+    fn show(&self) -> String {
+        self.map(|port| port.to_string()).unwrap_or_default()
+    }
+
+    fn allowed(range: Option<(u64, u64)>) -> String {
+        format!("{}, or off", u16::allowed(range))
+    }
+}
+
 impl Value for f64 {
     fn parse(text: &str, range: Option<(u64, u64)>) -> Option<Self> {
         let value: f64 = text.parse().ok()?;

@@ -3,12 +3,27 @@
 
 /// The binary protocol.
 pub const PULSAR: &str = "pulsar";
-/// The same with TLS, which something in front of the broker ends.
+/// The same with TLS.
 pub const PULSAR_TLS: &str = "pulsar+ssl";
 /// HTTP.
 pub const HTTP: &str = "http";
-/// The same with TLS, likewise.
+/// The same with TLS.
 pub const HTTPS: &str = "https";
+
+/// `HOST:PORT`, with the brackets that an IPv6 address needs there.
+#[must_use]
+pub fn authority(host: &str, port: u16) -> String {
+    match host.contains(':') && !host.starts_with('[') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    }
+}
+
+/// The URL of one of the broker's own ports; none for 0, which stands for a port that is off.
+#[must_use]
+pub fn url(scheme: &str, host: &str, port: u16) -> Option<String> {
+    (port != 0).then(|| format!("{scheme}://{}", authority(host, port)))
+}
 
 /// One address of a listener, `external:pulsar://broker.example:6650`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -254,8 +254,10 @@ fn to_u32(value: u64) -> u32 {
 pub struct ServiceAddress {
     /// Host name or address given to clients; `None` = the address they already use.
     pub advertised: Option<String>,
-    /// The shared port.
+    /// The shared port; 0 = it is off.
     pub port: u16,
+    /// The port with TLS; 0 = it is off.
+    pub port_tls: u16,
     /// A port of each core's own, by core; empty = lookups answer with the shared port.
     pub core_ports: Vec<u16>,
     /// Other addresses, by the listener that a client names.

@@ -4,15 +4,23 @@ use super::connection_limits::Ticket;
 use super::contract::{ConnId, CoreEngine, Now};
 use super::memory::{Inbound, Source};
 use super::portion::{Portion, READ_BUDGET};
+use super::post::Accepted;
 use super::reactor::Token;
 use super::trickle::Trickle;
+use super::unauthenticated::Pending;
 use crate::invariant::{broken, take_off};
+use crate::tls::{Scratch, TlsSession};
 use rustix::net::{RecvFlags, Shutdown};
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use vela_codec::{Accounting, Cumulation, Frame, FrameDecoder};
+
+/// Bytes that a connection may send, or announce in a frame, before it has authenticated. Beyond, it is closed. With
+/// one more read and one TLS record it holds less than 64 KiB.
+const MAX_UNAUTHENTICATED: usize = 40 * 1024;
 
 /// How a connection stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +50,10 @@ pub(super) struct Conn {
     pub(super) id: Option<ConnId>,
     /// The reactor's.
     pub(super) token: Token,
-    pub(super) stream: TcpStream,
+    pub(super) stream: Arc<TcpStream>,
+    pub(super) tls: Option<Box<TlsSession>>,
+    /// Until it has authenticated: its place among those that have not, and the bytes it has sent.
+    pub(super) unauthenticated: Option<(Pending, usize)>,
     pub(super) state: State,
     pub(super) reading: Reading,
     /// Reads in a row that brought nothing.
@@ -108,22 +119,18 @@ pub(super) enum Fed {
     All,
     /// The engine wants no more for now.
     Held,
-    /// The bytes are not frames.
+    /// The bytes are not frames, or are too many.
     Broken,
 }
 
 impl Conn {
-    pub(super) fn new(
-        id: ConnId,
-        token: Token,
-        stream: TcpStream,
-        ticket: Ticket,
-        max_frame: usize,
-    ) -> Self {
+    pub(super) fn new(id: ConnId, token: Token, accepted: Accepted, max_frame: usize) -> Self {
         Self {
             id: Some(id),
             token,
-            stream,
+            stream: accepted.socket,
+            tls: accepted.tls,
+            unauthenticated: accepted.pending.map(|pending| (pending, 0)),
             state: State::Open,
             reading: Reading::Due,
             empty: 0,
@@ -136,7 +143,7 @@ impl Conn {
             write_blocked: false,
             sending: false,
             much: false,
-            _ticket: ticket,
+            _ticket: accepted.ticket,
         }
     }
 
@@ -157,7 +164,12 @@ impl Conn {
     }
 
     /// One read to where it may go.
-    pub(super) fn read(&mut self, cumulation: &mut Cumulation, source: Source) -> Read {
+    pub(super) fn read(
+        &mut self,
+        cumulation: &mut Cumulation,
+        scratch: &mut Scratch,
+        source: Source,
+    ) -> Read {
         let (in_place, space, limit) = match source {
             Source::Frame => {
                 let Some(space) = self.decoder.missing_space(1) else {
@@ -170,9 +182,15 @@ impl Conn {
         };
         let len = space.len().min(limit);
         let space = space.get_mut(..len).unwrap_or_default();
-        let result = rustix::net::recv(&self.stream, space, RecvFlags::DONTWAIT);
-        let read = Read::of(result.map(|(_, n)| n), len);
-        if let Read::Short(n) | Read::Full(n) = read {
+        let (read, n) = match &mut self.tls {
+            Some(tls) => read_tls(tls, &self.stream, scratch, space),
+            None => {
+                let result = rustix::net::recv(&self.stream, space, RecvFlags::DONTWAIT);
+                let read = Read::of(result.map(|(_, n)| n), len);
+                (read, read.bytes())
+            }
+        };
+        if n > 0 {
             self.portion.begin(n);
             if in_place {
                 self.decoder.advance(n);
@@ -192,8 +210,34 @@ impl Conn {
         frames: &mut usize,
         now: Now,
     ) -> Fed {
-        let fed = self.hand_over(engine, accounting, frames, now);
+        let mut fed = self.hand_over(engine, accounting, frames, now);
+        if self.unauthenticated.is_some() {
+            fed = self.check_unauthenticated(engine, fed);
+        }
         self.portion.end();
+        fed
+    }
+
+    /// Ends the bounds of a connection that has authenticated by now, and holds any other to them.
+    #[cold]
+    fn check_unauthenticated<E: CoreEngine>(&mut self, engine: &mut E, fed: Fed) -> Fed {
+        if self.id.is_some_and(|id| engine.is_authenticated(id)) {
+            self.unauthenticated = None;
+        }
+        let Some((_, received)) = &mut self.unauthenticated else {
+            return fed;
+        };
+        *received += self.portion.just_read();
+        // While its credentials are verified it is held and not read, and may have begun a large frame behind them.
+        if fed == Fed::All && *received + self.decoder.missing().unwrap_or(0) > MAX_UNAUTHENTICATED
+        {
+            let peer = self.stream.peer_addr().ok();
+            tracing::debug!(
+                ?peer,
+                "connection closed: more than {MAX_UNAUTHENTICATED} bytes before authentication"
+            );
+            return Fed::Broken;
+        }
         fed
     }
 
@@ -285,7 +329,13 @@ impl Conn {
 
     /// Whether bytes wait in the socket. One that cannot tell has none: it is no longer in order.
     pub(super) fn has_unread(&self) -> bool {
-        rustix::io::ioctl_fionread(&self.stream).is_ok_and(|bytes| bytes > 0)
+        self.has_decrypted()
+            || rustix::io::ioctl_fionread(&self.stream).is_ok_and(|bytes| bytes > 0)
+    }
+
+    /// Whether TLS has something for the next read, of which the reactor will not tell.
+    pub(super) fn has_decrypted(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.has_unread())
     }
 
     fn refuse(&self, error: &vela_codec::FrameError) {
@@ -294,5 +344,31 @@ impl Conn {
             peer = peer.as_deref().unwrap_or("unknown"),
             "connection closed: {error}"
         );
+    }
+}
+
+/// One read through TLS: what came of it, and the bytes of plaintext in `space`.
+fn read_tls(
+    tls: &mut TlsSession,
+    stream: &TcpStream,
+    scratch: &mut Scratch,
+    space: &mut [u8],
+) -> (Read, usize) {
+    match tls.read(stream, scratch, space) {
+        Ok(progress) => {
+            // Padding and empty records count against the connection's portion, too.
+            let work = progress.received.max(progress.plaintext);
+            match work >= space.len() || tls.has_unread() {
+                true => (Read::Full(work), progress.plaintext),
+                false => (Read::Short(work), progress.plaintext),
+            }
+        }
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+            (Read::Empty, 0)
+        }
+        Err(error) => {
+            tracing::debug!(peer = ?stream.peer_addr().ok(), "TLS connection ended: {error}");
+            (Read::End, 0)
+        }
     }
 }

@@ -16,6 +16,7 @@ use super::reactor::{Calls, Reactor, Ready, Token};
 use super::reading::{Intaken, Lingering};
 use super::trickle::Looks;
 use crate::invariant::{broken, invariant};
+use crate::tls::Scratch;
 use rustix::net::Shutdown;
 use slab::Slab;
 use std::mem;
@@ -79,6 +80,7 @@ pub(super) struct Core<E: CoreEngine, S> {
     writes: Vec<(u32, FileWrite)>,
     pub(super) memory: Memory,
     pub(super) cumulation: Cumulation,
+    pub(super) tls_scratch: Scratch,
     /// Connections that are there. Lists name some that have ended since, which is as it should be: they are passed over.
     pub(super) conns: Slab<Conn>,
     /// Connections that there were.
@@ -137,6 +139,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             storage,
             writes: Vec::new(),
             cumulation: Cumulation::new(memory.sizes(), memory.accounting().cloned()),
+            tls_scratch: Scratch::default(),
             memory,
             conns: Slab::new(),
             incarnations: 0,
@@ -292,20 +295,20 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         taken > 0
     }
 
-    fn accept(&mut self, accepted: Accepted, now: Now) {
+    fn accept(&mut self, mut accepted: Accepted, now: Now) {
         let id = self.engine.accept(accepted.peer, accepted.local, now);
+        if let Some(certificate) = accepted.tls.as_ref().and_then(|tls| tls.peer_certificate()) {
+            self.engine.peer_certificate(id, certificate);
+        }
+        accepted
+            .pending
+            .take_if(|_| self.engine.is_authenticated(id));
         let max_frame = self.engine.max_frame();
         self.incarnations = self.incarnations.wrapping_add(1);
         let place = self.conns.vacant_entry();
         let key = place.key();
         let token = Token::new(key, self.incarnations);
-        place.insert(Conn::new(
-            id,
-            token,
-            accepted.socket,
-            accepted.ticket,
-            max_frame,
-        ));
+        place.insert(Conn::new(id, token, accepted, max_frame));
         let slot = id.slot as usize;
         if self.by_slot.len() <= slot {
             self.by_slot.resize(slot + 1, None);
@@ -431,7 +434,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.release_inbound(key);
         if let Some(conn) = self.conns.try_remove(key) {
             // What the reactor has armed keeps the socket alive until something happens to it.
-            if conn.reading == Reading::Armed || conn.write_blocked {
+            if conn.reading == Reading::Armed || conn.write_blocked || conn.tls.is_some() {
                 conn.shutdown(Shutdown::Both);
             }
             self.post.connection_gone(self.id);

@@ -42,12 +42,23 @@ pub enum StartError {
     },
     /// Two ports are the same.
     #[error(
-        "brokerServicePort and webServicePort are both {port}: set --port or --web-port to another port; 0 takes any free one"
+        "{} and {} are both {port}: set {} or {} to another port; 0 takes any free one",
+        first.0, second.0, first.1, second.1
     )]
     SamePort {
         /// The port.
         port: u16,
+        /// Name and flag of one setting.
+        first: (&'static str, &'static str),
+        /// Those of the other.
+        second: (&'static str, &'static str),
     },
+    /// The settings of ports contradict each other.
+    #[error("{0}")]
+    Ports(&'static str),
+    /// Certificates, key or settings of TLS cannot be used.
+    #[error("{0}")]
+    Tls(String),
     /// A port cannot be listened on for another reason.
     #[error("cannot listen on {address} port {port} ({setting}): {cause}. {remedy}")]
     Listen {

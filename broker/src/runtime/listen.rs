@@ -4,10 +4,15 @@
 //! go to the core with the fewest connections, those of a core's own port to that core. No SO_REUSEPORT: with
 //! it a second broker would silently share the port, and few connections would be spread badly.
 
-use super::connection_limits::{ConnectionLimits, Limits};
+use super::connection_limits::{ConnectionLimits, Limits, Ticket};
 use super::contract::CoreId;
 use super::error::StartError;
+use super::handshakes::Handshakes;
 use super::post::{Accepted, Post};
+use super::unauthenticated::{Pending, Unauthenticated};
+use crate::config::Settings;
+use crate::invariant::broken;
+use crate::logging::Complaint;
 use bytes::BytesMut;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -24,8 +29,6 @@ use vela_proto::ServerError;
 const BACKLOG: i32 = 1024;
 /// How long the acceptor waits after it could not accept or hand on a socket.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Least time between two log lines about that.
-const QUIET: Duration = Duration::from_secs(10);
 
 /// The address of the setting `bindAddress`.
 ///
@@ -129,120 +132,194 @@ pub(super) fn listen(ip: IpAddr, port: u16) -> Result<TcpListener, StartError> {
 pub(super) struct Door {
     pub(super) listener: TcpListener,
     pub(super) core: Option<CoreId>,
+    pub(super) tls: bool,
 }
 
-/// Accepts and hands on, until `stop` becomes readable.
-///
-/// # Errors
-/// If waiting itself fails, which no running system does.
-pub(super) fn accept_until<M: Send + 'static>(
-    doors: &[Door],
-    post: &Post<M>,
-    limits: &dyn Fn() -> Limits,
-    stop: &UnixStream,
-) -> io::Result<()> {
-    let mut complaint = Complaint::default();
-    let connection_limits = Arc::new(ConnectionLimits::default());
-    loop {
-        let mut waits: Vec<PollFd<'_>> = vec![PollFd::new(stop, PollFlags::IN)];
-        waits.extend(
-            doors
-                .iter()
-                .map(|door| PollFd::new(&door.listener, PollFlags::IN)),
-        );
-        match poll(&mut waits, None) {
-            Ok(_) => {}
-            Err(rustix::io::Errno::INTR) => continue,
-            Err(error) => return Err(error.into()),
+/// What a connection passes between being accepted and getting to a core.
+pub(super) struct Acceptor<M> {
+    post: Arc<Post<M>>,
+    connection_limits: Arc<ConnectionLimits>,
+    pub(super) unauthenticated: Arc<Unauthenticated>,
+    authentication: bool,
+    handshakes: Option<Handshakes>,
+    complaint: Complaint,
+}
+
+impl<M: Send + 'static> Acceptor<M> {
+    pub(super) fn new(
+        post: Arc<Post<M>>,
+        settings: &Settings,
+        handshakes: Option<Handshakes>,
+    ) -> Self {
+        // Half of a limit of all connections stays for those that authenticate.
+        let ceiling = match settings.broker_max_connections {
+            0 => usize::MAX,
+            limit => usize::try_from(limit / 2).unwrap_or(usize::MAX),
+        };
+        Self {
+            post,
+            connection_limits: Arc::default(),
+            unauthenticated: Unauthenticated::new(settings, ceiling),
+            authentication: false,
+            handshakes,
+            complaint: Complaint::default(),
         }
-        let ready: Vec<bool> = waits
-            .iter()
-            .map(|wait| !wait.revents().is_empty())
-            .collect();
-        if ready.first() == Some(&true) {
-            return Ok(());
-        }
-        for (door, _) in doors
-            .iter()
-            .zip(ready.iter().skip(1))
-            .filter(|(_, ready)| **ready)
-        {
-            if !accept_some(
-                door,
-                post,
-                (&connection_limits, limits),
-                &mut complaint,
-                stop,
-            )? {
+    }
+
+    /// Accepts and hands on, until `stop` becomes readable.
+    ///
+    /// # Errors
+    /// If waiting itself fails, which no running system does.
+    pub(super) fn run(
+        mut self,
+        doors: &[Door],
+        limits: &dyn Fn() -> Limits,
+        stop: &UnixStream,
+    ) -> io::Result<()> {
+        loop {
+            let mut waits: Vec<PollFd<'_>> = vec![PollFd::new(stop, PollFlags::IN)];
+            waits.extend(
+                doors
+                    .iter()
+                    .map(|door| PollFd::new(&door.listener, PollFlags::IN)),
+            );
+            let timeout = self.unauthenticated.expire(Instant::now());
+            let timeout = timeout.and_then(|time| Timespec::try_from(time).ok());
+            match poll(&mut waits, timeout.as_ref()) {
+                Ok(_) => {}
+                Err(rustix::io::Errno::INTR) => continue,
+                Err(error) => return Err(error.into()),
+            }
+            let mut ready = waits.iter().map(|wait| !wait.revents().is_empty());
+            if ready.next() == Some(true) {
                 return Ok(());
+            }
+            for (door, ready) in doors.iter().zip(ready) {
+                if ready && !self.accept_some(door, limits, stop)? {
+                    return Ok(());
+                }
             }
         }
     }
-}
 
-/// Accepts what one door has, at most a backlog's worth. False: the end has come.
-fn accept_some<M: Send + 'static>(
-    door: &Door,
-    post: &Post<M>,
-    (connection_limits, limits): (&Arc<ConnectionLimits>, &dyn Fn() -> Limits),
-    complaint: &mut Complaint,
-    stop: &UnixStream,
-) -> io::Result<bool> {
-    for _ in 0..64 {
-        let (socket, peer) = match door.listener.accept() {
-            Ok(accepted) => accepted,
-            Err(error) => match error.kind() {
-                io::ErrorKind::WouldBlock => return Ok(true),
-                io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted => continue,
-                _ => {
-                    // Mostly: too many open files. The connection stays in the backlog.
-                    complaint.say(|| format!("cannot accept connections: {error}. If it is the limit of open files, raise it (`ulimit -n`)"));
-                    return pause(stop);
+    /// Accepts some of what one door has. False: the end has come.
+    fn accept_some(
+        &mut self,
+        door: &Door,
+        limits: &dyn Fn() -> Limits,
+        stop: &UnixStream,
+    ) -> io::Result<bool> {
+        let guarded = door.tls || self.authentication;
+        for _ in 0..64 {
+            if guarded && self.unauthenticated.is_congested() {
+                return pause(stop);
+            }
+            let (socket, peer) = match door.listener.accept() {
+                Ok(accepted) => accepted,
+                Err(error) => match error.kind() {
+                    io::ErrorKind::WouldBlock => return Ok(true),
+                    io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted => continue,
+                    _ => {
+                        // Mostly: too many open files. The connection stays in the backlog.
+                        let remedy = "If it is the limit of open files, raise it (`ulimit -n`)";
+                        self.complaint
+                            .say(|| format!("cannot accept connections: {error}. {remedy}"));
+                        return pause(stop);
+                    }
+                },
+            };
+            let ticket = match self.ticket(&socket, peer, limits()) {
+                Ok(ticket) => ticket,
+                Err(why) => {
+                    self.complaint
+                        .say(|| format!("connection of {peer} refused: {why}"));
+                    // Saying why over TLS would cost a handshake.
+                    if !door.tls {
+                        turn_away(socket);
+                    }
+                    continue;
                 }
-            },
-        };
-        let limits = limits();
+            };
+            let prepared = socket
+                .set_nonblocking(true)
+                .and_then(|()| socket.set_nodelay(true))
+                .and_then(|()| socket.local_addr());
+            // Only a socket that is gone again refuses these.
+            let Ok(local) = prepared else {
+                continue;
+            };
+            let socket = Arc::new(socket);
+            let accepted = Accepted {
+                pending: guarded.then(|| self.register(&socket, peer)),
+                socket,
+                peer,
+                local,
+                ticket,
+                tls: None,
+            };
+            if !self.hand_on(door, accepted, stop)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// A place among all connections, or why there is none.
+    fn ticket(
+        &self,
+        socket: &TcpStream,
+        peer: SocketAddr,
+        limits: Limits,
+    ) -> Result<Ticket, String> {
         let free = limits.descriptors;
         if free > 0 && u64::try_from(socket.as_raw_fd()).is_ok_and(|descriptor| descriptor >= free)
         {
-            complaint.say(|| format!("connection of {peer} refused: descriptors from {free} on are kept for the log. Raise the limit of open files (`ulimit -n`)"));
-            turn_away(socket);
-            continue;
+            return Err(format!(
+                "descriptors from {free} on are kept for the log. Raise the limit of open files (`ulimit -n`)"
+            ));
         }
-        let ticket = match connection_limits.admit(peer.ip(), limits) {
-            Ok(ticket) => ticket,
-            Err((limit, value)) => {
-                complaint.say(|| format!("connection of {peer} refused: {limit} is {value}"));
-                turn_away(socket);
-                continue;
+        let admitted = self.connection_limits.admit(peer.ip(), limits);
+        admitted.map_err(|(limit, value)| format!("{limit} is {value}"))
+    }
+
+    /// A place among the unauthenticated. Whichever thread has the socket by then sees an eviction as its end.
+    fn register(&self, socket: &Arc<TcpStream>, peer: SocketAddr) -> Pending {
+        let socket = Arc::downgrade(socket);
+        self.unauthenticated.admit(peer.ip(), move || {
+            if let Some(socket) = socket.upgrade() {
+                // It fails only if the peer has left already.
+                let _ = socket.shutdown(Shutdown::Both);
             }
-        };
-        let prepared = socket
-            .set_nonblocking(true)
-            .and_then(|()| socket.set_nodelay(true))
-            .and_then(|()| socket.local_addr());
-        // Only a socket that is gone again refuses these.
-        let Ok(local) = prepared else {
-            continue;
-        };
-        let mut accepted = Accepted {
-            socket,
-            peer,
-            local,
-            ticket,
-        };
+        })
+    }
+
+    /// Gives a connection to a core, by way of a handshake if its port has TLS. False: the end has come.
+    fn hand_on(
+        &mut self,
+        door: &Door,
+        mut accepted: Accepted,
+        stop: &UnixStream,
+    ) -> io::Result<bool> {
+        let post = &self.post;
+        if door.tls {
+            match &self.handshakes {
+                Some(handshakes) => handshakes.begin(accepted, Arc::clone(post)),
+                None => broken!("a TLS port is open without certificates"),
+            }
+            return Ok(true);
+        }
         while let Err(back) =
             post.send_socket(door.core.unwrap_or_else(|| post.least_loaded()), accepted)
         {
-            complaint
+            self.complaint
                 .say(|| "a core is too busy to take its new connections; they wait".to_owned());
             accepted = back;
             if !pause(stop)? {
                 return Ok(false);
             }
         }
+        Ok(true)
     }
-    Ok(true)
 }
 
 /// Says why before it hangs up, as Pulsar does: an ERROR without a request.
@@ -272,21 +349,6 @@ fn pause(stop: &UnixStream) -> io::Result<bool> {
         Ok(ready) => Ok(ready == 0),
         Err(rustix::io::Errno::INTR) => Ok(true),
         Err(error) => Err(error.into()),
-    }
-}
-
-/// Says the same thing not too often.
-#[derive(Debug, Default)]
-struct Complaint {
-    last: Option<Instant>,
-}
-
-impl Complaint {
-    fn say(&mut self, what: impl FnOnce() -> String) {
-        if self.last.is_none_or(|last| last.elapsed() >= QUIET) {
-            self.last = Some(Instant::now());
-            tracing::warn!("{}", what());
-        }
     }
 }
 

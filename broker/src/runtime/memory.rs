@@ -37,6 +37,9 @@ const FIRST_PART: usize = 128 * 1024;
 /// Frames up to these sizes have pools of their own, so that they never stand behind larger ones; and the parts of
 /// the whole, in eighths, that these are. The largest frames have the rest.
 const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
+/// The pool behind those, for connections that have not authenticated, so that nobody else waits for their frames. It
+/// has one more eighth.
+const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
 /// Waiting bytes up to which a connection that a rate holds is read on, so that what else it sends is found.
 const READ_AHEAD: usize = 64 * 1024;
 
@@ -144,8 +147,8 @@ pub(super) struct Memory {
     counted: Arc<dyn Accounting>,
     /// Connections that wait for the limiter.
     waiting: Vec<usize>,
-    /// Memory of unfinished frames, by their size: small, medium, large.
-    pools: [Budget<usize>; CLASSES.len() + 1],
+    /// Memory of unfinished frames, by their size: small, medium, large; and of those before authentication.
+    pools: [Budget<usize>; UNAUTHENTICATED_POOL + 1],
     /// Bytes of all of them together.
     share: u64,
     /// What this core's engine was last reported to hold.
@@ -209,7 +212,7 @@ impl Memory {
         let share = all / u64::from(self.cores.max(1));
         self.share = share;
         let rest = 8 - CLASSES.iter().map(|(_, part)| part).sum::<u64>();
-        let parts = CLASSES.iter().map(|(_, part)| *part).chain([rest]);
+        let parts = CLASSES.iter().map(|(_, part)| *part).chain([rest, 1]);
         for (pool, part) in self.pools.iter_mut().zip(parts) {
             pool.set_limit((share / 8 * part).max(2 * FIRST_PART as u64));
         }
@@ -225,7 +228,7 @@ impl Memory {
 
     /// Whether whatever frame comes next is admitted at once.
     fn is_roomy(&self) -> bool {
-        self.pools.iter().all(|pool| {
+        self.pools.iter().take(UNAUTHENTICATED_POOL).all(|pool| {
             pool.waiting() == 0 && pool.used().saturating_add(FIRST_PART as u64) <= pool.limit()
         })
     }
@@ -255,13 +258,16 @@ impl Memory {
     ///
     /// A frame is admitted in two parts, the second of which is all the rest: whoever has it waits for nobody, and
     /// while all others wait a pool is overdrawn by no more than one frame.
-    fn admit(&mut self, key: usize, inbound: &mut Inbound, total: usize, capacity: usize) -> bool {
+    fn admit(&mut self, key: usize, conn: &mut Conn, total: usize, capacity: usize) -> bool {
         let wanted = match capacity {
             first if first <= FIRST_PART => FIRST_PART.min(total),
             _ => total,
         };
-        let mut claim = inbound.claim.unwrap_or_else(|| Claim {
-            pool: CLASSES.partition_point(|(largest, _)| *largest < total),
+        let mut claim = conn.inbound.claim.unwrap_or_else(|| Claim {
+            pool: match conn.unauthenticated {
+                Some(_) => UNAUTHENTICATED_POOL,
+                None => CLASSES.partition_point(|(largest, _)| *largest < total),
+            },
             bytes: 0,
             granted: true,
         });
@@ -273,7 +279,7 @@ impl Memory {
             }
             claim.bytes = wanted;
         }
-        inbound.claim = Some(claim);
+        conn.inbound.claim = Some(claim);
         claim.granted
     }
 }
@@ -363,9 +369,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let (capacity, source) = if tight || missing >= IN_PLACE_MIN {
                 (capacity, Source::Frame)
             } else {
-                (total, Source::Buffer(self.memory.buffer_limit(free)))
+                (total, Source::Buffer(self.memory.buffer_limit(conn, free)))
             };
-            if capacity <= free || self.memory.admit(key, &mut conn.inbound, total, capacity) {
+            if capacity <= free || self.memory.admit(key, conn, total, capacity) {
                 return Some(source);
             }
             // One more that waits may mean that all do, and then the first of them goes on.
@@ -375,7 +381,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 self.memory.waiting.push(key);
             }
         } else {
-            return Some(Source::Buffer(self.memory.buffer_limit(free)));
+            return Some(Source::Buffer(self.memory.buffer_limit(conn, free)));
         }
         let conn = self.conns.get_mut(key)?;
         if !std::mem::replace(&mut conn.inbound.held, true) {
@@ -406,7 +412,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         match (conn.decoder.announced(), conn.decoder.next_capacity()) {
             (Some(total), Some(_)) if capacity > free => {
                 // Bytes that are here already. Where nothing is left of the pool, no more are read until there is.
-                self.memory.admit(key, &mut conn.inbound, total, capacity);
+                self.memory.admit(key, conn, total, capacity);
             }
             (_, None) => self.give_back(key),
             _ => {}
@@ -501,9 +507,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
 impl Memory {
     /// Bytes to read at once into the core's buffer.
-    fn buffer_limit(&self, free: usize) -> usize {
+    fn buffer_limit(&self, conn: &Conn, free: usize) -> usize {
         // Half, for the root of an unfinished frame is up to twice as large as what came of it.
-        if self.is_roomy() {
+        if conn.unauthenticated.is_none() && self.is_roomy() {
             usize::MAX
         } else {
             free / 2

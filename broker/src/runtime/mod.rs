@@ -12,6 +12,7 @@ mod dynamic;
 mod error;
 mod executor;
 mod grace;
+mod handshakes;
 mod listen;
 mod memory;
 mod pace;
@@ -26,6 +27,7 @@ mod reading;
 mod shards;
 mod start;
 mod trickle;
+mod unauthenticated;
 mod volume;
 mod watchdog;
 mod web;
@@ -35,6 +37,8 @@ pub use error::StartError;
 pub(crate) use preflight::connection_descriptors;
 pub use rates::RateTable;
 pub use start::run;
+pub use unauthenticated::UnauthenticatedCounts;
+pub(crate) use unauthenticated::{Pending, TIMEOUT as HANDSHAKE_TIMEOUT, Unauthenticated};
 
 #[cfg(test)]
 mod tests;

@@ -44,6 +44,11 @@ impl Portion {
         (self.read, self.frames) = (bytes, 0);
     }
 
+    /// Bytes of the read that is being decoded.
+    pub(super) fn just_read(&self) -> usize {
+        self.read
+    }
+
     /// A frame was decoded.
     pub(super) fn frame(&mut self) {
         self.frames += 1;

@@ -1,154 +1,241 @@
 //! The ports the broker listens on: bound before the log is read, open when all is ready.
 
+use super::contract::CoreId;
 use super::error::StartError;
-use super::listen::{self, Door};
+use super::listen::{self, Door, Setting};
+use crate::admin::{Place, WebPort};
 use crate::config::{CorePorts, Settings};
-use crate::engine::listeners::{Endpoint, HTTP, Listeners, PULSAR};
+use crate::engine::ServiceAddress;
+use crate::engine::listeners::{HTTP, HTTPS, Listeners, PULSAR, PULSAR_TLS, url};
+use crate::tls::Tls;
 use socket2::Socket;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+const BINARY: Setting = ("brokerServicePort", "--port");
+const WEB: Setting = ("webServicePort", "--web-port");
+const BINARY_TLS: Setting = ("brokerServicePortTls", "--port-tls");
+const WEB_TLS: Setting = ("webServicePortTls", "--web-port-tls");
+const CORE: Setting = ("corePorts", "--core-ports");
+const OTHER: Setting = ("bindAddresses", "--bind-addresses");
 
 /// Ports that are bound and not open yet.
 pub(super) struct Ports {
-    shared: Socket,
-    /// Of all cores.
-    pub(super) shared_port: u16,
-    web: Socket,
-    /// Of HTTP.
-    pub(super) web_port: u16,
-    cores: Vec<Socket>,
-    /// One of each core, if they have any.
-    pub(super) core_ports: Vec<u16>,
-    ip: IpAddr,
-    /// Those of `bindAddresses`.
-    others: Vec<Other>,
+    ports: Vec<Port>,
+    listeners: Listeners,
+    advertised: Option<String>,
+    /// The certificates, if any port has TLS.
+    pub(super) tls: Option<Arc<Tls>>,
 }
 
-/// A port that stands for a listener.
-struct Other {
+struct Port {
     socket: Socket,
     ip: IpAddr,
-    port: u16,
-    endpoint: Endpoint,
+    number: u16,
+    scheme: &'static str,
+    setting: Setting,
+    purpose: Purpose,
 }
 
-const SHARED: (&str, &str) = ("brokerServicePort", "--port");
-const WEB: (&str, &str) = ("webServicePort", "--web-port");
-const CORE: (&str, &str) = ("corePorts", "--core-ports");
-const OTHER: (&str, &str) = ("bindAddresses", "--bind-addresses");
+/// Whom a port is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// Clients of the internal listener.
+    Shared,
+    /// Clients of one core's topics.
+    Core(CoreId),
+    /// Clients of another listener.
+    Listener,
+}
 
 impl Ports {
-    /// Binds all of them.
+    /// Binds all of them, and reads the certificates.
     ///
     /// # Errors
-    /// [`StartError`] if one is taken or cannot be had.
+    /// [`StartError`] if one is taken or cannot be had, or the settings contradict each other.
     pub(super) fn bind(settings: &Settings, ip: IpAddr, cores: u16) -> Result<Self, StartError> {
-        let (port, web) = (settings.broker_service_port, settings.web_service_port);
-        if port == web && port != 0 {
-            return Err(StartError::SamePort { port });
-        }
-        let (shared, shared_port) = listen::bind(ip, settings.broker_service_port, SHARED)?;
-        let (web, web_port) = listen::bind(ip, settings.web_service_port, WEB)?;
         let mut ports = Self {
-            shared,
-            shared_port,
-            web,
-            web_port,
-            cores: Vec::new(),
-            core_ports: Vec::new(),
-            ip,
-            others: Vec::new(),
+            ports: Vec::new(),
+            listeners: Listeners {
+                endpoints: settings.advertised_listeners.0.clone(),
+                internal: internal(settings).to_owned(),
+                ports: Vec::new(),
+            },
+            advertised: settings.advertised_address.clone(),
+            tls: None,
         };
+        for (number, scheme, setting) in main_ports(settings)? {
+            ports.add((ip, number), scheme, setting, Purpose::Shared)?;
+        }
         if let CorePorts::From(first) = settings.core_ports {
             for core in 0..cores {
-                let wanted = match first {
+                let number = match first {
                     0 => 0,
                     first => first
                         .checked_add(core)
                         .ok_or(StartError::CorePorts { first, cores })?,
                 };
-                let (socket, port) = listen::bind(ip, wanted, CORE)?;
-                ports.cores.push(socket);
-                ports.core_ports.push(port);
+                ports.add((ip, number), PULSAR, CORE, Purpose::Core(core))?;
             }
         }
-        let listeners = ports.listeners(settings);
         for endpoint in &settings.bind_addresses.0 {
-            ports.others.push(Other::bind(endpoint, &listeners)?);
+            let listener = endpoint.listener.clone();
+            if ports.listeners.find(&listener, 0).is_err() {
+                let endpoint = endpoint.to_string();
+                return Err(StartError::Listener { endpoint, listener });
+            }
+            let purpose = match listener == ports.listeners.internal {
+                true => Purpose::Shared,
+                false => Purpose::Listener,
+            };
+            let at = (listen::address(&endpoint.host)?, endpoint.port);
+            let number = ports.add(at, endpoint.scheme, OTHER, purpose)?;
+            ports.listeners.ports.push((number, listener));
         }
-        Ok(ports)
+        if ports
+            .ports
+            .iter()
+            .any(|port| matches!(port.scheme, PULSAR_TLS | HTTPS))
+        {
+            ports.tls = Some(Arc::new(Tls::load(settings).map_err(StartError::Tls)?));
+        }
+        match ports.contradiction(settings) {
+            Some(text) => Err(StartError::Ports(text)),
+            None => Ok(ports),
+        }
     }
 
-    /// What is known of listeners.
-    pub(super) fn listeners(&self, settings: &Settings) -> Listeners {
-        let others = self.others.iter();
-        Listeners {
-            endpoints: settings.advertised_listeners.0.clone(),
-            internal: internal(settings).to_owned(),
-            ports: others
-                .map(|other| (other.port, other.endpoint.listener.clone()))
-                .collect(),
+    fn add(
+        &mut self,
+        (ip, number): (IpAddr, u16),
+        scheme: &'static str,
+        setting: Setting,
+        purpose: Purpose,
+    ) -> Result<u16, StartError> {
+        let (socket, number) = listen::bind(ip, number, setting)?;
+        self.ports.push(Port {
+            socket,
+            ip,
+            number,
+            scheme,
+            setting,
+            purpose,
+        });
+        Ok(number)
+    }
+
+    fn contradiction(&self, settings: &Settings) -> Option<&'static str> {
+        if self.shared(PULSAR).or(self.shared(PULSAR_TLS)).is_none() {
+            Some("brokerServicePort and brokerServicePortTls are both off: set one of them")
+        } else if self.shared(HTTP).or(self.shared(HTTPS)).is_none() {
+            Some("webServicePort and webServicePortTls are both off: set one of them")
+        } else if settings.broker_service_port.is_none() && settings.core_ports != CorePorts::Off {
+            Some(
+                "brokerServicePort is off, but corePorts would open ports without TLS: turn corePorts off",
+            )
+        } else if settings.tls_enabled && self.tls.is_none() {
+            Some(
+                "tlsEnabled is true, but no port has TLS: set brokerServicePortTls and webServicePortTls",
+            )
+        } else {
+            None
         }
     }
 
-    /// Opens the ports of HTTP.
-    pub(super) fn web(&self) -> Result<Vec<TcpListener>, StartError> {
-        let others = self.others.iter();
-        let others = others.filter(|other| other.endpoint.scheme == HTTP);
-        let others = others.map(|other| (&other.socket, other.ip, other.port, OTHER));
-        let open = |(socket, ip, port, setting): (&Socket, IpAddr, u16, _)| {
-            let socket = socket.try_clone().map_err(|cause| StartError::System {
-                what: "cannot open the web port",
-                cause,
-            })?;
-            listen::open(socket, ip, port, setting)
+    fn shared(&self, scheme: &str) -> Option<&Port> {
+        let mut ports = self.ports.iter();
+        ports.find(|port| port.scheme == scheme && port.purpose == Purpose::Shared)
+    }
+
+    /// What lookups answer with: those of the binary protocol, and those of HTTP.
+    pub(super) fn lookups(&self, cores: u16, shards: u32) -> (ServiceAddress, Place) {
+        let number = |scheme| self.shared(scheme).map_or(0, |port| port.number);
+        let of_cores = self
+            .ports
+            .iter()
+            .filter(|port| matches!(port.purpose, Purpose::Core(_)));
+        let service = ServiceAddress {
+            advertised: self.advertised.clone(),
+            port: number(PULSAR),
+            port_tls: number(PULSAR_TLS),
+            core_ports: of_cores.map(|port| port.number).collect(),
+            listeners: Arc::new(self.listeners.clone()),
         };
-        [(&self.web, self.ip, self.web_port, WEB)]
+        let place = Place {
+            cores,
+            shards,
+            advertised: self.advertised.clone(),
+            port: service.port,
+            port_tls: service.port_tls,
+            web_port: number(HTTP),
+            web_port_tls: number(HTTPS),
+            core_ports: service.core_ports.clone(),
+            listeners: Arc::clone(&service.listeners),
+        };
+        (service, place)
+    }
+
+    /// Listens on all: the ports of the binary protocol, and those of HTTP.
+    pub(super) fn open(self) -> Result<(Vec<Door>, Vec<WebPort>), StartError> {
+        let (mut doors, mut web) = (Vec::new(), Vec::new());
+        for port in self.ports {
+            let listener = listen::open(port.socket, port.ip, port.number, port.setting)?;
+            if matches!(port.scheme, HTTP | HTTPS) {
+                let tls = self.tls.clone().filter(|_| port.scheme == HTTPS);
+                web.push(WebPort { listener, tls });
+            } else {
+                let core = match port.purpose {
+                    Purpose::Core(core) => Some(core),
+                    Purpose::Shared | Purpose::Listener => None,
+                };
+                let tls = port.scheme == PULSAR_TLS;
+                doors.push(Door {
+                    listener,
+                    core,
+                    tls,
+                });
+            }
+        }
+        Ok((doors, web))
+    }
+
+    /// What a client is told: a URL for each scheme that is served, those without TLS first.
+    pub(super) fn addresses(&self) -> String {
+        let urls = [PULSAR, HTTP, PULSAR_TLS, HTTPS]
             .into_iter()
-            .chain(others)
-            .map(open)
-            .collect()
+            .filter_map(|scheme| {
+                let port = self.shared(scheme)?;
+                let host = match &self.advertised {
+                    Some(host) => host.clone(),
+                    None if port.ip.is_unspecified() => "localhost".to_owned(),
+                    None => port.ip.to_string(),
+                };
+                url(scheme, &host, port.number)
+            });
+        urls.collect::<Vec<_>>().join(" ")
     }
+}
 
-    /// Opens those of the binary protocol.
-    pub(super) fn open(self) -> Result<Vec<Door>, StartError> {
-        let mut doors = vec![Door {
-            listener: listen::open(self.shared, self.ip, self.shared_port, SHARED)?,
-            core: None,
-        }];
-        for ((core, socket), port) in (0..).zip(self.cores).zip(self.core_ports) {
-            doors.push(Door {
-                listener: listen::open(socket, self.ip, port, CORE)?,
-                core: Some(core),
+/// The ports that have a setting of their own and are not off.
+fn main_ports(settings: &Settings) -> Result<Vec<(u16, &'static str, Setting)>, StartError> {
+    let mut ports: Vec<(u16, &str, Setting)> = Vec::new();
+    for (port, scheme, second) in [
+        (settings.broker_service_port, PULSAR, BINARY),
+        (settings.web_service_port, HTTP, WEB),
+        (settings.broker_service_port_tls, PULSAR_TLS, BINARY_TLS),
+        (settings.web_service_port_tls, HTTPS, WEB_TLS),
+    ] {
+        let Some(port) = port else { continue };
+        if let Some(&(_, _, first)) = ports.iter().find(|other| port != 0 && other.0 == port) {
+            return Err(StartError::SamePort {
+                port,
+                first,
+                second,
             });
         }
-        let others = self.others.into_iter();
-        for other in others.filter(|other| other.endpoint.scheme == PULSAR) {
-            doors.push(Door {
-                listener: listen::open(other.socket, other.ip, other.port, OTHER)?,
-                core: None,
-            });
-        }
-        Ok(doors)
+        ports.push((port, scheme, second));
     }
-
-    /// What a client is told: the URLs of both ports.
-    pub(super) fn addresses(&self, settings: &Settings) -> String {
-        let host = match &settings.advertised_address {
-            Some(host) => host.clone(),
-            None if self.ip.is_unspecified() => "localhost".to_owned(),
-            None => self.ip.to_string(),
-        };
-        let at = |port| match host.parse::<IpAddr>() {
-            // With the brackets that an IPv6 address has in a URL.
-            Ok(ip) => SocketAddr::new(ip, port).to_string(),
-            Err(_) => format!("{host}:{port}"),
-        };
-        format!(
-            "pulsar://{} http://{}",
-            at(self.shared_port),
-            at(self.web_port)
-        )
-    }
+    Ok(ports)
 }
 
 /// The listener of clients that name none.
@@ -157,24 +244,5 @@ fn internal(settings: &Settings) -> &str {
     match &settings.internal_listener_name {
         Some(name) => name,
         None => first.map_or("internal", |first| &first.listener),
-    }
-}
-
-impl Other {
-    fn bind(endpoint: &Endpoint, listeners: &Listeners) -> Result<Self, StartError> {
-        if listeners.find(&endpoint.listener, 0).is_err() {
-            return Err(StartError::Listener {
-                endpoint: endpoint.to_string(),
-                listener: endpoint.listener.clone(),
-            });
-        }
-        let ip = listen::address(&endpoint.host)?;
-        let (socket, port) = listen::bind(ip, endpoint.port, OTHER)?;
-        Ok(Self {
-            socket,
-            ip,
-            port,
-            endpoint: endpoint.clone(),
-        })
     }
 }

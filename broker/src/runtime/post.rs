@@ -10,11 +10,13 @@
 
 use super::connection_limits::Ticket;
 use super::contract::CoreId;
+use super::unauthenticated;
 use crate::invariant::{broken, invariant};
+use crate::tls::TlsSession;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use vela_limiter::Pending;
 
@@ -26,10 +28,14 @@ const SOCKETS: usize = 1024;
 /// A socket that was accepted for a core.
 #[derive(Debug)]
 pub(super) struct Accepted {
-    pub(super) socket: TcpStream,
+    pub(super) socket: Arc<TcpStream>,
     pub(super) peer: SocketAddr,
     pub(super) local: SocketAddr,
     pub(super) ticket: Ticket,
+    /// Its place among the unauthenticated, where there is TLS or authentication.
+    pub(super) pending: Option<unauthenticated::Pending>,
+    /// Set by a completed handshake.
+    pub(super) tls: Option<Box<TlsSession>>,
 }
 
 /// One core as the others see it.

@@ -92,7 +92,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
             // Until it turns out otherwise: who is asked whether it may be read may wake it at once.
             conn.reading = Reading::Held;
-            if conn.much {
+            if conn.much || conn.tls.is_some() {
                 self.read_alone(key, fair, now);
                 continue;
             }
@@ -174,7 +174,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// it is gone.
     pub(super) fn take_in(&mut self, key: usize, source: Source, now: Now) -> Option<Read> {
         let conn = self.conns.get_mut(key)?;
-        let read = conn.read(&mut self.cumulation, source);
+        let read = conn.read(&mut self.cumulation, &mut self.tls_scratch, source);
         match read {
             Read::Short(_) | Read::Full(_) => {
                 conn.inbound.moved(now);
@@ -268,6 +268,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             return;
         }
         conn.drop_inbound();
+        if let Some(mut tls) = conn.tls.take() {
+            // A peer that has left or does not read goes without close_notify.
+            let _ = tls.close(&*conn.stream);
+        }
         if !conn.shutdown(Shutdown::Write) {
             return self.forget(key);
         }

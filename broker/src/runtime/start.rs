@@ -7,7 +7,8 @@ use super::disk::{Disk, MetaEnd, ShardIo, SharedMeta};
 use super::dynamic::{Dynamic, Targets, buffer_budget, publish_buffer};
 use super::error::StartError;
 use super::grace;
-use super::listen::{self, Door};
+use super::handshakes::Handshakes;
+use super::listen::{self, Acceptor, Door};
 use super::memory::Intake;
 use super::ports::Ports;
 use super::post::Post;
@@ -16,7 +17,7 @@ use super::rates::RateTable;
 use super::shards::{OpenShard, core_of, open_shards, reserve_ids};
 use super::volume::Volume;
 use super::web::Web;
-use crate::admin::{self, Place};
+use crate::admin;
 use crate::config::{self, Settings, Switch};
 use crate::engine::{self, Engine, EngineConfig, Message, Metadata, ServiceAddress, SharedRates};
 use crate::store::file::FileWal;
@@ -46,7 +47,7 @@ const META_REQUESTS: usize = 1024;
 /// Runs the broker until SIGTERM, SIGINT or SIGHUP. True: it ended cleanly.
 ///
 /// Prints one line on standard output when it takes connections:
-/// `vela is ready: pulsar://HOST:PORT http://HOST:WEBPORT`.
+/// `vela is ready: pulsar://HOST:PORT http://HOST:WEBPORT`, and the URLs with TLS behind them.
 ///
 /// # Errors
 /// [`StartError`] if it cannot start; nothing is left running then.
@@ -88,13 +89,12 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
         clock: Clock::start(),
         intake: Arc::clone(&intake),
     };
-    let service = ServiceAddress {
-        advertised: settings.advertised_address.clone(),
-        port: ports.shared_port,
-        core_ports: ports.core_ports.clone(),
-        listeners: Arc::new(ports.listeners(settings)),
-    };
-    let listeners = Arc::clone(&service.listeners);
+    let (service, place) = ports.lookups(cores, data.shards());
+    let acceptor = Acceptor::new(
+        Arc::clone(&post),
+        settings,
+        handshakes(&ports, &intake, cores)?,
+    );
     let targets = Targets::new(Arc::clone(&intake.limiter), cores, settings);
     dynamic.follow(Box::new(targets));
     let wakes = wakes(&post);
@@ -113,17 +113,11 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
         intake,
         dynamic: Arc::clone(&dynamic),
         meta,
-        place: Place {
-            cores,
-            shards: data.shards(),
-            advertised: settings.advertised_address.clone(),
-            port: ports.shared_port,
-            web_port: ports.web_port,
-            core_ports: ports.core_ports.clone(),
-            listeners,
-        },
+        place,
+        tls: ports.tls.clone(),
+        unauthenticated: Arc::clone(&acceptor.unauthenticated),
     };
-    let opened = open_doors(ports, settings, Arc::new(web));
+    let opened = open_doors(ports, Arc::new(web));
     let (web, doors, addresses) = match opened {
         Ok(opened) => opened,
         Err(error) => {
@@ -151,7 +145,7 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
             descriptors: preflight::connection_descriptors(shards),
         }
     };
-    let accepting = listen::accept_until(&doors, &post, &limits, &stop);
+    let accepting = acceptor.run(&doors, &limits, &stop);
     if let Err(error) = &accepting {
         tracing::error!("cannot wait for connections any more: {error}");
     }
@@ -166,18 +160,36 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
     Ok(clean && accepting.is_ok())
 }
 
+/// The threads for TLS handshakes, if any port has TLS.
+fn handshakes(
+    ports: &Ports,
+    intake: &Intake,
+    cores: u16,
+) -> Result<Option<Handshakes>, StartError> {
+    let start = |tls| Handshakes::start(tls, Arc::clone(&intake.limiter), cores);
+    ports
+        .tls
+        .clone()
+        .map(start)
+        .transpose()
+        .map_err(|cause| StartError::System {
+            what: "cannot start the threads for TLS handshakes",
+            cause,
+        })
+}
+
 /// Starts HTTP and listens on all ports.
 fn open_doors(
     ports: Ports,
-    settings: &Settings,
     web: Arc<Web>,
 ) -> Result<(admin::Server, Vec<Door>, String), StartError> {
-    let web = admin::start(ports.web()?, web).map_err(|cause| StartError::System {
+    let addresses = ports.addresses();
+    let (doors, web_ports) = ports.open()?;
+    let web = admin::start(web_ports, web).map_err(|cause| StartError::System {
         what: "cannot start the HTTP server",
         cause,
     })?;
-    let addresses = ports.addresses(settings);
-    Ok((web, ports.open()?, addresses))
+    Ok((web, doors, addresses))
 }
 
 /// The socket that becomes readable when the process is asked to end.

@@ -70,10 +70,17 @@ impl Conn {
 
     /// Sets for how many bytes the kernel waits, after a read and what came of it.
     fn settle_low_water(&mut self, read: Read) {
+        // A part of what the frame misses may be here already, in an incomplete TLS record.
+        let missing = || {
+            self.tls
+                .as_ref()
+                .and_then(|tls| tls.missing())
+                .or(self.decoder.missing())
+        };
         let missing = match read {
-            Read::Short(n) if n < TINY => self.decoder.missing(),
-            // A read that finds nothing says nothing.
-            Read::Empty => return,
+            Read::Short(n) if n < TINY => missing(),
+            // A read that finds nothing says nothing, unless the one before it brought what the kernel waits for.
+            Read::Empty if !self.trickles() || missing() >= Some(self.trickle.low_water) => return,
             _ => None,
         };
         self.trickle.tiny = match missing {
@@ -154,6 +161,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             if !matches!(read, Read::Full(_)) {
                 return;
             }
+        }
+        if let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.has_decrypted()) {
+            conn.reading = Reading::Due;
+            self.due.push(key);
         }
     }
 }

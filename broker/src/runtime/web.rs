@@ -5,11 +5,13 @@ use super::disk::SharedMeta;
 use super::dynamic::Dynamic;
 use super::memory::Intake;
 use super::post::Post;
+use super::unauthenticated::Unauthenticated;
 use crate::admin::{Broker, Configuration, CoreSample, MemorySample, Place, Sample};
 use crate::engine::admin::{Asker, Request};
 use crate::engine::message::CoreId;
 use crate::engine::{Message, ToCore};
 use crate::store::meta::{MetaError, MetaRequest, MetaResult};
+use crate::tls::Tls;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use vela_limiter::Holder;
@@ -24,6 +26,8 @@ pub(super) struct Web {
     /// Weak: the store closes with the last core, not with a connection of HTTP.
     pub(super) meta: Weak<SharedMeta>,
     pub(super) place: Place,
+    pub(super) tls: Option<Arc<Tls>>,
+    pub(super) unauthenticated: Arc<Unauthenticated>,
 }
 
 impl Broker for Web {
@@ -31,6 +35,8 @@ impl Broker for Web {
         Sample {
             ready: self.ready.load(Ordering::Acquire),
             memory: memory_sample(&self.intake),
+            tls: self.tls.as_deref().map(Tls::counts).unwrap_or_default(),
+            unauthenticated: self.unauthenticated.counts(),
             cores: (0..)
                 .zip(&self.figures)
                 .map(|(core, figures)| {

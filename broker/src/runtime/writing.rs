@@ -4,9 +4,11 @@ use super::conn::Conn;
 use super::contract::{ConnId, CoreEngine, Now, Output, Storage};
 use super::core::Core;
 use super::reactor::{Calls, SLOT};
+use crate::tls::{Scratch, TlsSession};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags};
-use std::io::IoSlice;
+use std::io::{self, IoSlice};
+use std::net::TcpStream;
 
 /// Bytes one connection may send before others get their turn.
 const SEND_BUDGET: usize = 1024 * 1024;
@@ -41,49 +43,72 @@ fn gather(output: &impl Output, slot: &mut [u8]) -> usize {
     if at == output.queued() { at } else { 0 }
 }
 
-/// Sends what a connection has, in as few calls as its pieces allow.
-fn send<E: CoreEngine>(conn: &Conn, engine: &mut E, now: Now) -> Sent {
-    let Some(id) = conn.id else {
+/// Sends what a connection has, and tells the engine.
+fn send<E: CoreEngine>(conn: &mut Conn, engine: &mut E, scratch: &mut Scratch, now: Now) -> Sent {
+    let Some((id, output)) = conn.id.and_then(|id| Some((id, engine.output(id)?))) else {
         return Sent::End;
     };
-    let (mut total, mut outcome) = (0, Sent::More);
-    while total < SEND_BUDGET {
-        let Some(output) = engine.output(id) else {
-            outcome = Sent::End;
-            break;
-        };
+    let mut total = 0;
+    let outcome = match &mut conn.tls {
+        Some(tls) => send_tls(tls, &conn.stream, scratch, output, &mut total),
+        None => send_plain(&conn.stream, output, &mut total),
+    };
+    if total > 0 {
+        engine.sent(id, now);
+    }
+    outcome.unwrap_or_else(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => Sent::Blocked,
+        _ => Sent::End,
+    })
+}
+
+/// Sends in as few calls as the pieces of the output allow, and adds the bytes to `total`.
+fn send_plain(stream: &TcpStream, output: &mut impl Output, total: &mut usize) -> io::Result<Sent> {
+    while *total < SEND_BUDGET {
         let mut slices = [IoSlice::new(&[]); SLICES];
         let count = output.io_slices(&mut slices);
         if count == 0 {
-            outcome = Sent::All;
-            break;
+            return Ok(Sent::All);
         }
         match rustix::net::sendmsg(
-            &conn.stream,
+            stream,
             slices.get(..count).unwrap_or_default(),
             &mut SendAncillaryBuffer::default(),
             SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
         ) {
             Ok(n) if n > 0 => {
                 output.consume(n);
-                total += n;
+                *total += n;
             }
             // Nothing taken and no reason given: as if there were no room.
-            Ok(_) | Err(Errno::AGAIN) => {
-                outcome = Sent::Blocked;
-                break;
-            }
+            Ok(_) => return Ok(Sent::Blocked),
             Err(Errno::INTR) => {}
-            Err(_) => {
-                outcome = Sent::End;
-                break;
-            }
+            Err(error) => return Err(error.into()),
         }
     }
-    if total > 0 {
-        engine.sent(id, now);
+    Ok(Sent::More)
+}
+
+/// The same through TLS. Output counts as sent once it is encrypted.
+fn send_tls(
+    tls: &mut TlsSession,
+    stream: &TcpStream,
+    scratch: &mut Scratch,
+    output: &mut impl Output,
+    total: &mut usize,
+) -> io::Result<Sent> {
+    *total += tls.flush(stream)?;
+    while !tls.wants_write() {
+        let mut slices = [IoSlice::new(&[]); SLICES];
+        let taken = match output.io_slices(&mut slices) {
+            0 => return Ok(Sent::All),
+            _ if *total >= SEND_BUDGET => return Ok(Sent::More),
+            count => tls.write(stream, scratch, slices.get(..count).unwrap_or_default())?,
+        };
+        output.consume(taken);
+        *total += taken;
     }
-    outcome
+    Ok(Sent::Blocked)
 }
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
@@ -104,6 +129,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 continue;
             };
             match output.queued() {
+                // Records may wait although the engine has nothing more.
+                _ if conn.tls.is_some() => self.flush(key, now),
                 0 => {}
                 1..=SLOT => {
                     conn.sending = true;
@@ -160,7 +187,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let Some(conn) = self.conns.get_mut(key).filter(|conn| !conn.write_blocked) else {
             return;
         };
-        match send(conn, &mut self.engine, now) {
+        match send(conn, &mut self.engine, &mut self.tls_scratch, now) {
             Sent::All => {}
             Sent::More => {
                 if let Some(id) = conn.id {

@@ -1,6 +1,7 @@
 //! Prometheus text: what cores, memory and topics count. Names are Apache Pulsar's where Pulsar has the metric; others begin with `vela_`.
 
 mod families;
+mod handshakes;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -412,6 +413,7 @@ impl Metrics {
                 counter!(HOLDS, "reason" => reason.name()).absolute(holds);
                 counter!(RELEASES, "reason" => reason.name()).absolute(releases);
             }
+            handshakes::record(sample);
             counter!(BROKEN).absolute(invariant::broken_total());
             for (operation, times) in operations(sample) {
                 counter!(OPERATIONS, "cluster" => self.cluster.clone(), OPERATION => operation)

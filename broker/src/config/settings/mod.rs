@@ -10,6 +10,8 @@ mod network;
 #[macro_use]
 mod subscriptions;
 #[macro_use]
+mod tls;
+#[macro_use]
 mod topics;
 
 use vela_limiter::Mode;
@@ -70,6 +72,7 @@ macro_rules! settings {
 
 settings! {[
     network
+    tls
     topics
     subscriptions
     authorization

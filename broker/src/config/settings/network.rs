@@ -1,12 +1,12 @@
 //! Settings of ports, HTTP and connections.
 
 macro_rules! network { ($($before:tt)*) => { settings! { $($before)*
-    /// Port of the binary protocol. 0 takes any free port.
-    broker_service_port: u16 = 6650,
+    /// Port of the binary protocol. 0 takes any free port. off: none, only brokerServicePortTls.
+    broker_service_port: Option<u16> = Some(6650),
     "brokerServicePort" in 0..=65535 aka "port";
 
-    /// Port of HTTP: admin API and metrics. 0 takes any free port.
-    web_service_port: u16 = 8080,
+    /// Port of HTTP: admin API and metrics. 0 takes any free port. off: none, only webServicePortTls.
+    web_service_port: Option<u16> = Some(8080),
     "webServicePort" in 0..=65535 aka "web-port";
 
     /// HTTP connections that are served at once. Further ones wait to be accepted.
@@ -41,7 +41,7 @@ macro_rules! network { ($($before:tt)*) => { settings! { $($before)*
     expose_producer_level_metrics_in_prometheus: bool = false,
     "exposeProducerLevelMetricsInPrometheus", dynamic;
 
-    /// Address that both ports listen on.
+    /// Address that all ports listen on.
     bind_address: String = "0.0.0.0".to_owned(),
     "bindAddress" aka "bind";
 

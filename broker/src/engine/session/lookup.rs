@@ -6,7 +6,7 @@ use super::{Session, Sessions};
 use crate::engine::TOO_MANY;
 use crate::engine::context::{Context, MetadataRequest};
 use crate::engine::layout::ordinary;
-use crate::engine::listeners::{PULSAR, PULSAR_TLS};
+use crate::engine::listeners::{PULSAR, PULSAR_TLS, url};
 use crate::engine::message::{Question, ToTopics, TopicExists};
 use crate::engine::metadata::{Metadata, PartitionCheck, may_be_partitioned};
 use crate::engine::name::TopicName;
@@ -133,15 +133,8 @@ impl Session {
         }
         let listeners = &cx.service.listeners;
         let wanted = question.advertised_listener_name();
-        let url_tls = match listeners.find(wanted, self.local.port()) {
-            Ok(listener) => {
-                let url = listeners.url(listener, PULSAR);
-                let url_tls = listeners.url(listener, PULSAR_TLS);
-                if url.is_some() || listener != listeners.internal {
-                    return self.send(cx, &reply::lookup(request_id, url, url_tls, false));
-                }
-                url_tls
-            }
+        let listener = match listeners.find(wanted, self.local.port()) {
+            Ok(listener) => listener,
             // Waiting does not help: over Pulsar's ServiceNotReady clients try until their time is over.
             Err(text) => {
                 let text = format!("The broker {text}");
@@ -149,21 +142,27 @@ impl Session {
                 return self.send(cx, &refused);
             }
         };
-        let host = match &cx.service.advertised {
+        let [plain, tls] = [PULSAR, PULSAR_TLS].map(|scheme| listeners.url(listener, scheme));
+        if listener != listeners.internal {
+            return self.send(cx, &reply::lookup(request_id, plain, tls, false));
+        }
+        let service = &cx.service;
+        let host = match &service.advertised {
             Some(host) => host.clone(),
             None => self.local.ip().to_string(),
         };
-        let host = if host.contains(':') && !host.starts_with('[') {
-            format!("[{host}]")
-        } else {
-            host
-        };
         let owner = cx.core_of_shard(name.shard(cx.shards));
-        let core_port = cx.service.core_ports.get(usize::from(owner)).copied();
-        let url = format!("pulsar://{host}:{}", core_port.unwrap_or(cx.service.port));
-        // Without an address of our own to give, the address that the client already reached is the one that works for it.
-        let through = core_port.is_none() && cx.service.advertised.is_none();
-        self.send(cx, &reply::lookup(request_id, Some(url), url_tls, through));
+        let core_port = service.core_ports.get(usize::from(owner)).copied();
+        // Without an address of our own to give, the one that the client already reached works for it, and is the one
+        // that it found in the certificate.
+        let through = service.advertised.is_none()
+            && match self.local.port() == service.port_tls {
+                true => tls.is_none(),
+                false => plain.is_none() && core_port.is_none(),
+            };
+        let plain = plain.or_else(|| url(PULSAR, &host, core_port.unwrap_or(service.port)));
+        let tls = tls.or_else(|| url(PULSAR_TLS, &host, service.port_tls));
+        self.send(cx, &reply::lookup(request_id, plain, tls, through));
     }
 }
 

@@ -1,11 +1,12 @@
 //! An engine that answers frames by their first command byte, and a harness that runs it.
 
+use crate::config::Settings;
 use crate::engine::Counters;
 use crate::runtime::clock::Clock;
 use crate::runtime::cluster::{Cluster, Common};
 use crate::runtime::connection_limits::Limits;
 use crate::runtime::contract::*;
-use crate::runtime::listen::{self, Door};
+use crate::runtime::listen::{self, Acceptor, Door};
 use crate::runtime::memory::Intake;
 use crate::runtime::post::Post;
 use crate::runtime::preflight;
@@ -380,11 +381,13 @@ impl<M: Send + 'static> Running<M> {
         let mut doors = vec![Door {
             listener: listen::listen(local, 0).unwrap(),
             core: None,
+            tls: false,
         }];
         for core in 0..cores {
             doors.push(Door {
                 listener: listen::listen(local, 0).unwrap(),
                 core: Some(core),
+                tls: false,
             });
         }
         let addrs: Vec<SocketAddr> = doors
@@ -394,7 +397,9 @@ impl<M: Send + 'static> Running<M> {
         let (stop, stopped) = UnixStream::pair().unwrap();
         let post = Arc::clone(&cluster.post);
         let acceptor = std::thread::spawn(move || {
-            listen::accept_until(&doors, &post, &Limits::default, &stopped).unwrap();
+            Acceptor::new(post, &Settings::default(), None)
+                .run(&doors, &Limits::default, &stopped)
+                .unwrap();
         });
         Self {
             addr: addrs[0],

@@ -41,7 +41,9 @@ fn with_client(kind: Kind) -> (Core<Echo, NoStorage>, Client) {
         .admit(peer.ip(), Limits::default())
         .unwrap();
     let accepted = Accepted {
-        socket,
+        socket: Arc::new(socket),
+        pending: None,
+        tls: None,
         peer,
         local: peer,
         ticket,

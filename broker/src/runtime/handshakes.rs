@@ -1,0 +1,107 @@
+//! TLS handshakes of the binary protocol, on threads of their own: a signature takes as long as a core needs for
+//! hundreds of messages. A core gets the socket when the handshake is over.
+//!
+//! Their number and their time are bounded by [`Unauthenticated`](super::Unauthenticated), which shuts the socket down.
+
+use super::post::{Accepted, Post};
+use super::raw;
+use super::unauthenticated::Pending;
+use crate::tls::{Tls, TlsSession};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::Interest;
+use tokio::runtime::{Builder, Runtime};
+use vela_limiter::MemoryLimiter;
+
+/// Cores for each thread of handshakes.
+const CORES_PER_THREAD: u16 = 2;
+/// How much nicer than the cores these threads are: on a CPU that both want, handshakes get about a tenth.
+const NICENESS: i32 = 10;
+/// How soon a socket is offered again when the cores' mailboxes are full.
+const RETRY: Duration = Duration::from_millis(5);
+
+/// The threads. Dropping this closes the connections whose handshakes are under way.
+pub(super) struct Handshakes {
+    runtime: Runtime,
+    tls: Arc<Tls>,
+    limiter: Arc<MemoryLimiter>,
+}
+
+impl Handshakes {
+    /// Starts the threads, which also renew the certificates.
+    pub(super) fn start(
+        tls: Arc<Tls>,
+        limiter: Arc<MemoryLimiter>,
+        cores: u16,
+    ) -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(cores.div_ceil(CORES_PER_THREAD).max(1).into())
+            .thread_name("vela-tls")
+            .on_thread_start(|| {
+                // On Linux this changes the calling thread only.
+                if let Err(error) = rustix::process::nice(NICENESS) {
+                    tracing::debug!("handshakes keep the priority of the cores: {error}");
+                }
+            })
+            .enable_io()
+            .enable_time()
+            .build()?;
+        runtime.spawn(refresh(Arc::clone(&tls)));
+        Ok(Self {
+            runtime,
+            tls,
+            limiter,
+        })
+    }
+
+    /// Shakes hands, then gives the connection to the core that has the fewest.
+    pub(super) fn begin<M: Send + 'static>(&self, mut accepted: Accepted, post: Arc<Post<M>>) {
+        let (tls, limiter) = (Arc::clone(&self.tls), Arc::clone(&self.limiter));
+        self.runtime.spawn(async move {
+            let outcome = handshake(&accepted, &tls, limiter).await;
+            tls.note_handshake(accepted.peer, outcome.as_ref().err());
+            let Ok(session) = outcome else {
+                return;
+            };
+            accepted.tls = Some(session);
+            while let Err(back) = post.send_socket(post.least_loaded(), accepted) {
+                accepted = back;
+                tokio::time::sleep(RETRY).await;
+            }
+        });
+    }
+}
+
+async fn handshake(
+    accepted: &Accepted,
+    tls: &Tls,
+    limiter: Arc<MemoryLimiter>,
+) -> io::Result<Box<TlsSession>> {
+    let socket = raw::register(Arc::clone(&accepted.socket))?;
+    let mut session = Box::new(TlsSession::new(tls.binary(), limiter)?);
+    loop {
+        let interest = match session.wants_write() {
+            true => Interest::WRITABLE,
+            false => Interest::READABLE,
+        };
+        // Cleared before the attempt, so that nothing that happens during it is missed.
+        socket.ready(interest).await?.clear_ready();
+        if accepted.pending.as_ref().is_some_and(Pending::is_evicted) {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        match session.handshake(&*accepted.socket) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            outcome => return outcome.map(|()| session),
+        }
+    }
+}
+
+async fn refresh(tls: Arc<Tls>) {
+    while let Some(interval) = tls.refresh_interval() {
+        tokio::time::sleep(interval).await;
+        let tls = Arc::clone(&tls);
+        // It fails only when the broker stops.
+        let _ = tokio::task::spawn_blocking(move || tls.refresh()).await;
+    }
+}
