@@ -77,7 +77,8 @@ def test_messages_of_all_sizes_pass_a_broker_without_plain_ports(start, authorit
 
 @pytest.mark.parametrize("io_uring", ["auto", "off"])
 def test_a_consumer_that_reads_late_gets_everything_and_buffers_are_counted(start, authority, topic, io_uring):
-    broker = start("--io-uring", io_uring)
+    # No PING may come to the rescue of a core that has gone to sleep with deliveries left.
+    broker = start("--io-uring", io_uring, "--keep-alive-interval-seconds", "3600")
     with dial(broker.url_tls, authority.context()) as reader, dial(broker.url) as writer:
         reader.connect()
         reader.subscribe(topic)

@@ -363,6 +363,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         // Of what was carried over only once per turn: a peer that takes all we have must not hold the others up.
         let carried = mem::take(&mut self.carry);
+        // Sending opens the windows of consumers, and the engine needs another turn to fill them.
+        self.more |= !carried.is_empty();
         self.flush_all(carried.into_iter().chain(network.dirty.drain(..)), now);
         for id in network.close.drain(..) {
             self.close(id, now);
