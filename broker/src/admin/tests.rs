@@ -306,8 +306,15 @@ impl Http {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let server =
-            start_with(vec![listener], Arc::clone(&fake) as Arc<dyn Broker>, limit).unwrap();
+        let server = start_with(
+            vec![WebPort {
+                listener,
+                tls: None,
+            }],
+            Arc::clone(&fake) as Arc<dyn Broker>,
+            limit,
+        )
+        .unwrap();
         Self {
             fake,
             port,

@@ -163,6 +163,7 @@ impl<M: Send + 'static> Post<M> {
     }
 
     /// Gives a socket to `to`, or gives it back if too many wait there.
+    #[allow(clippy::result_large_err, reason = "once per connection")]
     pub(super) fn send_socket(&self, to: CoreId, accepted: Accepted) -> Result<(), Accepted> {
         let Some(place) = self.place(to) else {
             return Err(accepted);
