@@ -39,7 +39,7 @@ NOT_SERVED = {
     **{n: "policies of a topic that nothing goes by" for numbers in (
         range(612, 618), range(626, 632), range(637, 657), range(663, 668), range(703, 718), range(738, 747), range(911, 914),
     ) for n in numbers},
-    **{n: "compaction, offload, trim" for n in (757, 758, 759, 760, 761, 762)},
+    **{n: "compaction, offload" for n in (757, 758, 759, 760, 761)},
     **{n: "splitting bundles" for n in (775, 776)},
     **{n: "clearing and unsubscribing a whole namespace" for n in (778, 779, 780, 781, 782)},
 }

@@ -30,6 +30,7 @@ pub(super) fn routes(base: &str) -> Routes {
             put(Operation::ManageTopics, create).delete(Operation::ManageTopics, remove),
         )
         .route(&at("{topic}/unload"), put(Operation::MaintainTopic, unload))
+        .route(&at("{topic}/trim"), post(Operation::MaintainTopic, trim))
         .route(
             &at("{topic}/truncate"),
             delete(Operation::MaintainTopic, truncate),
@@ -206,6 +207,15 @@ async fn unload(State(shared): State<Shared>, target: Target) -> Answer {
 
 async fn truncate(State(shared): State<Shared>, target: Target) -> Answer {
     change(&shared, &target, || Ask::Truncate).await
+}
+
+async fn trim(State(shared): State<Shared>, target: Target) -> Answer {
+    if !target.is_persistent() {
+        let text = "Trim on a non-persistent topic is not allowed";
+        return Ok(answer::reason(StatusCode::METHOD_NOT_ALLOWED, text));
+    }
+    change(&shared, &target, || Ask::Trim).await?;
+    Ok(StatusCode::OK.into_response())
 }
 
 async fn terminate(State(shared): State<Shared>, target: Target) -> Answer {

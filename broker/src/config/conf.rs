@@ -429,7 +429,6 @@ mod tests {
         assert_eq!(
             unserved.wanted,
             [
-                "defaultRetentionSizeInMB=-1",
                 "maxMesageSize (is it maxMessageSize?)",
                 "maxTenants=7",
                 "webSocketServiceEnabled=true",

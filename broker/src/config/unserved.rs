@@ -54,8 +54,6 @@ const WISHES: &[&str] = &[
 
 /// Those that are noticed unless they have this value, which is Pulsar's default.
 const DEPARTURES: &[(&str, &str)] = &[
-    ("defaultRetentionSizeInMB", "0"),
-    ("defaultRetentionTimeInMinutes", "0"),
     ("exposeTopicLevelMetricsInPrometheus", "true"),
     ("isAllowAutoUpdateSchemaEnabled", "true"),
     (

@@ -59,6 +59,24 @@ impl Value for Option<u16> {
     }
 }
 
+/// A limit that -1 turns off, as in Pulsar.
+impl Value for i64 {
+    fn parse(text: &str, range: Option<(u64, u64)>) -> Option<Self> {
+        match text {
+            "-1" => Some(-1),
+            _ => Self::try_from(u64::parse(text, range)?).ok(),
+        }
+    }
+
+    fn show(&self) -> String {
+        self.to_string()
+    }
+
+    fn allowed(range: Option<(u64, u64)>) -> String {
+        format!("-1, or {}", u64::allowed(range))
+    }
+}
+
 impl Value for f64 {
     fn parse(text: &str, range: Option<(u64, u64)>) -> Option<Self> {
         let value: f64 = text.parse().ok()?;

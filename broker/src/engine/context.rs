@@ -91,6 +91,10 @@ pub struct Counters {
     pub messages_dropped: u64,
     /// Entries that are no messages, one per subscription that passed it over: markers, and those whose metadata nobody can read.
     pub entries_hidden: u64,
+    /// Bytes of blocks that segment cleaning has gone through.
+    pub cleaning_read_bytes: u64,
+    /// Bytes of entries that it has written again.
+    pub cleaning_moved_bytes: u64,
     /// Acknowledged ids.
     pub acks: u64,
     /// SENDs refused.

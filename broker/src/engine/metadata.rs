@@ -1,6 +1,7 @@
 //! This core's copy of the metadata that requests look at: which namespaces there are, which topics are partitioned.
 
 mod lifetime;
+mod retention;
 mod sub_types;
 
 use std::collections::BTreeMap;
@@ -8,6 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 pub use self::lifetime::{Deletes, Lifetime};
+pub use self::retention::Retention;
 pub use self::sub_types::SubTypes;
 
 use super::name::TopicName;
@@ -92,8 +94,8 @@ pub struct NamespacePolicy {
     pub max_topics: Option<u32>,
     /// What becomes of topics that nobody uses.
     pub inactive: Option<InactivePolicy>,
-    /// How long what was acknowledged is to stay, minutes; below 0 = for good.
-    pub retention_minutes: Option<i64>,
+    /// What stays of acknowledged messages.
+    pub retention: Option<Retention>,
     /// How old unacknowledged messages may become.
     pub ttl: Option<Lifetime>,
     /// How long subscriptions stay without consumers.
@@ -166,6 +168,8 @@ pub struct TopicPolicy {
     pub max_subscriptions: Option<u32>,
     /// Bytes of one entry; 0 = no limit but the broker's.
     pub max_message_size: Option<u32>,
+    /// What stays of acknowledged messages.
+    pub retention: Option<Retention>,
     /// What becomes of it when nobody uses it.
     pub inactive: Option<InactivePolicy>,
     /// Publish rate.
@@ -350,7 +354,7 @@ impl NamespacePolicy {
             subscription_types: SubTypes::read(&policies, "subscription_types_enabled"),
             max_topics: limit(&policies, "max_topics_per_namespace"),
             inactive: inactive(&policies, "inactive_topic_policies"),
-            retention_minutes: retention(&policies, "retention_policies"),
+            retention: Retention::read(&policies, "retention_policies"),
             ttl: Lifetime::read(&policies, "message_ttl_in_seconds", 1),
             subscription_expiration: Lifetime::read(
                 &policies,
@@ -404,6 +408,7 @@ impl TopicPolicy {
             max_subscriptions: limit(&policies, "maxSubscriptionsPerTopic"),
             max_message_size: limit(&policies, "maxMessageSize"),
             inactive: inactive(&policies, "inactiveTopicPolicies"),
+            retention: Retention::read(&policies, "retention"),
             publish_rate: policies.get("publishRate").map(|rate| {
                 read_rate(
                     rate,
@@ -439,10 +444,6 @@ fn inactive(policies: &serde_json::Value, name: &str) -> Option<InactivePolicy> 
         caught_up: mode.and_then(serde_json::Value::as_str) == Some(CAUGHT_UP),
         after_ms: seconds.saturating_mul(1000),
     })
-}
-
-fn retention(policies: &serde_json::Value, name: &str) -> Option<i64> {
-    policies.get(name)?.get("retentionTimeInMinutes")?.as_i64()
 }
 
 fn number(policies: &serde_json::Value, name: &str) -> Option<u64> {

@@ -55,7 +55,7 @@ use self::topic::{DELETION_TOKEN, Topics};
 use self::watch::WatchIndex;
 use crate::store::block::Block;
 use crate::store::log::{ShardLog, ShardState};
-use crate::store::wal::{Segment, WalError};
+use crate::store::wal::{Segment, Space, WalError};
 
 /// How one core's engine is set up.
 #[derive(Clone)]
@@ -151,6 +151,12 @@ impl Engine {
             .acknowledged(&mut self.cx, shard, upto, synced, now);
     }
 
+    /// The room for a shard's log has changed.
+    pub fn space_changed(&mut self, shard: u32, space: Space, now: Now) {
+        self.topics
+            .set_low_space(&mut self.cx, shard, space != Space::Ok, now);
+    }
+
     /// Writing a shard failed.
     pub fn write_failed(&mut self, shard: u32, error: WalError, _now: Now) {
         self.topics.write_failed(&mut self.cx, shard, error);
@@ -162,9 +168,9 @@ impl Engine {
     }
 
     /// The index checkpoint that covers `seq` is safe; `segments` are the shard's sealed segments.
-    pub fn checkpoint_done(&mut self, shard: u32, seq: u64, segments: &[Segment], _now: Now) {
+    pub fn checkpoint_done(&mut self, shard: u32, seq: u64, segments: &[Segment], now: Now) {
         self.topics
-            .checkpoint_done(&mut self.cx, shard, seq, segments);
+            .checkpoint_done(&mut self.cx, shard, seq, segments, now);
     }
 
     /// The answer to a metadata request: `Ok(false)` = the expected version was not there.
@@ -388,6 +394,7 @@ impl CoreEngine for Engine {
     }
 
     fn shutdown(&mut self) {
+        self.topics.stop_cleaning();
         self.sessions.close_all(&mut self.cx);
     }
 

@@ -146,6 +146,16 @@ settings! {
     /// Parts of batches can be acknowledged.
     acknowledgment_at_batch_index_level_enabled: bool =
         settings.acknowledgment_at_batch_index_level_enabled,
+    /// How long acknowledged messages stay, minutes; -1 = no limit. Policies win.
+    default_retention_time_in_minutes: i64 = settings.default_retention_time_in_minutes,
+    /// Up to which size of their topic, MiB; -1 = no limit.
+    default_retention_size_in_mb: i64 = settings.default_retention_size_in_mb,
+    /// How often ledgers are looked for that are due to be closed or removed, milliseconds.
+    retention_check_interval_ms: u64 = settings.retention_check_interval_in_seconds.max(1) * 1000,
+    /// How often a shard looks for segments to drop or clean, milliseconds.
+    segment_cleaning_interval_ms: u64 = settings.segment_cleaning_interval_seconds * 1000,
+    /// What a shard may read to clean segments; 0 = none is cleaned.
+    segment_cleaning_bytes_per_second: u64 = settings.segment_cleaning_rate_mb << 20,
     /// Entries at which a ledger is closed.
     managed_ledger_max_entries_per_ledger: u32 =
         to_u32(settings.managed_ledger_max_entries_per_ledger),

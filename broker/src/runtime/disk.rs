@@ -404,7 +404,10 @@ impl<W: Wal> ShardIo<W> {
                 }
             },
             WalEvent::Failed { error } => self.fail(engine, error, now),
-            WalEvent::Space(space) => self.say_space(space),
+            WalEvent::Space(space) => {
+                self.say_space(space);
+                engine.space_changed(self.number, space, now);
+            }
             // The end of the log is asked for when the engine has ended.
             WalEvent::Sealed { .. } => {}
         }

@@ -46,6 +46,10 @@ pub(super) fn open_shards(
 ) -> Result<Vec<OpenShard>, StartError> {
     let config = shard_config(settings, data.shards());
     let segment_bytes = segment_bytes(settings, data, &config);
+    let config = ShardConfig {
+        segment_bytes,
+        ..config
+    };
     let open = |shard: u32, epoch: u64| {
         let path = data.path();
         let fail = |cause: String| StartError::DataDir {
@@ -77,7 +81,7 @@ pub(super) fn open_shards(
         let shard = ShardLog::new(shard, epoch, wal.next_seq(), config);
         Ok((wal, shard, state))
     };
-    std::thread::scope(|scope| {
+    let shards = std::thread::scope(|scope| {
         let open = &open;
         let threads: Vec<_> = (0..data.shards())
             .zip(epochs)
@@ -90,8 +94,11 @@ pub(super) fn open_shards(
         let outcomes = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
         outcomes
             .map(|outcome| outcome.unwrap_or_else(|_| Err(internal())))
-            .collect()
-    })
+            .collect::<Result<Vec<_>, _>>()
+    })?;
+    // Only now: a start that is refused leaves a directory that the build before still opens.
+    data.upgrade()?;
+    Ok(shards)
 }
 
 /// Sizes of each shard of so many.

@@ -10,8 +10,8 @@ use rustix::fs::{FlockOperation, flock};
 use super::file::write_atomically;
 use super::regular;
 
-/// Version of the layout of the data directory that this build reads and writes.
-pub const FORMAT_VERSION: u32 = 1;
+/// Version of the layout of the data directory that this build writes. It reads all from 1 on.
+pub const FORMAT_VERSION: u32 = 2;
 const LOCK: &str = "LOCK";
 const FORMAT: &str = "format";
 
@@ -31,7 +31,7 @@ pub enum DataDirError {
     },
     /// It was made by another version.
     #[error(
-        "the data directory {} has format version {found}, this build reads version {FORMAT_VERSION}: \
+        "the data directory {} has format version {found}, this build reads versions 1 to {FORMAT_VERSION}: \
          use the build that made it, or another directory",
         dir.display()
     )]
@@ -90,6 +90,8 @@ pub enum DataDirError {
 pub struct DataDir {
     path: PathBuf,
     shards: u32,
+    /// The format that it had when it was opened.
+    version: u32,
     // The lock lives as long as the open file.
     _lock: File,
 }
@@ -116,7 +118,7 @@ impl DataDir {
         let lock = lock(path)?;
         let file = path.join(FORMAT);
         regular::check(&file).map_err(io(&file))?;
-        let shards = match fs::read_to_string(&file) {
+        let (version, shards) = match fs::read_to_string(&file) {
             Ok(text) => check(path, &file, &text, shards)?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 if path.join("lane-0").exists() {
@@ -124,9 +126,8 @@ impl DataDir {
                     return Err(DataDirError::Format { file, what });
                 }
                 let shards = shards.unwrap_or(shards_default).max(1);
-                let text = format!("version={FORMAT_VERSION}\nshards={shards}\n");
-                write_atomically(path, FORMAT, &[text.as_bytes()]).map_err(io(&file))?;
-                shards
+                write_format(path, shards)?;
+                (FORMAT_VERSION, shards)
             }
             Err(e) if e.kind() == io::ErrorKind::InvalidData => {
                 return Err(DataDirError::Format {
@@ -139,8 +140,22 @@ impl DataDir {
         Ok(Self {
             path: path.to_path_buf(),
             shards,
+            version,
             _lock: lock,
         })
+    }
+
+    /// Marks a directory of an older format as one of [`FORMAT_VERSION`], so that older builds refuse it by name. To be
+    /// called before records or checkpoints are written. Nothing else changes: a newer format only adds to the older.
+    pub fn upgrade(&self) -> Result<(), DataDirError> {
+        if self.version < FORMAT_VERSION {
+            write_format(&self.path, self.shards)?;
+            let from = self.version;
+            tracing::info!(
+                "the data directory was upgraded from format {from} to {FORMAT_VERSION}"
+            );
+        }
+        Ok(())
     }
 
     /// The directory.
@@ -168,6 +183,14 @@ fn make_private(dir: &Path) -> io::Result<()> {
         );
     }
     Ok(())
+}
+
+fn write_format(dir: &Path, shards: u32) -> Result<(), DataDirError> {
+    let text = format!("version={FORMAT_VERSION}\nshards={shards}\n");
+    write_atomically(dir, FORMAT, &[text.as_bytes()]).map_err(|error| DataDirError::Io {
+        path: dir.join(FORMAT),
+        error,
+    })
 }
 
 fn lock(dir: &Path) -> Result<File, DataDirError> {
@@ -208,8 +231,13 @@ fn lock(dir: &Path) -> Result<File, DataDirError> {
     Ok(file)
 }
 
-/// Reads the format file and compares it with what is asked for.
-fn check(dir: &Path, file: &Path, text: &str, wanted: Option<u32>) -> Result<u32, DataDirError> {
+/// Reads the format file and compares it with what is asked for. Answers version and shards.
+fn check(
+    dir: &Path,
+    file: &Path,
+    text: &str,
+    wanted: Option<u32>,
+) -> Result<(u32, u32), DataDirError> {
     let value = |name: &str| {
         let line = text
             .lines()
@@ -220,11 +248,11 @@ fn check(dir: &Path, file: &Path, text: &str, wanted: Option<u32>) -> Result<u32
                 what: format!("it has no number for {name:?}"),
             })
     };
-    let found = value("version")?;
-    if found != FORMAT_VERSION {
+    let version = value("version")?;
+    if !(1..=FORMAT_VERSION).contains(&version) {
         return Err(DataDirError::Version {
             dir: dir.to_path_buf(),
-            found,
+            found: version,
         });
     }
     let found = value("shards")?;
@@ -240,7 +268,7 @@ fn check(dir: &Path, file: &Path, text: &str, wanted: Option<u32>) -> Result<u32
             found,
             wanted,
         }),
-        _ => Ok(found),
+        _ => Ok((version, found)),
     }
 }
 

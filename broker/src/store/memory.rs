@@ -64,6 +64,8 @@ pub struct MemoryDisk {
     blocks: BTreeMap<u64, Bytes>,
     sealed: u64,
     segments: Vec<Segment>,
+    /// The id of the newest segment, dropped or not.
+    last_id: u64,
     /// Runs of dropped blocks, first and last.
     holes: Vec<(u64, u64)>,
     checkpoint: Option<Checkpoint>,
@@ -111,6 +113,7 @@ impl MemoryDisk {
             blocks: BTreeMap::new(),
             sealed: 0,
             segments: Vec::new(),
+            last_id: 0,
             holes: Vec::new(),
             checkpoint: None,
         }
@@ -347,7 +350,8 @@ impl State {
             }
             open.open = false;
         }
-        let id = self.disk.segments.last().map_or(1, |s| s.id + 1);
+        self.disk.last_id += 1;
+        let id = self.disk.last_id;
         self.disk.segments.push(Segment {
             id,
             first_seq: seq,
@@ -465,6 +469,13 @@ impl MemoryWal {
     /// stops the shard.
     pub fn fail_next(&self, error: WalError) {
         self.lock().fail_next = Some(error);
+    }
+
+    /// Makes a stored block unreadable.
+    pub fn damage(&self, seq: u64) {
+        if let Some(bytes) = self.lock().disk.block_mut(seq) {
+            bytes.clear();
+        }
     }
 
     /// Says how much room there is, as a full disk would.

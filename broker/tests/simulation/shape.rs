@@ -33,7 +33,6 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("broker/src/store/file/recover.rs find_end", 79),
     ("broker/src/store/file/recover.rs open", 112),
     ("broker/src/store/file/source.rs read", 75),
-    ("broker/src/store/log/checkpoint.rs topic", 74),
     ("broker/src/store/log/record/encoding.rs decode", 111),
     ("broker/src/store/log/record/encoding.rs encode_head", 125),
     ("broker/src/store/log/state.rs apply", 83),

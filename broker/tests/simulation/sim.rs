@@ -95,6 +95,8 @@ pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
     config.shard.pool_bytes = 64 << 10;
     config.shard.in_flight = rng.range(1, 3) as usize;
     config.wal.segment_bytes = 256 << 10;
+    config.shard.segment_bytes = config.wal.segment_bytes;
+    config.settings.segment_cleaning_interval_ms = 100;
     config.wal.unacked_bytes_max = 512 << 10;
     config.sizes.min = 64;
     config.sizes.initial = 1 << rng.range(8, 13);

@@ -138,6 +138,16 @@ const COUNTERS: &[PerCore] = &[
         value: |core| core.engine.counters.entries_hidden,
     },
     PerCore {
+        name: "vela_segment_cleaning_read_bytes_total",
+        help: "Bytes of the log that were read to clean segments",
+        value: |core| core.engine.counters.cleaning_read_bytes,
+    },
+    PerCore {
+        name: "vela_segment_cleaning_moved_bytes_total",
+        help: "Bytes of live entries that were written again to clean segments",
+        value: |core| core.engine.counters.cleaning_moved_bytes,
+    },
+    PerCore {
         name: "vela_publish_errors_total",
         help: "Publishes refused",
         value: |core| core.engine.counters.publish_errors,

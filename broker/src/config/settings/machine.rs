@@ -33,6 +33,14 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     segment_size_mb: u64 = 64,
     "segmentSizeMb" in 8..=4096 as "MiB";
 
+    /// What one shard may read per second to move live messages out of segments that are mostly dead. 0: none is moved.
+    segment_cleaning_rate_mb: u64 = 64,
+    "segmentCleaningRateMb" in 0..=65536 as "MiB", dynamic;
+
+    /// How often a shard looks for segments to drop or clean. Younger segments are not cleaned.
+    segment_cleaning_interval_seconds: u64 = 30,
+    "segmentCleaningIntervalSeconds" in 1..=86400 as "seconds", dynamic;
+
     /// Dropped segment files that one shard keeps to use them again instead of making new ones: as many as it used in the last minutes, up to this, and no more than an eighth of the free disk. Two are always kept.
     spare_segments_max_mb: u64 = 2048,
     "spareSegmentsMaxMb" in 0..=1048576 as "MiB";

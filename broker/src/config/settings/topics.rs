@@ -97,6 +97,18 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     managed_ledger_max_entries_per_ledger: u64 = 50_000,
     "managedLedgerMaxEntriesPerLedger" in 1..=1000000000 as "entries";
 
+    /// How long a topic keeps acknowledged messages. -1: no limit. Nothing is kept if this or the size is 0.
+    default_retention_time_in_minutes: i64 = 0,
+    "defaultRetentionTimeInMinutes" in 0..=2147483647 as "minutes", dynamic;
+
+    /// Up to which size a topic keeps acknowledged messages. -1: no limit. Nothing is kept if this or the time is 0.
+    default_retention_size_in_mb: i64 = 0,
+    "defaultRetentionSizeInMB" in 0..=2147483647 as "MiB", dynamic;
+
+    /// How often ledgers are looked for that are due to be closed or removed. 0: every second.
+    retention_check_interval_in_seconds: u64 = 120,
+    "retentionCheckIntervalInSeconds" in 0..=2147483647 as "seconds", dynamic;
+
     /// Age after which a ledger is closed and the next begun.
     managed_ledger_max_ledger_rollover_time_minutes: u64 = 240,
     "managedLedgerMaxLedgerRolloverTimeMinutes" in 1..=5256000 as "minutes";

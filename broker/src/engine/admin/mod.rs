@@ -99,6 +99,8 @@ pub enum Ask {
     Terminate,
     /// Every subscription moves to the end, and what was stored is removed.
     Truncate,
+    /// Ledgers that are due are closed and removed now.
+    Trim,
     /// [`Answer::Properties`].
     Properties,
     /// Sets properties; `None` removes one.

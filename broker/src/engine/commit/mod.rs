@@ -2,11 +2,14 @@
 //!
 //! The order of the queue is the order of the log, so receipts are in order and nothing is answered early, by construction.
 
+mod cleaner;
+
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use vela_proto::ServerError;
 
+use self::cleaner::Cleaner;
 use super::admin;
 use super::keys::{ProducerKey, TopicKey};
 use super::message::{ClientEvent, ClientRef, CoreId, Receipt, Refusal, SendId, SessionRef};
@@ -131,6 +134,7 @@ pub(crate) struct Shard {
     failed_at: u64,
     pub(crate) next_topic: TopicId,
     pub(crate) checkpoint: Checkpoint,
+    pub(crate) cleaner: Cleaner,
     /// Topics that wait for a block to be read back.
     pub(crate) readers: BTreeSet<TopicKey>,
     /// When they look again, because a block could not be read, monotonic milliseconds.
@@ -153,8 +157,8 @@ pub(crate) struct Checkpoint {
     /// One is being written.
     writing: bool,
     last_len: u64,
-    /// None was made since the start: it is due at once, for segments that earlier runs were done with go behind one.
-    first: bool,
+    /// One is due at once, because segments go only behind one: after a start, and for segment cleaning.
+    requested: bool,
     /// Log bytes that have to come on top before the next try, after one failed.
     penalty: u64,
 }
@@ -165,6 +169,11 @@ impl Checkpoint {
         self.made.is_none() && !self.writing
     }
 
+    /// Has one made, unless one is under way.
+    pub(crate) fn request(&mut self) {
+        self.requested |= self.is_idle();
+    }
+
     pub(crate) fn is_being_written(&self) -> bool {
         self.writing
     }
@@ -173,7 +182,7 @@ impl Checkpoint {
     pub(crate) fn make(&mut self, seq: u64, bytes: Vec<u8>) {
         self.last_len = bytes.len() as u64;
         self.made = Some((seq, Bytes::from(bytes)));
-        self.first = false;
+        self.requested = false;
     }
 
     /// It was written, or could not be: then the next is tried when so many bytes more were logged.
@@ -198,11 +207,12 @@ impl Shard {
             failed_at: 0,
             next_topic,
             checkpoint: Checkpoint {
-                first: has_log,
+                requested: has_log,
                 ..Checkpoint::default()
             },
             readers: BTreeSet::new(),
             reread_at: None,
+            cleaner: Cleaner::default(),
         }
     }
 
@@ -221,6 +231,11 @@ impl Shard {
                 self.failure = Some(WalError::Unavailable(error.to_string()));
             }
         }
+    }
+
+    /// Records were appended straight to the log, up to block `seq`.
+    pub(crate) fn appended(&mut self, seq: u64) {
+        self.last_seq = self.last_seq.max(seq);
     }
 
     /// Appends acknowledged ids, in records that stay small whatever one ACK brings.
@@ -382,7 +397,7 @@ impl Shard {
     /// Whether enough was logged for a new index checkpoint.
     pub(crate) fn wants_checkpoint(&self, interval: u64) -> bool {
         let due = interval.max(2 * self.checkpoint.last_len) + self.checkpoint.penalty;
-        let due = self.checkpoint.first || self.log.bytes_since_checkpoint() >= due;
+        let due = self.checkpoint.requested || self.log.bytes_since_checkpoint() >= due;
         self.checkpoint.is_idle() && due
     }
 

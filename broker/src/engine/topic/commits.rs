@@ -155,6 +155,11 @@ impl Topics {
         for session in self.shards[key].take_released() {
             cx.release(session, Reason::PendingBytes);
         }
+        let cleaner = &mut self.shards[key].cleaner;
+        cleaner.plan(&cx.settings, now);
+        if cleaner.is_moving() {
+            self.clean(cx, key, now);
+        }
     }
 
     fn settle(&mut self, cx: &mut Context, shard: u32, pending: Pending) {
@@ -236,7 +241,11 @@ impl Topics {
             }
             // Asked for at once it would fail at once.
             shard.reread_at = Some(now.ms + REREAD_MS);
-            return;
+            return shard.cleaner.unreadable(seq);
+        }
+        if shard.cleaner.is_moving() {
+            // At once: the cache may give the block up before the turn ends.
+            self.clean(cx, key, now);
         }
         self.wake_readers(key);
     }
@@ -322,14 +331,14 @@ impl Topics {
         }
     }
 
-    /// A checkpoint is safe: segments that it covers and that no entry lives in are dropped, as soon as all that has let go of entries
-    /// (acknowledgments, deletions) is acknowledged too. What is lost in a crash would let them live again.
+    /// A checkpoint is safe: segments that it covers are dropped once no entry lives in them.
     pub(crate) fn checkpoint_done(
         &mut self,
         cx: &mut Context,
         number: u32,
         seq: u64,
         segments: &[Segment],
+        now: Now,
     ) {
         let key = cx.shard_key(number);
         let shard = &mut self.shards[key];
@@ -339,28 +348,8 @@ impl Topics {
         );
         shard.checkpoint.end(None);
         shard.log.checkpoint_done(seq);
-        let topics = &self.topics;
-        let lives = |segment: &&Segment| {
-            topics.values().any(|topic| {
-                topic.shard == key
-                    && !topic.deleted
-                    && topic
-                        .state
-                        .ledgers
-                        .uses_segment(segment.first_seq, segment.last_seq)
-            })
-        };
-        let dead = segments.iter();
-        let dead = dead.filter(|segment| segment.last_seq <= seq && !lives(segment));
-        let dead: Vec<u64> = dead.map(|segment| segment.id).collect();
-        if dead.is_empty() {
-            return;
-        }
-        if shard.everything_acknowledged() {
-            cx.effects.drop_segments.push((number, dead));
-        } else {
-            shard.push_behind(Pending::Drop { segments: dead });
-        }
+        shard.cleaner.covered(seq, segments);
+        self.clean(cx, key, now);
     }
 
     /// A checkpoint could not be written: the log goes on without it, and the next is made a little later.

@@ -6,7 +6,7 @@
 //! between, is deleted, subscriptions and all. Nothing of this is stored: after a restart all topics count as used a moment ago.
 
 use super::walk::PER_TURN;
-use super::{Topic, Topics};
+use super::{Topic, Topics, retention};
 use crate::engine::context::Context;
 use crate::engine::keys::TopicKey;
 use crate::engine::metadata::{InactivePolicy, NamespacePolicy, TopicPolicy};
@@ -46,9 +46,9 @@ fn rule(cx: &Context, topic: &Topic) -> Option<(u64, bool)> {
     let own = cx.metadata.topic_policy(&topic.name).unwrap_or(&plain);
     let policy = own.inactive.or(namespace.inactive);
     let policy = policy.unwrap_or_else(|| by_settings(&cx.settings));
-    // Below 0: for good.
-    let retained = u64::try_from(namespace.retention_minutes.unwrap_or(0)).ok()?;
-    let after = policy.after_ms.max(retained.saturating_mul(60_000));
+    let after = policy
+        .after_ms
+        .max(retention::applied(cx, &topic.name).time_ms?);
     policy.delete.then_some((after, policy.caught_up))
 }
 

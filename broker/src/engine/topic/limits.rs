@@ -102,6 +102,7 @@ impl Topics {
     /// Takes over what settings and policies say about a topic now.
     pub(super) fn take_limits(&mut self, cx: &mut Context, topic_key: TopicKey, now: Now) {
         let topic = &mut self.topics[topic_key];
+        topic.take_retention(cx);
         let limits = Limits::of(cx, &topic.name);
         let before = topic.limits.replace(limits);
         if before == Some(limits) {

@@ -4,6 +4,7 @@ mod access;
 mod acks;
 mod admin;
 mod by_time;
+mod cleaning;
 mod commits;
 mod counts;
 mod dedup;
@@ -24,6 +25,7 @@ mod producer;
 mod publish;
 mod questions;
 pub(super) mod rates;
+mod retention;
 mod schemas;
 mod stats;
 mod terminate;
@@ -51,6 +53,7 @@ use self::openings::{ProbeFor, Seat};
 use self::operation::Operation;
 use self::producer::Producer;
 use self::rates::{Rates, SharedRates, TopicRate};
+use self::retention::Trimming;
 use self::schemas::Opening;
 pub(super) use self::schemas::post_ask;
 use self::volatile::Volatile;
@@ -59,6 +62,7 @@ use super::commit::Shard;
 use super::context::Context;
 use super::keys::{ProducerKey, ShardKey, SubscriptionKey, Table, TopicKey};
 use super::message::{ClientKey, ClientRef, CoreId};
+use super::metadata::Retention;
 use super::meter::{Traffic, WriteMeter};
 use super::name::{Domain, TopicName};
 use super::subscription::consumers::Books;
@@ -67,10 +71,7 @@ use super::subscription::unacked::CoreUnacked;
 use super::subscription::{Log, ORPHAN_MS, Subscription};
 use super::time::Now;
 use crate::engine::keys::GroupKey;
-use crate::store::log::{LedgerInfo, Position, Record, ShardLog, ShardState, TopicId, TopicState};
-
-/// How long a ledger stays that no subscription holds, milliseconds: Pulsar's default managedLedgerMinLedgerRolloverTimeMinutes.
-const UNCLAIMED_MS: u64 = 10 * 60_000;
+use crate::store::log::{Position, Record, ShardLog, ShardState, TopicId, TopicState};
 
 /// A topic of this core.
 pub(super) struct Topic {
@@ -87,6 +88,10 @@ pub(super) struct Topic {
     access: Access,
     /// What settings and policies say; `None` before anybody looked.
     limits: Option<Limits>,
+    /// What it keeps of acknowledged messages; `None` before anybody looked.
+    retention: Option<Retention>,
+    /// The start found it with messages: time alone takes none of them for `policyGraceMinutes`.
+    in_grace: bool,
     /// Producers that deduplication remembers and that are not connected.
     gone: Gone,
     /// Producers by their names.
@@ -135,6 +140,8 @@ impl Topic {
             producers: Table::default(),
             access: Access::new(&state),
             limits: None,
+            retention: None,
+            in_grace: state.ledgers.entries() > 0,
             gone: Gone::default(),
             producer_names: FxHashMap::default(),
             subs: Table::default(),
@@ -187,42 +194,6 @@ impl Topic {
         if !self.dirty {
             self.dirty = true;
             dirty.push(self.topic_key);
-        }
-    }
-
-    /// Removes closed ledgers that every durable cursor has passed.
-    fn trim(&mut self, shard: &mut Shard, now: Now) {
-        if self.state.ledgers.ledgers().len() < 2 {
-            return;
-        }
-        // Readers do not keep what every durable subscription has passed: they go on behind it, as in Apache Pulsar. On a topic
-        // that only readers use they keep what they have not read.
-        let slowest = if self.state.cursors.is_empty() {
-            let readers = self.subs.iter().map(|(_, sub)| sub.own.mark_delete());
-            readers.fold(Position::LATEST, Position::min)
-        } else {
-            self.state.slowest()
-        }
-        // What waits for its receipt is still to be confirmed.
-        .min(self.confirmed);
-        if let Some(mut through_ledger) = self.state.ledgers.trimmable(slowest) {
-            if self.state.cursors.is_empty() {
-                // Nobody has subscribed yet: what was just published stays a while, so that a first subscriber finds it
-                // even if the broker was restarted in between.
-                let old = |ledger: &&LedgerInfo| {
-                    ledger.opened_ms.saturating_add(UNCLAIMED_MS) <= now.wall_ms
-                };
-                let ledgers = self.state.ledgers.ledgers().take_while(old);
-                match ledgers
-                    .map(|ledger| ledger.id)
-                    .take_while(|id| *id <= through_ledger)
-                    .last()
-                {
-                    Some(id) => through_ledger = id,
-                    None => return,
-                }
-            }
-            self.drop_ledgers(shard, through_ledger);
         }
     }
 
@@ -280,6 +251,7 @@ pub(super) struct Topics {
     /// Messages that consumers of this core's topics hold.
     unacked: CoreUnacked,
     volatile: Volatile,
+    trimming: Trimming,
     inactive: Walk,
     idle: Walk,
     expiry: Expiry,
@@ -312,6 +284,7 @@ impl Topics {
             delays: Timers::new(),
             unacked: CoreUnacked::default(),
             volatile: Volatile::default(),
+            trimming: Trimming::default(),
             inactive: Walk::default(),
             idle: Walk::default(),
             expiry: Expiry::default(),
@@ -404,6 +377,7 @@ impl Topics {
         );
         self.configure_rate(cx, topic_key, now);
         self.reconsider_inactive(cx, now);
+        self.reconsider_retention(cx, now);
         self.count(cx, name, true);
         self.tell_watchers(cx, name, true);
         Some(topic_key)
@@ -478,6 +452,11 @@ impl Topics {
                 .values()
                 .filter_map(|shard| shard.reread_at)
                 .min(),
+            self.shards
+                .values()
+                .filter_map(|shard| shard.cleaner.next_wakeup())
+                .min(),
+            self.trimming.next_wakeup(),
             self.idle.next_wakeup(),
             self.expiry.next_wakeup(),
         ]
@@ -495,6 +474,8 @@ impl Topics {
         self.tick_delayed(now);
         self.look_for_inactive(cx, now);
         self.read_again(now);
+        self.look_for_old_ledgers(cx, now);
+        self.clean_due(cx, now);
         self.look_for_expired(cx, now);
         self.look_for_idle(cx, now);
         while let Some(&(at, topic_key, sub_key)) = self.orphans.first() {

@@ -7,6 +7,7 @@ use vela_proto::ServerError;
 use super::dedup::{DUPLICATE, Judgment};
 use super::limits::Limits;
 use super::openings::tell_no_producer;
+use super::retention::roll_policy;
 use super::terminate::TERMINATED;
 use super::{Seat, Topic, Topics, overlap};
 use crate::engine::commit::{Pending, Shard};
@@ -16,7 +17,7 @@ use crate::engine::message::{ClientRef, Publish, Receipt, Refusal, SendId, SendK
 use crate::engine::meter::Sizes;
 use crate::engine::time::Now;
 use crate::invariant::{broken, invariant};
-use crate::store::log::{Position, Record, RollPolicy};
+use crate::store::log::{Position, Record};
 
 /// What a producer is told behind a message of it that could not be stored. Clients come back on this error, and send again in order.
 const BEHIND_LOST: Refusal = (
@@ -342,11 +343,7 @@ impl Topic {
         cx: &Context,
         now: Now,
     ) -> Result<(), Refusal> {
-        let policy = RollPolicy {
-            entries: u64::from(cx.settings.managed_ledger_max_entries_per_ledger),
-            bytes: cx.settings.managed_ledger_max_size_per_ledger,
-            age_ms: cx.settings.managed_ledger_max_ledger_rollover_time_ms,
-        };
+        let policy = roll_policy(cx);
         // A ledger belongs to one start of the broker: what an earlier one lost of its end is never written again
         // under the same ids.
         let current = self.state.ledgers.current();

@@ -200,6 +200,8 @@ impl Topics {
     pub(crate) fn reconfigure(&mut self, cx: &mut Context, now: Now) {
         self.reconsider_unacked(cx);
         self.reconsider_inactive(cx, now);
+        self.reconsider_retention(cx, now);
+        self.reconsider_cleaning(cx, now);
         self.reconsider_expiry(cx, now);
         self.reconsider_idle(cx, now);
         let time = nanos(now);

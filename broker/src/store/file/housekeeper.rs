@@ -414,7 +414,9 @@ impl<'a> Housekeeper<'a> {
 
     /// The manifest first, then the files: a file that is still there afterwards is recognised as dropped.
     fn drop_segments(&mut self) {
-        if self.to_drop.is_empty() {
+        // What made the segments dead, such as copies of their entries, must survive a power failure before they go.
+        // The front hears of a sync that fails.
+        if self.to_drop.is_empty() || self.shared.sync_dirty().is_err() {
             return;
         }
         if let Err(e) = self.store_manifest() {

@@ -179,6 +179,11 @@ impl BlockCache {
         self.evict();
     }
 
+    /// The block, which does not count as used for that.
+    pub(super) fn peek(&self, seq: u64) -> Option<&Block> {
+        self.slots.get(&seq).map(|slot| &slot.block)
+    }
+
     /// Whether the block is here.
     pub fn contains(&self, seq: u64) -> bool {
         self.slots.contains_key(&seq)

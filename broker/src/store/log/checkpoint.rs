@@ -3,13 +3,15 @@
 use super::fields::{
     Reader, put_blob, put_i64, put_len, put_position, put_text, put_u32, put_u64, put_words,
 };
-use super::ledgers::Run;
+use super::ledgers::{ENTRY_OVERHEAD, Ledgers, Run};
 use super::record::{Malformed, TopicId};
 use super::{AckState, CursorState, Sequence, Sequences, ShardState, TopicState};
 use crate::invariant::invariant;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
+/// Without the sizes of runs and the times at which ledgers were closed; still read.
+const VERSION_2: u32 = 2;
 /// The first version, without the sequence ids of deduplication; still read.
 const VERSION_1: u32 = 1;
 
@@ -100,11 +102,13 @@ fn put_topic(out: &mut Vec<u8>, topic: &TopicState) {
         put_u64(out, ledger.opened_ms);
         put_i64(out, ledger.entries);
         put_u64(out, ledger.bytes);
+        put_u64(out, ledger.closed_ms);
         put_len(out, ledger.runs.len());
         for run in &ledger.runs {
             put_u64(out, run.seq);
             put_u32(out, run.first);
             put_u32(out, run.offset);
+            put_u32(out, run.bytes);
         }
     }
     put_u32(out, topic.next_cursor);
@@ -138,6 +142,45 @@ fn put_topic(out: &mut Vec<u8>, topic: &TopicState) {
     }
 }
 
+fn ledgers(r: &mut Reader<'_>, version: u32) -> Result<Ledgers, Malformed> {
+    let (mut ledgers, mut closed) = (Ledgers::new(), Vec::new());
+    let base = r.u64()?;
+    for _ in 0..r.count(36)? {
+        let (id, opened_ms, entries, bytes) = (r.i64()?, r.u64()?, r.i64()?, r.u64()?);
+        if version > VERSION_2 {
+            closed.push(r.u64()?);
+        }
+        let count = r.count(16)?;
+        let mut runs = Vec::with_capacity(count);
+        for _ in 0..count {
+            runs.push(Run {
+                seq: r.u64()?,
+                first: r.u32()?,
+                offset: r.u32()?,
+                bytes: if version > VERSION_2 { r.u32()? } else { 0 },
+            });
+        }
+        if version <= VERSION_2 {
+            estimate_sizes(&mut runs, entries.unsigned_abs(), bytes);
+        }
+        let restored = ledgers.restore(base, id, opened_ms, entries, bytes, runs);
+        restored.map_err(|_| Malformed::Inconsistent("ledgers"))?;
+    }
+    ledgers.restore_closed(closed);
+    Ok(ledgers)
+}
+
+/// Gives each entry the average size of its ledger. Sizes only choose which segments are cleaned, never which are dead.
+fn estimate_sizes(runs: &mut [Run], entries: u64, bytes: u64) {
+    let each = (bytes / entries.max(1)).saturating_add(u64::from(ENTRY_OVERHEAD));
+    let mut end = entries;
+    for run in runs.iter_mut().rev() {
+        let count = end.saturating_sub(u64::from(run.first));
+        run.bytes = u32::try_from(count.saturating_mul(each)).unwrap_or(u32::MAX);
+        end = u64::from(run.first);
+    }
+}
+
 fn topic(r: &mut Reader<'_>, version: u32) -> Result<TopicState, Malformed> {
     let id = r.u32()?;
     let name = r.text()?;
@@ -150,23 +193,7 @@ fn topic(r: &mut Reader<'_>, version: u32) -> Result<TopicState, Malformed> {
             .properties
             .insert(r.text()?.to_owned(), r.blob()?.to_owned());
     }
-    let base = r.u64()?;
-    for _ in 0..r.count(36)? {
-        let (id, opened_ms, entries, bytes) = (r.i64()?, r.u64()?, r.i64()?, r.u64()?);
-        let count = r.count(16)?;
-        let mut runs = Vec::with_capacity(count);
-        for _ in 0..count {
-            runs.push(Run {
-                seq: r.u64()?,
-                first: r.u32()?,
-                offset: r.u32()?,
-            });
-        }
-        let restored = topic
-            .ledgers
-            .restore(base, id, opened_ms, entries, bytes, runs);
-        restored.map_err(|_| Malformed::Inconsistent("ledgers"))?;
-    }
+    topic.ledgers = ledgers(r, version)?;
     topic.next_cursor = r.u32()?;
     for _ in 0..r.count(36)? {
         let id = r.u32()?;
@@ -241,8 +268,8 @@ mod tests {
         );
         assert_eq!(decode(&[]), Err(Malformed::Short));
         let mut newer = bytes.clone();
-        newer[4] = 3;
-        assert_eq!(decode(&newer), Err(Malformed::Version(3)));
+        newer[4] = 4;
+        assert_eq!(decode(&newer), Err(Malformed::Version(4)));
         // Topics the shard never numbered.
         let topic = TopicState::new(3, "t", 0);
         assert!(matches!(

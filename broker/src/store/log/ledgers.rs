@@ -2,21 +2,29 @@
 
 use std::collections::VecDeque;
 
+use super::super::block::FRAME_LEN;
+use super::record::ENTRY_HEAD;
 use super::{Position, state::Damage};
 use crate::invariant::{broken, invariant, take_off};
 
 /// No topic ever had more entries, so a checkpoint that says so is damaged, and sums of them do not overflow.
 const BASE_MAX: u64 = 1 << 62;
+/// Bytes that an entry takes in a block beside its own.
+pub const ENTRY_OVERHEAD: u32 = (FRAME_LEN + ENTRY_HEAD) as u32;
 
 /// Entries of one topic that stand in one block: where the first of them is. The following ones are found by reading on.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
+// Runs are most of the index, and padding would add a fifth.
+#[repr(C, packed(4))]
 pub struct Run {
     /// The block's number.
     pub seq: u64,
     /// The first entry of the run.
     pub first: u32,
-    /// Where in the block that entry's record begins, in bytes.
+    /// Where in the block that entry's record begins, or one before it, in bytes.
     pub offset: u32,
+    /// Bytes of its entries, each with [`ENTRY_OVERHEAD`]. An estimate if the run is from a checkpoint of format 1.
+    pub bytes: u32,
 }
 
 /// One ledger: a stretch of entries numbered from 0 without holes.
@@ -30,8 +38,10 @@ pub struct LedgerInfo {
     pub bytes: u64,
     /// Wall clock when it was opened, milliseconds since 1970.
     pub opened_ms: u64,
-    /// Where the entries are, in order.
-    pub runs: Vec<Run>,
+    /// Wall clock when it was closed; 0 for the newest ledger.
+    pub closed_ms: u64,
+    /// Where the entries are, in their order. That is the order of the blocks only until entries are moved.
+    pub runs: VecDeque<Run>,
     /// Entries the topic ever had in ledgers before this one. Differences of ranks count entries over any distance.
     base: u64,
 }
@@ -109,7 +119,7 @@ impl Ledgers {
     /// [`Damage::LedgerOrder`] if `id` is not above every id before it; nothing changes then.
     pub fn open(&mut self, id: i64, opened_ms: u64) -> Result<(), Damage> {
         let mut base = 0;
-        if let Some(last) = self.ledgers.back() {
+        if let Some(last) = self.ledgers.back_mut() {
             if id <= last.id {
                 return Err(Damage::LedgerOrder {
                     ledger: id,
@@ -117,6 +127,7 @@ impl Ledgers {
                 });
             }
             base = last.base.saturating_add(last.entries.unsigned_abs());
+            last.closed_ms = opened_ms;
             if last.entries == 0 {
                 self.ledgers.pop_back();
             }
@@ -131,7 +142,8 @@ impl Ledgers {
             entries: 0,
             bytes: 0,
             opened_ms,
-            runs: Vec::new(),
+            closed_ms: 0,
+            runs: VecDeque::new(),
             base,
         });
         Ok(())
@@ -169,21 +181,89 @@ impl Ledgers {
         let (true, Ok(first)) = (at == expected, u32::try_from(at.entry)) else {
             return Err(damage());
         };
-        let last = ledger.runs.last().map(|run| run.seq);
-        // Whether a segment is still used is told by this order, so what breaks it is not taken.
-        if !invariant!(
-            last <= Some(seq),
-            "entry {at} stands in block {seq}, the one before it in {last:?}"
-        ) {
-            return Err(damage());
-        }
-        if last != Some(seq) {
-            ledger.runs.push(Run { seq, first, offset });
+        let bytes = len.saturating_add(ENTRY_OVERHEAD);
+        match ledger.runs.back_mut() {
+            Some(run) if run.seq == seq => run.bytes = run.bytes.saturating_add(bytes),
+            last => {
+                let last = last.map(|run| run.seq);
+                // A new entry in an old block could be in a segment that was found to be dead.
+                if !invariant!(
+                    last < Some(seq),
+                    "entry {at} stands in block {seq}, the one before it in {last:?}"
+                ) {
+                    return Err(damage());
+                }
+                ledger.runs.push_back(Run {
+                    seq,
+                    first,
+                    offset,
+                    bytes,
+                });
+            }
         }
         ledger.entries += 1;
         ledger.bytes += u64::from(len);
         self.entries += 1;
         self.bytes += u64::from(len);
+        Ok(())
+    }
+
+    /// Notes that an entry of `len` bytes was copied to `offset` in block `seq`, and is read there from now on.
+    ///
+    /// # Errors
+    /// [`Damage::LedgerRuns`] if there is no such entry; nothing changes then.
+    pub fn relocate(
+        &mut self,
+        at: Position,
+        len: u32,
+        seq: u64,
+        offset: u32,
+    ) -> Result<(), Damage> {
+        let damage = Damage::LedgerRuns { ledger: at.ledger };
+        let end = self.locate(at).ok_or(damage)?.end;
+        let first = u32::try_from(at.entry).map_err(|_| damage)?;
+        let ledger = self.ledgers.partition_point(|ledger| ledger.id < at.ledger);
+        let runs = &mut self.ledgers.get_mut(ledger).ok_or(damage)?.runs;
+        let mut index = runs
+            .partition_point(|run| run.first <= first)
+            .saturating_sub(1);
+        let old = runs.get_mut(index).ok_or(damage)?;
+        let bytes = len.saturating_add(ENTRY_OVERHEAD);
+        old.bytes = old.bytes.saturating_sub(bytes);
+        if old.first < first {
+            // The entries in front stay. They share the block with those behind, so either run may count the bytes.
+            let rest = Run {
+                first,
+                bytes: 0,
+                ..*old
+            };
+            index += 1;
+            runs.insert(index, rest);
+        }
+        let before = index.checked_sub(1).and_then(|before| runs.get_mut(before));
+        let new = match before.filter(|run| run.seq == seq) {
+            Some(run) => {
+                run.bytes = run.bytes.saturating_add(bytes);
+                None
+            }
+            None => Some(Run {
+                seq,
+                first,
+                offset,
+                bytes,
+            }),
+        };
+        let old = runs.get_mut(index).ok_or(damage)?;
+        old.first = first.saturating_add(1);
+        match (new, at.entry + 1 == end) {
+            (Some(new), true) => *old = new,
+            (Some(new), false) => runs.insert(index, new),
+            (None, true) => drop(runs.remove(index)),
+            (None, false) => {}
+        }
+        if runs.capacity() > 4 * runs.len() {
+            runs.shrink_to(2 * runs.len());
+        }
         Ok(())
     }
 
@@ -282,7 +362,7 @@ impl Ledgers {
             return None;
         }
         // Tail readers want the last run.
-        let behind = match ledger.runs.last() {
+        let behind = match ledger.runs.back() {
             Some(run) if i64::from(run.first) <= at.entry => ledger.runs.len(),
             _ => ledger
                 .runs
@@ -351,21 +431,15 @@ impl Ledgers {
     pub(super) fn last_block(&self) -> Option<u64> {
         let ledgers = self.ledgers.iter().rev();
         ledgers
-            .filter_map(|ledger| ledger.runs.last())
+            .filter_map(|ledger| ledger.runs.back())
             .map(|run| run.seq)
             .next()
     }
 
-    /// Whether any entry stands in the blocks `first_seq..=last_seq`.
-    pub fn uses_segment(&self, first_seq: u64, last_seq: u64) -> bool {
-        // Block numbers rise over ledgers and runs; an empty newest ledger has no run and sorts last.
-        let at = self
-            .ledgers
-            .partition_point(|ledger| ledger.runs.last().is_some_and(|run| run.seq < first_seq));
-        self.ledgers.get(at).is_some_and(|ledger| {
-            let run = ledger.runs.partition_point(|run| run.seq < first_seq);
-            ledger.runs.get(run).is_some_and(|run| run.seq <= last_seq)
-        })
+    /// The ledgers from the one with this id on.
+    pub(super) fn starting_at(&self, id: i64) -> impl Iterator<Item = &LedgerInfo> {
+        self.ledgers
+            .range(self.ledgers.partition_point(|ledger| ledger.id < id)..)
     }
 
     /// The ledgers, oldest first.
@@ -397,7 +471,7 @@ impl Ledgers {
             && runs.is_empty() == (entries == 0)
             && runs.first().is_none_or(|run| run.first == 0)
             && runs.last().is_none_or(|run| i64::from(run.first) < entries)
-            && runs.is_sorted_by(|a, b| a.first < b.first && a.seq < b.seq)
+            && runs.is_sorted_by(|a, b| a.first < b.first)
             && base <= BASE_MAX;
         let sum = self.bytes.checked_add(bytes).filter(|_| fits);
         let (Some(ledger), Some(sum)) = (self.ledgers.back_mut(), sum) else {
@@ -406,10 +480,18 @@ impl Ledgers {
         if first {
             ledger.base = base;
         }
-        (ledger.entries, ledger.bytes, ledger.runs) = (entries, bytes, runs);
+        (ledger.entries, ledger.bytes, ledger.runs) = (entries, bytes, runs.into());
         self.entries += entries.unsigned_abs();
         self.bytes = sum;
         Ok(())
+    }
+
+    /// Sets when each ledger was closed, oldest first. That is before the next one was opened, if there was an empty one
+    /// between them.
+    pub(super) fn restore_closed(&mut self, times: Vec<u64>) {
+        for (ledger, closed_ms) in self.ledgers.iter_mut().zip(times) {
+            ledger.closed_ms = closed_ms;
+        }
     }
 
     #[inline]

@@ -10,6 +10,7 @@ pub mod cursor;
 mod fields;
 pub mod ids;
 pub mod ledgers;
+pub mod mover;
 pub mod position;
 pub mod record;
 pub mod recover;
@@ -18,6 +19,7 @@ pub mod shard;
 pub mod state;
 #[cfg(test)]
 mod testing;
+pub mod usage;
 
 pub use cache::BlockCache;
 pub use checkpoint::RANGE_BYTES;

@@ -74,6 +74,15 @@ pub enum Record<'a> {
         /// The entry as published.
         data: &'a [u8],
     },
+    /// A copy of an entry, made by segment cleaning. The entry is read here from now on.
+    Moved {
+        /// The topic.
+        topic: TopicId,
+        /// The entry.
+        at: Position,
+        /// The entry as published.
+        data: &'a [u8],
+    },
     /// Deduplication knows a producer from here on.
     SequenceOpened {
         /// The topic.
@@ -271,6 +280,7 @@ impl<'a> Record<'a> {
             | Self::LedgerOpened { topic, .. }
             | Self::Entry { topic, .. }
             | Self::Sequenced { topic, .. }
+            | Self::Moved { topic, .. }
             | Self::SequenceOpened { topic, .. }
             | Self::SequenceClosed { topic, .. }
             | Self::CursorCreated { topic, .. }

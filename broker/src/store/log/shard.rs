@@ -11,7 +11,6 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use super::super::block::{
     BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN, padded,
 };
-use super::super::wal::WalError;
 use super::cache::BlockCache;
 use super::ids::LedgerIds;
 use super::record::{ENTRY_HEAD, Record, SEQUENCED_HEAD, TopicId, entry_head, sequenced_head};
@@ -36,6 +35,8 @@ const RECORD_MAX: usize = 2 << 20;
 pub struct ShardConfig {
     /// A block is sealed at this size. A record larger than that gets a block of its own.
     pub block_bytes: usize,
+    /// A segment of the log below.
+    pub segment_bytes: usize,
     /// The largest entry. Other records may be as large, and 2 MiB in any case.
     pub max_entry: usize,
     /// Memory of blocks that are not acknowledged at which the shard is full.
@@ -66,6 +67,7 @@ impl Default for ShardConfig {
     fn default() -> Self {
         Self {
             block_bytes: 1 << 20,
+            segment_bytes: 64 << 20,
             max_entry: (5 << 20) + 10_240,
             budget_bytes: 64 << 20,
             cache_bytes: 64 << 20,
@@ -205,14 +207,18 @@ impl ShardLog {
         let mut head = std::mem::take(&mut self.head);
         head.clear();
         record.encode_head(&mut head);
-        let entry = matches!(record, Record::Entry { .. } | Record::Sequenced { .. });
-        let max = match entry {
-            true => self.config.max_entry,
-            false => self.config.max_entry.max(RECORD_MAX),
+        let max = match record {
+            Record::Entry { .. } | Record::Sequenced { .. } => self.config.max_entry,
+            _ => self.record_max(),
         };
         let appended = self.place(&head, record.payload(), max);
         self.head = head;
         appended
+    }
+
+    /// The largest payload of a record that is no new entry, bytes.
+    pub(super) fn record_max(&self) -> usize {
+        self.config.max_entry.max(RECORD_MAX)
     }
 
     /// [`Self::append`] of an entry: its bytes are copied once, here.
@@ -289,7 +295,7 @@ impl ShardLog {
         })
     }
 
-    fn seal(&mut self) {
+    pub(super) fn seal(&mut self) {
         let Some(open) = self.open.take() else {
             // Nothing was appended since the last one.
             return;
@@ -425,6 +431,11 @@ impl ShardLog {
         self.open.is_none() && self.unacked.is_empty()
     }
 
+    /// Size of a segment of the log below, bytes.
+    pub fn segment_bytes(&self) -> u64 {
+        self.config.segment_bytes as u64
+    }
+
     /// The epoch.
     pub fn epoch(&self) -> u64 {
         self.epoch
@@ -474,7 +485,7 @@ impl ShardLog {
             )
         };
         let Some((block, found)) = self.cache.find(seq, offset, topic, at) else {
-            return self.want(seq);
+            return self.missed(seq, ledgers, topic, at, hint);
         };
         let Some(found) = found else {
             return Read::Corrupt;
@@ -490,67 +501,9 @@ impl ShardLog {
         Read::Entry(block.bytes().slice(found.data))
     }
 
-    /// Whether a block is in memory, so that [`Self::read_entry`] needs no disk.
-    pub fn has_cached(&self, seq: u64) -> bool {
-        self.cache.contains(seq)
-    }
-
-    #[cold]
-    fn want(&mut self, seq: u64) -> Read {
-        match self.bad.get(&seq) {
-            Some(Bad::Gone) => return Read::Gone,
-            Some(Bad::Corrupt) => return Read::Corrupt,
-            None => {}
-        }
-        let waits = self.asked.contains(&seq) || self.wanted_set.contains(&seq);
-        if !waits && seq <= self.acknowledged && self.wanted.len() < WANTED_MAX {
-            self.wanted.push_back(seq);
-            self.wanted_set.insert(seq);
-        }
-        Read::Miss
-    }
-
-    /// Numbers of blocks to read from the log, each to be answered by [`Self::loaded`]. At most [`READS_MAX`] are out at
-    /// once, the rest waits.
-    pub fn take_reads(&mut self) -> Vec<u64> {
-        let mut reads = Vec::new();
-        while self.asked.len() < READS_MAX {
-            let Some(seq) = self.wanted.pop_front() else {
-                break;
-            };
-            let new = self.wanted_set.remove(&seq) && self.asked.insert(seq);
-            invariant!(new, "block {seq} is read twice");
-            reads.push(seq);
-        }
-        reads
-    }
-
-    /// Whether [`Self::take_reads`] would give something.
-    pub fn has_reads(&self) -> bool {
-        !self.wanted.is_empty() && self.asked.len() < READS_MAX
-    }
-
-    /// The answer to a read. A block that is gone or damaged is remembered as such.
-    ///
-    /// # Errors
-    /// Any other error is handed back: it may pass, and the next [`Self::read_entry`] wants the block again.
-    pub fn loaded(&mut self, seq: u64, result: Result<Block, WalError>) -> Result<(), WalError> {
-        let asked = self.asked.remove(&seq);
-        invariant!(asked, "block {seq} was read, and nobody asked for it");
-        let bad = match result {
-            Ok(block) if block.seq() == seq => {
-                self.cache.insert(block, false);
-                return Ok(());
-            }
-            Ok(_) | Err(WalError::Corrupt { .. }) => Bad::Corrupt,
-            Err(WalError::Trimmed | WalError::Absent) => Bad::Gone,
-            Err(error) => return Err(error),
-        };
-        if self.bad.len() >= BAD_MAX {
-            self.bad.clear();
-        }
-        self.bad.insert(seq, bad);
-        Ok(())
+    /// Bytes of all blocks sealed since the start.
+    pub fn sealed_bytes(&self) -> u64 {
+        self.sealed_bytes
     }
 
     /// Bytes of log written since the last checkpoint, or since this shard began.
@@ -580,5 +533,6 @@ impl ShardLog {
 
 #[cfg(test)]
 mod faults;
+mod loading;
 #[cfg(test)]
 mod tests;

@@ -63,7 +63,7 @@ pub enum Damage {
         /// The position the next entry must have; `None` if no ledger is open.
         expected: Option<Position>,
     },
-    /// A ledger of a checkpoint whose entries and places contradict each other.
+    /// A ledger whose entries and places contradict each other.
     #[error("the places of ledger {ledger} contradict its entries")]
     LedgerRuns {
         /// The ledger.
@@ -255,18 +255,13 @@ impl TopicState {
     /// # Errors
     /// [`Damage`] if the record does not fit; nothing changes then.
     pub fn apply(&mut self, record: &Record<'_>, seq: u64, offset: u32) -> Result<(), Damage> {
+        let len = u32::try_from(record.payload().len()).unwrap_or(u32::MAX);
         match record {
             Record::TopicCreated { .. } | Record::TopicDeleted { .. } => {}
             Record::LedgerOpened {
                 ledger, opened_ms, ..
             } => self.ledgers.open(*ledger, *opened_ms)?,
-            Record::Entry {
-                ledger,
-                entry,
-                data,
-                ..
-            } => {
-                let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
+            Record::Entry { ledger, entry, .. } => {
                 self.ledgers
                     .push(Position::new(*ledger, *entry), len, seq, offset)?;
             }
@@ -275,15 +270,14 @@ impl TopicState {
                 entry,
                 producer,
                 highest,
-                data,
                 ..
             } => {
                 self.sequences.given(self.id, *producer)?;
-                let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
                 self.ledgers
                     .push(Position::new(*ledger, *entry), len, seq, offset)?;
                 self.sequences.store(self.id, *producer, *highest)?;
             }
+            Record::Moved { at, .. } => self.ledgers.relocate(*at, len, seq, offset)?,
             Record::SequenceOpened { producer, name, .. } => {
                 self.sequences.open(self.id, *producer, name, -1)?;
             }

@@ -32,6 +32,7 @@ pub(super) enum ShardOp {
     Cumulative(Index, Index, Index, Vec<i64>),
     Reset(Index, Index, Index, Vec<i64>),
     Trim(Index, Index),
+    Move(Index, Index),
     Terminate(Index),
     Property(Index, u8, Vec<u8>),
     Tick,
@@ -56,6 +57,7 @@ pub(super) fn shard_ops(max: usize) -> impl Strategy<Value = Vec<ShardOp>> {
         2 => (i(), i(), i(), set()).prop_map(|(t, c, at, s)| ShardOp::Cumulative(t, c, at, s)),
         1 => (i(), i(), i(), set()).prop_map(|(t, c, at, s)| ShardOp::Reset(t, c, at, s)),
         2 => (i(), i()).prop_map(|(t, at)| ShardOp::Trim(t, at)),
+        4 => (i(), i()).prop_map(|(t, at)| ShardOp::Move(t, at)),
         1 => i().prop_map(ShardOp::Terminate),
         2 => (i(), 0u8..3, vec(any::<u8>(), 0..3)).prop_map(|(t, k, v)| ShardOp::Property(t, k, v)),
         4 => Just(ShardOp::Tick),
@@ -79,6 +81,7 @@ pub(super) struct Run {
 
 pub(super) const CONFIG: ShardConfig = ShardConfig {
     block_bytes: 4096,
+    segment_bytes: 64 << 20,
     max_entry: 10_000,
     budget_bytes: 1 << 20,
     cache_bytes: 20_000,
@@ -182,6 +185,7 @@ impl Run {
             | ShardOp::Cumulative(t, ..)
             | ShardOp::Reset(t, ..)
             | ShardOp::Trim(t, _)
+            | ShardOp::Move(t, _)
             | ShardOp::Terminate(t)
             | ShardOp::Property(t, ..) => {
                 let Some(topic) = id(t) else { return };
@@ -391,6 +395,17 @@ fn topic_step(
                 })
                 .unwrap();
             state.trim(through_ledger);
+        }
+        ShardOp::Move(_, at) => {
+            let Some(at) = entry(at) else { return };
+            let Some(data) = entries.get(&(topic, at)) else {
+                return;
+            };
+            let to = shard.append(&Record::Moved { topic, at, data }).unwrap();
+            state
+                .ledgers
+                .relocate(at, data.len() as u32, to.seq, to.offset)
+                .unwrap();
         }
         ShardOp::Terminate(_) => {
             let at = state.ledgers.last().unwrap_or(Position::EARLIEST);

@@ -37,6 +37,13 @@ impl Topics {
         }
     }
 
+    fn trim_now(&mut self, cx: &mut Context, asker: Asker, topic_key: TopicKey, now: Now) {
+        self.take_limits(cx, topic_key, now);
+        self.roll_and_trim(cx, topic_key, now);
+        let log = self.topics[topic_key].log();
+        self.reply_after(cx, asker, log, Answer::Done);
+    }
+
     fn ask(&mut self, cx: &mut Context, asker: Asker, name: &TopicName, ask: Ask, now: Now) {
         let topic_key = match self.topic_for(cx, name, &ask, now) {
             Ok(topic_key) => topic_key,
@@ -70,6 +77,7 @@ impl Topics {
             Ask::Unload => self.unload(cx, asker, topic_key, now),
             Ask::Terminate => self.terminate(cx, name, Terminator::Admin(asker)),
             Ask::Truncate => self.truncate(cx, asker, topic_key, now),
+            Ask::Trim => self.trim_now(cx, asker, topic_key, now),
             Ask::Properties => {
                 let answer = self.properties(topic_key);
                 reply(cx, asker, answer);
@@ -159,6 +167,7 @@ fn needs_log(ask: &Ask) -> bool {
         | Ask::Unload
         | Ask::Terminate
         | Ask::Truncate
+        | Ask::Trim
         | Ask::Properties
         | Ask::SetProperties(_) => false,
         Ask::Subscription { ask, .. } => !matches!(
@@ -190,6 +199,7 @@ fn changes(ask: &Ask) -> bool {
         Ask::Unload
         | Ask::Terminate
         | Ask::Truncate
+        | Ask::Trim
         | Ask::SetProperties(_)
         | Ask::ExpireAll { .. } => true,
     }

@@ -28,6 +28,35 @@ fn topic(shape: &[(i64, i64)]) -> Ledgers {
     ledgers
 }
 
+fn uses_blocks(ledgers: &Ledgers, first: u64, last: u64) -> bool {
+    let runs = ledgers.ledgers().flat_map(|ledger| &ledger.runs);
+    runs.map(|run| run.seq)
+        .any(|seq| (first..=last).contains(&seq))
+}
+
+#[test]
+fn entries_that_move_together_share_a_run() {
+    let mut t = topic(&[(1, 30)]);
+    for entry in 0..30 {
+        t.relocate(p(1, entry), 10, 50, 64 + entry as u32).unwrap();
+    }
+    let bytes = 30 * (10 + ENTRY_OVERHEAD);
+    assert_eq!(
+        t.current().unwrap().runs,
+        [Run {
+            seq: 50,
+            first: 0,
+            offset: 64,
+            bytes
+        }]
+    );
+    let before = t.clone();
+    for missing in [p(1, 30), p(1, -1), p(0, 0), p(2, 0)] {
+        assert!(t.relocate(missing, 10, 51, 64).is_err());
+    }
+    assert_eq!(t, before);
+}
+
 #[test]
 fn empty() {
     let mut t = Ledgers::new();
@@ -106,7 +135,7 @@ fn trimming() {
     assert_eq!(t.trimmable(p(2, -1)), Some(1));
     assert_eq!(t.trimmable(p(3, 2)), Some(3));
     assert_eq!(t.trimmable(Position::LATEST), Some(3));
-    assert!(t.uses_segment(1, 1) && t.uses_segment(0, 99) && !t.uses_segment(4, 9));
+    assert!(uses_blocks(&t, 1, 1) && uses_blocks(&t, 0, 99) && !uses_blocks(&t, 4, 9));
     assert_eq!(
         t.trim(2),
         Trimmed {
@@ -115,7 +144,7 @@ fn trimming() {
             bytes: 60
         }
     );
-    assert!(!t.uses_segment(1, 2) && t.uses_segment(2, 3));
+    assert!(!uses_blocks(&t, 1, 2) && uses_blocks(&t, 2, 3));
     assert_eq!((t.entries(), t.bytes(), t.first()), (3, 30, Some(p(3, 0))));
     assert_eq!(
         (
@@ -151,6 +180,21 @@ fn rolling() {
 }
 
 proptest! {
+    #[test]
+    fn an_entry_is_where_it_was_moved_last(moves in vec((0usize..20, 0u64..2), 0..60)) {
+        let mut t = topic(&[(1, 10), (2, 10)]);
+        let at = |n: usize| p(1 + n as i64 / 10, n as i64 % 10);
+        let mut blocks: Vec<u64> = (0..20).map(|n| 1 + n / 3).collect();
+        let mut seq = 100;
+        for (n, step) in moves {
+            seq += step;
+            t.relocate(at(n), 10, seq, 64).unwrap();
+            blocks[n] = seq;
+            let found: Vec<u64> = (0..20).map(|n| t.locate(at(n)).unwrap().seq).collect();
+            prop_assert_eq!(&found, &blocks);
+        }
+    }
+
     /// Every question answered as a plain list of the entries would.
     #[test]
     fn like_a_list(
@@ -177,7 +221,7 @@ proptest! {
         prop_assert_eq!(t.first(), list.first().map(|x| x.0));
         prop_assert_eq!(t.last(), list.last().map(|x| x.0));
         prop_assert_eq!(
-            t.uses_segment(segment.0, segment.0 + segment.1),
+            uses_blocks(&t, segment.0, segment.0 + segment.1),
             list.iter().any(|x| (segment.0..=segment.0 + segment.1).contains(&x.1))
         );
         for (i, &(l, e)) in asks.iter().enumerate() {

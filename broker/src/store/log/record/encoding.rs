@@ -21,6 +21,7 @@ const TOPIC_PROPERTY: u8 = 12;
 pub(super) const SEQUENCED: u8 = 13;
 const SEQUENCE_OPENED: u8 = 14;
 const SEQUENCE_CLOSED: u8 = 15;
+pub(super) const MOVED: u8 = 16;
 
 impl<'a> Record<'a> {
     /// Appends everything but the payload to `head`. The record's bytes are the head and then [`Self::payload`].
@@ -64,6 +65,10 @@ impl<'a> Record<'a> {
                 *producer,
                 *highest,
             )),
+            Self::Moved { topic, at, .. } => {
+                put_kind(head, MOVED, *topic);
+                put_position(head, *at);
+            }
             Self::SequenceOpened {
                 topic,
                 producer,
@@ -101,14 +106,7 @@ impl<'a> Record<'a> {
             Self::Acked { topic, cursor, ids } => {
                 put_kind(head, ACKED, *topic);
                 put_u32(head, *cursor);
-                put_len(head, ids.len());
-                for id in ids.iter() {
-                    put_position(head, id.position);
-                    put_words(head, &id.ack_set);
-                    if !id.ack_set.is_empty() {
-                        put_u32(head, id.batch_size.unwrap_or(0));
-                    }
-                }
+                put_ids(head, ids);
             }
             Self::MarkDeleted {
                 topic,
@@ -153,7 +151,9 @@ impl<'a> Record<'a> {
     /// The bytes that follow the head: an entry's data, a property's value, otherwise nothing.
     pub fn payload(&self) -> &'a [u8] {
         match self {
-            Self::Entry { data, .. } | Self::Sequenced { data, .. } => data,
+            Self::Entry { data, .. } | Self::Sequenced { data, .. } | Self::Moved { data, .. } => {
+                data
+            }
             Self::TopicProperty { value, .. } => value,
             _ => &[],
         }
@@ -175,7 +175,7 @@ impl<'a> Record<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let kind = r.u8()?;
-        if !(TOPIC_CREATED..=SEQUENCE_CLOSED).contains(&kind) {
+        if !(TOPIC_CREATED..=MOVED).contains(&kind) {
             return Err(Malformed::UnknownKind(kind));
         }
         let topic = r.u32()?;
@@ -203,6 +203,11 @@ impl<'a> Record<'a> {
                 entry: r.i64()?,
                 producer: r.u32()?,
                 highest: r.i64()?,
+                data: r.rest(),
+            },
+            MOVED => Self::Moved {
+                topic,
+                at: r.position()?,
                 data: r.rest(),
             },
             SEQUENCE_OPENED => Self::SequenceOpened {
@@ -235,18 +240,7 @@ impl<'a> Record<'a> {
             },
             ACKED => {
                 let cursor = r.u32()?;
-                let count = r.count(20)?;
-                let mut ids = Vec::with_capacity(count);
-                for _ in 0..count {
-                    let (position, ack_set) = (r.position()?, r.words()?);
-                    let batch_size = if ack_set.is_empty() { 0 } else { r.u32()? };
-                    let batch_size = (batch_size != 0).then_some(batch_size);
-                    ids.push(AckedId {
-                        position,
-                        ack_set: ack_set.into(),
-                        batch_size,
-                    });
-                }
+                let ids = read_ids(&mut r)?;
                 Self::Acked {
                     topic,
                     cursor,
@@ -283,6 +277,33 @@ impl<'a> Record<'a> {
         r.end()?;
         Ok(record)
     }
+}
+
+fn put_ids(head: &mut Vec<u8>, ids: &[AckedId<'_>]) {
+    put_len(head, ids.len());
+    for id in ids {
+        put_position(head, id.position);
+        put_words(head, &id.ack_set);
+        if !id.ack_set.is_empty() {
+            put_u32(head, id.batch_size.unwrap_or(0));
+        }
+    }
+}
+
+fn read_ids<'a>(r: &mut Reader<'a>) -> Result<Vec<AckedId<'a>>, Malformed> {
+    let count = r.count(20)?;
+    let mut ids = Vec::with_capacity(count);
+    for _ in 0..count {
+        let (position, ack_set) = (r.position()?, r.words()?);
+        let batch_size = if ack_set.is_empty() { 0 } else { r.u32()? };
+        let batch_size = (batch_size != 0).then_some(batch_size);
+        ids.push(AckedId {
+            position,
+            ack_set: ack_set.into(),
+            batch_size,
+        });
+    }
+    Ok(ids)
 }
 
 fn put_kind(out: &mut Vec<u8>, kind: u8, topic: TopicId) {

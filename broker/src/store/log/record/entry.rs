@@ -3,7 +3,7 @@
 use super::super::Position;
 use super::super::sequences::SequenceId;
 use super::TopicId;
-use super::encoding::{ENTRY, SEQUENCED};
+use super::encoding::{ENTRY, MOVED, SEQUENCED};
 
 /// Length of an entry's head in bytes.
 pub const ENTRY_HEAD: usize = 21;
@@ -51,7 +51,7 @@ pub fn entry_data(body: &[u8], head: &[u8; ENTRY_HEAD]) -> Option<usize> {
     let (_, wanted) = head.split_first()?;
     match *kind {
         _ if !rest.starts_with(wanted) => None,
-        ENTRY => Some(ENTRY_HEAD),
+        ENTRY | MOVED => Some(ENTRY_HEAD),
         SEQUENCED if body.len() >= SEQUENCED_HEAD => Some(SEQUENCED_HEAD),
         _ => None,
     }
@@ -62,7 +62,7 @@ pub fn entry_data(body: &[u8], head: &[u8; ENTRY_HEAD]) -> Option<usize> {
 pub fn entry_of(bytes: &[u8]) -> Option<(TopicId, Position)> {
     let (head, _) = bytes.split_first_chunk::<ENTRY_HEAD>()?;
     let (kind, rest) = head.split_first()?;
-    if !matches!(*kind, ENTRY | SEQUENCED) {
+    if !matches!(*kind, ENTRY | MOVED | SEQUENCED) {
         return None;
     }
     let (topic, rest) = rest.split_first_chunk::<4>()?;

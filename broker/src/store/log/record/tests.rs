@@ -208,7 +208,7 @@ fn refusals() {
         Record::decode(&[0, 1, 2, 3, 4]),
         Err(Malformed::UnknownKind(0))
     );
-    assert_eq!(Record::decode(&[16]), Err(Malformed::UnknownKind(16)));
+    assert_eq!(Record::decode(&[17]), Err(Malformed::UnknownKind(17)));
     let mut bytes = Record::TopicDeleted { topic: 9 }.to_vec();
     bytes.push(0);
     assert_eq!(Record::decode(&bytes), Err(Malformed::Trailing(1)));

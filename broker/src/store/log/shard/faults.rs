@@ -4,6 +4,7 @@
 use super::super::testing::CONFIG;
 use super::super::{TopicState, checkpoint};
 use super::*;
+use crate::store::wal::WalError;
 
 /// A shard with a topic whose only entries stand in blocks 1 and 2, both given out.
 fn shard() -> (ShardLog, TopicState) {

@@ -14,6 +14,7 @@ use super::super::super::block::PAGE;
 use super::super::cache::SLOT_COST;
 use super::super::testing::{CONFIG, run, shard_ops};
 use super::*;
+use crate::store::wal::WalError;
 
 fn p(ledger: i64, entry: i64) -> Position {
     Position::new(ledger, entry)

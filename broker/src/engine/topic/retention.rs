@@ -1,0 +1,201 @@
+//! Which ledgers a topic gives up: closed ones that every durable subscription has passed and retention does not keep.
+//!
+//! A busy topic is trimmed when a cursor leaves a ledger and when a ledger is opened. A walk finds what has become due
+//! by time alone, and closes the ledgers of topics that nobody writes to.
+
+use super::walk::{PER_TURN, Walk};
+use super::{Topic, Topics};
+use crate::engine::commit::Shard;
+use crate::engine::context::Context;
+use crate::engine::keys::TopicKey;
+use crate::engine::metadata::Retention;
+use crate::engine::name::TopicName;
+use crate::engine::time::Now;
+use crate::store::log::{LedgerInfo, Position, RollPolicy};
+
+/// How long a closed ledger stays in a topic without subscriptions, milliseconds: a first subscriber finds what was just
+/// published, even after a restart. Pulsar's default managedLedgerMinLedgerRolloverTimeMinutes.
+const UNCLAIMED_MS: u64 = 10 * 60_000;
+
+/// When a core looks for ledgers that are due.
+#[derive(Default, Debug)]
+pub(super) struct Trimming {
+    walk: Walk,
+    /// When the broker started, monotonic milliseconds.
+    started_ms: Option<u64>,
+}
+
+impl Trimming {
+    pub(super) fn next_wakeup(&self) -> Option<u64> {
+        self.walk.next_wakeup()
+    }
+}
+
+/// The topic's own retention, else its namespace's, else the broker's.
+pub(super) fn applied(cx: &Context, name: &TopicName) -> Retention {
+    let own = cx.metadata.topic_policy(name).and_then(|own| own.retention);
+    let settings = &cx.settings;
+    own.or_else(|| cx.metadata.namespace(name.namespace())?.retention)
+        .unwrap_or(Retention::new(
+            settings.default_retention_time_in_minutes,
+            settings.default_retention_size_in_mb,
+        ))
+}
+
+/// When a ledger is closed.
+#[inline]
+pub(super) fn roll_policy(cx: &Context) -> RollPolicy {
+    RollPolicy {
+        entries: u64::from(cx.settings.managed_ledger_max_entries_per_ledger),
+        bytes: cx.settings.managed_ledger_max_size_per_ledger,
+        age_ms: cx.settings.managed_ledger_max_ledger_rollover_time_ms,
+    }
+}
+
+impl Topic {
+    /// Removes the ledgers that may go.
+    pub(super) fn trim(&mut self, shard: &mut Shard, now: Now) {
+        let ledgers = &self.state.ledgers;
+        if ledgers.ledgers().len() < 2 {
+            return;
+        }
+        let passed = ledgers.trimmable(self.passed());
+        let mut newer = ledgers.bytes();
+        let goes = |ledger: &&LedgerInfo| {
+            newer -= ledger.bytes;
+            Some(ledger.id) <= passed
+                && !self.retains(now.wall_ms.saturating_sub(ledger.closed_ms), newer)
+        };
+        if let Some(last) = ledgers
+            .ledgers()
+            .take_while(goes)
+            .last()
+            .map(|ledger| ledger.id)
+        {
+            self.drop_ledgers(shard, last);
+        }
+    }
+
+    /// No subscription needs the entries up to here.
+    fn passed(&self) -> Position {
+        // Readers do not keep what every durable subscription has passed: they go on behind it, as in Apache Pulsar. On
+        // a topic that only readers use they keep what they have not read.
+        let slowest = if self.state.cursors.is_empty() {
+            let readers = self.subs.iter().map(|(_, sub)| sub.own.mark_delete());
+            readers.fold(Position::LATEST, Position::min)
+        } else {
+            self.state.slowest()
+        };
+        // What waits for its receipt is still to be confirmed.
+        slowest.min(self.confirmed)
+    }
+
+    /// See [`Retention::keeps`]. Everything stays until the topic's policies have been looked up.
+    fn retains(&self, age_ms: u64, newer: u64) -> bool {
+        let unclaimed = self.state.cursors.is_empty() && age_ms < UNCLAIMED_MS;
+        unclaimed
+            || self
+                .retention
+                .is_none_or(|retention| retention.keeps(age_ms, newer))
+    }
+
+    /// Takes over what policies say now. A change is somebody's decision, and ends the grace period.
+    pub(super) fn take_retention(&mut self, cx: &Context) {
+        let retention = applied(cx, &self.name);
+        if self
+            .retention
+            .replace(retention)
+            .is_some_and(|old| old != retention)
+        {
+            self.in_grace = false;
+        }
+    }
+
+    /// Whether the newest ledger is due to be closed. A terminated topic ends in it.
+    fn rolls(&self, cx: &Context, wall_ms: u64) -> bool {
+        self.state.terminated.is_none() && self.state.ledgers.should_roll(&roll_policy(cx), wall_ms)
+    }
+
+    /// Whether the oldest ledger goes at that time or soon after, if nothing else happens.
+    fn loses_messages(&self, cx: &Context, wall_ms: u64) -> bool {
+        let ledgers = &self.state.ledgers;
+        let (Some(oldest), Some(retention)) = (ledgers.ledgers().next(), self.retention) else {
+            return false;
+        };
+        let age_ms = match ledgers.ledgers().len() {
+            1 if self.rolls(cx, wall_ms) => 0,
+            1 => return false,
+            _ => wall_ms.saturating_sub(oldest.closed_ms),
+        };
+        oldest.last() <= self.passed() && !retention.keeps(age_ms, ledgers.bytes() - oldest.bytes)
+    }
+}
+
+impl Topics {
+    /// There may be ledgers to look after from now on.
+    pub(super) fn reconsider_retention(&mut self, cx: &Context, now: Now) {
+        if self.trimming.started_ms.is_none() {
+            self.trimming.started_ms = Some(now.ms);
+            self.announce_trimming(cx, now);
+        }
+        self.trimming.walk.plan(self.trimming_interval(cx), now);
+    }
+
+    fn trimming_interval(&self, cx: &Context) -> Option<u64> {
+        (!self.topics.is_empty()).then_some(cx.settings.retention_check_interval_ms)
+    }
+
+    /// Names the topics that the start found, and that lose messages when the grace period ends.
+    fn announce_trimming(&mut self, cx: &Context, now: Now) {
+        let grace_ms = cx.settings.policy_grace_ms;
+        for topic in self.topics.values_mut().filter(|topic| topic.in_grace) {
+            topic.take_retention(cx);
+            if topic.loses_messages(cx, now.wall_ms.saturating_add(grace_ms)) {
+                tracing::info!(
+                    topic = %topic.name,
+                    "messages that no subscription needs and no retention keeps go from {} minutes after this start on \
+                     (policyGraceMinutes), or when the topic is used; to keep them, raise its retention",
+                    grace_ms / 60_000
+                );
+            }
+        }
+    }
+
+    /// Goes on looking for ledgers that are due.
+    pub(super) fn look_for_old_ledgers(&mut self, cx: &Context, now: Now) {
+        if !self.trimming.walk.is_due(now) {
+            return;
+        }
+        let up_ms = now
+            .ms
+            .saturating_sub(self.trimming.started_ms.unwrap_or(now.ms));
+        let waits = |topic: &Topic| topic.in_grace && up_ms < cx.settings.policy_grace_ms;
+        for _ in 0..PER_TURN {
+            let Some(key) = self.trimming.walk.next(self.topics.places()) else {
+                return self.trimming.walk.end(self.trimming_interval(cx), now);
+            };
+            if self.topics.find(key).is_some_and(|topic| !waits(topic)) {
+                self.roll_and_trim(cx, key, now);
+            }
+        }
+    }
+
+    /// Closes the newest ledger of a topic if it is due, and removes the ledgers that may go.
+    pub(super) fn roll_and_trim(&mut self, cx: &Context, key: TopicKey, now: Now) {
+        let topic = &mut self.topics[key];
+        let shard = &mut self.shards[topic.shard];
+        if topic.is_volatile() || topic.deleted || topic.deletion.is_some() || shard.is_broken() {
+            return;
+        }
+        let first = topic.state.ledgers.first();
+        if topic.rolls(cx, now.wall_ms) {
+            // Without a ledger id it is closed the next time.
+            let _ = topic.roll_if_due(shard, cx, now);
+        }
+        topic.trim(shard, now);
+        if topic.state.ledgers.first() != first {
+            // Readers go on behind what is gone.
+            topic.mark_dirty(&mut self.dirty);
+        }
+    }
+}
