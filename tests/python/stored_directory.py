@@ -1,6 +1,6 @@
 """Makes a data directory that later versions must open whole, and says what is in it.
 
-    .venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-1
+    .venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-2
 
 writes `data.tar.gz`, what a broker left behind that was killed, and `expected.json`, what its clients had been promised."""
 
@@ -14,9 +14,11 @@ from pathlib import Path
 import pulsar
 
 from broker_process import BrokerProcess
+from waiting import eventually
 
 NAMESPACE = "/admin/v2/namespaces/public/default"
 EACH = 120
+CLEANING = ["--segment-cleaning-interval-seconds", "1"]
 
 
 def call(broker: BrokerProcess, method: str, path: str, body: object = None) -> str:
@@ -81,16 +83,32 @@ def fill(broker: BrokerProcess, part: str) -> dict[str, list[str]]:
     return left
 
 
+def thin_out(broker: BrokerProcess, mebibytes: int) -> dict[str, list[str]]:
+    """Small messages that stay, between large ones that are deleted. Returns when segment cleaning has moved some."""
+    client, topic = connect(broker), "persistent://public/default/unread"
+    client.subscribe(topic, "s").close()
+    unread, bulk = client.create_producer(topic, schema=pulsar.schema.StringSchema()), client.create_producer("bulk")
+    texts = [f"unread {number:03}" for number in range(mebibytes)]
+    for text in texts:
+        unread.send(text)
+        bulk.send(bytes(1 << 20))
+    client.close()
+    call(broker, "DELETE", "/admin/v2/persistent/public/default/bulk?force=true")
+    eventually(lambda: broker.metric("vela_segment_cleaning_moved_bytes_total"), "entries are moved")
+    return {topic: texts}
+
+
 def write(binary: Path, target: Path) -> None:
     """A clean stop between two rounds, and a kill behind them: an index on disk, and a log that goes on behind it."""
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder) / "data"
-        small = ["--shards", "2", "--segment-size-mb", "8"]
+        small = ["--shards", "2", "--segment-size-mb", "8", *CLEANING]
         broker = BrokerProcess(binary, data, Path(folder) / "broker.log", arguments=small).start()
         call(broker, "POST", f"{NAMESPACE}/maxConsumersPerTopic", 77)
         left = fill(broker, "first")
         broker.stop()
         broker.start()
+        left |= thin_out(broker, 10)
         left |= fill(broker, "second")
         broker.kill()
         target.mkdir(parents=True, exist_ok=True)

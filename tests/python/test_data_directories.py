@@ -7,19 +7,28 @@ from pathlib import Path
 import pulsar
 import pytest
 
-from stored_directory import NAMESPACE, connect
+from stored_directory import CLEANING, NAMESPACE, connect
+from waiting import eventually
 
 pytestmark = pytest.mark.restart
 
 STORED = sorted((Path(__file__).parents[1] / "data").glob("format-*"))
 
 
+@pytest.mark.parametrize("cleaned", [False, True], ids=["as found", "cleaned"])
 @pytest.mark.parametrize("stored", STORED, ids=lambda path: path.name)
-def test_everything_that_was_not_acknowledged_is_there(make_broker, stored):
-    broker = make_broker()
+def test_everything_that_was_not_acknowledged_is_there(make_broker, stored, cleaned):
+    broker = make_broker(arguments=["--segment-size-mb", "8", *CLEANING] if cleaned else [])
     with tarfile.open(stored / "data.tar.gz") as archive:
         archive.extractall(Path(broker.log_path).parent, filter="data")
+    data = Path(broker.log_path).parent / "data"
+    old = list(data.glob("lane-*/*.seg"))
     broker.start()
+    assert "version=2" in (data / "format").read_text()
+    if cleaned:
+        eventually(lambda: not any(segment.exists() for segment in old), "the old segments are cleaned")
+        broker.kill()
+        broker.start()
     client = connect(broker)
     for topic, left in json.loads((stored / "expected.json").read_text()).items():
         consumer = client.subscribe(topic, "s", consumer_type=pulsar.ConsumerType.Shared, schema=pulsar.schema.StringSchema())
