@@ -353,7 +353,7 @@ pub(crate) fn nanos(time: Duration) -> u64 {
 }
 
 /// `pulsar://a:1,b:2` is two.
-fn service_urls(url: &str) -> Vec<String> {
+pub(crate) fn service_urls(url: &str) -> Vec<String> {
     let (scheme, hosts) = url.split_once("://").unwrap_or(("", url));
     hosts
         .trim_end_matches('/')

@@ -23,8 +23,8 @@ const WRITE_PIECES: usize = 64;
 /// The largest frame taken; see the same in the machine.
 const MAX_FRAME: usize = 256 * 1024 * 1024;
 
-type Reader = Box<dyn AsyncRead + Send + Unpin>;
-type Writer = Box<dyn AsyncWrite + Send + Unpin>;
+pub(crate) type Reader = Box<dyn AsyncRead + Send + Unpin>;
+pub(crate) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// What wakes the tasks of a connection.
 #[derive(Default)]
@@ -84,15 +84,19 @@ pub(crate) async fn run(shared: Arc<Shared>, conn: ConnKey, url: String, wakers:
     });
 }
 
-async fn connect(shared: &Shared, url: &str) -> Result<(Reader, Writer)> {
-    let fault = |error: io::Error| Error::Connection(error.to_string());
+pub(crate) async fn connect(shared: &Shared, url: &str) -> Result<(Reader, Writer)> {
     let (scheme, address) = url
         .split_once("://")
         .ok_or_else(|| Error::Connection("no URL of a broker".into()))?;
-    let address = address.trim_end_matches('/');
+    open(shared, address.trim_end_matches('/'), scheme != "pulsar").await
+}
+
+/// A stream to `host:port`, with the client's TLS if `secure`.
+pub(crate) async fn open(shared: &Shared, address: &str, secure: bool) -> Result<(Reader, Writer)> {
+    let fault = |error: io::Error| Error::Connection(error.to_string());
     let stream = TcpStream::connect(address).await.map_err(fault)?;
     stream.set_nodelay(true).map_err(fault)?;
-    if scheme == "pulsar" {
+    if !secure {
         let (reader, writer) = stream.into_split();
         return Ok((Box::new(reader), Box::new(writer)));
     }

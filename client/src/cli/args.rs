@@ -79,6 +79,8 @@ pub enum Command {
     Consume(Consume),
     /// Read messages from a position, without a subscription
     Read(Read),
+    /// Copy topics with their schemas and subscriptions from the cluster at --url to the one at --to-url
+    Copy(Box<super::copy::args::CopyTopics>),
 }
 
 /// `produce`.

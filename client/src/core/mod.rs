@@ -9,10 +9,10 @@
 
 mod backoff;
 mod config;
-mod connection;
+pub(crate) mod connection;
 pub mod consumer;
 mod event;
-mod lookup;
+pub(crate) mod lookup;
 mod machine;
 mod producer;
 mod requests;

@@ -1,0 +1,181 @@
+//! One side of a copy: its addresses, its credentials and its admin API.
+
+use super::fault::{Fault, Result};
+use crate::Client;
+use crate::cli::args::Connection;
+use crate::cli::{Failure, connect};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::{Method, Request, Response, StatusCode, Uri, header};
+use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::time::Duration;
+
+/// Bytes of an answer of the admin API. A larger one fails the topic.
+const ANSWER_MAX: usize = 256 << 20;
+/// Redirects that a lookup or an HTTP request follows.
+pub(super) const REDIRECTS_MAX: usize = 20;
+
+pub(super) struct Cluster {
+    /// "source" or "target".
+    pub(super) role: &'static str,
+    pub(super) client: Client,
+    pub(super) urls: Vec<String>,
+    pub(super) listener: Option<String>,
+    pub(super) timeout: Duration,
+    admin: String,
+}
+
+impl Cluster {
+    pub(super) async fn new(
+        role: &'static str,
+        connection: &Connection,
+        admin: &str,
+        timeout: Duration,
+    ) -> std::result::Result<Self, Failure> {
+        let uri = admin.parse::<Uri>().unwrap_or_default();
+        if !matches!(uri.scheme_str(), Some("http" | "https")) {
+            return Err(Failure::usage(format!(
+                "the admin URL of the {role} is {admin:?}; expected http://HOST:PORT or https://HOST:PORT"
+            )));
+        }
+        Ok(Self {
+            role,
+            client: connect(connection).await?,
+            urls: crate::client::service_urls(&connection.url),
+            listener: connection.listener_name.clone(),
+            timeout,
+            admin: admin.trim_end_matches('/').to_owned(),
+        })
+    }
+
+    /// The document at a path below `/admin/v2`; `None` if there is none.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+        let body = self
+            .call(Method::GET, path, &Value::Null, Some(StatusCode::NOT_FOUND))
+            .await?;
+        if body.is_empty() {
+            return Ok(None);
+        }
+        serde_json::from_slice(&body)
+            .map_err(|error| Fault::permanent(error).at(path).at(self.role))
+    }
+
+    /// Creates something unless it exists.
+    pub(super) async fn create(&self, path: &str, body: &Value) -> Result<()> {
+        self.call(Method::PUT, path, body, Some(StatusCode::CONFLICT))
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn post(&self, path: &str, body: &Value) -> Result<()> {
+        self.call(Method::POST, path, body, None).await.map(drop)
+    }
+
+    /// The body of a successful answer; empty for the status `tolerated`.
+    async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+        tolerated: Option<StatusCode>,
+    ) -> Result<Bytes> {
+        let mut url = format!("{}/admin/v2/{path}", self.admin);
+        let place = format!("{}: {method} {url}", self.role);
+        for _ in 0..=REDIRECTS_MAX {
+            let answer =
+                tokio::time::timeout(self.timeout, self.exchange(&method, &url, body)).await;
+            let answer = answer
+                .unwrap_or_else(|_| Err(self.timed_out()))
+                .map_err(|fault| fault.at(&place))?;
+            let status = answer.status();
+            let location = answer
+                .headers()
+                .get(header::LOCATION)
+                .and_then(|to| to.to_str().ok());
+            match location {
+                _ if status.is_success() => return Ok(answer.into_body()),
+                _ if Some(status) == tolerated => return Ok(Bytes::new()),
+                // Pulsar redirects to the broker that owns the topic. Credentials never follow from HTTPS to HTTP.
+                Some(to)
+                    if status.is_redirection()
+                        && (to.starts_with("https:") || url.starts_with("http:")) =>
+                {
+                    to.clone_into(&mut url);
+                }
+                _ => {
+                    let reason: String = String::from_utf8_lossy(answer.body())
+                        .chars()
+                        .take(300)
+                        .collect();
+                    return Err(Fault {
+                        text: format!("{place}: {status} {reason}"),
+                        transient: status.is_server_error()
+                            || status == StatusCode::TOO_MANY_REQUESTS,
+                    });
+                }
+            }
+        }
+        Err(Fault::transient("too many redirects").at(place))
+    }
+
+    pub(super) fn timed_out(&self) -> Fault {
+        let limit = humantime::format_duration(self.timeout);
+        Fault::transient(format!("no answer within {limit} (--operation-timeout)"))
+    }
+
+    async fn exchange(&self, method: &Method, url: &str, body: &Value) -> Result<Response<Bytes>> {
+        let uri: Uri = url.parse().map_err(Fault::permanent)?;
+        let secure = uri.scheme_str() == Some("https");
+        let port = uri.port_u16().unwrap_or(if secure { 443 } else { 80 });
+        let address = format!("{}:{port}", uri.host().unwrap_or_default());
+        let mut request = Request::builder()
+            .method(method)
+            .uri(uri.path_and_query().map_or("/", |path| path.as_str()))
+            .header(header::HOST, &address)
+            .header(header::CONTENT_TYPE, "application/json");
+        if let Some(credentials) = self.authorization().await? {
+            request = request.header(header::AUTHORIZATION, credentials);
+        }
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
+        let request = request
+            .body(Full::new(Bytes::from(body)))
+            .map_err(Fault::permanent)?;
+        let (reader, writer) = crate::net::open(self.client.shared(), &address, secure).await?;
+        let stream = TokioIo::new(tokio::io::join(reader, writer));
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
+            .await
+            .map_err(Fault::transient)?;
+        // It ends when the sender is dropped; its errors are also those of the request.
+        tokio::spawn(connection);
+        let (head, body) = sender
+            .send_request(request)
+            .await
+            .map_err(Fault::transient)?
+            .into_parts();
+        let body = Limited::new(body, ANSWER_MAX)
+            .collect()
+            .await
+            .map_err(Fault::transient)?;
+        Ok(Response::from_parts(head, body.to_bytes()))
+    }
+
+    async fn authorization(&self) -> Result<Option<String>> {
+        let Some(auth) = &self.client.shared().auth else {
+            return Ok(None);
+        };
+        let data = auth.data().await?;
+        Ok(match auth.method() {
+            "token" => Some(format!("Bearer {}", String::from_utf8_lossy(&data))),
+            "basic" => Some(format!("Basic {}", BASE64.encode(data))),
+            _ => None,
+        })
+    }
+}

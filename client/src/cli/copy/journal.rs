@@ -1,0 +1,131 @@
+//! What has been copied of one topic, on disk.
+//!
+//! `NAME.copied` has a line with the two topics, then a line of runs for each window that the target has confirmed.
+//! `NAME.pending` lists the window that is being sent. It is synced before the first entry leaves, so after a crash
+//! the entries at the end of the target can be recognised, and none is sent twice.
+
+use super::fault::{Fault, Result};
+use super::positions::{Position, Positions, Run};
+use crate::TopicName;
+use crate::topic::percent_encode;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, Write as _};
+use std::path::{Path, PathBuf};
+use vela_codec::checksum::crc32c;
+
+/// An entry that may have reached the target: its position in the source, and the checksum of what was sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Pending(pub(super) Position, pub(super) u32);
+
+pub(super) struct Journal {
+    pub(super) positions: Positions,
+    path: PathBuf,
+    file: File,
+    header_len: u64,
+}
+
+/// Runs file operations, which block, without holding up the other topics.
+fn on_disk<T>(path: &Path, work: impl FnOnce() -> io::Result<T>) -> Result<T> {
+    tokio::task::block_in_place(work).map_err(|error| Fault::permanent(error).at(path.display()))
+}
+
+impl Journal {
+    pub(super) fn open(dir: &Path, source: &TopicName, target: &TopicName) -> Result<Self> {
+        let header = format!(
+            "{}\n",
+            serde_json::json!([source.as_str(), target.as_str()])
+        );
+        // Names of topics may be longer than names of files.
+        let name = percent_encode(source.local());
+        let path = dir.join(format!(
+            "{name:.200}-{:08x}.copied",
+            crc32c(header.as_bytes())
+        ));
+        let mut positions = Positions::default();
+        let file = on_disk(&path, || {
+            let file = File::options()
+                .read(true)
+                .append(true)
+                .create(true)
+                .open(&path)?;
+            let (mut lines, mut line, mut whole) = (io::BufReader::new(&file), Vec::new(), 0);
+            while lines.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") {
+                if whole > 0 {
+                    let runs: Vec<Run> = serde_json::from_slice(&line)?;
+                    runs.into_iter().for_each(|run| positions.push(run));
+                } else if line != header.as_bytes() {
+                    return Err(io::Error::other(
+                        "it belongs to another topic: use another --state-dir",
+                    ));
+                }
+                whole += line.len() as u64;
+                line.clear();
+            }
+            // A line without its end was cut by a crash. Its entries are still listed as pending.
+            file.set_len(whole)?;
+            if whole == 0 {
+                (&file).write_all(header.as_bytes())?;
+            }
+            Ok(file)
+        })?;
+        Ok(Self {
+            positions,
+            path,
+            file,
+            header_len: header.len() as u64,
+        })
+    }
+
+    /// The entries that may have been sent behind the last confirmed one.
+    pub(super) fn pending(&self) -> Result<Vec<Pending>> {
+        let path = self.path.with_extension("pending");
+        let mut pending: Vec<Pending> = on_disk(&path, || match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            read => Ok(serde_json::from_slice(&read?)?),
+        })?;
+        pending.retain(|entry| entry.0 > self.positions.last_source());
+        Ok(pending)
+    }
+
+    /// Records the entries that are about to be sent.
+    pub(super) fn begin(&self, window: &[Pending]) -> Result<()> {
+        let temporary = self.path.with_extension("tmp");
+        on_disk(&temporary, || {
+            let mut file = File::create(&temporary)?;
+            file.write_all(&serde_json::to_vec(window)?)?;
+            file.sync_data()?;
+            fs::rename(&temporary, self.path.with_extension("pending"))?;
+            self.path
+                .parent()
+                .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+        })
+    }
+
+    /// Records entries that the target has.
+    pub(super) fn confirm(&mut self, copied: Positions) -> Result<()> {
+        if copied.0.is_empty() {
+            return Ok(());
+        }
+        on_disk(&self.path, || {
+            self.file
+                .write_all((serde_json::to_string(&copied.0)? + "\n").as_bytes())?;
+            self.file.sync_data()
+        })?;
+        copied
+            .0
+            .into_iter()
+            .for_each(|run| self.positions.push(run));
+        Ok(())
+    }
+
+    /// Forgets everything.
+    pub(super) fn clear(&mut self) -> Result<()> {
+        self.begin(&[])?;
+        self.positions = Positions::default();
+        on_disk(&self.path, || {
+            self.file.set_len(self.header_len)?;
+            self.file.sync_data()
+        })
+    }
+}

@@ -1,0 +1,180 @@
+//! `vela-client copy`: copies topics with their schemas and subscriptions from one cluster to another.
+//!
+//! Entries are passed on as they are stored, so batches, compression, chunks, encryption and publish times stay.
+
+pub(super) mod args;
+mod cluster;
+mod fault;
+mod journal;
+mod link;
+mod plan;
+mod positions;
+mod reader;
+mod schemas;
+mod subscriptions;
+#[cfg(test)]
+mod tests;
+mod topic;
+mod writer;
+
+use super::args::Connection;
+use super::progress::Progress;
+use super::{Failure, Interrupt};
+use crate::TopicName;
+use args::CopyTopics;
+use cluster::Cluster;
+use fault::Fault;
+use journal::Journal;
+use plan::Pair;
+use reader::StoredEntry;
+use std::fs::{self, File, TryLockError};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use topic::Transfer;
+
+/// What the brokers' statistics call the producer and the consumers of a copy.
+const NAME: &str = "vela-copy";
+/// The first pause before another attempt. Each further one is twice as long.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+
+/// What all topics of a run share.
+struct Job {
+    source: Cluster,
+    target: Cluster,
+    state_dir: PathBuf,
+    progress: Mutex<Progress>,
+}
+
+pub(super) async fn run(
+    connection: &Connection,
+    arguments: &CopyTopics,
+    mut interrupt: Interrupt,
+) -> Result<(), Failure> {
+    let timeout = connection.operation_timeout;
+    let job = Arc::new(Job {
+        source: Cluster::new("source", connection, &arguments.admin_url, timeout).await?,
+        target: Cluster::new(
+            "target",
+            &arguments.target.0,
+            &arguments.to_admin_url,
+            timeout,
+        )
+        .await?,
+        state_dir: arguments.state_dir.clone(),
+        progress: Mutex::new(Progress::new("copied", connection.quiet, connection.json)),
+    });
+    let dir = &job.state_dir;
+    let _lock = lock(dir)
+        .map_err(|error| Failure::new(format!("--state-dir {}: {error}", dir.display())))?;
+    let ended = interrupt
+        .unless(copy_all(&job, arguments))
+        .await
+        .transpose()?;
+    let progress = job.progress();
+    progress.finish(interrupt.came());
+    match (ended, progress.failed) {
+        (Some(()), 0) => Ok(()),
+        _ => Err(Failure::new(
+            "the copy is not complete; the same command continues it",
+        )),
+    }
+}
+
+fn lock(dir: &Path) -> std::io::Result<File> {
+    fs::create_dir_all(dir)?;
+    let file = File::create(dir.join("lock"))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(std::io::Error::other("another copy is using it")),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// A topic that fails is reported and counted, and the others go on.
+async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure> {
+    let mut running = JoinSet::new();
+    for topic in plan::topics(&job.source, arguments).await? {
+        let mut pause = FIRST_PAUSE;
+        let partitions = loop {
+            match plan::create(&job.source, &job.target, &topic).await {
+                Ok(partitions) => break partitions,
+                Err(fault) if job.retry(&topic, &fault, &mut pause).await => {}
+                Err(_) => break Vec::new(),
+            }
+        };
+        for pair in partitions {
+            if running.len() >= usize::from(arguments.parallel) {
+                running
+                    .join_next()
+                    .await
+                    .transpose()
+                    .map_err(std::io::Error::from)?;
+            }
+            running.spawn(Arc::clone(job).copy(pair));
+        }
+    }
+    running.join_all().await;
+    Ok(())
+}
+
+impl Job {
+    async fn copy(self: Arc<Self>, pair: Pair) {
+        let mut transfer = match Journal::open(&self.state_dir, &pair.from, &pair.to) {
+            Ok(journal) => Transfer {
+                job: &self,
+                pair: &pair,
+                journal,
+            },
+            Err(fault) => return self.fail(&pair, &fault),
+        };
+        let (mut pause, mut reached) = (FIRST_PAUSE, transfer.journal.positions.last_source());
+        while let Err(fault) = transfer.run().await {
+            let copied = transfer.journal.positions.last_source();
+            if copied > reached {
+                (pause, reached) = (FIRST_PAUSE, copied);
+            }
+            if !self.retry(&pair, &fault, &mut pause).await {
+                return;
+            }
+        }
+    }
+
+    /// Waits before another attempt, or gives the topic up when the pause has outgrown the operation timeout.
+    async fn retry(&self, pair: &Pair, fault: &Fault, pause: &mut Duration) -> bool {
+        if !fault.transient || *pause > self.source.timeout {
+            self.fail(pair, fault);
+            return false;
+        }
+        self.warn(&pair.from, &format!("{}; trying again", fault.text));
+        tokio::time::sleep(*pause).await;
+        *pause *= 2;
+        true
+    }
+
+    fn fail(&self, pair: &Pair, fault: &Fault) {
+        self.progress().failed += 1;
+        self.warn(&pair.from, &format!("failed: {}", fault.text));
+    }
+
+    fn warn(&self, topic: &TopicName, text: &str) {
+        // Names and the brokers' words must not steer the terminal.
+        let line = format!("{topic}: {text}").replace(char::is_control, " ");
+        let _ = writeln!(std::io::stderr().lock(), "vela-client: {line}");
+    }
+
+    fn count(&self, window: &[StoredEntry]) {
+        let mut progress = self.progress();
+        for entry in window {
+            progress.messages += u64::from(entry.messages);
+            progress.bytes += entry.data.len() as u64;
+        }
+        progress.tick();
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

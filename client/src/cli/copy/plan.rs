@@ -1,0 +1,136 @@
+//! Finds the topics to copy, and creates them in the target.
+
+use super::args::CopyTopics;
+use super::cluster::Cluster;
+use super::fault::{Fault, Result};
+use crate::TopicName;
+use crate::cli::Failure;
+use crate::client::MAX_PARTITIONS;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+/// Beginnings of the names of topics that Pulsar keeps for itself in a namespace.
+const SYSTEM_TOPICS: [&str; 2] = ["__change_events", "__transaction_"];
+
+/// A topic of the source, and its name in the target.
+#[derive(Clone)]
+pub(super) struct Pair {
+    pub(super) from: TopicName,
+    pub(super) to: TopicName,
+}
+
+/// The topics that the arguments name, each once.
+pub(super) async fn topics(
+    source: &Cluster,
+    arguments: &CopyTopics,
+) -> std::result::Result<Vec<Pair>, Failure> {
+    let mut named = Vec::new();
+    for topic in &arguments.topics {
+        let topic = TopicName::parse(topic)?;
+        if !topic.is_persistent() || topic.partition_index().is_some() {
+            return Err(Failure::usage(format!(
+                "{topic}: only whole, persistent topics can be copied"
+            )));
+        }
+        named.push(topic);
+    }
+    for namespace in &arguments.namespace {
+        for list in ["", "/partitioned"] {
+            let topics: Option<Vec<String>> =
+                source.get(&format!("persistent/{namespace}{list}")).await?;
+            for topic in topics
+                .ok_or_else(|| Failure::new(format!("the source has no namespace {namespace}")))?
+            {
+                let topic = TopicName::parse(&topic)?.base();
+                let system = SYSTEM_TOPICS
+                    .iter()
+                    .any(|name| topic.local().starts_with(name));
+                if !system && !topic.local().ends_with("__transaction_pending_ack") {
+                    named.push(topic);
+                }
+            }
+        }
+    }
+    let mut pairs = BTreeMap::new();
+    for from in named {
+        let namespace = arguments
+            .to_namespace
+            .as_deref()
+            .unwrap_or(from.namespace());
+        let to = TopicName::parse(&format!("persistent://{namespace}/{}", from.local()))?;
+        let pair = pairs.entry(to.to_string()).or_insert(Pair {
+            from: from.clone(),
+            to,
+        });
+        if pair.from != from {
+            return Err(Failure::usage(format!(
+                "{} and {from} would both be copied to {}",
+                pair.from, pair.to
+            )));
+        }
+    }
+    Ok(pairs.into_values().collect())
+}
+
+async fn partitions(cluster: &Cluster, topic: &TopicName) -> Result<u32> {
+    #[derive(Deserialize)]
+    struct Metadata {
+        partitions: u32,
+    }
+    let metadata: Option<Metadata> = cluster
+        .get(&format!("{}/partitions", topic.rest_path()))
+        .await?;
+    match metadata.map_or(0, |metadata| metadata.partitions) {
+        count @ ..=MAX_PARTITIONS => Ok(count),
+        count => Err(Fault::permanent(format!(
+            "it has {count} partitions; the limit is {MAX_PARTITIONS}"
+        ))),
+    }
+}
+
+/// Creates a topic in the target with the source's partitions and properties. Returns its partitions, or else itself.
+pub(super) async fn create(source: &Cluster, target: &Cluster, pair: &Pair) -> Result<Vec<Pair>> {
+    let (from, to) = (pair.from.rest_path(), pair.to.rest_path());
+    let wanted = partitions(source, &pair.from).await?;
+    if wanted > 0 {
+        target
+            .create(&format!("{to}/partitions"), &wanted.into())
+            .await?;
+    } else if source
+        .get::<Value>(&format!("{from}/stats"))
+        .await?
+        .is_some()
+    {
+        target.create(&to, &Value::Null).await?;
+    } else {
+        return Err(Fault::permanent("the source has no such topic"));
+    }
+    let found = partitions(target, &pair.to).await?;
+    if (1..wanted).contains(&found) {
+        target
+            .post(&format!("{to}/partitions"), &wanted.into())
+            .await?;
+    } else if found != wanted {
+        return Err(Fault::permanent(format!(
+            "it has {wanted} partitions in the source and {found} in the target, so keys would change their partition"
+        )));
+    }
+    let properties: Option<Map<String, Value>> = source.get(&format!("{from}/properties")).await?;
+    let mut properties = properties.unwrap_or_default();
+    // Pulsar keeps the epoch of exclusive producers among them.
+    properties.remove("pulsar.topic.epoch");
+    if !properties.is_empty() {
+        target
+            .create(&format!("{to}/properties"), &properties.into())
+            .await?;
+    }
+    let partition = |index| Pair {
+        from: pair.from.partition(index),
+        to: pair.to.partition(index),
+    };
+    Ok(match wanted {
+        0 => vec![pair.clone()],
+        _ => (0..wanted).map(partition).collect(),
+    })
+}

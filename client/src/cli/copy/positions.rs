@@ -1,0 +1,123 @@
+//! Which entry of the target is the copy of which entry of the source.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use vela_proto::MessageIdData;
+
+/// Ledger and entry. Entry -1 is the place before a ledger's first entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Position(pub(super) i64, pub(super) i64);
+
+impl Position {
+    pub(super) const EARLIEST: Self = Self(-1, -1);
+
+    pub(super) fn of(id: &MessageIdData) -> Self {
+        Self(id.ledger_id.cast_signed(), id.entry_id.cast_signed())
+    }
+
+    pub(super) fn id(self) -> MessageIdData {
+        crate::MessageId::entry(self.0.cast_unsigned(), self.1.cast_unsigned()).to_data()
+    }
+
+    /// From `LEDGER:ENTRY`.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (ledger, entry) = text.trim().split_once(':')?;
+        Some(Self(ledger.parse().ok()?, entry.parse().ok()?))
+    }
+
+    pub(super) fn is_entry(self) -> bool {
+        self.0 >= 0 && self.1 >= 0
+    }
+
+    fn plus(self, entries: i64) -> Self {
+        Self(self.0, self.1.saturating_add(entries))
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.0, self.1)
+    }
+}
+
+/// Entries that are consecutive on both sides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Run {
+    pub(super) source: Position,
+    pub(super) target: Position,
+    pub(super) entries: i64,
+}
+
+impl Run {
+    /// How many of its entries are at or before a position of the source.
+    fn through(&self, at: Position) -> i64 {
+        if at < self.source {
+            0
+        } else if at >= self.source.plus(self.entries) {
+            self.entries
+        } else {
+            at.1 - self.source.1 + 1
+        }
+    }
+}
+
+/// Runs in ascending order: about one for each ledger of either side.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Positions(pub(super) Vec<Run>);
+
+impl Positions {
+    pub(super) fn push(&mut self, run: Run) {
+        match self.0.last_mut() {
+            Some(last)
+                if (
+                    last.source.plus(last.entries),
+                    last.target.plus(last.entries),
+                ) == (run.source, run.target) =>
+            {
+                last.entries += run.entries;
+            }
+            _ => self.0.push(run),
+        }
+    }
+
+    pub(super) fn last_source(&self) -> Position {
+        self.0
+            .last()
+            .map_or(Position::EARLIEST, |run| run.source.plus(run.entries - 1))
+    }
+
+    pub(super) fn last_target(&self) -> Position {
+        self.0
+            .last()
+            .map_or(Position::EARLIEST, |run| run.target.plus(run.entries - 1))
+    }
+
+    /// The copy of the last entry at or before a position of the source.
+    pub(super) fn at_or_before(&self, at: Position) -> Option<Position> {
+        let run = self.0.get(
+            self.0
+                .partition_point(|run| run.source <= at)
+                .checked_sub(1)?,
+        )?;
+        Some(run.target.plus(run.through(at) - 1))
+    }
+
+    /// The copies of the entries behind `after`, up to and including `last`.
+    pub(super) fn between(
+        &self,
+        after: Position,
+        last: Position,
+    ) -> impl Iterator<Item = Position> {
+        let passed = self
+            .0
+            .partition_point(|run| run.through(after) == run.entries);
+        let runs = self
+            .0
+            .iter()
+            .skip(passed)
+            .take_while(move |run| run.source <= last);
+        runs.flat_map(move |run| {
+            (run.through(after)..run.through(last)).map(|index| run.target.plus(index))
+        })
+    }
+}

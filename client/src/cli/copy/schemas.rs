@@ -1,0 +1,107 @@
+//! Copies the schemas of a topic, whose versions may get other numbers in the target.
+
+use super::cluster::Cluster;
+use super::fault::{Fault, Result};
+use super::link::{ID, Link};
+use super::reader::StoredEntry;
+use crate::core::connection::base;
+use crate::schema::SchemaType;
+use crate::{Error, TopicName};
+use bytes::{Bytes, BytesMut};
+use std::collections::BTreeMap;
+use vela_codec::entry::{self, Entry};
+use vela_proto::base_command::Type;
+use vela_proto::{BaseCommand, CommandGetOrCreateSchema, Schema, ServerError};
+
+#[derive(Default)]
+pub(super) struct Schemas {
+    /// The target's version for each version of the source.
+    pub(super) versions: BTreeMap<Bytes, Bytes>,
+    pub(super) newest: Option<Schema>,
+}
+
+impl Schemas {
+    /// Registers all versions since the schema was last deleted, oldest first.
+    pub(super) async fn copy(
+        source: &Cluster,
+        topic: &TopicName,
+        target: &mut Link<'_>,
+    ) -> Result<Self> {
+        let (mut found, mut wanted) = (Vec::new(), None);
+        loop {
+            let (schema, version) = match source.client.schema(topic.as_str(), wanted.clone()).await
+            {
+                // Pulsar shows a deletion as a version without a type.
+                Ok((schema, _)) if schema.kind == SchemaType::None => break,
+                Ok((schema, version)) => (schema.to_proto(), wanted.unwrap_or(version)),
+                Err(Error::Broker {
+                    code: ServerError::TopicNotFound,
+                    ..
+                }) => break,
+                Err(error) => return Err(Fault::from(error).at("source: schema")),
+            };
+            let number = version
+                .first_chunk()
+                .map_or(0, |bytes| u64::from_be_bytes(*bytes));
+            found.push((number, version, schema));
+            let Some(before) = number.checked_sub(1) else {
+                break;
+            };
+            wanted = Some(Bytes::copy_from_slice(&before.to_be_bytes()));
+        }
+        let mut schemas = Self::default();
+        for (number, version, schema) in found.into_iter().rev() {
+            let copy = register(target, schema.clone()).await;
+            schemas.versions.insert(
+                version,
+                copy.map_err(|fault| fault.at(format!("schema version {number}")))?,
+            );
+            schemas.newest = Some(schema);
+        }
+        Ok(schemas)
+    }
+
+    /// Changes what only the source would understand: the number of the schema version, and the id of a committed
+    /// transaction. A version that was deleted is left out, for its number may mean another schema in the target.
+    pub(super) fn translate(&self, stored: &mut StoredEntry) -> Result<()> {
+        let before = stored
+            .schema_version
+            .as_ref()
+            .filter(|version| !version.is_empty());
+        let after = before.and_then(|version| self.versions.get(version));
+        if before == after && !stored.in_transaction {
+            return Ok(());
+        }
+        let entry = Entry::parse(&stored.data).map_err(Fault::permanent)?;
+        let mut metadata = entry
+            .decode_metadata()
+            .map_err(Fault::permanent)?
+            .faithful();
+        metadata.schema_version = after.cloned();
+        (metadata.txnid_least_bits, metadata.txnid_most_bits) = (None, None);
+        let mut data = BytesMut::new();
+        entry::write(&metadata, entry.payload, &mut data);
+        stored.data = data.freeze();
+        Ok(())
+    }
+}
+
+async fn register(target: &mut Link<'_>, schema: Schema) -> Result<Bytes> {
+    let get_or_create_schema = Some(CommandGetOrCreateSchema {
+        request_id: ID,
+        topic: target.topic.to_string(),
+        schema,
+        producer_name: Some(super::NAME.to_owned()),
+    });
+    target.send(&BaseCommand {
+        get_or_create_schema,
+        ..base(Type::GetOrCreateSchema)
+    });
+    let answer = target
+        .answer(|command| command.get_or_create_schema_response)
+        .await?;
+    match answer.error_code {
+        Some(_) => Err(target.refused(answer.error_code(), answer.error_message())),
+        None => Ok(answer.schema_version.unwrap_or_default()),
+    }
+}

@@ -1,0 +1,142 @@
+//! Copies the durable subscriptions of a topic and what they have acknowledged.
+
+use super::cluster::Cluster;
+use super::fault::{Fault, Result};
+use super::link::Link;
+use super::positions::{Position, Positions};
+use crate::TopicName;
+use crate::topic::percent_encode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use vela_proto::CommandSubscribe;
+use vela_proto::command_ack::AckType;
+
+/// The broker's own subscription on a compacted topic.
+pub(super) const COMPACTION: &str = "__compaction";
+/// Entries in one ACK.
+const ACK_ENTRIES: usize = 1000;
+
+#[derive(Deserialize)]
+struct Stats {
+    subscriptions: BTreeMap<String, Value>,
+}
+
+/// A cursor as `internalStats` shows it.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Cursor {
+    mark_delete_position: String,
+    individually_deleted_messages: String,
+}
+
+/// The ranges of `[(1:2..1:5],(1:7..2:3]]`, each open below and closed above; `None` for what is not a range.
+pub(super) fn ranges(text: &str) -> impl Iterator<Item = Option<(Position, Position)>> {
+    let items = text.trim_matches(['[', ']']).split_terminator(',');
+    items.map(|item| {
+        let (after, last) = item
+            .trim()
+            .strip_prefix('(')?
+            .trim_end_matches(']')
+            .split_once("..")?;
+        Position::parse(after).zip(Position::parse(last))
+    })
+}
+
+/// The name of a subscription's cursor: encoded as in an HTML form.
+pub(super) fn cursor_name(subscription: &str) -> String {
+    percent_encode(subscription)
+        .replace("%20", "+")
+        .replace("%2A", "*")
+        .replace('~', "%7E")
+}
+
+/// Creates the source's subscriptions at the start of the target topic, and returns their names.
+pub(super) async fn create(
+    source: &Cluster,
+    from: &TopicName,
+    target: &Cluster,
+    to: &TopicName,
+) -> Result<Vec<String>> {
+    let stats: Option<Stats> = source.get(&format!("{}/stats", from.rest_path())).await?;
+    let mut subscriptions = stats
+        .ok_or_else(|| Fault::transient("source: the topic is gone"))?
+        .subscriptions;
+    subscriptions.retain(|name, stats| {
+        let durable = stats.get("isDurable").or_else(|| stats.get("durable"));
+        name != COMPACTION && durable != Some(&Value::Bool(false))
+    });
+    for (name, stats) in &subscriptions {
+        // The admin API decodes the name of a subscription twice.
+        let path = format!(
+            "{}/subscription/{}",
+            to.rest_path(),
+            percent_encode(&cursor_name(name))
+        );
+        let start = json!({ "ledgerId": -1, "entryId": -1, "properties": stats.get("subscriptionProperties") });
+        target.create(&path, &start).await?;
+    }
+    Ok(subscriptions.into_keys().collect())
+}
+
+/// Acknowledges in the target what the cursor has acknowledged in the source, so the target's cursor never moves back.
+/// Returns a warning if not all of it could be done.
+pub(super) async fn acknowledge(
+    target: &mut Link<'_>,
+    name: &str,
+    cursor: &Cursor,
+    positions: &Positions,
+) -> Result<Option<&'static str>> {
+    let mark = &cursor.mark_delete_position;
+    let mark = Position::parse(mark)
+        .ok_or_else(|| Fault::permanent(format!("source: {mark:?} is no position")))?;
+    let subscribe = CommandSubscribe {
+        subscription: name.to_owned(),
+        ..Default::default()
+    };
+    if !target.subscribe(subscribe).await? {
+        return Ok(Some("has consumers in the target, and was left as it is"));
+    }
+    target.ask_last_message_id();
+    let answer = target
+        .answer(|command| command.get_last_message_id_response)
+        .await?;
+    let reached = answer
+        .consumer_mark_delete_position
+        .as_ref()
+        .map(Position::of);
+    if let Some(mark) = positions
+        .at_or_before(mark)
+        .filter(|mark| Some(*mark) > reached)
+    {
+        confirmed(target, AckType::Cumulative, &[mark]).await?;
+    }
+    let (mut entries, mut warning) = (Vec::new(), None);
+    for range in ranges(&cursor.individually_deleted_messages) {
+        let Some((after, last)) = range else {
+            warning = Some(
+                "has more acknowledged ranges than the source lists: the others are delivered again",
+            );
+            continue;
+        };
+        for entry in positions.between(after, last) {
+            entries.push(entry);
+            if entries.len() == ACK_ENTRIES {
+                confirmed(target, AckType::Individual, &std::mem::take(&mut entries)).await?;
+            }
+        }
+    }
+    if !entries.is_empty() {
+        confirmed(target, AckType::Individual, &entries).await?;
+    }
+    target.close_consumer().await?;
+    Ok(warning)
+}
+
+async fn confirmed(target: &mut Link<'_>, kind: AckType, entries: &[Position]) -> Result<()> {
+    target.acknowledge(kind, entries);
+    let answer = target.answer(|command| command.ack_response).await?;
+    answer.error.map_or(Ok(()), |_| {
+        Err(target.refused(answer.error(), answer.message()))
+    })
+}

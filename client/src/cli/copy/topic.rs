@@ -1,0 +1,210 @@
+//! One attempt to copy one topic or partition. Every step can be repeated.
+
+use super::Job;
+use super::fault::{Fault, Result};
+use super::journal::{Journal, Pending};
+use super::link::Link;
+use super::plan::Pair;
+use super::positions::{Position, Positions, Run};
+use super::reader::{EntryReader, StoredEntry};
+use super::schemas::Schemas;
+use super::subscriptions::{self, COMPACTION, Cursor};
+use super::writer::EntryWriter;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use vela_codec::checksum::crc32c;
+
+/// A window is the entries that are read, recorded and sent together. It ends at so many entries,
+const WINDOW_ENTRIES: usize = 10_000;
+/// or bytes,
+const WINDOW_BYTES: usize = 8 << 20;
+/// or after this time, so that the target's pings are answered while the source is slow.
+const WINDOW_TIME: Duration = Duration::from_secs(1);
+
+#[derive(Deserialize)]
+struct InternalStats {
+    state: String,
+    ledgers: Vec<Ledger>,
+    cursors: BTreeMap<String, Cursor>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Ledger {
+    ledger_id: i64,
+}
+
+pub(super) struct Transfer<'a> {
+    pub(super) job: &'a Job,
+    pub(super) pair: &'a Pair,
+    pub(super) journal: Journal,
+}
+
+impl<'a> Transfer<'a> {
+    pub(super) async fn run(&mut self) -> Result<()> {
+        let (Job { source, target, .. }, Pair { from, to }) = (self.job, self.pair);
+        let Some(stats) = self.internal_stats().await? else {
+            // Pulsar makes a partition when it is first used, and deletes it when it is inactive.
+            self.job.warn(from, "does not exist in the source");
+            return Ok(());
+        };
+        // Subscriptions come first: without them the target may delete entries as they arrive.
+        let names = subscriptions::create(source, from, target, to).await?;
+        self.entries(&stats).await?;
+        if names.is_empty() && self.journal.positions.last_source().is_entry() {
+            self.job.warn(
+                from,
+                "has no subscription: the target keeps its messages only under a retention policy",
+            );
+        }
+        // Consumers have gone on meanwhile.
+        let cursors = self
+            .internal_stats()
+            .await?
+            .map(|stats| stats.cursors)
+            .unwrap_or_default();
+        let mut link = Link::open(target, to).await?;
+        for name in names {
+            let warning = match cursors.get(&subscriptions::cursor_name(&name)) {
+                Some(cursor) => {
+                    subscriptions::acknowledge(&mut link, &name, cursor, &self.journal.positions)
+                        .await?
+                }
+                None => Some("has no cursor in the source any more"),
+            };
+            if let Some(warning) = warning {
+                self.job
+                    .warn(from, &format!("subscription {name:?} {warning}"));
+            }
+        }
+        if stats.state == "Terminated" {
+            target
+                .post(&format!("{}/terminate", to.rest_path()), &Value::Null)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn internal_stats(&self) -> Result<Option<InternalStats>> {
+        self.job
+            .source
+            .get(&format!("{}/internalStats", self.pair.from.rest_path()))
+            .await
+    }
+
+    async fn entries(&mut self, stats: &InternalStats) -> Result<()> {
+        let (Job { source, target, .. }, Pair { from, to }) = (self.job, self.pair);
+        self.reconcile().await?;
+        let readers = self.readers(stats).await?;
+        // The readers' ends are fixed by now, so these are all the versions that their entries can name.
+        let mut link = Link::open(target, to).await?;
+        let schemas = Schemas::copy(source, from, &mut link).await?;
+        if readers.iter().all(EntryReader::is_done) {
+            return Ok(());
+        }
+        let mut writer = EntryWriter::open(link, schemas.newest.clone()).await?;
+        // Only now can nothing else arrive, not even from an earlier attempt.
+        let before = self.journal.positions.last_source();
+        if let Some(foreign) = self.reconcile().await? {
+            return Err(Fault::permanent(format!(
+                "entry {foreign} of the target is not the next one of this copy. Use the --state-dir of the earlier \
+                 run, or delete {to} in the target to copy it anew"
+            )));
+        }
+        if self.journal.positions.last_source() != before {
+            return Err(Fault::transient(
+                "target: the topic changed while it was opened",
+            ));
+        }
+        for mut reader in readers {
+            while !reader.is_done() {
+                let window = read_window(&mut reader, &schemas).await?;
+                let pending: Vec<_> = window
+                    .iter()
+                    .map(|entry| Pending(entry.position, crc32c(&entry.data)))
+                    .collect();
+                self.journal.begin(&pending)?;
+                self.journal.confirm(writer.write(&window).await?)?;
+                self.job.count(&window);
+            }
+        }
+        writer.close().await
+    }
+
+    /// Readers of what is not copied yet: of entries that only the compacted view still has, then of the log.
+    async fn readers(&self, stats: &InternalStats) -> Result<Vec<EntryReader<'a>>> {
+        let (source, from) = (&self.job.source, &self.pair.from);
+        let copied = self.journal.positions.last_source();
+        let log = EntryReader::open(source, from, copied, false).await?;
+        if let Some(last) = log.last.filter(|last| *last < copied) {
+            return Err(Fault::permanent(format!(
+                "the source ends at {last}, but was copied up to {copied}: the --state-dir is of another cluster"
+            )));
+        }
+        let start = stats
+            .ledgers
+            .first()
+            .map(|ledger| Position(ledger.ledger_id, -1));
+        if !stats.cursors.contains_key(COMPACTION) || Some(copied) > start {
+            return Ok(vec![log]);
+        }
+        let mut compacted = EntryReader::open(source, from, copied, true).await?;
+        compacted.last = compacted.last.min(start);
+        Ok(vec![compacted, log])
+    }
+
+    /// Brings the journal up to date with the target. Returns the first entry there that the journal does not explain.
+    async fn reconcile(&mut self) -> Result<Option<Position>> {
+        let known = self.journal.positions.last_target();
+        let mut reader = EntryReader::open(&self.job.target, &self.pair.to, known, false).await?;
+        match reader.last {
+            None if known.is_entry() => {
+                self.job.warn(
+                    &self.pair.from,
+                    "is empty in the target, and is copied from its start again",
+                );
+                self.journal.clear()?;
+            }
+            Some(last) if last < known => {
+                return Err(Fault::permanent(format!(
+                    "the target ends at {last}, but had confirmed {known}: the --state-dir is of another cluster"
+                )));
+            }
+            _ => {}
+        }
+        let (mut pending, mut arrived) =
+            (self.journal.pending()?.into_iter(), Positions::default());
+        let foreign = loop {
+            match (reader.next().await?, pending.next()) {
+                (Some(entry), Some(Pending(source, checksum)))
+                    if crc32c(&entry.data) == checksum =>
+                {
+                    arrived.push(Run {
+                        source,
+                        target: entry.position,
+                        entries: 1,
+                    });
+                }
+                (entry, _) => break entry.map(|entry| entry.position),
+            }
+        };
+        self.journal.confirm(arrived)?;
+        Ok(foreign)
+    }
+}
+
+async fn read_window(reader: &mut EntryReader<'_>, schemas: &Schemas) -> Result<Vec<StoredEntry>> {
+    let (mut window, mut bytes, begun) = (Vec::new(), 0, Instant::now());
+    while let Some(mut entry) = reader.next().await? {
+        schemas.translate(&mut entry)?;
+        bytes += entry.data.len();
+        window.push(entry);
+        if window.len() >= WINDOW_ENTRIES || bytes >= WINDOW_BYTES || begun.elapsed() >= WINDOW_TIME
+        {
+            break;
+        }
+    }
+    Ok(window)
+}

@@ -1,0 +1,129 @@
+//! Publishes entries to the target as they are.
+
+use super::fault::{Fault, Result};
+use super::link::{ID, Link};
+use super::positions::{Position, Positions, Run};
+use super::reader::StoredEntry;
+use crate::core::connection::base;
+use vela_codec::FRAME_PADDING;
+use vela_proto::base_command::Type;
+use vela_proto::{
+    BaseCommand, CommandCloseProducer, CommandProducer, CommandSend, ProducerAccessMode, Schema,
+    ServerError,
+};
+
+/// Bytes of a SEND frame in front of its entry, at most.
+const SEND_HEAD: usize = 64;
+
+pub(super) struct EntryWriter<'a> {
+    pub(super) link: Link<'a>,
+    next_sequence: u64,
+}
+
+impl<'a> EntryWriter<'a> {
+    /// The producer is exclusive: a message of somebody else between two copies would be acknowledged with them.
+    pub(super) async fn open(mut link: Link<'a>, schema: Option<Schema>) -> Result<Self> {
+        let producer = Some(CommandProducer {
+            topic: link.topic.to_string(),
+            producer_id: ID,
+            request_id: ID,
+            producer_name: Some(super::NAME.to_owned()),
+            producer_access_mode: Some(ProducerAccessMode::Exclusive.into()),
+            // Entries may be encrypted. A topic that requires it still checks each one.
+            encrypted: Some(true),
+            schema,
+            ..Default::default()
+        });
+        link.send(&BaseCommand {
+            producer,
+            ..base(Type::Producer)
+        });
+        let busy = [ServerError::ProducerBusy, ServerError::ProducerFenced];
+        let opened = link.answer(|command| match command.error {
+            Some(error) => busy.contains(&error.error()).then_some(None),
+            None => command.producer_success.map(Some),
+        });
+        // It may be that of the last attempt, which the broker is about to remove.
+        let opened = opened
+            .await?
+            .ok_or_else(|| Fault::transient("target: the topic has another producer"))?;
+        let next_sequence = u64::try_from(opened.last_sequence_id()).map_or(0, |last| last + 1);
+        Ok(Self {
+            link,
+            next_sequence,
+        })
+    }
+
+    /// Sends the entries and waits for all receipts.
+    pub(super) async fn write(&mut self, window: &[StoredEntry]) -> Result<Positions> {
+        let mut sequence = self.next_sequence;
+        for entry in window {
+            self.send(entry)?;
+        }
+        let mut copied = Positions::default();
+        for entry in window {
+            let source = entry.position;
+            let receipt = self.link.answer(|command| command.send_receipt).await;
+            let receipt = receipt.map_err(|fault| fault.at(format!("entry {source}")))?;
+            let target = receipt
+                .message_id
+                .as_ref()
+                .map_or(Position::EARLIEST, Position::of);
+            if receipt.sequence_id != sequence || !target.is_entry() {
+                return Err(Fault::transient(format!(
+                    "target: entry {source} was not stored"
+                )));
+            }
+            sequence += u64::from(entry.messages);
+            copied.push(Run {
+                source,
+                target,
+                entries: 1,
+            });
+        }
+        Ok(copied)
+    }
+
+    fn send(&mut self, entry: &StoredEntry) -> Result<()> {
+        let (size, limit) = (entry.data.len(), self.link.max_message_size());
+        if size + SEND_HEAD > limit + FRAME_PADDING {
+            return Err(Fault::permanent(format!(
+                "entry {} has {size} bytes and the target takes {limit}: raise its maxMessageSize",
+                entry.position
+            )));
+        }
+        // Deduplication goes by the ids of the command. Those in the entry stay the original producer's.
+        let sequence_id = self.next_sequence;
+        self.next_sequence += u64::from(entry.messages);
+        let send = Some(CommandSend {
+            producer_id: ID,
+            sequence_id,
+            highest_sequence_id: Some(self.next_sequence - 1),
+            num_messages: Some(entry.messages.cast_signed()),
+            is_chunk: Some(entry.is_chunk),
+            ..Default::default()
+        });
+        self.link.send_with_entry(
+            &BaseCommand {
+                send,
+                ..base(Type::Send)
+            },
+            entry.data.clone(),
+        );
+        Ok(())
+    }
+
+    /// When this returns, other producers are let in.
+    pub(super) async fn close(mut self) -> Result<()> {
+        let close_producer = Some(CommandCloseProducer {
+            producer_id: ID,
+            request_id: ID,
+            ..Default::default()
+        });
+        self.link.send(&BaseCommand {
+            close_producer,
+            ..base(Type::CloseProducer)
+        });
+        self.link.answer(|command| command.success).await.map(drop)
+    }
+}

@@ -1,0 +1,210 @@
+"""`vela-client copy` from the broker under test, which may be Apache Pulsar, to a Vela of its own."""
+
+import json
+import subprocess
+import uuid
+
+import pulsar
+import pytest
+
+from broker_process import free_port
+from rawpulsar import RawConnection
+from stored_directory import call
+from waiting import LIMIT_MS, LIMIT_SECONDS, eventually
+
+EARLIEST = {"ledgerId": -1, "entryId": -1}
+SMALL = ["--segment-size-mb", "8"]
+
+
+def rest(topic):
+    return "/admin/v2/" + topic.replace("://", "/")
+
+
+def get(broker, topic, what):
+    return json.loads(broker.http(f"{rest(topic)}/{what}"))
+
+
+def entries(broker, topic):
+    """The bytes of all entries, with checksum and metadata."""
+    count = get(broker, topic, "internalStats")["numberOfEntries"]
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.connect()
+        raw.subscribe(topic, uuid.uuid4().hex)
+        raw.flow(1_000_000)
+        found = [bytes(frame.rest) for frame in raw.messages(count)]
+        raw.request("UNSUBSCRIBE", consumer_id=1)
+        return found
+
+
+def publish(client, topic, payloads, **options):
+    producer = client.create_producer(topic, block_if_queue_full=True, **options)
+    for number, payload in enumerate(payloads):
+        fields = {"partition_key": f"k{number}", "properties": {"n": str(number)}, "event_timestamp": number + 1}
+        producer.send_async(payload, lambda *_: None, **fields)
+    producer.flush()
+    producer.close()
+
+
+def numbered(numbers):
+    return [b"%d" % number for number in numbers]
+
+
+def finish(process, code=0):
+    """The number of messages that a run has copied, and its warnings."""
+    out, err = process.communicate(timeout=2 * LIMIT_SECONDS)
+    assert process.returncode == code, err
+    return json.loads(out)["summary"]["messages"], err
+
+
+@pytest.fixture(scope="module")
+def target(make_broker):
+    process = make_broker(arguments=[*SMALL, "--broker-deduplication-enabled"]).start()
+    yield process
+    process.kill()
+
+
+@pytest.fixture
+def copy(vela_binary, broker, target, tmp_path):
+    """Starts a copy."""
+    processes = []
+
+    def start(*arguments, source=broker, to=target, state="state"):
+        command = [
+            vela_binary.with_name("vela-client"), "copy", "--json", "--quiet", "--state-dir", tmp_path / state,
+            "--url", source.url, "--admin-url", source.admin, "--to-url", to.url, "--to-admin-url", to.admin,
+            *arguments,
+        ]
+        processes.append(subprocess.Popen(command, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE))
+        return processes[-1]
+
+    yield start
+    for process in processes:
+        process.kill()
+        process.wait()
+
+
+def test_a_namespace_arrives_byte_for_byte_and_can_be_copied_back(broker, target, client, copy):
+    namespace = f"public/copy-{uuid.uuid4().hex[:8]}"
+    for where, name in ((broker, namespace), (target, namespace), (broker, f"{namespace}-back")):
+        call(where, "PUT", f"/admin/v2/namespaces/{name}")
+    plain, parts, empty = (f"persistent://{namespace}/{name}" for name in ("plain", "parts", "empty"))
+    call(broker, "PUT", f"{rest(parts)}/partitions", 2)
+    for topic in (plain, parts, empty):
+        call(broker, "PUT", f"{rest(topic)}/subscription/s", {**EARLIEST, "properties": {"team": "a"}})
+    call(broker, "PUT", f"{rest(plain)}/properties", {"owner": "b"})
+    publish(client, parts, numbered(range(40)))
+    publish(client, plain, numbered(range(12_000)), batching_enabled=True, compression_type=pulsar.CompressionType.LZ4)
+    publish(client, plain, [bytes(11 << 20)], chunking_enabled=True)
+    call(broker, "POST", f"{rest(plain)}/terminate")
+
+    assert finish(copy("--namespace", namespace)) == (40 + 12_000 + 3, "")
+    assert finish(copy("--namespace", namespace)) == (0, "")
+    finish(copy("--namespace", namespace, "--to-namespace", f"{namespace}-back", source=target, to=broker))
+    for topic in (plain, empty, f"{parts}-partition-0", f"{parts}-partition-1"):
+        back = topic.replace(namespace, f"{namespace}-back")
+        same = entries(broker, topic) == entries(target, topic) == entries(broker, back)
+        assert same, topic
+        assert get(target, topic, "subscription/s/properties") == {"team": "a"}
+    assert get(target, parts, "partitions")["partitions"] == 2
+    assert get(target, plain, "properties") == {"owner": "b"}
+    assert get(target, plain, "internalStats")["state"] == "Terminated"
+
+
+@pytest.mark.parametrize("direction", ["there", "back"])
+def test_subscriptions_go_on_where_they_were(broker, target, make_client, topic, copy, direction):
+    source, to = (broker, target) if direction == "there" else (target, broker)
+    client, name = make_client(source.url), "a b+c:*~é"
+    client.subscribe(topic, "idle").close()
+    consumer = client.subscribe(topic, name, consumer_type=pulsar.ConsumerType.Shared)
+    client.create_reader(topic, pulsar.MessageId.earliest)
+    publish(client, topic, numbered(range(10)))
+    assert finish(copy(topic, source=source, to=to)) == (10, "")
+    publish(client, topic, numbered(range(10, 20)))
+    left = numbered([4, 7, 8, 13, 19])
+    for message in [consumer.receive(LIMIT_MS) for _ in range(20)]:
+        if message.data() not in left:
+            consumer.acknowledge(message)
+    consumer.close()
+    eventually(lambda: get(source, topic, "stats")["subscriptions"][name]["msgBacklog"] == len(left))
+
+    assert finish(copy(topic, source=source, to=to)) == (10, "")
+    subscriptions = get(to, topic, "stats")["subscriptions"].items()
+    assert {name: each["msgBacklog"] for name, each in subscriptions if each["isDurable"]} == {name: 5, "idle": 20}
+    moved = make_client(to.url).subscribe(topic, name, consumer_type=pulsar.ConsumerType.Shared)
+    assert [moved.receive(LIMIT_MS).data() for _ in left] == left
+    assert "has consumers in the target" in finish(copy(topic, source=source, to=to))[1]
+
+
+def test_messages_name_the_targets_number_of_their_schema(broker, target, client, make_client, topic, copy):
+    def schema(*fields):
+        record = type("Order", (pulsar.schema.Record,), {f: pulsar.schema.String(required_default=True) for f in fields})
+        return pulsar.schema.JsonSchema(record), record(a="x")
+
+    there = make_client(target.url)
+    there.create_producer(topic, schema=schema("a", "z")[0]).close()
+    call(broker, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
+    for version, value in (schema("a"), schema("a", "b")):
+        publish(client, topic, [value], schema=version)
+    assert finish(copy(topic)) == (2, "")
+    consumer = there.subscribe(topic, "s")
+    path = rest(topic).replace("persistent", "schemas", 1)
+    for number in range(2):
+        message = consumer.receive(LIMIT_MS)
+        assert (message.schema_version(), message.properties()) == ("\0" * 7 + chr(number + 1), {"n": "0"})
+        original, copied = broker.http(f"{path}/schema/{number}"), target.http(f"{path}/schema/{number + 1}")
+        assert json.loads(original)["data"] == json.loads(copied)["data"]
+
+
+@pytest.mark.skipif("not config.getoption('--broker')", reason="needs a source that compacts")
+def test_keys_that_only_the_compacted_view_has_are_copied(broker, target, client, make_client, topic, copy):
+    publish(client, topic, [b"old", b"kept"])
+    publish(client, topic, [b"new"])
+    call(broker, "PUT", f"{rest(topic)}/compaction")
+    eventually(lambda: get(broker, topic, "compaction")["status"] == "SUCCESS")
+    call(broker, "PUT", f"{rest(topic)}/unload")
+    publish(client, topic, [b"newer"])
+
+    def trimmed():
+        call(broker, "POST", f"{rest(topic)}/trim")
+        return get(broker, topic, "internalStats")["numberOfEntries"] == 1
+
+    eventually(trimmed)
+    assert finish(copy(topic))[0] == 3
+    reader = make_client(target.url).create_reader(topic, pulsar.MessageId.earliest)
+    assert [reader.read_next(LIMIT_MS).data() for _ in range(3)] == [b"kept", b"new", b"newer"]
+
+
+@pytest.mark.parametrize("victim", ["copy", "target"])
+def test_a_kill_while_receipts_are_outstanding_loses_and_repeats_nothing(
+    broker, make_broker, client, topic, copy, victim
+):
+    arguments = [*SMALL, "--fault-sync-delay-millis", "100", "--max-pending-publish-requests-per-connection", "100"]
+    slow = make_broker(port=free_port(), web_port=free_port(), arguments=arguments).start()
+    for where in (broker, slow):
+        call(where, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
+    publish(client, topic, numbered(range(800)))
+    running = copy(topic, to=slow)
+    eventually(lambda: get(slow, topic, "internalStats")["numberOfEntries"] > 200)
+    if victim == "copy":
+        running.kill()
+        running.wait()
+        running = copy(topic, to=slow)
+    else:
+        slow.kill()
+        slow.start()
+    finish(running)
+    assert entries(slow, topic) == entries(broker, topic)
+    slow.kill()
+
+
+def test_a_target_with_other_messages_is_refused_until_it_is_deleted(broker, target, client, make_client, topic, copy):
+    publish(client, topic, [b"1"])
+    copied, warnings = finish(copy(f"{topic}-missing", topic), code=1)
+    assert (copied, "no such topic" in warnings, "retention" in warnings) == (1, True, True)
+    assert "is not the next one" in finish(copy(topic, state="other"), code=1)[1]
+    publish(make_client(target.url), topic, [b"foreign"])
+    publish(client, topic, [b"2"])
+    assert "is not the next one" in finish(copy(topic), code=1)[1]
+    call(target, "DELETE", f"{rest(topic)}?force=true")
+    assert finish(copy(topic))[0] == 2
+    assert entries(target, topic) == entries(broker, topic)
