@@ -4,6 +4,7 @@ pub mod admin;
 pub mod cli;
 pub mod config;
 pub mod engine;
+pub mod histogram;
 mod invariant;
 pub mod logging;
 pub mod runtime;

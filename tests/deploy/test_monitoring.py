@@ -1,16 +1,21 @@
-"""Alerts and board, asked of a real Prometheus that reads a broker under load."""
+"""Alerts and boards, asked of a real Prometheus that reads a broker under load."""
 
 import json
+import os
 import re
-import subprocess
 import tempfile
 import unittest
-import urllib.parse
 from pathlib import Path
 
-from support import BENCH, DEPLOY, LOOPBACK, VELA, Broker, get, run, until
+from prometheus import scraping
+from pulsar_boards import SIZE, TOPICS, expand, load, rows
+from support import DEPLOY, LOOPBACK, VELA, Broker, run, until
 
 MONITORING = DEPLOY / "monitoring"
+# Rates are those of the last whole minute: VELA_LOAD_SECONDS=65 checks them too.
+SECONDS = int(os.environ.get("VELA_LOAD_SECONDS", "2"))
+# What Pulsar fills and Vela does not: the caches of a JVM, and what it does not count.
+ABSENT = re.compile("caffeine_cache_|pulsar_storage_read_rate")
 
 
 def board_queries() -> list[str]:
@@ -27,50 +32,56 @@ class Monitoring(unittest.TestCase):
         run("promtool", "check", "rules", MONITORING / "alerts.yaml")
         run("promtool", "test", "rules", MONITORING / "alerts-test.yaml")
 
+
+class UnderLoad(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls) -> None:
+        place = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        # The network interfaces of virtual machines state no speed.
+        broker = Broker(place, VELA, *LOOPBACK, "--shards", "1", "--load-balancer-override-broker-nic-speed-gbps", "1")
+        cls.addClassCleanup(broker.stop)
+        cls.ask = staticmethod(cls.enterClassContext(scraping(broker.web)))
+        cls.report = load(broker.url, SECONDS)
+
+    def find(self, queries: list[str]) -> None:
+        for query in queries:
+            until(lambda query=query: self.ask(query) or None, f"a series for {query}")
+
+    def near(self, query: str, expected: float) -> None:
+        until(lambda: abs(sum(self.ask(query)) - expected) <= expected * 0.05 or None, f"{query} is {expected}")
+
     def test_every_query_finds_a_series(self) -> None:
-        metrics = set(re.findall(r"\b(?:vela|pulsar)_\w+", re.sub(r"#.*", "", (MONITORING / "alerts.yaml").read_text())))
-        queries = board_queries() + sorted(metrics)
+        alerts = re.sub(r"#.*", "", (MONITORING / "alerts.yaml").read_text())
+        queries = board_queries() + re.findall(r"\b(?:vela|pulsar)_\w+", alerts)
         self.assertGreater(len(queries), 30)
-        with tempfile.TemporaryDirectory() as name:
-            place = Path(name)
-            (place / "broker").mkdir()
-            broker = Broker(place / "broker", VELA, *LOOPBACK, "--shards", "1")
-            self.addCleanup(broker.stop)
-            run(BENCH, "publish", "--url", broker.url, "--topics", "1", "--duration", "1", "--warmup", "0", "--rate", "100", "--consume")
-            config = {
-                "global": {"scrape_interval": "1s", "scrape_timeout": "1s"},
-                "rule_files": [str(MONITORING / "alerts.yaml")],
-                "scrape_configs": [{"job_name": "vela", "static_configs": [{"targets": [broker.web.removeprefix("http://")]}]}],
-            }
-            (place / "prometheus.yaml").write_text(json.dumps(config))
-            with (place / "log").open("w") as log:
-                prometheus = subprocess.Popen(
-                    ["prometheus", "--config.file=prometheus.yaml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:0"],
-                    cwd=place, stdout=log, stderr=log,
-                )  # fmt: skip
-            try:
-                self.ask(place / "log", queries)
-            finally:
-                prometheus.terminate()
-                prometheus.wait(30)
+        self.find(queries)
 
-    def ask(self, log: Path, queries: list[str]) -> None:
-        def address() -> str | None:
-            text = log.read_text()
-            found = re.search(r'msg="Listening on" address=(\S+)', text)
-            return found[1] if found and "Server is ready" in text else None
+    def test_pulsars_boards_fill(self) -> None:
+        by_pulsar = [expand(query) for _, _, query, state in rows() if state == "filled"]
+        by_vela = [query for query in by_pulsar if not ABSENT.search(query)]
+        self.assertGreaterEqual(len(by_vela) / len(by_pulsar), 0.95)
+        self.find(by_vela)
 
-        web = until(address, "Prometheus is ready")
-        left = set(queries)
+    def test_counts_are_the_load_generators(self) -> None:
+        messages = self.report["verification"]["checked"]
+        self.assertGreater(messages, 0)
+        for name in ("pulsar_in_messages_total", "pulsar_out_messages_total"):
+            self.near(name, messages)
+        for name in ("pulsar_in_bytes_total", "pulsar_out_bytes_total", "pulsar_storage_size"):
+            self.near(name, messages * SIZE)
+        for name in ("pulsar_topics_count", "pulsar_subscriptions_count"):
+            self.near(name, TOPICS)
+        # Beside the messages there are other frames and records.
+        self.find([f"sum(vela_{name}_sum) > {messages}" for name in ("core_turn_frames", "log_block_records")])
+        self.find([f"sum(vela_{name}_bytes_sum) > {messages * SIZE}" for name in ("core_turn", "log_block")])
+        self.find(["vela_log_write_duration_seconds_count == vela_log_block_bytes_count"])
 
-        def answered() -> bool | None:
-            for query in sorted(left):
-                answer = json.loads(get(f"http://{web}/api/v1/query?{urllib.parse.urlencode({'query': query})}"))
-                if answer["data"]["result"]:
-                    left.discard(query)
-            return None if left else True
-
-        try:
-            until(answered, "every query finds a series")
-        except AssertionError as late:
-            raise AssertionError(f"{late}; these find none:\n" + "\n".join(sorted(left))) from None
+    @unittest.skipIf(SECONDS < 65, "needs a whole minute of load")
+    def test_rates_are_the_load_generators(self) -> None:
+        rate = self.report["work"]["messages_per_second"]
+        for name in ("rate_in", "rate_out", "subscription_msg_rate_out", "storage_write_rate"):
+            self.near(f"max_over_time(pulsar_{name}[1m])", rate)
+        for name in ("throughput_in", "throughput_out", "subscription_msg_throughput_out"):
+            self.near(f"max_over_time(pulsar_{name}[1m])", rate * SIZE)
+        for name in ("entry_size_le_2_kb", "storage_write_latency_count"):
+            self.near(f"max_over_time(pulsar_{name}[1m]) / 60", rate)

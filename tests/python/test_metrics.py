@@ -6,6 +6,7 @@ from collections import defaultdict
 import pulsar
 import pytest
 
+from stored_directory import call
 from waiting import eventually
 
 LINE = re.compile(r"(\w+)(?:\{(.*)\})? (\S+)")
@@ -33,10 +34,9 @@ MISSING = {
         node_memory_Cached_bytes""",
     "there is no JVM": """
         caffeine_cache_estimated_size caffeine_cache_eviction_total caffeine_cache_hit_total caffeine_cache_miss_total
-        caffeine_cache_loads_total caffeine_cache_load_duration_seconds_count caffeine_cache_load_duration_seconds_sum
-        pulsar_lb_memory_usage pulsar_lb_directMemory_usage""",
+        caffeine_cache_loads_total caffeine_cache_load_duration_seconds_count caffeine_cache_load_duration_seconds_sum""",
     "one broker shares no load out": """
-        pulsar_lb_cpu_usage pulsar_lb_bandwidth_in_usage pulsar_lb_bandwidth_out_usage pulsar_lb_resource_usage
+        pulsar_lb_resource_usage
         pulsar_lb_resource_usage_stats pulsar_lb_bundles_split_total pulsar_lb_bundles_split_breakdown_total
         pulsar_lb_unload_bundle_total pulsar_lb_unload_broker_total pulsar_lb_unload_broker_breakdown_total
         pulsar_lb_assign_broker_breakdown_total pulsar_sunit_state_chn_owner_lookup_total
@@ -207,3 +207,19 @@ def test_boards_for_pulsar_find_their_series(client, topic, scrape, pytestconfig
     print(f"{len(SERVED)} names of boards have series:", *SERVED)
     for why, names in MISSING.items():
         print(f"{len(names.split())} have none, {why}:", *names.split())
+
+
+@pytest.mark.restart
+def test_partition_labels_and_the_time_of_writes(make_broker, make_client):
+    arguments = ["--split-topic-and-partition-label-in-prometheus", "--fault-sync-delay-millis", "20"]
+    broker = make_broker(cores=1, arguments=arguments).start()
+    parts, plain = "persistent://public/default/parts", "persistent://public/default/plain"
+    call(broker, "PUT", "/admin/v2/persistent/public/default/parts/partitions", 2)
+    for name in (f"{parts}-partition-1", plain):
+        make_client(broker.url).create_producer(name).send(b"x")
+    eventually(lambda: broker.metric("vela_log_write_duration_seconds_count"))
+    found = Scrape(broker.http("/metrics"))
+    for name, partition, count in ((parts, "0", 0), (parts, "1", 1), (plain, "-1", 1)):
+        assert found.of("pulsar_in_messages_total", topic=name, partition=partition) == count
+    assert found.of("vela_log_write_duration_seconds_bucket", core="0", shard="0", le="0.016384") == 0
+    assert found.of("vela_log_write_duration_seconds_bucket", core="0", shard="0", le="16.777216") > 0

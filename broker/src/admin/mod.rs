@@ -64,6 +64,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 
 pub(crate) use self::clusters::CLUSTER;
+pub use self::metrics::histograms::{TurnSample, WriteSample};
 
 /// One core, as metrics show it.
 #[derive(Debug, Clone, Default)]
@@ -74,6 +75,12 @@ pub struct CoreSample {
     pub stalls: u64,
     /// It stands still now.
     pub stalled: bool,
+    /// Time and size of its turns.
+    pub turn_sample: TurnSample,
+    /// The writes of each of its shards.
+    pub writes: Vec<(u32, WriteSample)>,
+    /// Batches of mail that wait for it.
+    pub mailbox_depth: u64,
     /// Sockets it has.
     pub connections: u64,
     /// What its engine holds and has counted since the start.

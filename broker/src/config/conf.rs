@@ -18,7 +18,10 @@ pub const LARGEST: u64 = 1 << 20;
 const SHOWN: usize = 80;
 
 /// Values of Pulsar's own files that turn off a limit which Vela always has: as if they were not there.
-const NO_VALUES: &[(&str, &str)] = &[("httpMaxRequestSize", "-1")];
+const NO_VALUES: &[(&str, &str)] = &[
+    ("metricsServletTimeoutMs", "-1"),
+    ("httpMaxRequestSize", "-1"),
+];
 
 /// Where a value stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

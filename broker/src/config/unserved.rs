@@ -26,9 +26,7 @@ const WISHES: &[&str] = &[
     "enablePackagesManagement",
     "enableShadowTopics",
     "entryFilterNames",
-    "exposeConsumerLevelMetricsInPrometheus",
     "exposeCustomTopicMetricLabelsEnabled",
-    "exposeProducerLevelMetricsInPrometheus",
     "exposingBrokerEntryMetadataToClientEnabled",
     "functionsWorkerEnabled",
     "haProxyProtocolEnabled",
@@ -39,7 +37,6 @@ const WISHES: &[&str] = &[
     "maxNumPartitionsPerPartitionedTopic",
     "maxTenants",
     "messagingProtocols",
-    "splitTopicAndPartitionLabelInPrometheus",
     "strictTopicNameEnabled",
     "strictlyVerifySubscriptionName",
     "subscribeThrottlingRatePerConsumer",
@@ -54,7 +51,6 @@ const WISHES: &[&str] = &[
 
 /// Those that are noticed unless they have this value, which is Pulsar's default.
 const DEPARTURES: &[(&str, &str)] = &[
-    ("exposeTopicLevelMetricsInPrometheus", "true"),
     ("isAllowAutoUpdateSchemaEnabled", "true"),
     (
         "subscriptionTypesEnabled",

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const GROUPS: &str = "/sys/fs/cgroup";
 
 /// Bytes of memory of the smallest control group around this process, or of the machine; 0: cannot be known.
-pub(super) fn memory() -> u64 {
+pub(crate) fn memory() -> u64 {
     let machine = fs::read_to_string("/proc/meminfo").ok();
     let machine = machine.as_deref().and_then(machine_memory);
     let limits = limit_files(Path::new(GROUPS), &own_groups(), &MEMORY)
@@ -47,9 +47,12 @@ fn own_groups() -> String {
 }
 
 fn machine_memory(meminfo: &str) -> Option<u64> {
-    let line = meminfo
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    bytes_of(meminfo, "MemTotal:")
+}
+
+/// The size in the line with this label, of a file like `/proc/meminfo`.
+pub(crate) fn bytes_of(text: &str, label: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().ok()?;
     kib.checked_mul(1024)
 }

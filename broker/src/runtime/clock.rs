@@ -22,13 +22,13 @@ impl Clock {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// The time as the engine sees it.
-    pub(super) fn now(&self) -> Now {
+    /// The time as the engine sees it, when [`Self::us`] has just said `us`.
+    pub(super) fn at(us: u64) -> Now {
         let wall = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         Now {
-            ms: self.us() / 1000,
+            ms: us / 1000,
             wall_ms: u64::try_from(wall.as_millis()).unwrap_or(u64::MAX),
         }
     }

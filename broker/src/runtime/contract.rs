@@ -1,5 +1,6 @@
 //! What the core's loop works with: an engine, and its way to the disk.
 
+use crate::admin::{TurnSample, WriteSample};
 pub(super) use crate::engine::contract::{Buffers, CoreEngine, NetworkEffects, Output};
 pub(super) use crate::engine::{ConnId, CoreId, EngineStats, Now, ReadRule};
 pub(super) use crate::store::wal::FileWrite;
@@ -12,6 +13,10 @@ pub(super) struct Figures {
     pub(super) stats: EngineStats,
     /// Topics whose publish rate has held a connection, and how often.
     pub(super) rate_limited_topics: Arc<[(String, u64)]>,
+    /// Time and size of its turns.
+    pub(super) turn_sample: TurnSample,
+    /// The writes of each of its shards.
+    pub(super) writes: Vec<(u32, WriteSample)>,
 }
 
 /// One core's way to the disk. It never blocks the core: helpers do the work, and wake the core when done.
@@ -24,6 +29,10 @@ pub(super) trait Storage<E>: 'static {
     fn take_writes(&mut self, _writes: &mut Vec<(u32, FileWrite)>) {}
     /// What became of one of them: whether all of it is synced.
     fn wrote(&mut self, _shard: u32, _seq: u64, _whole: bool) {}
+    /// What was measured of the writes of each shard.
+    fn write_samples(&self) -> Vec<(u32, WriteSample)> {
+        Vec::new()
+    }
     /// Whether nothing is under way.
     fn is_idle(&self) -> bool;
     /// Ends cleanly. What the engine wants afterwards is not carried out.

@@ -15,6 +15,7 @@ use super::post::{Accepted, Post};
 use super::reactor::{Calls, Reactor, Ready, Token};
 use super::reading::{Intaken, Lingering};
 use super::trickle::Looks;
+use crate::admin::TurnSample;
 use crate::invariant::{broken, invariant};
 use crate::tls::Scratch;
 use rustix::net::Shutdown;
@@ -113,6 +114,7 @@ pub(super) struct Core<E: CoreEngine, S> {
     more: bool,
     stage: Stage,
     figures: Arc<Mutex<Figures>>,
+    turns: TurnSample,
     /// When to tidy up after the last turn that did something, and when at the earliest, in microseconds.
     tidy_us: Option<u64>,
     tidy_from_us: u64,
@@ -162,6 +164,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             more: true,
             stage: Stage::Running,
             figures: setup.figures,
+            turns: TurnSample::default(),
             tidy_us: None,
             tidy_from_us: 0,
         }
@@ -194,7 +197,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// One turn. False: all is over.
     pub(super) fn turn(&mut self) -> bool {
         self.post.begin(self.id);
-        let now = self.clock.now();
+        let began_us = self.clock.us();
+        let now = Clock::at(began_us);
         let mut worked = mem::take(&mut self.more) || !self.ready.is_empty();
         self.take_ready();
         worked |= self.take_sockets(now);
@@ -224,6 +228,11 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.settle_memory();
         let us = self.clock.us();
         let Intaken { frames, bytes } = mem::take(&mut self.intaken);
+        self.turns.micros.record(us - began_us);
+        if bytes > 0 {
+            self.turns.frames.record(frames as u64);
+            self.turns.bytes.record(bytes as u64);
+        }
         if bytes > 0 || self.pace.ticks() {
             self.pace.turn(frames, bytes, us);
             if !self.pace.ticks() {
@@ -519,6 +528,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 shown.rate_limited_topics = self.engine.rate_limited_topics().into();
             }
             shown.stats = stats;
+            shown.turn_sample = self.turns;
+            shown.writes = self.storage.write_samples();
         }
         let cost = self.clock.us().saturating_sub(began_us);
         self.tidy_from_us = began_us + cost * TIDY_PART;

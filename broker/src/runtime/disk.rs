@@ -5,6 +5,8 @@
 
 use super::contract::{Now, Storage};
 use super::dynamic::Dynamic;
+use super::write_meter::WriteMeter;
+use crate::admin::WriteSample;
 use crate::config;
 use crate::engine::{Engine, MetadataRequest};
 use crate::invariant::{broken, invariant, take_off};
@@ -297,6 +299,7 @@ fn outcome(result: MetaResult) -> Result<bool, String> {
 pub(super) struct ShardIo<W> {
     number: u32,
     wal: W,
+    meter: WriteMeter,
     space: Space,
     /// What the engine knows to survive loss of power; behind what is acknowledged unless every write is synced.
     synced: u64,
@@ -310,6 +313,7 @@ impl<W: Wal> ShardIo<W> {
             number: wal.shard(),
             synced: wal.synced(),
             wal,
+            meter: WriteMeter::default(),
             space: Space::Ok,
             failed: false,
         }
@@ -318,6 +322,7 @@ impl<W: Wal> ShardIo<W> {
     /// Hands a block to the log. If it is refused, nothing behind it can be acknowledged: that ends the shard.
     fn write(&mut self, block: Block, engine: &mut Engine, now: Now) {
         let seq = block.seq();
+        self.meter.submitted(&block);
         if let Err(error) = self.wal.submit(block) {
             use WalError::{Absent, Backpressure, Exists, TooLarge};
             invariant!(
@@ -392,6 +397,7 @@ impl<W: Wal> ShardIo<W> {
     fn event(&mut self, event: WalEvent, engine: &mut Engine, now: Now) {
         match event {
             WalEvent::Acknowledged { upto } => {
+                self.meter.acknowledged(upto);
                 self.synced = self.wal.synced();
                 engine.acknowledged(self.number, upto, self.synced, now);
             }
@@ -547,6 +553,11 @@ impl<W: Wal + 'static> Storage<Engine> for Disk<W> {
             shard.wal.take_writes(&mut self.handed);
             writes.extend(self.handed.drain(..).map(|write| (shard.number, write)));
         }
+    }
+
+    fn write_samples(&self) -> Vec<(u32, WriteSample)> {
+        let sample = |shard: &ShardIo<W>| (shard.number, shard.meter.sample);
+        self.shards.iter().map(sample).collect()
     }
 
     fn wrote(&mut self, number: u32, seq: u64, whole: bool) {

@@ -1,6 +1,6 @@
 //! The runtime: sockets, disk, timers and cores around the engine. The only code that knows io_uring.
 
-mod capacity;
+pub(crate) mod capacity;
 mod clock;
 mod cluster;
 mod conn;
@@ -31,6 +31,7 @@ mod unauthenticated;
 mod volume;
 mod watchdog;
 mod web;
+mod write_meter;
 mod writing;
 
 pub use error::StartError;

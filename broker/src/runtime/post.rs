@@ -227,6 +227,12 @@ impl<M: Send + 'static> Post<M> {
             .is_some_and(|place| place.asleep.load(Ordering::Relaxed) && !place.pending.is_raised())
     }
 
+    /// Batches that wait for `core`.
+    pub(super) fn depth(&self, core: CoreId) -> u64 {
+        self.place(core)
+            .map_or(0, |place| place.mail_in.len() as u64)
+    }
+
     /// The next batch for `core`.
     pub(super) fn take(&self, core: CoreId) -> Option<(CoreId, Vec<M>)> {
         self.place(core)?.mail_in.try_recv().ok()

@@ -49,6 +49,9 @@ impl Broker for Web {
                         stalls: self.post.stalls(core),
                         stalled: self.post.is_stalled(core),
                         connections: self.post.connections(core),
+                        mailbox_depth: self.post.depth(core),
+                        turn_sample: figures.turn_sample,
+                        writes: figures.writes,
                         engine: figures.stats,
                         rate_limited_topics: figures.rate_limited_topics,
                     }

@@ -2,15 +2,19 @@
 
 mod families;
 mod handshakes;
+pub(super) mod histograms;
+mod process;
 mod rows;
 #[cfg(test)]
 mod tests;
 mod text;
 
-use self::rows::{Exposed, with};
+use self::process::Process;
+use self::rows::{Exposed, topic_labels, with};
 use self::text::Text;
 use super::answer;
 use super::{Answer, CoreSample, MemorySample, Sample, Shared};
+use crate::engine::name::TopicName;
 use crate::invariant;
 use axum::body::Body;
 use axum::extract::State;
@@ -38,13 +42,17 @@ pub(super) async fn scrape(State(shared): State<Shared>) -> Answer {
         topics: settings.expose_topic_level_metrics_in_prometheus,
         consumers: settings.expose_consumer_level_metrics_in_prometheus,
         producers: settings.expose_producer_level_metrics_in_prometheus,
+        partitions: settings.split_topic_and_partition_label_in_prometheus,
     };
     let sample = shared.broker.sample();
     let stalled: Vec<bool> = sample.cores.iter().map(|core| core.stalled).collect();
     let (rows, missing) = shared.rows(exposed, &stalled).await;
     let mut head = shared.metrics.render(&sample, missing);
+    // Writing to a String does not fail.
+    let _ = histograms::write(&mut head, &sample.cores);
+    let _ = shared.metrics.process.write(&mut head, &sample, &settings);
     if exposed.topics {
-        write_rate_limit_times(&mut head, &shared.cluster, &sample);
+        write_rate_limit_times(&mut head, &shared.cluster, &sample, exposed);
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
@@ -57,6 +65,7 @@ pub(super) async fn scrape(State(shared): State<Shared>) -> Answer {
 pub(super) struct Metrics {
     recorder: PrometheusRecorder,
     handle: PrometheusHandle,
+    process: Process,
     /// The `cluster` label of Pulsar's metrics.
     cluster: String,
 }
@@ -93,6 +102,11 @@ const GAUGES: &[PerCore] = &[
         name: "vela_subscriptions",
         help: "Subscriptions, by the core that owns their topics",
         value: |core| core.engine.subscriptions,
+    },
+    PerCore {
+        name: "vela_core_mailbox_depth",
+        help: "Batches of mail from other cores and from HTTP that wait for the core",
+        value: |core| core.mailbox_depth,
     },
     PerCore {
         name: "vela_core_stalled",
@@ -319,7 +333,7 @@ fn operations(sample: &Sample) -> [(&'static str, u64); 4] {
 }
 
 /// Writes Pulsar's per-topic count of rate limits. Not in the recorder, which would keep a topic for ever.
-fn write_rate_limit_times(out: &mut String, cluster: &str, sample: &Sample) {
+fn write_rate_limit_times(out: &mut String, cluster: &str, sample: &Sample, exposed: Exposed) {
     let topics = || {
         let cores = sample.cores.iter();
         cores.flat_map(|core| core.rate_limited_topics.iter())
@@ -339,8 +353,11 @@ fn write_rate_limit_times(out: &mut String, cluster: &str, sample: &Sample) {
         let namespace = path
             .rsplit_once('/')
             .map_or(path, |(namespace, _)| namespace);
-        let labels = with(&cluster, "namespace", namespace);
-        let labels = with(&labels, "topic", topic);
+        let mut labels = with(&cluster, "namespace", namespace);
+        match TopicName::parse(topic) {
+            Ok(name) => topic_labels(&mut labels, &name, exposed),
+            Err(_) => labels = with(&labels, "topic", topic),
+        }
         let _ = writeln!(out, "{RATE_LIMIT_TIMES}{{{labels}}} {times}");
     }
 }
@@ -393,6 +410,7 @@ impl Metrics {
         Self {
             recorder,
             handle,
+            process: Process::new(),
             cluster: cluster.to_owned(),
         }
     }

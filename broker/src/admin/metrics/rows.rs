@@ -4,8 +4,10 @@ use super::families::Level;
 use crate::admin::Shared;
 use crate::engine::admin::{Answer, ClientFigures, Figures, Request, TopicFigures};
 use crate::engine::message::CoreId;
+use crate::engine::name::TopicName;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// What the settings let metrics say.
@@ -15,6 +17,8 @@ pub(super) struct Exposed {
     pub(super) topics: bool,
     pub(super) consumers: bool,
     pub(super) producers: bool,
+    /// The number of a partition is a label of its own.
+    pub(super) partitions: bool,
 }
 
 /// One thing: its labels as they are written, and what it counts.
@@ -60,6 +64,16 @@ fn label(out: &mut String, name: &str, value: &str) {
     out.push('"');
 }
 
+/// Adds the labels that name a topic.
+pub(super) fn topic_labels(out: &mut String, name: &TopicName, exposed: Exposed) {
+    if exposed.partitions {
+        label(out, "topic", name.base());
+        label(out, "partition", &name.partition().to_string());
+    } else {
+        label(out, "topic", name.as_str());
+    }
+}
+
 /// Labels, and one more.
 pub(super) fn with(labels: &str, name: &str, value: &str) -> String {
     let mut more = String::with_capacity(labels.len() + name.len() + value.len() + 8);
@@ -102,7 +116,7 @@ impl Rows {
             let mut labels = String::with_capacity(128);
             label(&mut labels, "cluster", &self.cluster);
             label(&mut labels, "namespace", namespace);
-            label(&mut labels, "topic", topic.name.as_str());
+            topic_labels(&mut labels, &topic.name, self.exposed);
             self.open = Some((
                 namespace.to_owned(),
                 Row {
@@ -198,14 +212,16 @@ impl Shared {
         let mut rows = Rows::new(Arc::clone(&self.cluster), exposed);
         let mut running = JoinSet::new();
         let mut missing = 0;
+        let patience = match self.settings().metrics_servlet_timeout_ms {
+            0 => Duration::MAX,
+            millis => Duration::from_millis(millis),
+        };
         for core in 0..self.broker.place().cores {
             if stalled.get(usize::from(core)) == Some(&true) {
                 missing += 1;
                 continue;
             }
             let shared = self.clone();
-            // Who scrapes waits ten seconds by default, as a question does.
-            let patience = self.limit / 2;
             running.spawn(async move {
                 let rows = shared.rows_of(core, exposed);
                 tokio::time::timeout(patience, rows).await.ok().flatten()

@@ -41,6 +41,18 @@ macro_rules! network { ($($before:tt)*) => { settings! { $($before)*
     expose_producer_level_metrics_in_prometheus: bool = false,
     "exposeProducerLevelMetricsInPrometheus", dynamic;
 
+    /// Label a partition's metrics with its topic's name and with `partition`, which is -1 for other topics.
+    split_topic_and_partition_label_in_prometheus: bool = false,
+    "splitTopicAndPartitionLabelInPrometheus", dynamic;
+
+    /// How long a scrape waits for the figures of a core's topics; then it is answered without them. 0: no limit.
+    metrics_servlet_timeout_ms: u64 = 5000,
+    "metricsServletTimeoutMs" in 0..=2147483647 as "milliseconds", dynamic;
+
+    /// The speed of each network interface in Gbit/s, for the metrics of bandwidth. 0: what the interfaces state.
+    load_balancer_override_broker_nic_speed_gbps: f64 = 0.0,
+    "loadBalancerOverrideBrokerNicSpeedGbps" in 0..=100000;
+
     /// Address that all ports listen on.
     bind_address: String = "0.0.0.0".to_owned(),
     "bindAddress" aka "bind";

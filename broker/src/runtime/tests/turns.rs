@@ -76,13 +76,13 @@ fn a_connection_that_is_named_twice_sends_its_output_once() {
         let id = core.conns[0].id.unwrap();
         for text in [b"once", b"more"] {
             core.engine.answer(id, encode(&[ECHO, 0], text));
-            core.flush_all([id, id].into_iter(), core.clock.now());
+            core.flush_all([id, id].into_iter(), Clock::at(core.clock.us()));
             assert_eq!(core.engine.output(id).unwrap().queued(), 0);
         }
         assert_eq!(client.receive().1, b"once");
         assert_eq!(client.receive().1, b"more");
         core.engine.answer(id, encode(&[ECHO, 0], b"end"));
-        core.flush_all([id].into_iter(), core.clock.now());
+        core.flush_all([id].into_iter(), Clock::at(core.clock.us()));
         assert_eq!(client.receive().1, b"end");
     }
 }

@@ -1,0 +1,59 @@
+//! A histogram for one thread's hot loop: a value costs a few instructions, and nothing is shared.
+
+/// Buckets. The last one has everything above 2^24.
+const BUCKETS: usize = 26;
+
+/// Counts values in buckets whose upper bounds are the powers of two.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Histogram {
+    buckets: [u64; BUCKETS],
+    sum: u64,
+}
+
+impl Histogram {
+    /// Counts a value.
+    #[inline]
+    pub fn record(&mut self, value: u64) {
+        let exponent = (u64::BITS - value.saturating_sub(1).leading_zeros()) as usize;
+        if let Some(bucket) = self.buckets.get_mut(exponent.min(BUCKETS - 1)) {
+            *bucket += 1;
+        }
+        self.sum = self.sum.wrapping_add(value);
+    }
+
+    /// How many values were at most 2^`exponent`, which is at most 2^24.
+    pub fn up_to(&self, exponent: usize) -> u64 {
+        self.buckets.iter().take(exponent + 1).sum()
+    }
+
+    /// How many values there were.
+    pub fn count(&self) -> u64 {
+        self.buckets.iter().sum()
+    }
+
+    /// Their sum.
+    pub fn sum(&self) -> u64 {
+        self.sum
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bound_belongs_to_its_bucket() {
+        let mut histogram = Histogram::default();
+        for value in [0, 1, 2, 3, 4, 5, 1 << 24, (1 << 24) + 1, 1 << 40] {
+            histogram.record(value);
+        }
+        assert_eq!(
+            [0, 1, 2, 3, 24].map(|exponent| histogram.up_to(exponent)),
+            [2, 3, 5, 6, 7]
+        );
+        assert_eq!(
+            (histogram.count(), histogram.sum()),
+            (9, 16 + (2 << 24) + (1 << 40))
+        );
+    }
+}
