@@ -3,6 +3,7 @@
 //!
 //! * [`BufferMemory`] counts what every holder of buffers keeps; [`MemoryLimiter`] decides when reading stops.
 //! * [`Throttle`] says of one connection why it waits; [`RateLimiter`] holds and frees connections by rate.
+//! * [`PeriodBucket`] paces deliveries; its clock counts milliseconds.
 //! * [`MemoryLimit`] is what a sender reserves of before it queues, first come, first served.
 //! * [`FrameBudget`] and [`Budget`] admit the memory of frames that are still incomplete.
 
@@ -12,6 +13,7 @@ pub mod frames;
 pub mod memory;
 pub mod notify;
 pub mod pending;
+pub mod period;
 pub mod policy;
 pub mod reservation;
 pub mod shared;
@@ -25,6 +27,7 @@ pub use frames::FrameBudget;
 pub use memory::{BufferMemory, Holder};
 pub use notify::Listener;
 pub use pending::Pending;
+pub use period::PeriodBucket;
 pub use policy::{MemoryLimiter, Mode, ParseModeError, State, Transitions};
 pub use reservation::{Full, MemoryLimit, Reservation, Reserve};
 pub use shared::{SharedBucket, SharedRate};

@@ -51,7 +51,7 @@ async fn lookup(
         }
     };
     let name = &target.name;
-    let creatable = shared.settings().allow_auto_topic_creation;
+    let creatable = shared.auto_creation(name).await?.allowed;
     if target.partitions.is_none()
         && (!creatable && shared.parent(name).await?.is_none() || shared.is_beyond(name).await?)
         && let Reply::NoTopic = shared.ask(name, Ask::Clients).await?

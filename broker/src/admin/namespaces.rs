@@ -7,7 +7,7 @@ use super::routes::{Operation, Routes, get, put};
 use super::topics::is_system;
 use super::{Answer, Shared};
 use crate::engine::admin::{Answer as Reply, Ask};
-use crate::engine::metadata::{NAMESPACE, TOPIC_POLICIES};
+use crate::engine::metadata::{AutoCreation, NAMESPACE, TOPIC_POLICIES};
 use crate::engine::name::TopicName;
 use crate::engine::schema::SCHEMA;
 use axum::body::Bytes;
@@ -143,6 +143,13 @@ impl Shared {
         let found = self.get(format!("{NAMESPACE}{name}")).await?;
         let stored = found.map(|stored| document(&stored));
         Ok(stored.filter(|stored| stored.get("deleted") != Some(&Value::Bool(true))))
+    }
+
+    /// What the first use of this topic creates, if it is missing.
+    pub(super) async fn auto_creation(&self, topic: &TopicName) -> Result<AutoCreation, Refusal> {
+        let stored = self.namespace(topic.namespace()).await?.unwrap_or_default();
+        let broker = || crate::engine::Settings::from(&*self.settings()).auto_creation();
+        Ok(AutoCreation::read(&Value::Object(stored)).unwrap_or_else(broker))
     }
 
     /// Sets or takes back the mark of a namespace that is being deleted: no client makes a topic in it.

@@ -342,18 +342,15 @@ async fn partitions(State(shared): State<Shared>, target: Target, params: Params
         Reply::NoTopic => {}
         other => return Err(target.error(other)),
     }
-    let settings = shared.settings();
+    let creation = shared.auto_creation(&target.name).await?;
     if shared.is_beyond(&target.name).await? {
         return Err(target.missing());
     }
-    if !(params.flag("checkAllowAutoCreation") && settings.allow_auto_topic_creation) {
+    if !(params.flag("checkAllowAutoCreation") && creation.allowed) {
         return Err(target.missing());
     }
     let topic = PartitionedTopic {
-        count: match settings.allow_auto_topic_creation_type {
-            crate::config::TopicType::Partitioned => settings.default_num_partitions,
-            crate::config::TopicType::NonPartitioned => 0,
-        },
+        count: creation.partitions,
         ..PartitionedTopic::default()
     };
     Ok(answer::value(&Partitions { topic, version: 0 }.json()))

@@ -93,7 +93,7 @@ impl Shared {
         let stored = self.namespace(&found.namespace).await?.unwrap_or_default();
         let rules = SchemaRules::read(&Value::Object(stored));
         let default = self.settings().schema_compatibility_strategy;
-        Ok(rules.or(default.into()).strategy)
+        Ok(rules.strategy.unwrap_or(default.into()))
     }
 }
 

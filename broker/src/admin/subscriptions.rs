@@ -159,7 +159,7 @@ async fn create(
     let in_partitioned =
         target.partitions.is_some() || shared.parent(&target.name).await?.is_some();
     let create_topic = in_partitioned
-        || target.name.partition() < 0 && shared.settings().allow_auto_topic_creation;
+        || target.name.partition() < 0 && shared.auto_creation(&target.name).await?.allowed;
     let names = target.topics();
     let ask = || {
         let (properties, at) = (properties.clone(), at);

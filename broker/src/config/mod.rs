@@ -11,6 +11,7 @@ mod listeners;
 mod properties;
 mod resolve;
 mod settings;
+mod threshold;
 mod unserved;
 mod value;
 
@@ -19,9 +20,10 @@ pub use definition::Definition;
 pub use listeners::{AdvertisedListeners, BindAddresses};
 pub use resolve::{Effective, Lookup, SettingError, Source, resolve, resolve_with};
 pub use settings::{DEFINITIONS, Settings};
+pub use threshold::Threshold;
 pub use value::{
     BufferSize, CacheSize, CommaList, CorePorts, InactiveTopicMode, LogFormat, LogLevel,
-    SchemaStrategy, Switch, Sync, TopicType, Uring, Value,
+    QuotaPolicy, SchemaStrategy, Switch, Sync, TopicType, Uring, Value,
 };
 
 /// Keys of the metadata store with values that were set while running: `config/NAME`, the value is the text as it was given.

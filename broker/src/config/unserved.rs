@@ -8,21 +8,12 @@ pub(super) const PROTECTION: &[&str] = &["authenticationEnabled", "authorization
 /// Those that turn on or bound something that people notice, unless they are off.
 const WISHES: &[&str] = &[
     "additionalServlets",
-    "backlogQuotaDefaultLimitBytes",
-    "backlogQuotaDefaultLimitGB",
-    "backlogQuotaDefaultLimitSecond",
     "bootstrapNamespaces",
     "brokerEntryMetadataInterceptors",
     "brokerEntryPayloadProcessors",
     "brokerInterceptors",
     "brokerServiceCompactionThresholdInBytes",
     "clientLibraryVersionCheckEnabled",
-    "dispatchThrottlingRateInByte",
-    "dispatchThrottlingRateInMsg",
-    "dispatchThrottlingRatePerSubscriptionInByte",
-    "dispatchThrottlingRatePerSubscriptionInMsg",
-    "dispatchThrottlingRatePerTopicInByte",
-    "dispatchThrottlingRatePerTopicInMsg",
     "enablePackagesManagement",
     "enableShadowTopics",
     "entryFilterNames",
@@ -31,7 +22,6 @@ const WISHES: &[&str] = &[
     "functionsWorkerEnabled",
     "haProxyProtocolEnabled",
     "httpRequestsLimitEnabled",
-    "isSchemaValidationEnforced",
     "managedLedgerOffloadDriver",
     "maxNamespacesPerTenant",
     "maxNumPartitionsPerPartitionedTopic",
@@ -39,25 +29,15 @@ const WISHES: &[&str] = &[
     "messagingProtocols",
     "strictTopicNameEnabled",
     "strictlyVerifySubscriptionName",
-    "subscribeThrottlingRatePerConsumer",
-    "subscriptionExpirationTimeMinutes",
     "tlsAllowInsecureConnection",
     "tlsEnabledWithKeyStore",
     "transactionCoordinatorEnabled",
-    "ttlDurationDefaultInSeconds",
     "webServiceHaProxyProtocolEnabled",
     "webSocketServiceEnabled",
 ];
 
 /// Those that are noticed unless they have this value, which is Pulsar's default.
-const DEPARTURES: &[(&str, &str)] = &[
-    ("isAllowAutoUpdateSchemaEnabled", "true"),
-    (
-        "subscriptionTypesEnabled",
-        "Exclusive,Shared,Failover,Key_Shared",
-    ),
-    ("topicLevelPoliciesEnabled", "true"),
-];
+const DEPARTURES: &[(&str, &str)] = &[("topicLevelPoliciesEnabled", "true")];
 
 /// Whether the value turns a setting off: none, `false`, or a number that is not above 0.
 pub(super) fn is_off(value: &str) -> bool {

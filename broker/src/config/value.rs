@@ -209,6 +209,29 @@ choices! {
 }
 
 choices! {
+    /// What happens when a backlog reaches its quota.
+    QuotaPolicy {
+        /// Producers are refused, and their clients keep what they could not send.
+        Hold = "producer_request_hold",
+        /// Producers are refused, and their clients fail what they could not send.
+        Exception = "producer_exception",
+        /// The oldest messages count as acknowledged.
+        Evict = "consumer_backlog_eviction",
+    }
+}
+
+impl QuotaPolicy {
+    /// What it does, for people.
+    #[must_use]
+    pub fn effect(self) -> &'static str {
+        match self {
+            Self::Hold | Self::Exception => "refuses producers",
+            Self::Evict => "deletes the oldest unacknowledged messages",
+        }
+    }
+}
+
+choices! {
     /// Which schemas of a topic may follow one another.
     SchemaStrategy {
         /// As FULL.

@@ -15,9 +15,9 @@ use super::message::{
     ClientEvent, ClientRef, CoreId, Delivery, Message, Publish, Refusal, SendId, SessionRef,
     TerminateError, ToSession, ToTopic,
 };
-use super::metadata::{Metadata, may_be_partitioned};
+use super::metadata::{AutoCreation, ConsumerRates, Metadata, may_be_partitioned};
 use super::name::TopicName;
-use super::settings::{AutoTopicType, ServiceAddress, Settings};
+use super::settings::{ServiceAddress, Settings};
 use super::time::Now;
 use super::watch::WatchIndex;
 use crate::invariant::{broken, take_off};
@@ -238,10 +238,26 @@ impl Context {
             .unwrap_or(self.settings.allow_auto_subscription_creation)
     }
 
+    /// What the first use of this topic creates, if it is missing.
+    pub(super) fn auto_creation(&self, topic: &TopicName) -> AutoCreation {
+        let namespace = self.metadata.namespace(topic.namespace());
+        let policy = namespace.and_then(|namespace| namespace.auto_creation);
+        policy.unwrap_or_else(|| self.settings.auto_creation())
+    }
+
+    /// The dispatch and subscribe rates in force on a topic.
+    pub(super) fn consumer_rates(&self, topic: &TopicName) -> ConsumerRates {
+        let policies = self
+            .metadata
+            .consumer_rates(topic, &self.settings.cluster_name);
+        policies.or(self.settings.consumer_rates)
+    }
+
     /// Does the first use of a topic make it a partitioned one, if it is missing?
     pub(super) fn makes_partitions(&self, topic: &TopicName) -> bool {
-        self.settings.allow_auto_topic_creation
-            && self.settings.allow_auto_topic_creation_type == AutoTopicType::Partitioned
+        let auto = self.auto_creation(topic);
+        auto.allowed
+            && auto.partitions > 0
             && may_be_partitioned(topic)
             && self.metadata.has_namespace(topic.namespace())
     }

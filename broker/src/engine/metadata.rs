@@ -1,6 +1,11 @@
 //! This core's copy of the metadata that requests look at: which namespaces there are, which topics are partitioned.
 
+mod auto_creation;
+mod consumption;
+pub mod grace;
 mod lifetime;
+mod partitions;
+mod quota;
 mod retention;
 mod sub_types;
 
@@ -8,7 +13,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-pub use self::lifetime::{Deletes, Lifetime};
+pub use self::auto_creation::AutoCreation;
+pub use self::consumption::{ConsumerRates, DispatchRate, MaxUnacked, SubscribeRate};
+pub(crate) use self::partitions::may_be_partitioned;
+pub use self::partitions::{PartitionCheck, PartitionedTopic};
+pub use self::quota::{Quota, Quotas};
 pub use self::retention::Retention;
 pub use self::sub_types::SubTypes;
 
@@ -37,13 +46,42 @@ const CAUGHT_UP: &str = "delete_when_subscriptions_caught_up";
 /// Keys of resource groups: `resource-group/NAME`, a JSON document.
 pub const RESOURCE_GROUP: &str = "resource-group/";
 
-/// A publish rate per second; 0 = no limit in that dimension.
+/// Messages and bytes: of a second or another period. As a limit, 0 = none in that dimension.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub struct Rate {
-    /// Messages per second.
+    /// Messages.
     pub messages: u64,
-    /// Bytes per second.
+    /// Bytes.
     pub bytes: u64,
+}
+
+impl Rate {
+    /// What is left when `other` is taken off.
+    pub(super) fn less(self, other: Rate) -> Rate {
+        Rate {
+            messages: self.messages.saturating_sub(other.messages),
+            bytes: self.bytes.saturating_sub(other.bytes),
+        }
+    }
+}
+
+/// The rates that the namespaces of a resource group share, per second.
+#[derive(Copy, Clone, Debug, Default)]
+pub struct GroupRates {
+    /// Of publishes.
+    pub publish: Rate,
+    /// Of deliveries.
+    pub dispatch: Rate,
+}
+
+impl GroupRates {
+    fn read(value: &Bytes) -> GroupRates {
+        let group = document(value);
+        GroupRates {
+            publish: read_rate(&group, "publishRateInMsgs", "publishRateInBytes"),
+            dispatch: read_rate(&group, "dispatchRateInMsgs", "dispatchRateInBytes"),
+        }
+    }
 }
 
 /// Which topics go that nobody uses, and when.
@@ -97,60 +135,19 @@ pub struct NamespacePolicy {
     /// What stays of acknowledged messages.
     pub retention: Option<Retention>,
     /// How old unacknowledged messages may become.
-    pub ttl: Option<Lifetime>,
+    pub ttl_seconds: Option<u32>,
     /// How long subscriptions stay without consumers.
-    pub subscription_expiration: Option<Lifetime>,
-}
-
-/// A partitioned topic as the metadata store has it: the number of partitions in decimal, or a JSON document
-/// `{"partitions":N,"properties":{...}}` if it has properties, with `"unfinished":true` while its partitions are being made.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct PartitionedTopic {
-    /// Number of partitions.
-    pub count: u32,
-    /// Properties that it was given.
-    pub properties: BTreeMap<String, String>,
-    /// Not all partitions are made yet that somebody asked for over HTTP.
-    pub unfinished: bool,
-}
-
-impl PartitionedTopic {
-    /// Reads a stored value; `None` if it makes no sense.
-    pub fn read(value: &Bytes) -> Option<PartitionedTopic> {
-        let text = std::str::from_utf8(value).ok()?;
-        if let Ok(count) = text.parse() {
-            return Some(PartitionedTopic {
-                count,
-                ..PartitionedTopic::default()
-            });
-        }
-        let document = document(value);
-        let count = document.get("partitions")?.as_u64()?;
-        let properties = document.get("properties").and_then(|p| p.as_object());
-        let properties = properties.into_iter().flatten();
-        Some(PartitionedTopic {
-            count: u32::try_from(count).ok()?,
-            unfinished: flag(&document, "unfinished").unwrap_or(false),
-            properties: properties
-                .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-                .collect(),
-        })
-    }
-
-    /// The value to store.
-    pub fn write(&self) -> String {
-        if self.properties.is_empty() && !self.unfinished {
-            return self.count.to_string();
-        }
-        let (count, properties) = (self.count, &self.properties);
-        match self.unfinished {
-            true => serde_json::json!({
-                "partitions": count, "properties": properties, "unfinished": true,
-            }),
-            false => serde_json::json!({ "partitions": count, "properties": properties }),
-        }
-        .to_string()
-    }
+    pub expiration_minutes: Option<u32>,
+    /// Backlog quotas.
+    pub quotas: Quotas,
+    /// Limits of unacknowledged messages.
+    pub max_unacked: MaxUnacked,
+    /// Dispatch and subscribe rates, by cluster.
+    pub consumer_rates: BTreeMap<String, ConsumerRates>,
+    /// What the first use of a topic creates.
+    pub auto_creation: Option<AutoCreation>,
+    /// Names of the policies that wait for the end of the grace period.
+    pub suspended: Vec<String>,
 }
 
 /// What the engine reads of a topic's own policies; `None` = what its namespace says.
@@ -189,29 +186,34 @@ pub struct TopicPolicy {
     /// Types that subscriptions may have; none = what the namespace says.
     pub subscription_types: SubTypes,
     /// How old unacknowledged messages may become.
-    pub ttl: Option<Lifetime>,
+    pub ttl_seconds: Option<u32>,
+    /// How long subscriptions stay without consumers.
+    pub expiration_minutes: Option<u32>,
+    /// Backlog quotas.
+    pub quotas: Quotas,
+    /// Limits of unacknowledged messages.
+    pub max_unacked: MaxUnacked,
+    /// Dispatch and subscribe rates.
+    pub consumer_rates: ConsumerRates,
+    /// Dispatch rates of single subscriptions, by name.
+    pub subscription_rates: BTreeMap<String, DispatchRate>,
 }
 
 /// A replica of the metadata store's small tables, kept up to date by change notifications.
 #[derive(Default, Clone, Debug)]
 pub struct Metadata {
     namespaces: BTreeMap<String, NamespacePolicy>,
-    /// Publish rates by resource group.
-    groups: BTreeMap<String, Rate>,
+    /// By name.
+    groups: BTreeMap<String, GroupRates>,
     /// By key behind [`PARTITIONED`].
     partitioned: BTreeMap<String, u32>,
     /// By key behind [`TOPIC_POLICIES`].
     topics: BTreeMap<String, TopicPolicy>,
-    /// The broker runs: what comes was changed just now.
-    running: bool,
+    /// The grace period of policies is not over.
+    in_grace: bool,
 }
 
 impl Metadata {
-    /// The broker has all that was stored before, and runs.
-    pub(super) fn begin(&mut self) {
-        self.running = true;
-    }
-
     /// Takes over one key of the metadata store; keys of other tables and values that make no sense are left alone. True if policies may be
     /// others now.
     pub fn apply(&mut self, key: &str, value: Option<&Bytes>) -> bool {
@@ -219,37 +221,25 @@ impl Metadata {
             // One that is being deleted is there no more, for clients.
             let policy = value.map(NamespacePolicy::read);
             match policy.filter(|policy| !policy.deleted) {
-                Some(mut policy) => {
-                    if self.running {
-                        let before = self.namespaces.get(namespace);
-                        Lifetime::renew(&mut policy.ttl, before.and_then(|old| old.ttl));
-                        let old = before.and_then(|old| old.subscription_expiration);
-                        Lifetime::renew(&mut policy.subscription_expiration, old);
-                    }
-                    self.namespaces.insert(namespace.to_owned(), policy)
-                }
+                Some(policy) => self.namespaces.insert(namespace.to_owned(), policy),
                 None => self.namespaces.remove(namespace),
             };
         } else if let Some(group) = key.strip_prefix(RESOURCE_GROUP) {
             match value {
-                Some(value) => self.groups.insert(
-                    group.to_owned(),
-                    read_rate(&document(value), "publishRateInMsgs", "publishRateInBytes"),
-                ),
+                Some(value) => self
+                    .groups
+                    .insert(group.to_owned(), GroupRates::read(value)),
                 None => self.groups.remove(group),
             };
         } else if let Some(topic) = key.strip_prefix(TOPIC_POLICIES) {
             match value {
-                Some(value) => {
-                    let mut policy = TopicPolicy::read(value);
-                    if self.running {
-                        let before = self.topics.get(topic);
-                        Lifetime::renew(&mut policy.ttl, before.and_then(|old| old.ttl));
-                    }
-                    self.topics.insert(topic.to_owned(), policy)
-                }
+                Some(value) => self
+                    .topics
+                    .insert(topic.to_owned(), TopicPolicy::read(value)),
                 None => self.topics.remove(topic),
             };
+        } else if key == grace::GRACE {
+            self.in_grace = value.is_some_and(|state| state == grace::GRACE_RUNNING);
         } else if let Some(topic) = key.strip_prefix(PARTITIONED) {
             match value.and_then(PartitionedTopic::read) {
                 Some(found) => self.partitioned.insert(topic.to_owned(), found.count),
@@ -318,8 +308,8 @@ impl Metadata {
         policy
     }
 
-    /// The publish rate of a resource group.
-    pub fn resource_group(&self, name: &str) -> Option<Rate> {
+    /// The rates of a resource group.
+    pub fn resource_group(&self, name: &str) -> Option<GroupRates> {
         self.groups.get(name).copied()
     }
 
@@ -355,12 +345,13 @@ impl NamespacePolicy {
             max_topics: limit(&policies, "max_topics_per_namespace"),
             inactive: inactive(&policies, "inactive_topic_policies"),
             retention: Retention::read(&policies, "retention_policies"),
-            ttl: Lifetime::read(&policies, "message_ttl_in_seconds", 1),
-            subscription_expiration: Lifetime::read(
-                &policies,
-                "subscription_expiration_time_minutes",
-                60,
-            ),
+            ttl_seconds: limit(&policies, grace::TTL),
+            expiration_minutes: limit(&policies, grace::EXPIRATION),
+            quotas: Quotas::read(&policies, "backlog_quota_map"),
+            max_unacked: MaxUnacked::of_namespace(&policies),
+            consumer_rates: ConsumerRates::of_namespace(&policies),
+            auto_creation: AutoCreation::read(&policies),
+            suspended: grace::read(&policies),
             publish_rate: rate.map(|rate| {
                 read_rate(
                     rate,
@@ -428,7 +419,12 @@ impl TopicPolicy {
                 .get("autoSubscriptionCreation")
                 .and_then(|policy| flag(policy, "allowAutoSubscriptionCreation")),
             subscription_types: SubTypes::read(&policies, "subscriptionTypesEnabled"),
-            ttl: Lifetime::read(&policies, "messageTTLInSeconds", 1),
+            ttl_seconds: limit(&policies, "messageTTLInSeconds"),
+            expiration_minutes: limit(&policies, "subscriptionExpirationTimeInMinutes"),
+            quotas: Quotas::read(&policies, "backLogQuotaMap"),
+            max_unacked: MaxUnacked::of_topic(&policies),
+            consumer_rates: ConsumerRates::of_topic(&policies),
+            subscription_rates: DispatchRate::by_subscription(&policies),
         }
     }
 }
@@ -488,58 +484,10 @@ fn strip_scheme(full: &str) -> String {
     full.replacen("://", "/", 1)
 }
 
-/// What a topic's partitions say about a name that PRODUCER or SUBSCRIBE uses.
-#[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum PartitionCheck {
-    /// A plain topic.
-    Plain,
-    /// A partition within the count: it may be created even if auto-creation is off.
-    Partition,
-    /// The base name of a partitioned topic.
-    IsPartitioned,
-    /// A partition of a topic that is not partitioned.
-    NotPartitioned,
-    /// An index at or above the count.
-    Beyond,
-}
-
-impl Metadata {
-    /// Checks a name against the partitioned topics (rules of apache/pulsar #24118).
-    pub fn check_partition(&self, name: &TopicName) -> PartitionCheck {
-        match (self.partitions(name.base()), name.partition()) {
-            (None, -1) => PartitionCheck::Plain,
-            (None, _) => PartitionCheck::NotPartitioned,
-            (Some(_), -1) => PartitionCheck::IsPartitioned,
-            (Some(count), index) if (index as u32) < count => PartitionCheck::Partition,
-            (Some(_), _) => PartitionCheck::Beyond,
-        }
-    }
-}
-
-/// May a first use make this a partitioned topic? Dead-letter and retry topics never are.
-pub(crate) fn may_be_partitioned(name: &TopicName) -> bool {
-    name.partition() < 0 && !name.local().ends_with("-DLQ") && !name.local().ends_with("-RETRY")
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_partitioned_topic_is_read_as_it_was_written() {
-        for value in [
-            "3",
-            r#"{"partitions":3,"properties":{"a":"b"}}"#,
-            r#"{"partitions":3,"properties":{},"unfinished":true}"#,
-        ] {
-            let topic = PartitionedTopic::read(&Bytes::from(value)).unwrap();
-            assert_eq!((topic.count, topic.write().as_str()), (3, value));
-        }
-        for value in ["", "-1", "{}", r#"{"partitions":4294967296}"#] {
-            assert_eq!(PartitionedTopic::read(&Bytes::from(value)), None, "{value}");
-        }
-    }
 
     #[test]
     fn a_namespace_that_is_being_deleted_is_gone() {
@@ -549,23 +497,5 @@ mod tests {
         let deleted = Bytes::from_static(b"{\"deleted\":true}");
         metadata.apply("namespace/a/b", Some(&deleted));
         assert!(!metadata.has_namespace("a/b"));
-    }
-
-    #[test]
-    fn partitions_are_checked_by_base_and_index() {
-        let mut metadata = Metadata::default();
-        let name = |text: &str| TopicName::parse(text).unwrap();
-        let (key, value) = Metadata::partitioned_entry(&name("t"), 3);
-        assert_eq!(key, "partitioned/persistent/public/default/t");
-        metadata.apply(&key, Some(&value));
-        let check = |text: &str| metadata.check_partition(&name(text));
-        assert_eq!(check("u"), PartitionCheck::Plain);
-        assert_eq!(check("t"), PartitionCheck::IsPartitioned);
-        assert_eq!(check("t-partition-2"), PartitionCheck::Partition);
-        assert_eq!(check("t-partition-3"), PartitionCheck::Beyond);
-        assert_eq!(check("u-partition-0"), PartitionCheck::NotPartitioned);
-        let mut gone = metadata.clone();
-        gone.apply(&key, None);
-        assert_eq!(gone.check_partition(&name("t")), PartitionCheck::Plain);
     }
 }

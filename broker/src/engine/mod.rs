@@ -51,7 +51,7 @@ pub use self::subscription::consumers::Books;
 pub use self::time::Now;
 pub(crate) use self::topic::TOO_MANY;
 pub use self::topic::rates::SharedRates;
-use self::topic::{DELETION_TOKEN, Topics};
+use self::topic::{DELETION_TOKEN, GRACE_TOKEN, Topics};
 use self::watch::WatchIndex;
 use crate::store::block::Block;
 use crate::store::log::{ShardLog, ShardState};
@@ -93,9 +93,8 @@ impl Engine {
     pub fn new(
         config: EngineConfig,
         shards: Vec<(u32, ShardLog, ShardState)>,
-        mut metadata: Metadata,
+        metadata: Metadata,
     ) -> Engine {
-        metadata.begin();
         let mail = (0..config.cores).map(|_| Vec::new()).collect();
         let mut engine = Engine {
             topics: Topics::new(shards, config.log_budget, config.rates),
@@ -175,6 +174,9 @@ impl Engine {
 
     /// The answer to a metadata request: `Ok(false)` = the expected version was not there.
     pub fn metadata_done(&mut self, token: u64, result: Result<bool, String>, now: Now) {
+        if token == GRACE_TOKEN {
+            return;
+        }
         if token & registry::TOKEN != 0 {
             return self.schemas.store_done(&mut self.cx, token, result, now);
         }
@@ -386,6 +388,8 @@ impl CoreEngine for Engine {
         if std::mem::take(&mut self.cx.policies_changed) {
             self.topics.reconfigure(&mut self.cx, now);
             self.run_messages(now);
+            // Subscriptions that a policy held back may go on.
+            more |= self.topics.has_dirty();
         }
         self.sessions.tell_watchers(&mut self.cx, now);
         let waits = self.sessions.next_turn(&mut self.cx, now);

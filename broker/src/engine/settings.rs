@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::listeners::Listeners;
+use super::metadata::{AutoCreation, ConsumerRates, Quotas, Rate, SubTypes};
 use super::schema::Strategy;
 use crate::config::{self, InactiveTopicMode, Switch, TopicType};
 
@@ -120,8 +121,34 @@ settings! {
     /// How often those are looked for that have to go, milliseconds.
     subscription_expiry_check_interval_ms: u64 =
         interval_ms(settings.subscription_expiry_check_interval_in_minutes),
-    /// How long policies that delete by age, and that a start has found, wait after it, milliseconds.
+    /// How long policies wait that an earlier version stored without enforcing them, milliseconds.
     policy_grace_ms: u64 = settings.policy_grace_minutes.saturating_mul(60_000),
+    /// Backlog quotas of each topic. Policies win.
+    backlog_quotas: Quotas = Quotas::of_broker(settings),
+    /// How often they are checked, milliseconds; `None` = only when a producer opens.
+    backlog_quota_check_interval_ms: Option<u64> = settings
+        .backlog_quota_check_enabled
+        .then_some(settings.backlog_quota_check_interval_in_seconds.max(1) * 1000),
+    /// Dispatch and subscribe rates of each topic. Policies win.
+    consumer_rates: ConsumerRates = ConsumerRates::of_broker(settings),
+    /// Dispatch rate of the whole broker, per second.
+    dispatch_throttling_rate: Rate = Rate {
+        messages: settings.dispatch_throttling_rate_in_msg.get(),
+        bytes: settings.dispatch_throttling_rate_in_byte.get(),
+    },
+    /// Dispatch rates count a batch as one message.
+    dispatch_throttling_on_batch_message_enabled: bool = settings.dispatch_throttling_on_batch_message_enabled,
+    /// They also limit subscriptions that have caught up.
+    dispatch_throttling_on_non_backlog_consumer_enabled: bool =
+        settings.dispatch_throttling_on_non_backlog_consumer_enabled,
+    /// A subscription with fewer unread entries has caught up.
+    managed_ledger_cursor_backlogged_threshold: u64 = settings.managed_ledger_cursor_backlogged_threshold.get(),
+    /// Types that subscriptions may have. Policies win.
+    subscription_types_enabled: SubTypes = settings.subscription_types_enabled,
+    /// Clients may register new schemas. Policies win.
+    is_allow_auto_update_schema_enabled: bool = settings.is_allow_auto_update_schema_enabled,
+    /// Producers need a schema on topics that have one, whatever policies say.
+    is_schema_validation_enforced: bool = settings.is_schema_validation_enforced,
     /// Topics appear on first use.
     allow_auto_topic_creation: bool = settings.allow_auto_topic_creation,
     /// What appears then.
@@ -242,6 +269,19 @@ settings! {
         to_u32(settings.key_shared_look_ahead_msg_in_replay_threshold_per_subscription),
     /// Log bytes between two index checkpoints of a shard.
     checkpoint_interval_bytes: u64 = 128 << 20,
+}
+
+impl Settings {
+    /// What the first use of a topic creates where its namespace has no policy for it.
+    pub fn auto_creation(&self) -> AutoCreation {
+        AutoCreation {
+            allowed: self.allow_auto_topic_creation,
+            partitions: match self.allow_auto_topic_creation_type {
+                AutoTopicType::NonPartitioned => 0,
+                AutoTopicType::Partitioned => self.default_num_partitions.max(1),
+            },
+        }
+    }
 }
 
 impl Default for Settings {

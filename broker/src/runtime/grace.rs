@@ -1,61 +1,87 @@
-//! Tells whoever runs the broker which policies will delete something, before they do.
+//! Policies that an earlier version stored and did not enforce: the first start suspends those that delete or refuse
+//! something, and tells whoever runs the broker what they are going to do.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use serde_json::Value;
 
 use crate::engine::Metadata;
+use crate::engine::metadata::NAMESPACE;
+use crate::engine::metadata::grace::{self, GRACE, GRACE_OVER, GRACE_RUNNING};
+use crate::engine::name::TopicName;
+use crate::store::log::TopicState;
+use crate::store::meta::{Meta, MetaError};
 
-/// Policies that are named one by one.
-const NAMED: usize = 20;
+const RETENTION: &str = "retention_policies";
+/// Policies of namespaces that had no effect either, and that act at once because nothing is lost by them.
+const HARMLESS: [&str; 8] = [
+    RETENTION,
+    "topicDispatchRate",
+    "subscriptionDispatchRate",
+    "clusterSubscribeRate",
+    "autoTopicCreationOverride",
+    "max_unacked_messages_per_consumer",
+    "max_unacked_messages_per_subscription",
+    "compaction_threshold",
+];
 
-/// What a start has found, and when it takes effect.
-pub(super) fn announce(metadata: &Metadata, grace_minutes: u64) {
-    for line in lines(metadata, grace_minutes) {
-        tracing::info!("{line}");
+/// Begins the grace period, unless an earlier start has. Answers the namespaces whose retention begins to act.
+pub(super) fn begin(meta: &mut impl Meta) -> Result<BTreeSet<String>, MetaError> {
+    let mut retaining = BTreeSet::new();
+    if meta.get(GRACE)?.is_some() {
+        return Ok(retaining);
     }
-}
-
-fn lines(metadata: &Metadata, grace_minutes: u64) -> Vec<String> {
-    let from = match grace_minutes {
-        0 => "now on (policyGraceMinutes is 0)".to_owned(),
-        minutes => format!("{minutes} minutes after this start on (policyGraceMinutes)"),
-    };
-    let mut found = metadata.deleting();
-    let named = found.by_ref().take(NAMED);
-    let mut lines: Vec<String> = named
-        .map(|each| {
-            let (what, whose, seconds) = (each.what, each.whose, each.seconds);
-            let policy = each.policy;
-            format!("{what} of {whose} go after {seconds} s, from {from}; to keep them, remove its {policy}")
-        })
-        .collect();
-    let more = found.count();
-    if more > 0 {
-        lines.push(format!(
-            "{more} more namespaces or topics have such a policy, which takes effect from {from}"
-        ));
-    }
-    lines
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::indexing_slicing)]
-
-    use super::*;
-    use bytes::Bytes;
-
-    #[test]
-    fn the_first_policies_are_named_and_the_others_counted() {
-        let mut metadata = Metadata::default();
-        assert!(lines(&metadata, 60).is_empty());
-        for number in 10..32 {
-            let ttl = Bytes::from_static(br#"{"message_ttl_in_seconds":90}"#);
-            metadata.apply(&format!("namespace/a/n{number}"), Some(&ttl));
+    let mut state = GRACE_OVER;
+    for (key, found) in meta.list(NAMESPACE)? {
+        let namespace = key.strip_prefix(NAMESPACE).unwrap_or_default();
+        let policies: Value = serde_json::from_slice(&found.value).unwrap_or_default();
+        for policy in HARMLESS {
+            let is_set = |value: &&Value| value.as_object().is_none_or(|map| !map.is_empty());
+            if let Some(value) = policies.get(policy).filter(is_set) {
+                tracing::info!(namespace, policy, %value, "a stored policy acts from now on");
+                retaining.extend((policy == RETENTION).then(|| namespace.to_owned()));
+            }
         }
-        let lines = lines(&metadata, 60);
-        assert_eq!(
-            lines[0],
-            "unacknowledged messages of namespace a/n10 go after 90 s, from 60 minutes after this start on (policyGraceMinutes); to keep them, remove its messageTTL"
-        );
-        assert_eq!(lines.len(), NAMED + 1);
-        assert!(lines[NAMED].starts_with("2 more "), "{}", lines[NAMED]);
+        if let Some(suspended) = grace::suspend(&found.value) {
+            tracing::warn!(
+                namespace,
+                "stored policies that delete or refuse wait for policyGraceMinutes"
+            );
+            meta.put(&key, Bytes::from(suspended), None)?;
+            state = GRACE_RUNNING;
+        }
+    }
+    // Last: a start that is cut short does all of it again.
+    meta.put(GRACE, Bytes::from_static(state), None)?;
+    Ok(retaining)
+}
+
+/// Says topic by topic what is going to happen.
+pub(super) fn announce<'a>(
+    metadata: &Metadata,
+    retaining: &BTreeSet<String>,
+    topics: impl Iterator<Item = &'a TopicState>,
+    minutes: u64,
+) {
+    if !metadata.in_grace() && retaining.is_empty() {
+        return;
+    }
+    for (topic, state) in
+        topics.filter_map(|state| Some((TopicName::parse(&state.name).ok()?, state)))
+    {
+        if retaining.contains(topic.namespace()) {
+            tracing::info!(%topic, "acknowledged messages are kept from now on, as the namespace's retention says");
+        }
+        let effects = metadata.suspended_effects(&topic).join("; ");
+        if !effects.is_empty() {
+            tracing::warn!(
+                %topic,
+                backlog_entries = state.ledgers.entries_after(state.slowest()),
+                stored_bytes = state.ledgers.bytes(),
+                "in {minutes} minutes (policyGraceMinutes) stored policies begin to act: {effects}. To prevent it, \
+                 remove them from the namespace"
+            );
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The publish rates that all cores share, by name.
+//! The publish and dispatch rates that all cores share, by name.
 
 use crate::engine::SharedRates;
 use std::collections::BTreeMap;
@@ -10,6 +10,7 @@ use vela_limiter::SharedRate;
 pub struct RateTable {
     broker: Arc<SharedRate>,
     groups: Mutex<BTreeMap<String, Arc<SharedRate>>>,
+    dispatch: Mutex<BTreeMap<Option<String>, Arc<SharedRate>>>,
 }
 
 impl Default for RateTable {
@@ -17,6 +18,7 @@ impl Default for RateTable {
         Self {
             broker: unlimited(),
             groups: Mutex::default(),
+            dispatch: Mutex::default(),
         }
     }
 }
@@ -33,5 +35,14 @@ impl SharedRates for RateTable {
     fn group(&self, name: &str) -> Arc<SharedRate> {
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(groups.entry(name.to_owned()).or_insert_with(unlimited))
+    }
+
+    fn dispatch(&self, group: Option<&str>) -> Arc<SharedRate> {
+        let mut rates = self.dispatch.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(
+            rates
+                .entry(group.map(str::to_owned))
+                .or_insert_with(unlimited),
+        )
     }
 }

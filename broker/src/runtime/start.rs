@@ -76,7 +76,7 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
     let mut shards = open_shards(settings, &data, &epochs, used, reactor, &post)?;
     reserve_ids(&mut meta, &mut shards)
         .map_err(|cause| StartError::metadata(data.path(), &cause))?;
-    let metadata = load_metadata(&mut meta, data.path(), settings)?;
+    let metadata = load_metadata(&mut meta, data.path(), settings, &shards)?;
     let meta = MetaService::spawn(Box::new(meta), META_REQUESTS)
         .map_err(|cause| StartError::metadata(data.path(), &cause))?;
 
@@ -276,21 +276,27 @@ fn load_metadata(
     meta: &mut RedbMeta,
     dir: &Path,
     settings: &Settings,
+    shards: &[OpenShard],
 ) -> Result<Metadata, StartError> {
     let fail = |cause: MetaError| StartError::metadata(dir, &cause);
     furnish(meta, &settings.cluster_name).map_err(fail)?;
+    let retaining = grace::begin(meta).map_err(fail)?;
     let mut metadata = Metadata::default();
     for prefix in [
         engine::metadata::NAMESPACE,
         engine::metadata::RESOURCE_GROUP,
         engine::metadata::PARTITIONED,
         engine::metadata::TOPIC_POLICIES,
+        engine::metadata::grace::GRACE,
     ] {
         for (key, found) in meta.list(prefix).map_err(fail)? {
             metadata.apply(&key, Some(&found.value));
         }
     }
-    grace::announce(&metadata, settings.policy_grace_minutes);
+    let topics = shards
+        .iter()
+        .flat_map(|(_, _, state)| state.topics.values());
+    grace::announce(&metadata, &retaining, topics, settings.policy_grace_minutes);
     Ok(metadata)
 }
 
@@ -438,7 +444,7 @@ mod tests {
         ] {
             meta.put(key, Bytes::from(value), None).unwrap();
         }
-        let metadata = load_metadata(&mut meta, dir.path(), &Settings::default()).unwrap();
+        let metadata = load_metadata(&mut meta, dir.path(), &Settings::default(), &[]).unwrap();
         let topic = TopicName::parse("persistent://a/b/t").unwrap();
         let own = metadata.topic_policy(&topic).unwrap();
         assert_eq!(own.max_producers, Some(7));

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_broker::engine::admin::{Answer, Ask, SubscriptionStats};
+use vela_broker::engine::admin::{Answer, Ask, QuotaKind, SubscriptionStats};
+use vela_broker::engine::metadata::grace;
 use vela_broker::store::memory::Kept;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{MessageIdData, base_command::Type};
@@ -24,10 +25,7 @@ fn config() -> WorldConfig {
 }
 
 fn stats(world: &mut World, topic: &str) -> BTreeMap<String, SubscriptionStats> {
-    match world.ask(topic, Ask::Stats { oldest: false }) {
-        Some(Answer::Stats(stats)) => stats.subscriptions,
-        other => panic!("{other:?}"),
-    }
+    super::policies::stats(world, topic).subscriptions
 }
 
 fn backlog(world: &mut World, topic: &str) -> u64 {
@@ -174,9 +172,11 @@ fn the_first_young_message_is_found_without_reading_them_all() {
 }
 
 #[test]
-fn what_a_start_finds_waits_and_what_has_expired_stays_so() {
+fn a_suspended_ttl_waits_once_and_what_has_expired_stays_so() {
     let mut config = config();
     config.settings.policy_grace_ms = 5 * TTL;
+    // It must not act in the place of the policy that overrides it.
+    config.settings.ttl_duration_default_in_seconds = 5;
     let mut world = World::new(config);
     let topic = world.topic_on(1, "t");
     let send = |world: &mut World| {
@@ -187,28 +187,19 @@ fn what_a_start_finds_waits_and_what_has_expired_stays_so() {
         client.receipt(world);
     };
     send(&mut world);
-    set_ttl(&mut world, TTL / 1000);
-    world.pass(TTL + 2 * EVERY, EVERY);
-    assert_eq!(backlog(&mut world, &topic), 0, "it was set just now");
-    send(&mut world);
+    let stored = grace::suspend(&r#"{"message_ttl_in_seconds": 10}"#.into()).unwrap();
+    world.put_metadata(grace::GRACE, grace::GRACE_RUNNING);
+    world.put_metadata(NAMESPACE, stored.as_bytes());
     world.crash(|_, _| Kept::Nothing);
-    assert_eq!(backlog(&mut world, &topic), 1);
-    world.pass(2 * TTL, EVERY);
-    assert_eq!(backlog(&mut world, &topic), 1, "it was found");
-    // Another policy of the namespace does not make it a new one.
-    let both = br#"{"message_ttl_in_seconds": 10, "max_producers_per_topic": 9}"#;
-    world.put_metadata(NAMESPACE, both);
-    world.pass(2 * TTL, EVERY);
-    assert_eq!(backlog(&mut world, &topic), 1, "it was found");
-    world.pass(TTL + EVERY, EVERY);
+    world.pass(5 * TTL - EVERY, EVERY);
+    assert_eq!(backlog(&mut world, &topic), 1, "it is suspended");
+    world.pass(2 * EVERY, EVERY);
     assert_eq!(backlog(&mut world, &topic), 0, "it has waited");
     send(&mut world);
     world.crash(|_, _| Kept::Nothing);
-    world.pass(2 * TTL, EVERY);
     assert_eq!(backlog(&mut world, &topic), 1);
-    set_ttl(&mut world, TTL / 1000 + 1);
-    world.pass(2 * EVERY, EVERY);
-    assert_eq!(backlog(&mut world, &topic), 0, "it was set just now");
+    world.pass(TTL + 2 * EVERY, EVERY);
+    assert_eq!(backlog(&mut world, &topic), 0, "it has acted before");
 }
 
 const SUBSCRIPTIONS: [(&str, SubType, [u64; 2]); 3] = [
@@ -362,11 +353,22 @@ fn nothing_young_goes_and_nothing_old_stays() {
     for seed in seeds {
         println!("seed {seed}");
         let mut config = config();
-        config.settings.ttl_duration_default_in_seconds = (TTL / 1000) as u32;
+        config.settings.backlog_quota_check_interval_ms = Some(EVERY);
         config.settings.active_consumer_failover_delay_time_millis = 0;
         config.settings.managed_ledger_max_entries_per_ledger = 10;
         config.settings.max_unacked_messages_per_consumer = 8;
-        let world = World::new(config);
+        let mut world = World::new(config);
+        // A quota by age that evicts has to do the same as a TTL.
+        if seed % 3 == 2 {
+            let quota = super::quotas::quota(
+                QuotaKind::Age,
+                TTL as i64 / 1000,
+                "consumer_backlog_eviction",
+            );
+            super::policies::put(&mut world, NAMESPACE, &quota);
+        } else {
+            set_ttl(&mut world, TTL / 1000);
+        }
         let mut run = Run {
             topic: world.topic_on(1, "t"),
             world,

@@ -60,7 +60,7 @@ fn a_subscription_goes_when_nobody_was_connected_for_its_time() {
     assert!(names(&mut world, &topic).is_empty());
 }
 
-/// The namespace's word wins, 0 too; one that a start has found waits.
+/// The namespace's word wins, 0 too; a restart does not suspend it.
 #[test]
 fn the_time_of_the_namespace_wins() {
     let mut config = config();
@@ -83,8 +83,6 @@ fn the_time_of_the_namespace_wins() {
     world.pass(MINUTE - 2 * EVERY, EVERY);
     assert_eq!(names(&mut world, &topic), ["s"]);
     world.crash(|_, _| Kept::Nothing);
-    world.pass(5 * MINUTE - EVERY, EVERY);
-    assert_eq!(names(&mut world, &topic), ["s"], "the policy was found");
     world.pass(3 * MINUTE + 3 * EVERY, EVERY);
     assert!(names(&mut world, &topic).is_empty());
 }

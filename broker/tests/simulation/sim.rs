@@ -113,12 +113,19 @@ struct Run {
     seeks: u64,
     /// Payload bytes of large messages; 0 = this run has none.
     large: u64,
+    /// It has dispatch rates.
+    throttled: bool,
 }
 
 impl Run {
     fn new(seed: u64, fault: Fault) -> Run {
         let mut rng = Rng::new(seed);
-        let world = World::new(config(&mut rng, fault));
+        let mut config = config(&mut rng, fault);
+        let throttled = seed % 5 == 4;
+        if throttled {
+            super::dispatch_rates::limit_at_random(&mut config.settings, &mut Rng::new(!seed));
+        }
+        let world = World::new(config);
         let topics: Vec<String> = (0..rng.range(1, 3))
             .map(|i| format!("persistent://public/default/t{i}-{seed}"))
             .collect();
@@ -167,6 +174,7 @@ impl Run {
             crashes: 0,
             seeks: 0,
             large,
+            throttled,
         };
         // Subscriptions first: what nobody subscribes to may be trimmed.
         run.actors[0].connect(&mut run.world, &mut run.rng);
@@ -424,6 +432,7 @@ impl Run {
         // Changes of active consumers take effect.
         self.world.advance(1000);
         self.settle();
+        self.outwait_rates();
         for index in 0..self.actors.len() {
             self.actors[index].ask_stats(&mut self.world, &self.shared, true);
         }
@@ -475,6 +484,20 @@ impl Run {
             (self.world.totals().producers, self.world.totals().consumers),
             (producers as u64, consumers as u64)
         );
+    }
+
+    /// Lets time pass until no subscription waits for a dispatch rate.
+    fn outwait_rates(&mut self) {
+        for _ in 0..10_000 {
+            let waits =
+                |topic: &String| super::dispatch_rates::is_throttled(&mut self.world, topic);
+            if !self.throttled || !self.shared.topics.iter().any(waits) {
+                return;
+            }
+            self.world.advance(1000);
+            self.settle();
+        }
+        panic!("a dispatch rate holds a subscription for ever");
     }
 
     /// Whoever has credit has got everything that nobody holds and nobody acknowledged.

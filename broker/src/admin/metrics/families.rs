@@ -1,6 +1,6 @@
 //! Apache Pulsar's metrics of topics: names, labels and units are Pulsar's, and so are the types, which are gauges even where something only grows.
 
-use crate::engine::admin::{Figures, Writes};
+use crate::engine::admin::{Figures, QuotaStats, ThrottleStats, Writes};
 
 /// What a series is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(super) enum Number {
     Rate(f64),
 }
 
-/// All series of one name.
+/// Series of one name. Where a label tells values apart, several of the same name follow one another.
 pub(super) struct Family {
     pub(super) name: &'static str,
     /// It says the unit.
@@ -50,6 +50,8 @@ const DELIVERED: &[(Level, &str)] = &[
 ];
 const CONSUMER: &[(Level, &str)] = &[(Level::Consumer, "")];
 const PRODUCER: &[(Level, &str)] = &[(Level::Producer, "")];
+const BY_SIZE: &str = ",quota_type=\"size\"";
+const BY_TIME: &str = ",quota_type=\"time\"";
 
 /// Seconds since a wall clock time; -1 if there is none.
 fn age(at_ms: u64, now_ms: u64) -> Number {
@@ -90,6 +92,15 @@ macro_rules! families {
     (writes $value:expr) => {{
         const VALUE: fn(&Writes) -> Number = $value;
         |of, _| of.writes.as_deref().map_or(Number::None, VALUE)
+    }};
+    // Nor of quotas and dispatch rates where there never were any.
+    (quota $value:expr) => {{
+        const VALUE: fn(&QuotaStats) -> Option<u64> = $value;
+        |of, _| of.quota.as_deref().map_or(Number::None, |of| VALUE(of).map_or(Number::Signed(-1), Number::Count))
+    }};
+    (throttle $value:expr) => {{
+        const VALUE: fn(&ThrottleStats) -> u64 = $value;
+        |of, _| of.throttle.as_deref().map_or(Number::None, |of| Number::Count(VALUE(of)))
     }};
     (other $value:expr) => { $value };
 }
@@ -175,6 +186,29 @@ families! {
     "subscription_last_consumed_timestamp" SUBSCRIPTION, "When a connected consumer was last sent something, milliseconds since 1970; 0: never", count |of| of.last_consumed_ms;
     "subscription_last_mark_delete_advanced_timestamp" SUBSCRIPTION, "When the mark-delete position last went forward, milliseconds since 1970; 0: never", count |of| of.last_advanced_ms;
     "subscription_delayed_message_index_size_bytes" SUBSCRIPTION, "Memory that delayed messages take, bytes", count |of| of.delayed_memory;
+
+    "storage_backlog_quota_limit" TOPIC, "Backlog quota, bytes; -1: none", quota |of| of.limit_bytes;
+    "storage_backlog_quota_limit_time" TOPIC, "Backlog quota, seconds; -1: none", quota |of| of.limit_seconds;
+    "storage_backlog_quota_exceeded_evictions_total" &[(Level::Topic, BY_SIZE), (Level::Sum, BY_SIZE)],
+        "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[0]);
+    "storage_backlog_quota_exceeded_evictions_total" &[(Level::Topic, BY_TIME), (Level::Sum, BY_TIME)],
+        "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[1]);
+    "broker_storage_backlog_quota_exceeded_evictions_total" &[(Level::Broker, BY_SIZE)],
+        "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[0]);
+    "broker_storage_backlog_quota_exceeded_evictions_total" &[(Level::Broker, BY_TIME)],
+        "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[1]);
+    "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"subscription\"")],
+        "Times it had to wait for a dispatch rate in messages", throttle |of| of.events[0][0];
+    "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"topic\"")],
+        "Times it had to wait for a dispatch rate in messages", throttle |of| of.events[1][0];
+    "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"broker\"")],
+        "Times it had to wait for a dispatch rate in messages", throttle |of| of.events[2][0];
+    "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"subscription\"")],
+        "Times it had to wait for a dispatch rate in bytes", throttle |of| of.events[0][1];
+    "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"topic\"")],
+        "Times it had to wait for a dispatch rate in bytes", throttle |of| of.events[1][1];
+    "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"broker\"")],
+        "Times it had to wait for a dispatch rate in bytes", throttle |of| of.events[2][1];
 
     "consumer_msg_rate_out" CONSUMER, "Messages delivered per second, over the last whole minute", rate |of| of.rate_out;
     "consumer_msg_throughput_out" CONSUMER, "Bytes delivered per second, over the last whole minute", rate |of| of.throughput_out;

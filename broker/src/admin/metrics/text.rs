@@ -69,7 +69,9 @@ impl Text {
                 self.next = (self.next.0, self.next.1 + 1, 0);
             }
             self.next = (self.next.0 + 1, 0, 0);
-            self.begun = false;
+            self.begun &= FAMILIES
+                .get(self.next.0)
+                .is_some_and(|next| next.name == family.name);
         }
         (!out.is_empty()).then_some(out)
     }

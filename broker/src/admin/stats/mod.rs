@@ -1,6 +1,7 @@
 //! Statistics of topics as JSON, with the names that Pulsar gives them.
 
 mod internal;
+mod policies;
 mod sum;
 
 use self::internal::{internal_stats, partitioned_internal_stats};
@@ -269,11 +270,11 @@ impl View<'_> {
         put("msgChunkPublished", stats.chunked.into());
         put("storageSize", stats.storage_size.into());
         put("backlogSize", backlog_size.into());
-        put("backlogQuotaLimitSize", limit.into());
-        put("backlogQuotaLimitTime", limit.into());
+        policies::quota(&stats.quota, limit, &mut put);
         let oldest = stats.subscriptions.values().map(|sub| sub.oldest_ms);
         let oldest = oldest.filter(|at| *at > 0).min().unwrap_or(0);
-        let age = age(oldest).unwrap_or(if owned { limit } else { 0 });
+        let age = age(oldest).or_else(|| age(stats.quota.oldest.as_ref()?.1.cast_signed()));
+        let age = age.unwrap_or(if owned { limit } else { 0 });
         put("oldestBacklogMessageAgeSeconds", age.into());
         put("publishRateLimitedTimes", stats.rate_limited.into());
         put("earliestMsgPublishTimeInBacklogs", oldest.into());
@@ -476,15 +477,10 @@ impl View<'_> {
             "filterAcceptedMsgCount",
             "filterRejectedMsgCount",
             "filterRescheduledMsgCount",
-            "dispatchThrottledMsgEventsBySubscriptionLimit",
-            "dispatchThrottledBytesEventsBySubscriptionLimit",
-            "dispatchThrottledMsgEventsByTopicLimit",
-            "dispatchThrottledBytesEventsByTopicLimit",
-            "dispatchThrottledMsgEventsByBrokerLimit",
-            "dispatchThrottledBytesEventsByBrokerLimit",
         ] {
             put(name, 0.into());
         }
+        policies::throttle(&stats.throttle, &mut put);
         if !self.persistent {
             put("msgDropRate", stats.drop_rate.into());
         }

@@ -1,6 +1,6 @@
 //! The statistics of a partitioned topic: those of its partitions, added.
 
-use crate::engine::admin::{ProducerStats, SubscriptionStats, TopicStats};
+use crate::engine::admin::{ProducerStats, QuotaStats, SubscriptionStats, TopicStats};
 
 /// Statistics of partitions, added.
 pub(super) fn sum(all: &[&TopicStats]) -> TopicStats {
@@ -16,6 +16,7 @@ pub(super) fn sum(all: &[&TopicStats]) -> TopicStats {
         sum.bytes_in += each.bytes_in;
         sum.storage_size += each.storage_size;
         sum.rate_limited += each.rate_limited;
+        add_quota(&mut sum.quota, &each.quota);
         sum.last_publish_ms = sum.last_publish_ms.max(each.last_publish_ms);
         sum.chunked |= each.chunked;
         sum.waiting_publishers += each.waiting_publishers;
@@ -48,6 +49,15 @@ pub(super) fn sum(all: &[&TopicStats]) -> TopicStats {
         }
     }
     sum
+}
+
+/// Every partition has the whole quota for itself.
+fn add_quota(sum: &mut QuotaStats, each: &QuotaStats) {
+    sum.add(each);
+    (sum.limit_bytes, sum.limit_seconds) = (each.limit_bytes, each.limit_seconds);
+    sum.exceeded = sum.exceeded.take().or_else(|| each.exceeded.clone());
+    let oldest = sum.oldest.iter().chain(&each.oldest);
+    sum.oldest = oldest.min_by_key(|(_, at)| *at).cloned();
 }
 
 fn add(sum: &mut SubscriptionStats, each: &SubscriptionStats) {
@@ -91,6 +101,7 @@ fn add(sum: &mut SubscriptionStats, each: &SubscriptionStats) {
     sum.in_replay += each.in_replay;
     sum.unacked += each.unacked;
     sum.blocked |= each.blocked;
+    sum.throttle.add(&each.throttle);
     sum.ack_ranges += each.ack_ranges;
     for consumer in &each.consumers {
         match sum

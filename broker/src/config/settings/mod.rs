@@ -8,6 +8,8 @@ mod machine;
 #[macro_use]
 mod network;
 #[macro_use]
+mod policies;
+#[macro_use]
 mod subscriptions;
 #[macro_use]
 mod tls;
@@ -17,6 +19,7 @@ mod topics;
 use vela_limiter::Mode;
 
 use super::*;
+use crate::engine::metadata::SubTypes;
 
 macro_rules! range {
     () => {
@@ -76,5 +79,6 @@ settings! {[
     topics
     subscriptions
     authorization
+    policies
     machine
 ]}

@@ -65,7 +65,8 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     subscription_expiry_check_interval_in_minutes: u64 = 5,
     "subscriptionExpiryCheckIntervalInMinutes" in 0..=5256000 as "minutes", dynamic;
 
-    /// How long policies that delete by age wait after a start that finds them in the data directory. 0: not at all. What is set while the broker runs does not wait.
+    /// How long TTLs, expiration times and backlog quotas wait that an earlier version stored without enforcing them.
+    /// They wait once; what is set while the broker runs does not wait.
     policy_grace_minutes: u64 = 60,
     "policyGraceMinutes" in 0..=5256000 as "minutes", dynamic;
 

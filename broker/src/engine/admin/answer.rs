@@ -4,6 +4,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 
 use super::figures::Page;
+use super::policies::{QuotaStats, ThrottleStats};
 use crate::engine::client::SessionRef;
 use crate::store::log::Position;
 
@@ -106,6 +107,8 @@ pub struct TopicStats {
     pub storage_size: u64,
     /// Times the publish rate held a connection.
     pub rate_limited: u64,
+    /// Its backlog quotas.
+    pub quota: QuotaStats,
     /// Wall clock when it was created, milliseconds.
     pub created_ms: u64,
     /// Wall clock of the last publish, milliseconds; 0: none since it was loaded.
@@ -198,6 +201,8 @@ pub struct SubscriptionStats {
     pub unacked: u64,
     /// Nothing is delivered because of that.
     pub blocked: bool,
+    /// Its dispatch rates.
+    pub throttle: ThrottleStats,
     /// Ranges of acknowledged entries behind the mark-delete position.
     pub ack_ranges: u64,
     /// The consumer that gets the messages, where only one does.

@@ -1,5 +1,6 @@
 //! What topics count and measure, for metrics: in pages, so that nobody waits long for a core that is asked.
 
+use super::policies::{QuotaStats, ThrottleStats};
 use crate::engine::meter::Writes;
 use crate::engine::name::TopicName;
 
@@ -115,6 +116,10 @@ pub struct Figures {
     pub permits: i64,
     /// Times the publish rate held a connection.
     pub rate_limited: u64,
+    /// Of a topic that has or had a backlog quota. A sum has the evictions only.
+    pub quota: Option<Box<QuotaStats>>,
+    /// Of a subscription that has or had a dispatch rate.
+    pub throttle: Option<Box<ThrottleStats>>,
     /// Wall clock, milliseconds, when entries were last acknowledged because of their age; 0: never. So the others.
     pub last_expired_ms: u64,
     /// Of the last acknowledgment.
@@ -178,6 +183,9 @@ impl Figures {
         }
         if other.oldest_ms > 0 && (self.oldest_ms == 0 || other.oldest_ms < self.oldest_ms) {
             self.oldest_ms = other.oldest_ms;
+        }
+        if let Some(quota) = &other.quota {
+            self.quota.get_or_insert_default().add(quota);
         }
         if let Some(writes) = &other.writes {
             self.writes.get_or_insert_default().add(writes);

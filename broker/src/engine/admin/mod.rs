@@ -5,6 +5,7 @@
 
 mod answer;
 mod figures;
+mod policies;
 
 pub use self::answer::{
     Answer, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats, SessionInfo,
@@ -12,6 +13,9 @@ pub use self::answer::{
 };
 pub use self::figures::{
     ClientFigures, Figures, Page, PageStart, SubscriptionFigures, TopicFigures,
+};
+pub use self::policies::{
+    QuotaExceeded, QuotaKind, QuotaStats, RateLevel, ThrottleStats, Throttled,
 };
 
 pub use super::meter::Writes;
@@ -58,6 +62,8 @@ pub enum Request {
     },
     /// Who is at the other end of these sessions of this core. Answered by [`Answer::Sessions`], in order.
     Sessions(Vec<SessionRef>),
+    /// Begins a check of backlog quotas now. Answered by [`Answer::Done`], at once.
+    CheckQuotas,
     /// Makes topics. Answered by [`Answer::Created`].
     Create {
         /// Their names; all fall to the same shard, one of this core.

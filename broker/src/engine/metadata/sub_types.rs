@@ -1,12 +1,23 @@
 //! Which types subscriptions may have.
 
+use crate::config::Value;
 use crate::engine::client::SubType;
+
+const TYPES: [SubType; 4] = [
+    SubType::Exclusive,
+    SubType::Shared,
+    SubType::Failover,
+    SubType::KeyShared,
+];
 
 /// Types of subscriptions that are allowed; none at all = no type is forbidden.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct SubTypes(u8);
 
 impl SubTypes {
+    /// Every type.
+    pub const ALL: SubTypes = SubTypes(15);
+
     fn bit(kind: SubType) -> u8 {
         match kind {
             SubType::Exclusive => 1,
@@ -17,19 +28,13 @@ impl SubTypes {
     }
 
     pub(super) fn read(policies: &serde_json::Value, name: &str) -> SubTypes {
-        let all = [
-            SubType::Exclusive,
-            SubType::Shared,
-            SubType::Failover,
-            SubType::KeyShared,
-        ];
         let listed = policies.get(name).and_then(serde_json::Value::as_array);
         let listed = listed
             .into_iter()
             .flatten()
             .filter_map(|kind| kind.as_str());
         SubTypes(listed.fold(0, |bits, name| {
-            let found = all.into_iter().find(|kind| kind.name() == name);
+            let found = TYPES.into_iter().find(|kind| kind.name() == name);
             bits | found.map_or(0, SubTypes::bit)
         }))
     }
@@ -42,5 +47,32 @@ impl SubTypes {
     /// These, or if none are named, others.
     pub fn or(self, others: SubTypes) -> SubTypes {
         if self.0 == 0 { others } else { self }
+    }
+}
+
+impl Value for SubTypes {
+    fn parse(text: &str, _: Option<(u64, u64)>) -> Option<Self> {
+        let mut names = text
+            .split(',')
+            .map(str::trim)
+            .filter(|name| !name.is_empty());
+        names.try_fold(SubTypes(0), |types, name| {
+            let kind = TYPES
+                .into_iter()
+                .find(|kind| kind.name().eq_ignore_ascii_case(name))?;
+            Some(SubTypes(types.0 | SubTypes::bit(kind)))
+        })
+    }
+
+    fn show(&self) -> String {
+        let allowed = TYPES.into_iter().filter(|kind| self.allow(*kind));
+        allowed
+            .map(|kind| kind.name())
+            .collect::<Vec<_>>()
+            .join(",")
+    }
+
+    fn allowed(_: Option<(u64, u64)>) -> String {
+        format!("some of {}", SubTypes::ALL.show())
     }
 }

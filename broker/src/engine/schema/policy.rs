@@ -100,44 +100,29 @@ impl Default for SchemaPolicy {
 }
 
 /// What a namespace's policies say about schemas.
-#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+#[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct SchemaRules {
     /// Which schemas may follow one another; `None` = what the broker's setting says.
     pub strategy: Option<Strategy>,
-    /// Producers and consumers may bring new schemas.
-    pub auto_update: bool,
+    /// Producers and consumers may bring new schemas; `None` = likewise.
+    pub auto_update: Option<bool>,
     /// Producers without a schema are refused on topics that have one.
     pub enforced: bool,
 }
 
-impl Default for SchemaRules {
-    fn default() -> Self {
-        SchemaRules {
-            strategy: None,
-            auto_update: true,
-            enforced: false,
-        }
-    }
-}
-
 impl SchemaRules {
-    /// With the broker's strategy where the namespace has none.
-    pub fn or(self, strategy: Strategy) -> SchemaPolicy {
+    /// With what the broker says where the namespace says nothing. As in Pulsar, either can enforce validation.
+    pub fn or(self, broker: SchemaPolicy) -> SchemaPolicy {
         SchemaPolicy {
-            strategy: self.strategy.unwrap_or(strategy),
-            auto_update: self.auto_update,
-            enforced: self.enforced,
+            strategy: self.strategy.unwrap_or(broker.strategy),
+            auto_update: self.auto_update.unwrap_or(broker.auto_update),
+            enforced: self.enforced || broker.enforced,
         }
     }
 
     /// Reads a namespace's policies document; what is absent or not understood has its default.
     pub fn read(policies: &Value) -> SchemaRules {
-        let flag = |name: &str, default| {
-            policies
-                .get(name)
-                .and_then(Value::as_bool)
-                .unwrap_or(default)
-        };
+        let flag = |name: &str| policies.get(name).and_then(Value::as_bool);
         let strategy = policies.get("schema_compatibility_strategy");
         let old = policies.get("schema_auto_update_compatibility_strategy");
         SchemaRules {
@@ -145,8 +130,8 @@ impl SchemaRules {
                 .and_then(Value::as_str)
                 .and_then(Strategy::from_name)
                 .or_else(|| old.and_then(Value::as_str).and_then(from_old_name)),
-            auto_update: flag("is_allow_auto_update_schema", true),
-            enforced: flag("schema_validation_enforced", false),
+            auto_update: flag("is_allow_auto_update_schema"),
+            enforced: flag("schema_validation_enforced").unwrap_or(false),
         }
     }
 }
@@ -174,7 +159,7 @@ mod tests {
     #[test]
     fn policies_are_read_by_their_names_and_have_defaults() {
         assert_eq!(SchemaRules::read(&json!({})), SchemaRules::default());
-        let by_default = SchemaRules::default().or(Strategy::default());
+        let by_default = SchemaRules::default().or(SchemaPolicy::default());
         assert_eq!(by_default, SchemaPolicy::default());
         assert_eq!(SchemaPolicy::default().strategy.name(), "FULL");
         let read = SchemaRules::read(&json!({
@@ -183,7 +168,7 @@ mod tests {
             "schema_validation_enforced": true,
         }));
         assert_eq!(read.strategy, Some(Strategy::ForwardTransitive));
-        assert!(!read.auto_update && read.enforced);
+        assert!(read.auto_update == Some(false) && read.enforced);
         let undefined = json!({"schema_compatibility_strategy": "UNDEFINED", "schema_auto_update_compatibility_strategy": "Backward"});
         let strategy = SchemaRules::read(&undefined).strategy;
         assert_eq!(strategy, Some(Strategy::Backward));

@@ -408,8 +408,11 @@ fn step(cx: &Context, ask: &Ask, versions: &Versions, now: Now) -> Step {
 
 /// What settings and policies say about the schemas of an id.
 pub(in crate::engine) fn policy(cx: &Context, id: &SchemaId) -> SchemaPolicy {
-    let strategy = cx.settings.schema_compatibility_strategy;
-    cx.metadata.schema_rules(id).or(strategy)
+    cx.metadata.schema_rules(id).or(SchemaPolicy {
+        strategy: cx.settings.schema_compatibility_strategy,
+        auto_update: cx.settings.is_allow_auto_update_schema_enabled,
+        enforced: cx.settings.is_schema_validation_enforced,
+    })
 }
 
 /// Answers whoever asked.

@@ -60,7 +60,7 @@ impl Session {
             let text = format!("{kind} topics are not served here, {setting} is false: {name}");
             return Err((ServerError::NotAllowedError, text));
         }
-        let auto = cx.settings.allow_auto_topic_creation && !text.ends_with(char::is_whitespace);
+        let auto = cx.auto_creation(&name).allowed && !text.ends_with(char::is_whitespace);
         match cx.metadata.check_partition(&name) {
             PartitionCheck::Plain => Ok((name, auto)),
             PartitionCheck::Partition => Ok((name, true)),

@@ -11,7 +11,6 @@ use crate::engine::message::{Question, ToTopics, TopicExists};
 use crate::engine::metadata::{Metadata, PartitionCheck, may_be_partitioned};
 use crate::engine::name::TopicName;
 use crate::engine::reply;
-use crate::engine::settings::AutoTopicType;
 use crate::engine::time::Now;
 
 /// Questions of one connection about topics that have no answer yet; its next frames wait for one. Refused with `TooManyRequests` instead, they would
@@ -60,10 +59,9 @@ impl Session {
             }
             PartitionCheck::Plain | PartitionCheck::NotPartitioned => {}
         }
-        let auto = question.metadata_auto_creation_enabled.unwrap_or(true)
-            && cx.settings.allow_auto_topic_creation;
-        let partitioned = cx.settings.allow_auto_topic_creation_type == AutoTopicType::Partitioned
-            && may_be_partitioned(&name);
+        let creation = cx.auto_creation(&name);
+        let auto = question.metadata_auto_creation_enabled.unwrap_or(true) && creation.allowed;
+        let partitioned = creation.partitions > 0 && may_be_partitioned(&name);
         if auto && !partitioned {
             return self.send(cx, &reply::partitions(request_id, 0));
         }
@@ -202,7 +200,7 @@ impl Sessions {
         }
         // Still open, until the metadata store has answered.
         session.inquiries.insert(question, create);
-        let count = cx.settings.default_num_partitions.max(1);
+        let count = cx.auto_creation(topic).partitions.max(1);
         let (key, value) = Metadata::partitioned_entry(topic, count);
         let me = session.me;
         self.next_token += 1;

@@ -251,7 +251,7 @@ impl Subscription {
             self.give_back(consumer, ids);
             self.unblock(cx, Some(consumer));
             // Who gives something back goes on at once, not at half the limit only.
-            let limit = u64::from(cx.settings.max_unacked_messages_per_consumer);
+            let limit = self.max_unacked_per_consumer(cx);
             if self.pending_acks.unacked_of(consumer) < limit {
                 self.consumers.unblock(consumer);
             }

@@ -194,6 +194,9 @@ impl Run<'_, '_> {
             let Some((position, source)) = self.next() else {
                 return false;
             };
+            if !self.sub.within_budget() {
+                return false;
+            }
             let (candidate, chosen) = match self.look(cx, position, source, now) {
                 Look::Open(candidate, chosen) => (candidate, chosen),
                 Look::Passed => continue,
@@ -433,11 +436,11 @@ impl Run<'_, '_> {
         }
         sub.deliver(cx, index, permits, count, delivery, now);
         if tracks {
-            let limit = u64::from(cx.settings.max_unacked_messages_per_consumer);
+            let limit = sub.max_unacked_per_consumer(cx);
             if limit > 0 && sub.pending_acks.unacked_of(index) >= limit {
                 sub.consumers.block(index);
             }
-            let limit = u64::from(cx.settings.max_unacked_messages_per_subscription);
+            let limit = sub.max_unacked_per_subscription(cx);
             if limit > 0 && sub.pending_acks.unacked() >= limit {
                 sub.blocked = true;
             }
@@ -481,6 +484,7 @@ impl Subscription {
         if delivery.redelivery_count > 0 {
             consumer.redelivered.add(messages, now.ms);
         }
+        self.spend(messages, bytes as u64);
         self.consumers
             .charge(index, permits, count, bytes + ENTRY_COST);
         self.consumers.posted(index, permits.get());

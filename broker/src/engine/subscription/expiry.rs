@@ -1,4 +1,4 @@
-//! Messages that were not acknowledged in time count as acknowledged.
+//! Messages that were not acknowledged in time, or that a backlog quota evicts, count as acknowledged.
 
 use super::{Log, Subscription};
 use crate::engine::context::Context;
@@ -7,20 +7,19 @@ use crate::store::log::{Position, Record};
 
 impl Subscription {
     /// Acknowledges everything up to `to`, whoever holds it. Consumers stay, with the credit that they have given: what they acknowledge or
-    /// give back of it afterwards is done with already. False if there was nothing to acknowledge, or a non-durable cursor.
+    /// give back of it afterwards is done with already. Answers how many entries that were;
+    /// `None` if the cursor stays, as a non-durable one does.
     pub(crate) fn expire(
         &mut self,
         cx: &Context,
         log: &mut Log<'_>,
         to: Position,
         now: Now,
-    ) -> bool {
-        let Some(cursor) = self.cursor else {
-            return false;
-        };
+    ) -> Option<u64> {
+        let cursor = self.cursor?;
         // A seek that is under way decides where the cursor stands.
         if self.resetting || to <= self.mark_delete(log.state) {
-            return false;
+            return None;
         }
         let before = self.entries_behind(log);
         log.shard.append(&Record::MarkDeleted {
@@ -33,9 +32,7 @@ impl Subscription {
         let _ = log.state.ack_cumulative(cursor, to, &[]);
         self.let_go(log, now);
         self.unblock(cx, None);
-        let expired = before.saturating_sub(self.entries_behind(log));
-        self.expired.add(expired, now.ms);
-        true
+        Some(before.saturating_sub(self.entries_behind(log)))
     }
 
     /// Entries that it has not acknowledged.

@@ -14,6 +14,7 @@ pub(crate) mod pending_acks;
 pub(crate) mod permits;
 pub(crate) mod single;
 pub(crate) mod sticky;
+pub(crate) mod throttle;
 pub(crate) mod unacked;
 
 pub(crate) use self::dispatch::ENTRY_COST;
@@ -25,10 +26,12 @@ use self::delayed::Delayed;
 use self::dispatcher::Dispatcher;
 use self::pending_acks::PendingAcks;
 use self::sticky::Slot;
+use self::throttle::Throttle;
 use crate::engine::commit::Shard;
 use crate::engine::context::Context;
 use crate::engine::keys::ConsumerKey;
 use crate::engine::message::{ClientKey, ClientRef, OpenConsumer, SubType};
+use crate::engine::metadata::MaxUnacked;
 use crate::engine::meter::{Meter, Times};
 use crate::store::log::{AckState, CursorId, Position, ReadHint, TopicState};
 
@@ -67,6 +70,10 @@ pub(crate) struct Subscription {
     pub(crate) replay_hint: ReadHint,
     /// The entry that stops it, because it cannot be read; the log has named it.
     pub(crate) unreadable: Option<Position>,
+    /// Its part in dispatch rates.
+    pub(crate) throttle: Option<Box<Throttle>>,
+    /// What policies say about unacknowledged messages.
+    pub(crate) max_unacked: MaxUnacked,
     /// Too many unacknowledged messages: nothing new is read.
     pub(crate) blocked: bool,
     /// The broker's limit has stopped it: likewise.
@@ -112,6 +119,8 @@ impl Subscription {
             redelivered: BTreeMap::new(),
             hint: ReadHint::default(),
             replay_hint: ReadHint::default(),
+            throttle: None,
+            max_unacked: MaxUnacked::default(),
             blocked: false,
             stopped: false,
             counted: 0,
@@ -187,15 +196,27 @@ impl Subscription {
             .map_or(&self.own, |cursor| &cursor.acks)
     }
 
+    /// Unacknowledged messages at which one of its consumers gets no more; 0 = no limit.
+    fn max_unacked_per_consumer(&self, cx: &Context) -> u64 {
+        let broker = cx.settings.max_unacked_messages_per_consumer;
+        self.max_unacked.consumer.unwrap_or(broker).into()
+    }
+
+    /// The same for all of them together.
+    fn max_unacked_per_subscription(&self, cx: &Context) -> u64 {
+        let broker = cx.settings.max_unacked_messages_per_subscription;
+        self.max_unacked.subscription.unwrap_or(broker).into()
+    }
+
     /// Lets the subscription go on, and one of its consumers or all of them, when enough has been acknowledged.
     pub(crate) fn unblock(&mut self, cx: &Context, consumer: Option<ConsumerKey>) -> bool {
-        let limit = u64::from(cx.settings.max_unacked_messages_per_subscription);
+        let limit = self.max_unacked_per_subscription(cx);
         let mut freed = false;
         if self.blocked && (limit == 0 || self.pending_acks.unacked() < (limit / 2).max(1)) {
             self.blocked = false;
             freed = true;
         }
-        let limit = u64::from(cx.settings.max_unacked_messages_per_consumer);
+        let limit = self.max_unacked_per_consumer(cx);
         let who = match consumer {
             Some(consumer) => vec![consumer],
             None => self.consumers.blocked(),
@@ -210,7 +231,7 @@ impl Subscription {
 
     /// Could an entry be handed out?
     pub(crate) fn stands_still(&self, state: &TopicState, confirmed: Position) -> bool {
-        if self.resetting || !self.dispatcher.is_ready(&self.consumers) {
+        if self.resetting || self.is_throttled() || !self.dispatcher.is_ready(&self.consumers) {
             return false;
         }
         let new = || {

@@ -19,6 +19,8 @@ pub(super) struct TimeSearch {
     lowest_first: bool,
     /// Entries from there on whose time cannot be read. They are as old as the next one that says its own.
     timeless: u64,
+    /// The earliest time that was read.
+    oldest: u64,
 }
 
 /// Of those, at most. What stands in front of more of them counts as young.
@@ -56,6 +58,7 @@ impl TimeSearch {
             high: topic.visible_entries(),
             lowest_first: false,
             timeless: 0,
+            oldest: u64::MAX,
         }
     }
 
@@ -67,6 +70,16 @@ impl TimeSearch {
             lowest_first: true,
             ..TimeSearch::new(topic, time)
         }
+    }
+
+    /// When the oldest entry that it has read was published.
+    pub(super) fn oldest_ms(&self) -> Option<u64> {
+        (self.oldest < u64::MAX).then_some(self.oldest)
+    }
+
+    /// Has it read an entry from before the time?
+    pub(super) fn found_older(&self) -> bool {
+        self.oldest < self.time
     }
 
     /// The position before that entry, or the last one if all are older; `None` = an entry has to be read from disk first.
@@ -94,6 +107,7 @@ impl TimeSearch {
                 u64::MAX
             };
             (self.lowest_first, self.timeless) = (false, 0);
+            self.oldest = self.oldest.min(published);
             if published >= self.time {
                 self.high = middle;
             } else {

@@ -2,7 +2,7 @@
 
 use super::{Topic, Topics};
 use crate::engine::context::Context;
-use crate::engine::keys::TopicKey;
+use crate::engine::keys::{SubscriptionKey, TopicKey};
 use crate::engine::message::ClientRef;
 use crate::engine::subscription::Log;
 use crate::engine::subscription::delayed::{self, Rule};
@@ -11,9 +11,23 @@ use crate::engine::time::Now;
 impl Topics {
     /// Hands out what the consumers of a topic have credit for.
     pub(super) fn dispatch(&mut self, cx: &mut Context, key: TopicKey, now: Now) {
+        self.dispatch_some(cx, key, |_| true, now);
+    }
+
+    /// The same for some of its subscriptions.
+    pub(super) fn dispatch_some(
+        &mut self,
+        cx: &mut Context,
+        key: TopicKey,
+        which: impl Fn(SubscriptionKey) -> bool,
+        now: Now,
+    ) {
         let topic = &mut self.topics[key];
         if topic.is_volatile() {
             return topic.settle_volatile();
+        }
+        if topic.has_relative_rate {
+            self.throttling.follow_publishes(cx, topic, now);
         }
         let shard = &mut self.shards[topic.shard];
         let limits = topic.limits.unwrap_or_default();
@@ -32,7 +46,7 @@ impl Topics {
             ..
         } = topic;
         for (sub_key, sub) in subs.iter_mut() {
-            if sub.resetting || sub.consumers.is_empty() {
+            if !which(sub_key) || sub.resetting || sub.consumers.is_empty() {
                 continue;
             }
             let key = (key, sub_key);
@@ -43,7 +57,13 @@ impl Topics {
                 confirmed: *confirmed,
                 partition,
             };
+            if sub.throttle.is_some() {
+                self.throttling.begin_run(cx, sub, &log, now);
+            }
             let done = sub.dispatch(cx, log, &mut self.unacked, key, rule, now);
+            if let Some(throttle) = &mut sub.throttle {
+                again |= self.throttling.end_run(throttle, key, now);
+            }
             sub.set_timer(&mut self.delays, key, &rule, now);
             again |= done.again;
             trims |= done.trims;

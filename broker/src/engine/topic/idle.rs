@@ -1,5 +1,5 @@
 //! Durable subscriptions that nobody has been connected to for too long go (Pulsar's `subscriptionExpirationTimeMinutes`, and the policy
-//! `subscription_expiration_time_minutes` of namespaces), whatever their backlog.
+//! `subscriptionExpirationTime` of namespaces and topics), whatever their backlog.
 //!
 //! The time counts from when the last consumer left. It is not stored: of a subscription that nobody has used since the start it counts from the
 //! first look.
@@ -63,16 +63,14 @@ impl Topics {
         if topic.state.cursors.is_empty() || topic.deleted || topic.deletion.is_some() {
             return;
         }
-        let namespace = cx.metadata.namespace(topic.name.namespace());
-        let policy = namespace.and_then(|namespace| namespace.subscription_expiration);
-        let broker = u64::from(cx.settings.subscription_expiration_time_minutes) * 60;
-        let Some(limit) = self.expiry.limit(cx, [policy, None], broker, now) else {
+        let minutes = cx.metadata.expiration_minutes(&topic.name);
+        let minutes = minutes.unwrap_or(cx.settings.subscription_expiration_time_minutes);
+        if minutes == 0 {
             return;
-        };
-        for (sub_key, cursor) in topic.idle_subscriptions(limit, now) {
+        }
+        for (sub_key, cursor) in topic.idle_subscriptions(u64::from(minutes) * 60_000, now) {
             let topic = &self.topics[topic_key];
             let (name, subscription) = (&topic.name, &topic.subs[sub_key].name);
-            let minutes = limit / 60_000;
             tracing::info!(topic = %name, subscription, "nobody was connected to the subscription for {minutes} minutes: it is deleted");
             self.delete_durable(cx, topic_key, sub_key, cursor, now);
         }

@@ -82,6 +82,7 @@ impl Topics {
             consumer,
         });
         let waiting = self.clients.insert(client.key(), seat);
+        self.configure_subscription(cx, key, sub_key, now);
         self.elect(cx, key, sub_key, Some(client), now);
         if rollback > 0 {
             let since = now.wall_ms.saturating_sub(rollback.saturating_mul(1000));
@@ -192,6 +193,7 @@ impl Topics {
         };
         sub.stop_timer(&mut self.delays, topic_key, sub_key);
         self.unacked.forget((topic_key, sub_key), &sub);
+        self.throttling.forget(topic_key, sub_key, &mut sub);
         topic.sub_names.remove(&sub.name);
         topic.trim_if_loose(&mut self.shards, now);
         self.reopen_waiting(cx, sub.waiting, now);

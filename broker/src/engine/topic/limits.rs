@@ -84,7 +84,10 @@ impl Limits {
                     .or(namespace.max_delivery_delay_ms)
                     .unwrap_or(settings.delayed_delivery_max_delay_in_millis),
             },
-            subscription_types: topic.subscription_types.or(namespace.subscription_types),
+            subscription_types: topic
+                .subscription_types
+                .or(namespace.subscription_types)
+                .or(settings.subscription_types_enabled),
             delayed: !volatile
                 && topic
                     .delayed_delivery
@@ -103,6 +106,7 @@ impl Topics {
     pub(super) fn take_limits(&mut self, cx: &mut Context, topic_key: TopicKey, now: Now) {
         let topic = &mut self.topics[topic_key];
         topic.take_retention(cx);
+        topic.configure_quota(cx);
         let limits = Limits::of(cx, &topic.name);
         let before = topic.limits.replace(limits);
         if before == Some(limits) {

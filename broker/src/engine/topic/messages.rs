@@ -40,7 +40,7 @@ impl Topics {
             ToTopic::CloseProducer { client, request_id } => {
                 self.close_producer(cx, client, request_id)
             }
-            ToTopic::OpenConsumer { client, open } => self.open_consumer(cx, client, open, now),
+            ToTopic::OpenConsumer { client, open } => self.subscribe(cx, client, open, now),
             ToTopic::CloseConsumer { client, request_id } => {
                 self.close_consumer(cx, client, request_id, now)
             }

@@ -13,6 +13,7 @@ mod deletion;
 mod dispatch;
 mod expiry;
 mod failover;
+mod grace;
 mod idle;
 mod inactive;
 mod joining;
@@ -24,11 +25,13 @@ mod overlap;
 mod producer;
 mod publish;
 mod questions;
+mod quota;
 pub(super) mod rates;
 mod retention;
 mod schemas;
 mod stats;
 mod terminate;
+mod throttling;
 mod unacked;
 mod volatile;
 mod walk;
@@ -47,17 +50,20 @@ pub(crate) use self::counts::TOO_MANY;
 use self::dedup::{Gone, Sweep};
 pub(super) use self::deletion::TOKEN as DELETION_TOKEN;
 use self::deletion::{Deletion, Deletions};
-use self::expiry::Expiry;
+use self::grace::Grace;
+pub(super) use self::grace::TOKEN as GRACE_TOKEN;
 use self::limits::Limits;
 use self::openings::{ProbeFor, Seat};
 use self::operation::Operation;
 use self::producer::Producer;
+use self::quota::TopicQuota;
 use self::rates::{Rates, SharedRates, TopicRate};
 use self::retention::Trimming;
 use self::schemas::Opening;
 pub(super) use self::schemas::post_ask;
+use self::throttling::Throttling;
 use self::volatile::Volatile;
-use self::walk::Walk;
+use self::walk::{SearchWalk, Walk};
 use super::commit::Shard;
 use super::context::Context;
 use super::keys::{ProducerKey, ShardKey, SubscriptionKey, Table, TopicKey};
@@ -127,6 +133,9 @@ pub(super) struct Topic {
     group: Option<GroupKey>,
     /// Times its rate held a connection.
     rate_limited: u64,
+    /// A dispatch rate of it follows what is published.
+    has_relative_rate: bool,
+    quota: Option<Box<TopicQuota>>,
     dirty: bool,
 }
 
@@ -161,6 +170,8 @@ impl Topic {
             rate: None,
             group: None,
             rate_limited: 0,
+            has_relative_rate: false,
+            quota: None,
             dirty: false,
             state,
         };
@@ -254,7 +265,10 @@ pub(super) struct Topics {
     trimming: Trimming,
     inactive: Walk,
     idle: Walk,
-    expiry: Expiry,
+    expiry: SearchWalk,
+    quotas: SearchWalk,
+    grace: Grace,
+    throttling: Throttling,
     deletions: Deletions,
     counts: Counts,
 }
@@ -287,7 +301,10 @@ impl Topics {
             trimming: Trimming::default(),
             inactive: Walk::default(),
             idle: Walk::default(),
-            expiry: Expiry::default(),
+            expiry: SearchWalk::default(),
+            quotas: SearchWalk::default(),
+            grace: Grace::default(),
+            throttling: Throttling::default(),
             deletions: Deletions::default(),
             counts: Counts::default(),
         };
@@ -376,11 +393,16 @@ impl Topics {
             home,
         );
         self.configure_rate(cx, topic_key, now);
+        self.topics[topic_key].configure_quota(cx);
         self.reconsider_inactive(cx, now);
         self.reconsider_retention(cx, now);
         self.count(cx, name, true);
         self.tell_watchers(cx, name, true);
         Some(topic_key)
+    }
+
+    pub(super) fn has_dirty(&self) -> bool {
+        !self.dirty.is_empty()
     }
 
     /// Looks at every topic that something happened to. False when there is nothing left to look at.
@@ -392,6 +414,9 @@ impl Topics {
         for topic_key in dirty.drain(..) {
             if let Some(topic) = self.topics.find_mut(topic_key) {
                 topic.dirty = false;
+                if topic.quota.is_some() {
+                    self.poll_quota(cx, topic_key, now);
+                }
                 self.poll_operations(cx, topic_key, now);
                 self.poll_inquiries(cx, topic_key, now);
                 self.poll_expiry(cx, topic_key, now);
@@ -415,6 +440,9 @@ impl Topics {
             for (_, sub) in topic.subs.iter() {
                 let wrong = |error: String| format!("{} of {}: {error}", sub.name, topic.name);
                 sub.audit().map_err(wrong)?;
+                if self.throttling.has_lost(sub) {
+                    return Err(wrong("no rate limiter will release it".into()));
+                }
                 if !waits && sub.stands_still(&topic.state, topic.confirmed) {
                     return Err(wrong(
                         "there are entries and somebody to take them, and nothing happens".into(),
@@ -458,7 +486,10 @@ impl Topics {
                 .min(),
             self.trimming.next_wakeup(),
             self.idle.next_wakeup(),
-            self.expiry.next_wakeup(),
+            self.expiry.walk.next_wakeup(),
+            self.quotas.walk.next_wakeup(),
+            self.grace.next_wakeup(),
+            self.throttling.next_wakeup(),
         ]
         .into_iter()
         .flatten()
@@ -477,6 +508,9 @@ impl Topics {
         self.look_for_old_ledgers(cx, now);
         self.clean_due(cx, now);
         self.look_for_expired(cx, now);
+        self.check_quotas(cx, now);
+        self.grace.end_if_due(cx, now);
+        self.release_throttled(cx, now);
         self.look_for_idle(cx, now);
         while let Some(&(at, topic_key, sub_key)) = self.orphans.first() {
             if at > now.ms {

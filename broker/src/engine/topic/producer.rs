@@ -51,7 +51,7 @@ impl Topics {
         }
     }
 
-    /// Checks in the order of Pulsar 5.0.1: existence, limit, encryption, schema, access mode, end, address, name.
+    /// Checks in the order of Pulsar 5.0.1: existence, limit, quota, encryption, schema, access mode, end, address, name.
     fn try_open_producer(
         &mut self,
         cx: &mut Context,
@@ -143,8 +143,9 @@ impl Topics {
             );
             return Err((ServerError::ProducerBusy, text));
         }
+        self.admit_by_quota(key, now)?;
         if limits.encryption && !open.encrypted {
-            let text = format!("Encryption is required in {}", topic.name);
+            let text = format!("Encryption is required in {}", open.topic);
             return Err((ServerError::MetadataError, text));
         }
         Ok(key)

@@ -55,7 +55,7 @@ impl Topics {
         topic: TopicName,
     ) {
         let exists = self.by_name.contains_key(topic.as_str());
-        let partitions = cx.settings.default_num_partitions.max(1);
+        let partitions = cx.auto_creation(&topic).partitions.max(1);
         let full = self.is_full(cx, &topic, partitions);
         let found = TopicExists {
             session,

@@ -13,12 +13,13 @@ use crate::engine::context::Context;
 use crate::engine::keys::{GroupKey, Table, TopicKey};
 use crate::engine::message::SessionRef;
 use crate::engine::metadata::Rate;
+use crate::engine::subscription::throttle::LimiterKey;
 use crate::engine::time::Now;
 
 /// Connections that one limiter lets go on within one millisecond. They are charged when their publishes come, so what this exceeds is paid
 /// back as debt.
 const RELEASES_PER_TICK: usize = 64;
-const NANOS_PER_MS: u64 = 1_000_000;
+pub(super) const NANOS_PER_MS: u64 = 1_000_000;
 
 /// Rates that all cores of a broker share.
 pub trait SharedRates: Send + Sync {
@@ -26,6 +27,8 @@ pub trait SharedRates: Send + Sync {
     fn broker(&self) -> Arc<SharedRate>;
     /// A resource group's, by name; always the same one for a name.
     fn group(&self, name: &str) -> Arc<SharedRate>;
+    /// The dispatch rate of a resource group, or without one the broker's.
+    fn dispatch(&self, group: Option<&str>) -> Arc<SharedRate>;
 }
 
 /// A topic's own limiter.
@@ -81,7 +84,7 @@ impl Rates {
     }
 }
 
-fn nanos(now: Now) -> u64 {
+pub(super) fn nanos(now: Now) -> u64 {
     now.ms.saturating_mul(NANOS_PER_MS)
 }
 
@@ -198,7 +201,8 @@ impl Topics {
 
     /// Takes over rates from settings and policies; removing or raising one lets its waiters go on at once.
     pub(crate) fn reconfigure(&mut self, cx: &mut Context, now: Now) {
-        self.reconsider_unacked(cx);
+        self.grace.reconsider(cx, now);
+        self.reconsider_quotas(cx, now);
         self.reconsider_inactive(cx, now);
         self.reconsider_retention(cx, now);
         self.reconsider_cleaning(cx, now);
@@ -211,6 +215,16 @@ impl Topics {
         );
         self.rates.broker.shared().set(time, messages, bytes);
         self.release_rate(cx, Key::Broker, usize::MAX, now);
+        let (limit, shared) = (
+            cx.settings.dispatch_throttling_rate,
+            self.rates.shared.dispatch(None),
+        );
+        self.throttling
+            .set_shared(LimiterKey::Broker, limit, shared, now);
+        for index in self.rates.groups.keys() {
+            self.configure_group(cx, index, now);
+            self.release_rate(cx, Key::Group(index), usize::MAX, now);
+        }
         for topic_key in self
             .topics
             .iter()
@@ -220,14 +234,24 @@ impl Topics {
             self.take_limits(cx, topic_key, now);
             self.configure_rate(cx, topic_key, now);
             self.release_rate(cx, Key::Topic(topic_key), usize::MAX, now);
-        }
-        for index in self.rates.groups.keys() {
-            if let Some((name, rate)) = self.rates.groups.find(index) {
-                let set = cx.metadata.resource_group(name).unwrap_or_default();
-                rate.shared().set(time, set.messages, set.bytes);
+            self.topics[topic_key].has_relative_rate = false;
+            for sub_key in self.topics[topic_key].subs.keys() {
+                self.configure_subscription(cx, topic_key, sub_key, now);
             }
-            self.release_rate(cx, Key::Group(index), usize::MAX, now);
         }
+        self.reconsider_unacked(cx);
+    }
+
+    /// Takes over the rates of a resource group.
+    fn configure_group(&mut self, cx: &Context, index: GroupKey, now: Now) {
+        let (name, publish) = &self.rates.groups[index];
+        let set = cx.metadata.resource_group(name).unwrap_or_default();
+        publish
+            .shared()
+            .set(nanos(now), set.publish.messages, set.publish.bytes);
+        let shared = self.rates.shared.dispatch(Some(name));
+        self.throttling
+            .set_shared(LimiterKey::Group(index), set.dispatch, shared, now);
     }
 
     /// Lets go on whoever waits for the rate of a topic that goes.
@@ -238,6 +262,7 @@ impl Topics {
             self.release_rate(cx, Key::Topic(topic_key), usize::MAX, now);
         }
         self.rates.limited.remove(&topic_key);
+        self.throttling.forget_topic(topic_key);
     }
 
     /// Sets a topic's rate and group from policies and settings.
@@ -263,16 +288,12 @@ impl Topics {
                 topic.rate = Some(Box::new(RateLimiter::new(pace)));
             }
         }
-        topic.group = policy
-            .and_then(|policy| policy.resource_group.as_deref())
-            .map(|name| {
-                let index = self.rates.group(name);
-                if let Some((_, rate)) = self.rates.groups.find(index) {
-                    let set = cx.metadata.resource_group(name).unwrap_or_default();
-                    rate.shared().set(nanos(now), set.messages, set.bytes);
-                }
-                index
-            });
+        let known = self.rates.groups.len();
+        let group = policy.and_then(|policy| policy.resource_group.as_deref());
+        topic.group = group.map(|name| self.rates.group(name));
+        if let Some(index) = topic.group.filter(|_| self.rates.groups.len() > known) {
+            self.configure_group(cx, index, now);
+        }
     }
 }
 

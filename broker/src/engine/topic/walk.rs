@@ -1,11 +1,16 @@
 //! A walk over the topics of a core, every so often and a part of them in each turn: whatever looks for topics by their age has no timer for
 //! each of them.
 
-use crate::engine::keys::{Key, TopicKey};
+use super::Topic;
+use crate::engine::keys::{Key, Table, TopicKey};
 use crate::engine::time::Now;
 
 /// Topics that a walk looks at in one turn.
 pub(super) const PER_TURN: usize = 1000;
+/// Topics that one walk has searched at the same time.
+const MAX_SEARCHES: usize = 64;
+/// For how long it waits then, milliseconds.
+const BUSY_MS: u64 = 10;
 
 /// When a walk goes on, and where.
 #[derive(Default, Debug)]
@@ -50,5 +55,48 @@ impl Walk {
     pub(super) fn end(&mut self, every: Option<u64>, now: Now) {
         self.place = 0;
         self.at = every.map(|every| now.ms.saturating_add(every));
+    }
+}
+
+/// A walk that starts searches by time. They read from disk, so only a few run at once.
+#[derive(Default, Debug)]
+pub(super) struct SearchWalk {
+    pub(super) walk: Walk,
+    /// Topics that are being searched, and some that were. At most [`MAX_SEARCHES`].
+    searched: Vec<TopicKey>,
+}
+
+impl SearchWalk {
+    /// The next place to look at; `None` = none for now. `every` says when the next walk begins.
+    pub(super) fn next(
+        &mut self,
+        topics: &Table<TopicKey, Topic>,
+        is_searched: impl Fn(&Topic) -> bool,
+        every: impl FnOnce() -> Option<u64>,
+        now: Now,
+    ) -> Option<TopicKey> {
+        if !self.walk.is_due(now) {
+            return None;
+        }
+        if self.searched.len() >= MAX_SEARCHES {
+            self.searched
+                .retain(|key| topics.find(*key).is_some_and(&is_searched));
+        }
+        if self.searched.len() >= MAX_SEARCHES {
+            self.walk.pause(BUSY_MS, now);
+            return None;
+        }
+        let next = self.walk.next(topics.places());
+        if next.is_none() {
+            self.walk.end(every(), now);
+        }
+        next
+    }
+
+    /// A search has begun in this topic.
+    pub(super) fn searches(&mut self, key: TopicKey) {
+        if !self.searched.contains(&key) {
+            self.searched.push(key);
+        }
     }
 }

@@ -134,6 +134,10 @@ impl Topic {
             throughput_in: self.inbound.bytes.rate(now.ms),
             storage_size: self.state.ledgers.bytes(),
             rate_limited: self.rate_limited,
+            quota: self
+                .quota
+                .is_some()
+                .then(|| Box::new(self.quota_stats(now))),
             writes: self
                 .writes
                 .as_mut()
@@ -197,6 +201,10 @@ impl Subscription {
         }
         figures.unacked = self.pending_acks.unacked();
         figures.blocked = self.blocked.into();
+        figures.throttle = self
+            .throttle
+            .is_some()
+            .then(|| Box::new(self.throttle_stats()));
         SubscriptionFigures {
             name: self.name.clone(),
             figures,

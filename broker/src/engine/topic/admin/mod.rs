@@ -28,6 +28,10 @@ impl Topics {
                 let page = self.figures(from.as_ref(), clients, now);
                 reply(cx, asker, Answer::Figures(page));
             }
+            Request::CheckQuotas => {
+                self.hasten_quota_check(now);
+                reply(cx, asker, Answer::Done);
+            }
             Request::Create { names, properties } => {
                 self.create_topics(cx, asker, &names, &properties, now);
             }

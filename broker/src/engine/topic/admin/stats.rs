@@ -1,5 +1,6 @@
 //! Counters and rates as administration shows them.
 
+use super::super::quota::bytes_between;
 use super::super::{Topic, Topics};
 use super::subscriptions::properties_of;
 use crate::engine::admin::{
@@ -31,7 +32,7 @@ impl Topics {
 }
 
 impl Topic {
-    pub(super) fn stats(&mut self, now: Now) -> TopicStats {
+    fn publisher_stats(&mut self, now: Now) -> Vec<ProducerStats> {
         let publishers = self
             .producers
             .iter_mut()
@@ -53,7 +54,11 @@ impl Topic {
                 chunk_rate: producer.inbound.chunks.rate(now.ms),
                 connected_ms: producer.open.asked_ms,
             });
-        let publishers: Vec<ProducerStats> = publishers.collect();
+        publishers.collect()
+    }
+
+    pub(super) fn stats(&mut self, now: Now) -> TopicStats {
+        let publishers = self.publisher_stats(now);
         let mut drop_rate: f64 = publishers.iter().map(|each| each.drop_rate).sum();
         let mut subscriptions = std::collections::BTreeMap::new();
         let volatile = self.is_volatile();
@@ -94,6 +99,7 @@ impl Topic {
             bytes_in: self.inbound.bytes.total(),
             storage_size: self.state.ledgers.bytes(),
             rate_limited: self.rate_limited,
+            quota: self.quota_stats(now),
             created_ms: self.state.created_ms,
             last_publish_ms: self.inbound.messages.last_wall_ms(now),
             chunked: self.inbound.chunks.total() > 0,
@@ -213,6 +219,7 @@ impl Subscription {
         stats.unacked = self.pending_acks.unacked();
         stats.in_replay += (self.replay.len() + self.delayed.due()) as u64;
         stats.blocked = self.blocked;
+        stats.throttle = self.throttle_stats();
     }
 }
 
@@ -253,17 +260,7 @@ impl Consumer {
 /// Bytes of the entries that are not acknowledged: of whole ledgers exactly, of a part in proportion.
 pub(super) fn backlog_size(acks: &AckState, ledgers: &Ledgers, confirmed: Position) -> u64 {
     let from = acks.mark_delete();
-    let behind = ledgers.ledgers().map(|ledger| {
-        let entries = ledger.entries.unsigned_abs();
-        let (first, last) = (Position::new(ledger.id, -1), ledger.last());
-        let part = ledgers.entries_between(from.max(first), confirmed.min(last));
-        match entries {
-            0 => 0,
-            entries if part >= entries => ledger.bytes,
-            entries => (u128::from(ledger.bytes) * u128::from(part) / u128::from(entries)) as u64,
-        }
-    });
-    let total: u64 = behind.sum();
+    let total = bytes_between(ledgers, from, confirmed);
     let all = ledgers.entries_between(from, confirmed);
     match all {
         0 => 0,
