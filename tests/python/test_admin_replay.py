@@ -29,22 +29,19 @@ TYPES = {
 NOT_SERVED = {
     **{n: "isolation policies" for n in (54, 55, 56, 57, 58, 59, 60)},
     61: "migration of a cluster",
-    355: "offload policies",
     483: "internal-info",
     520: "backlog size",
     **{n: "analyzing a backlog" for n in (521, 522, 523)},
     593: "changing properties of a subscription",
     596: "changing properties of a subscription",
     **{n: "replicated subscriptions" for n in (597, 598)},
-    **{n: "policies of a topic that nothing goes by" for numbers in (
-        range(612, 618), range(626, 632), range(637, 657), range(663, 668), range(703, 718), range(738, 747), range(911, 914),
-    ) for n in numbers},
     **{n: "compaction, offload" for n in (757, 758, 759, 760, 761)},
     **{n: "splitting bundles" for n in (775, 776)},
     **{n: "clearing and unsubscribing a whole namespace" for n in (778, 779, 780, 781, 782)},
 }
 # Calls whose status is the same and whose body differs, and why.
 DIFFERS = {
+    355: "offload thresholds are kept where they were set, not in offload policies",
     361: "offload thresholds are kept where they were set, not in offload policies",
     446: "Vela has no system topics",
     481: "ledgers have no metadata of their own",

@@ -2,8 +2,10 @@
 
 use super::routes::{Operation, Routes, get};
 use super::{Answer, Shared, answer};
+use crate::engine::admin::Request;
 use axum::extract::State;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::IntoResponse;
 use serde_json::json;
 
 pub(super) fn routes() -> Routes {
@@ -20,7 +22,7 @@ pub(super) fn routes() -> Routes {
         )
         .route(
             "/admin/v2/brokers/backlog-quota-check",
-            get(Operation::ManageBroker, answer::unrouted),
+            get(Operation::ManageBroker, check_quotas),
         )
         .route(
             "/admin/v2/brokers/leaderBroker",
@@ -34,6 +36,15 @@ pub(super) fn routes() -> Routes {
 
 async fn list(State(shared): State<Shared>, headers: HeaderMap) -> Answer {
     Ok(answer::value(&json!([shared.urls(&headers).broker_id])))
+}
+
+/// Answers when every core has begun the check.
+async fn check_quotas(State(shared): State<Shared>) -> Answer {
+    let cores = 0..shared.broker.place().cores;
+    shared
+        .ask_all(cores.map(|core| (core, Request::CheckQuotas)).collect())
+        .await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 async fn leader(State(shared): State<Shared>, headers: HeaderMap) -> Answer {

@@ -35,6 +35,19 @@ fn names(segments: &[&str]) -> Vec<(usize, Encoded)> {
             "",
             "admin",
             "v2",
+            "persistent" | "non-persistent",
+            _,
+            _,
+            _,
+            _,
+            "dispatchRate",
+        ] => {
+            vec![(6, Encoded::Once), (7, Encoded::Twice)]
+        }
+        [
+            "",
+            "admin",
+            "v2",
             "persistent" | "non-persistent" | "schemas",
             _,
             _,

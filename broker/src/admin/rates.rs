@@ -3,7 +3,7 @@
 use super::answer::{self, Refusal, failed, is_name};
 use super::clusters::document as policies;
 use super::namespaces::Policies;
-use super::policies::Policy;
+use super::policies::{Policy, set_member};
 use super::routes::{Operation, Routes, get, post};
 use super::{Answer, Shared};
 use crate::engine::metadata::{NAMESPACE, RESOURCE_GROUP};
@@ -189,17 +189,8 @@ async fn remove_publish_rate(
 async fn store_rate(shared: &Shared, tenant: &str, name: &str, rate: Option<Value>) -> Answer {
     let _one = shared.changes.lock().await;
     let cluster = shared.cluster.as_ref();
-    let change = |policies: &mut Policies| {
-        let mut rates = match policies.remove(PUBLISH_RATES) {
-            Some(Value::Object(rates)) => rates,
-            _ => Map::new(),
-        };
-        match &rate {
-            Some(rate) => rates.insert(cluster.to_owned(), rate.clone()),
-            None => rates.remove(cluster),
-        };
-        policies.insert(PUBLISH_RATES.to_owned(), Value::Object(rates));
-    };
+    let change =
+        |policies: &mut Policies| set_member(policies, PUBLISH_RATES, cluster, rate.as_ref());
     shared
         .change_policies(tenant, name, NO_NAMESPACE, change)
         .await

@@ -388,11 +388,7 @@ fn a_topic_has_policies_of_its_own() {
         http.is_status("GET", &at("schemaCompatibilityStrategy"), "", 200),
         ""
     );
-    // What nothing goes by yet.
-    for policy in ["retention", "compactionThreshold", "persistence"] {
-        http.is_status("POST", &at(policy), "1", 501);
-        http.is_status("GET", &at(policy), "", 501);
-    }
+    http.is_status("GET", &at("shadowTopics"), "", 501);
 }
 
 #[test]

@@ -160,6 +160,21 @@ pub(super) fn persistence(policy: &Policy, value: &Value) -> Result<Value, Refus
     }))
 }
 
+pub(super) fn object(policy: &Policy, value: &Value) -> Result<Value, Refusal> {
+    Ok(fields(policy, value)?.clone().into())
+}
+
+/// Nothing uses the credentials of an object store, so they are not kept.
+pub(super) fn offload(policy: &Policy, value: &Value) -> Result<Value, Refusal> {
+    let mut stored = fields(policy, value)?.clone();
+    stored.retain(|name, value| !name.contains("Credential") && !value.is_null());
+    Ok(stored.into())
+}
+
+pub(super) fn names(policy: &Policy, value: &Value) -> Result<Value, Refusal> {
+    Ok(answer::strings(value, policy.path)?.into())
+}
+
 pub(super) fn auto_topic_creation(policy: &Policy, value: &Value) -> Result<Value, Refusal> {
     let given = fields(policy, value)?;
     let refuse = |detail: &str| {

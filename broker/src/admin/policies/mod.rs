@@ -1,18 +1,25 @@
-//! The policies of a namespace and of a topic, one by one. All of a namespace are kept and given back; those that the engine reads take effect.
+//! The policies of a namespace and of a topic, one by one. All take effect but those that [`inert`] names.
 
 mod checks;
+mod clusters;
+mod inert;
 mod named;
 mod quotas;
+mod subscription;
 pub(super) mod topic;
+mod topic_table;
 
 use self::checks::*;
+use self::clusters::*;
+use self::inert::warn_if_inert;
 use self::named::*;
 use self::quotas::*;
 
 use crate::admin::answer::{self, Refusal};
 use crate::admin::namespaces::Policies;
-use crate::admin::routes::{Methods, Operation, Routes, get, post, put};
+use crate::admin::routes::{Methods, Operation, Routes, delete, get, post, put};
 use crate::admin::{Answer, Shared};
+use crate::engine::metadata::grace;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
@@ -89,7 +96,12 @@ const fn flag(path: &'static str, field: &'static str, unset: bool) -> Policy {
     }
 }
 
-static POLICIES: [Policy; 33] = [
+const OFFLOAD: Policy = Policy {
+    delete: false,
+    ..policy("offloadPolicies", "offload_policies", offload)
+};
+
+static POLICIES: &[Policy] = &[
     policy("retention", "retention_policies", retention),
     policy("messageTTL", "message_ttl_in_seconds", ttl),
     policy(
@@ -110,6 +122,8 @@ static POLICIES: [Policy; 33] = [
     ),
     rate("subscribeRate", "clusterSubscribeRate", subscribe_rate),
     policy("persistence", "persistence", persistence),
+    policy("persistence/bookieAffinity", "bookieAffinity", object),
+    OFFLOAD,
     policy("deduplication", "deduplicationEnabled", boolean),
     Policy {
         delete: false,
@@ -235,10 +249,14 @@ const BASE: &str = "/admin/v2/namespaces/{tenant}/{namespace}";
 pub(super) fn routes() -> Routes {
     let at = |path: &str| format!("{BASE}/{path}");
     let mut router = Routes::new();
-    for policy in &POLICIES {
+    for policy in POLICIES {
         router = router.route(&at(policy.path), methods(policy));
     }
     router
+        .route(
+            &at("removeOffloadPolicies"),
+            delete(Operation::ManagePolicies, remove_offload),
+        )
         .route(
             &at("backlogQuotaMap"),
             get(Operation::ManagePolicies, quotas),
@@ -289,17 +307,15 @@ pub(super) fn routes() -> Routes {
 fn methods(policy: &'static Policy) -> Methods {
     let show = move |State(shared): State<Shared>, Path((tenant, name)): Name| async move {
         let stored = shared.policies(&tenant, &name).await?;
-        Ok::<_, Refusal>(policy.show(&stored, &shared.cluster))
+        let broker = (policy.path == "isAllowAutoUpdateSchema")
+            .then(|| shared.settings().is_allow_auto_update_schema_enabled.into());
+        Ok::<_, Refusal>(policy.show(policy.stored(&stored, &shared.cluster).or(broker.as_ref())))
     };
     let set = move |State(shared): State<Shared>,
                     Path((tenant, name)): Name,
                     headers: HeaderMap,
                     bytes: Bytes| async move {
-        let body = answer::body(&headers, &bytes)?;
-        let value = match body {
-            Value::Null => None,
-            body => Some((policy.check)(policy, &body)?),
-        };
+        let value = policy.checked(&answer::body(&headers, &bytes)?)?;
         policy.store(&shared, &tenant, &name, value).await
     };
     let remove = move |State(shared): State<Shared>, Path((tenant, name)): Name| async move {
@@ -327,13 +343,50 @@ async fn no_bundle(name: &str) -> Answer {
     Err(answer::failed(&format!("Invalid bundle range: {name}")))
 }
 
+async fn remove_offload(State(shared): State<Shared>, Path((tenant, name)): Name) -> Answer {
+    OFFLOAD.store(&shared, &tenant, &name, None).await
+}
+
+/// Sets or removes a field.
+fn set_field(policies: &mut Policies, field: &str, value: Option<&Value>) {
+    match value {
+        Some(value) => policies.insert(field.to_owned(), value.clone()),
+        None => policies.remove(field),
+    };
+}
+
+/// Sets or removes a member of a field that is a map. The field goes with its last member.
+pub(super) fn set_member(policies: &mut Policies, field: &str, key: &str, value: Option<&Value>) {
+    let mut members = match policies.remove(field) {
+        Some(Value::Object(members)) => members,
+        _ => Map::new(),
+    };
+    set_field(&mut members, key, value);
+    if !members.is_empty() {
+        policies.insert(field.to_owned(), Value::Object(members));
+    }
+}
+
 impl Policy {
-    fn show(&self, stored: &Policies, cluster: &str) -> axum::response::Response {
-        let value = stored.get(self.field).filter(|value| !value.is_null());
-        let value = match self.by_cluster {
-            true => value.and_then(|by_cluster| by_cluster.get(cluster)),
-            false => value,
-        };
+    /// What is stored for a body; `None` removes the policy.
+    fn checked(&self, body: &Value) -> Result<Option<Value>, Refusal> {
+        match body {
+            Value::Null => Ok(None),
+            body => Ok(Some((self.check)(self, body)?).filter(|value| !value.is_null())),
+        }
+    }
+
+    /// Its value in a namespace's document.
+    fn stored<'a>(&self, policies: &'a Policies, cluster: &str) -> Option<&'a Value> {
+        let value = policies.get(self.field).filter(|value| !value.is_null())?;
+        if self.by_cluster {
+            value.get(cluster)
+        } else {
+            Some(value)
+        }
+    }
+
+    fn show(&self, value: Option<&Value>) -> axum::response::Response {
         match (value, self.unset) {
             (Some(value), _) => answer::value(value),
             (None, Unset::Empty) => StatusCode::OK.into_response(),
@@ -365,41 +418,19 @@ impl Policy {
                 .policies(tenant, name)
                 .await
                 .map_err(|_| missing(absent))?;
-            let quotas = stored.get("backlog_quota_map").and_then(Value::as_object);
-            if quotas
-                .into_iter()
-                .flatten()
-                .any(|(_, quota)| exceeds(quota, retention))
-            {
-                return Err(answer::failed(
-                    "Retention Quota must exceed configured backlog quota for namespace.",
-                ));
-            }
+            check_retention(stored.get(QUOTAS), retention, "namespace")?;
         }
-        let cluster = shared.cluster.as_ref();
         let change = |policies: &mut Policies| {
-            if !self.by_cluster {
-                match &value {
-                    Some(value) if !value.is_null() => {
-                        policies.insert(self.field.to_owned(), value.clone());
-                    }
-                    _ => {
-                        policies.remove(self.field);
-                    }
-                }
-                return;
+            grace::resume(policies, self.field);
+            match self.by_cluster {
+                true => set_member(policies, self.field, &shared.cluster, value.as_ref()),
+                false => set_field(policies, self.field, value.as_ref()),
             }
-            let mut by_cluster = match policies.remove(self.field) {
-                Some(Value::Object(by_cluster)) => by_cluster,
-                _ => Map::new(),
-            };
-            match &value {
-                Some(value) => by_cluster.insert(cluster.to_owned(), value.clone()),
-                None => by_cluster.remove(cluster),
-            };
-            policies.insert(self.field.to_owned(), Value::Object(by_cluster));
         };
         shared.change_policies(tenant, name, absent, change).await?;
+        if let Some(value) = &value {
+            warn_if_inert(&format!("{tenant}/{name}"), self.path, value);
+        }
         Ok(self.done.into_response())
     }
 }

@@ -1,5 +1,6 @@
 //! What a namespace has by name: properties, and the few policies without a form of their own.
 
+use super::inert::warn_if_inert;
 use super::{NO_NAMESPACE, Name};
 use crate::admin::answer::{self, Refusal};
 use crate::admin::namespaces::Policies;
@@ -135,9 +136,11 @@ pub(super) async fn set_affinity(
     let change = |policies: &mut Policies| {
         policies.insert(AFFINITY.to_owned(), Value::from(text));
     };
-    shared
+    let done = shared
         .change_policies(&tenant, &name, NO_NAMESPACE, change)
-        .await
+        .await?;
+    warn_if_inert(&format!("{tenant}/{name}"), AFFINITY, &Value::Null);
+    Ok(done)
 }
 
 pub(super) async fn remove_affinity(
@@ -165,9 +168,15 @@ pub(super) async fn set_pause(State(shared): State<Shared>, Path((tenant, name))
     let change = |policies: &mut Policies| {
         policies.insert(PAUSE.to_owned(), true.into());
     };
-    shared
+    let done = shared
         .change_policies(&tenant, &name, NO_NAMESPACE, change)
-        .await
+        .await?;
+    warn_if_inert(
+        &format!("{tenant}/{name}"),
+        "dispatcherPauseOnAckStatePersistent",
+        &Value::Null,
+    );
+    Ok(done)
 }
 
 pub(super) async fn remove_pause(

@@ -1,19 +1,23 @@
-//! Policies that are more than one value: backlog quotas and clusters.
+//! Backlog quotas of namespaces and topics: one of each type, and none beyond the retention.
 
 use super::checks::{invalid, number, one_of};
-use super::{NO_NAMESPACE, Name};
+use super::topic_table::RETENTION;
+use super::{NO_NAMESPACE, Name, set_member};
 use crate::admin::answer::{self, Refusal};
 use crate::admin::namespaces::Policies;
 use crate::admin::params::Params;
+use crate::admin::target::Target;
 use crate::admin::{Answer, Shared};
+use crate::config::Value as _;
+use crate::engine::admin::QuotaKind;
+use crate::engine::metadata::{Quotas, grace};
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::IntoResponse;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// Whether a backlog may grow beyond what is retained.
-pub(super) fn exceeds(quota: &Value, retention: &Value) -> bool {
+fn exceeds(quota: &Value, retention: &Value) -> bool {
     let number = |value: &Value, name| value.get(name).and_then(Value::as_i64).unwrap_or(0);
     let size = number(retention, "retentionSizeInMB");
     let time = number(retention, "retentionTimeInMinutes");
@@ -24,33 +28,38 @@ pub(super) fn exceeds(quota: &Value, retention: &Value) -> bool {
 }
 
 pub(super) const QUOTAS: &str = "backlog_quota_map";
+/// The same in a topic's document.
+const TOPIC_QUOTAS: &str = "backLogQuotaMap";
 
 pub(super) async fn quotas(State(shared): State<Shared>, Path((tenant, name)): Name) -> Answer {
     let stored = shared.policies(&tenant, &name).await?;
     Ok(answer::value(stored.get(QUOTAS).unwrap_or(&json!({}))))
 }
 
-pub(super) fn quota_type(params: &Params) -> Result<String, Refusal> {
-    match params
+fn quota_type(params: &Params) -> Result<&'static str, Refusal> {
+    let wanted = params
         .get("backlogQuotaType")
-        .unwrap_or("destination_storage")
-    {
-        kind @ ("destination_storage" | "message_age") => Ok(kind.to_owned()),
-        _ => Err(answer::bare(StatusCode::NOT_FOUND).into()),
-    }
+        .unwrap_or(QuotaKind::Size.name());
+    let known = QuotaKind::ALL
+        .map(QuotaKind::name)
+        .into_iter()
+        .find(|kind| *kind == wanted);
+    known.ok_or_else(|| answer::bare(StatusCode::NOT_FOUND).into())
 }
 
-pub(super) async fn set_quota(
-    State(shared): State<Shared>,
-    Path((tenant, name)): Name,
-    params: Params,
-    headers: HeaderMap,
-    bytes: Bytes,
-) -> Answer {
-    let kind = quota_type(&params)?;
-    let body = answer::body(&headers, &bytes)?;
+fn stored_form(size: i64, time: i64, policy: Value) -> Value {
+    json!({ "limit": size, "limitSize": size, "limitTime": time, "policy": policy })
+}
+
+/// The quota that a body says; `None` removes it. `level` is `namespace` or `topic`.
+fn checked(
+    body: &Value,
+    level: &str,
+    name: &str,
+    retention: Option<&Value>,
+) -> Result<Option<Value>, Refusal> {
     if body.is_null() {
-        return store_quota(&shared, &tenant, &name, &kind, None).await;
+        return Ok(None);
     }
     let given = body
         .as_object()
@@ -63,23 +72,50 @@ pub(super) async fn set_quota(
     let policy = one_of(given.get("policy"), &words);
     if policy.is_null() {
         return Err(invalid(&format!(
-            "Set namespace[{tenant}/{name}] backlog quota failed because the data validation failed. the attribute policy \
+            "Set {level}[{name}] backlog quota failed because the data validation failed. the attribute policy \
              cannot be null"
         )));
     }
     let size = number(given, "limitSize", number(given, "limit", 0)?)?;
-    let quota = json!({
-        "limit": size, "limitSize": size, "limitTime": number(given, "limitTime", 0)?, "policy": policy,
-    });
-    let stored = shared.policies(&tenant, &name).await?;
-    if let Some(retention) = stored.get("retention_policies")
-        && exceeds(&quota, retention)
-    {
-        return Err(answer::failed(
-            "Backlog Quota exceeds configured retention quota for namespace. Please increase retention quota and retry",
-        ));
+    let quota = stored_form(size, number(given, "limitTime", 0)?, policy);
+    if retention.is_some_and(|retention| exceeds(&quota, retention)) {
+        return Err(answer::failed(&format!(
+            "Backlog Quota exceeds configured retention quota for {level}. Please increase retention quota and retry"
+        )));
     }
-    store_quota(&shared, &tenant, &name, &kind, Some(quota)).await
+    Ok(Some(quota))
+}
+
+/// Refuses a retention that is not above each of a map of quotas.
+pub(super) fn check_retention(
+    quotas: Option<&Value>,
+    retention: &Value,
+    level: &str,
+) -> Result<(), Refusal> {
+    let mut quotas = quotas.and_then(Value::as_object).into_iter().flatten();
+    if quotas.any(|(_, quota)| exceeds(quota, retention)) {
+        let text = format!("Retention Quota must exceed configured backlog quota for {level}.");
+        return Err(answer::failed(&text));
+    }
+    Ok(())
+}
+
+pub(super) async fn set_quota(
+    State(shared): State<Shared>,
+    Path((tenant, name)): Name,
+    params: Params,
+    headers: HeaderMap,
+    bytes: Bytes,
+) -> Answer {
+    let kind = quota_type(&params)?;
+    store_quota(
+        &shared,
+        &tenant,
+        &name,
+        kind,
+        &answer::body(&headers, &bytes)?,
+    )
+    .await
 }
 
 pub(super) async fn remove_quota(
@@ -87,94 +123,100 @@ pub(super) async fn remove_quota(
     Path((tenant, name)): Name,
     params: Params,
 ) -> Answer {
-    let kind = quota_type(&params)?;
-    store_quota(&shared, &tenant, &name, &kind, None).await
+    store_quota(&shared, &tenant, &name, quota_type(&params)?, &Value::Null).await
 }
 
-pub(super) async fn store_quota(
+async fn store_quota(
     shared: &Shared,
     tenant: &str,
     name: &str,
     kind: &str,
-    quota: Option<Value>,
+    body: &Value,
 ) -> Answer {
     let _one = shared.changes.lock().await;
+    let stored = shared.policies(tenant, name).await?;
+    let quota = checked(
+        body,
+        "namespace",
+        &format!("{tenant}/{name}"),
+        stored.get(RETENTION.namespace),
+    )?;
     let change = |policies: &mut Policies| {
-        let mut quotas = match policies.remove(QUOTAS) {
-            Some(Value::Object(quotas)) => quotas,
-            _ => Map::new(),
-        };
-        match &quota {
-            Some(quota) => quotas.insert(kind.to_owned(), quota.clone()),
-            None => quotas.remove(kind),
-        };
-        policies.insert(QUOTAS.to_owned(), Value::Object(quotas));
+        grace::resume(policies, kind);
+        set_member(policies, QUOTAS, kind, quota.as_ref());
     };
     shared
         .change_policies(tenant, name, NO_NAMESPACE, change)
         .await
 }
 
-pub(super) async fn replication(
+/// The quotas in force on a topic: of each type its own, its namespace's, or the broker's.
+pub(super) async fn applied_quotas(shared: &Shared, target: &Target) -> Result<Value, Refusal> {
+    let (own, _) = shared.own_policies(target).await?;
+    let namespace = shared
+        .namespace(target.name.namespace())
+        .await?
+        .unwrap_or_default();
+    let settings = shared.settings();
+    let [size, time] = QuotaKind::ALL.map(|kind| {
+        Quotas::of_broker(&settings)
+            .limit(kind)
+            .map_or(-1, u64::cast_signed)
+    });
+    let broker = stored_form(
+        size,
+        time,
+        settings
+            .backlog_quota_default_retention_policy
+            .show()
+            .into(),
+    );
+    let quotas = QuotaKind::ALL.map(QuotaKind::name).map(|kind| {
+        let maps = [own.get(TOPIC_QUOTAS), namespace.get(QUOTAS)];
+        let set = maps.into_iter().find_map(|quotas| quotas?.get(kind));
+        (kind, set.unwrap_or(&broker).clone())
+    });
+    Ok(quotas.into_iter().collect())
+}
+
+pub(super) async fn topic_quotas(
     State(shared): State<Shared>,
-    Path((tenant, name)): Name,
+    target: Target,
+    params: Params,
 ) -> Answer {
-    let stored = shared.policies(&tenant, &name).await?;
-    let own = json!([shared.cluster.as_ref()]);
-    Ok(answer::value(
-        stored.get("replication_clusters").unwrap_or(&own),
-    ))
+    if params.flag("applied") {
+        return Ok(answer::value(&applied_quotas(&shared, &target).await?));
+    }
+    let (own, _) = shared.own_policies(&target).await?;
+    Ok(answer::value(own.get(TOPIC_QUOTAS).unwrap_or(&json!({}))))
 }
 
-pub(super) async fn allowed(State(shared): State<Shared>, Path((tenant, name)): Name) -> Answer {
-    let stored = shared.policies(&tenant, &name).await?;
-    Ok(answer::value(
-        stored.get("allowed_clusters").unwrap_or(&json!([])),
-    ))
+pub(super) async fn set_topic_quota(
+    State(shared): State<Shared>,
+    target: Target,
+    params: Params,
+    headers: HeaderMap,
+    bytes: Bytes,
+) -> Answer {
+    let kind = quota_type(&params)?;
+    store_topic_quota(&shared, &target, kind, &answer::body(&headers, &bytes)?).await
 }
 
-pub(super) async fn set_clusters(
-    shared: &Shared,
-    tenant: &str,
-    name: &str,
-    field: &str,
-    body: &Value,
+pub(super) async fn remove_topic_quota(
+    State(shared): State<Shared>,
+    target: Target,
+    params: Params,
 ) -> Answer {
-    let clusters = answer::strings(body, "clusters")?;
-    if clusters.is_empty() {
-        return Err(answer::failed("ClusterIds should not be null or empty"));
-    }
-    let known = shared.clusters().await?;
-    if let Some(unknown) = clusters.iter().find(|cluster| !known.contains(cluster)) {
-        let text = format!("Invalid cluster id: {unknown}");
-        return Ok(answer::reason(StatusCode::FORBIDDEN, &text));
-    }
+    store_topic_quota(&shared, &target, quota_type(&params)?, &Value::Null).await
+}
+
+async fn store_topic_quota(shared: &Shared, target: &Target, kind: &str, body: &Value) -> Answer {
     let _one = shared.changes.lock().await;
-    let change = |policies: &mut Policies| {
-        policies.insert(field.to_owned(), Value::from(clusters.as_slice()));
-    };
+    let retention = RETENTION.applied(shared, target).await?;
+    let quota = checked(body, "topic", target.name.as_str(), retention.as_ref())?;
     shared
-        .change_policies(tenant, name, NO_NAMESPACE, change)
-        .await?;
-    Ok(StatusCode::OK.into_response())
-}
-
-pub(super) async fn set_replication(
-    State(shared): State<Shared>,
-    Path((tenant, name)): Name,
-    headers: HeaderMap,
-    bytes: Bytes,
-) -> Answer {
-    let body = answer::body(&headers, &bytes)?;
-    set_clusters(&shared, &tenant, &name, "replication_clusters", &body).await
-}
-
-pub(super) async fn set_allowed(
-    State(shared): State<Shared>,
-    Path((tenant, name)): Name,
-    headers: HeaderMap,
-    bytes: Bytes,
-) -> Answer {
-    let body = answer::body(&headers, &bytes)?;
-    set_clusters(&shared, &tenant, &name, "allowed_clusters", &body).await
+        .change_own_policies(target, |own| {
+            set_member(own, TOPIC_QUOTAS, kind, quota.as_ref())
+        })
+        .await
 }

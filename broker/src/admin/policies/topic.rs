@@ -1,16 +1,20 @@
-//! The policies of a topic, one by one: those that the engine goes by. They are kept in one document per topic, partitions share that of
-//! their partitioned topic. What a topic does not say its namespace says, and then the broker's settings.
+//! The policies of a topic. They are kept in one document per topic; partitions share that of their partitioned topic.
+//! What a topic does not say its namespace says, and then the broker's settings.
 
-use super::checks::*;
-use super::{Policy, Unset, policy};
+use super::clusters::known_clusters;
+use super::inert::warn_if_inert;
+use super::quotas::{
+    applied_quotas, check_retention, remove_topic_quota, set_topic_quota, topic_quotas,
+};
+use super::topic_table::{Own, POLICIES};
+use super::{set_field, subscription};
 use crate::admin::answer::{self, Refusal};
 use crate::admin::clusters::document;
+use crate::admin::namespaces::Policies;
 use crate::admin::params::Params;
-use crate::admin::rates::{PUBLISH_RATES, publish_rate};
-use crate::admin::routes::{Methods, Operation, Routes, delete, get};
+use crate::admin::routes::{Methods, Operation, Routes, delete, get, post};
 use crate::admin::target::Target;
 use crate::admin::{Answer, Shared};
-use crate::config::Settings;
 use crate::engine::admin::{Answer as Reply, Ask};
 use crate::engine::authorization::permissions::DESTINATION_AUTH;
 use crate::engine::metadata::topic_policies_key;
@@ -18,169 +22,23 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 /// How often a change is tried again because somebody else changed the same document.
 const TRIES: usize = 16;
 
-/// The policy whose value is in the query, under its name.
-const TTL: &str = "messageTTL";
-
-/// A policy that a topic may have.
-struct Own {
-    policy: Policy,
-    /// The same in the namespace's document, empty if there is none.
-    namespace: &'static str,
-    /// What the broker's settings say; `null` = GET does not say what counts (`applied`), as in Pulsar.
-    broker: fn(&Settings) -> Value,
-}
-
-static POLICIES: [Own; 14] = [
-    Own {
-        policy: policy(TTL, "messageTTLInSeconds", ttl_of_topic),
-        namespace: "message_ttl_in_seconds",
-        broker: |settings| settings.ttl_duration_default_in_seconds.into(),
-    },
-    Own {
-        policy: Policy {
-            unset: Unset::Nothing,
-            ..policy("publishRate", "publishRate", publish_rate)
-        },
-        namespace: PUBLISH_RATES,
-        broker: |_| Value::Null,
-    },
-    Own {
-        policy: policy("deduplicationEnabled", "deduplicationEnabled", boolean),
-        namespace: "deduplicationEnabled",
-        broker: |settings| settings.broker_deduplication_enabled.into(),
-    },
-    Own {
-        policy: policy("delayedDelivery", "delayedDelivery", delayed_delivery),
-        namespace: "delayed_delivery_policies",
-        broker: |settings| {
-            json!({
-                "tickTime": settings.delayed_delivery_tick_time_millis,
-                "active": settings.delayed_delivery_enabled,
-                "maxDeliveryDelayInMillis": settings.delayed_delivery_max_delay_in_millis,
-            })
-        },
-    },
-    Own {
-        policy: policy(
-            "inactiveTopicPolicies",
-            "inactiveTopicPolicies",
-            inactive_topics,
-        ),
-        namespace: "inactive_topic_policies",
-        broker: |settings| {
-            let after = match settings.broker_delete_inactive_topics_max_inactive_duration_seconds {
-                0 => settings.broker_delete_inactive_topics_frequency_seconds,
-                after => after,
-            };
-            json!({
-                "inactiveTopicDeleteMode": settings.broker_delete_inactive_topics_mode.name(),
-                "maxInactiveDurationSeconds": after,
-                "deleteWhileInactive": settings.broker_delete_inactive_topics_enabled,
-            })
-        },
-    },
-    Own {
-        policy: policy("maxProducers", "maxProducers", not_negative),
-        namespace: "max_producers_per_topic",
-        broker: |settings| settings.max_producers_per_topic.into(),
-    },
-    Own {
-        policy: policy("maxConsumers", "maxConsumers", not_negative),
-        namespace: "max_consumers_per_topic",
-        broker: |settings| settings.max_consumers_per_topic.into(),
-    },
-    Own {
-        policy: Policy {
-            unset: Unset::Nothing,
-            ..policy(
-                "maxConsumersPerSubscription",
-                "maxConsumersPerSubscription",
-                not_negative,
-            )
-        },
-        namespace: "",
-        broker: |_| Value::Null,
-    },
-    Own {
-        policy: Policy {
-            unset: Unset::Nothing,
-            ..policy(
-                "maxSubscriptionsPerTopic",
-                "maxSubscriptionsPerTopic",
-                not_negative,
-            )
-        },
-        namespace: "",
-        broker: |_| Value::Null,
-    },
-    Own {
-        policy: Policy {
-            unset: Unset::Nothing,
-            ..policy("maxMessageSize", "maxMessageSize", whole)
-        },
-        namespace: "",
-        broker: |_| Value::Null,
-    },
-    Own {
-        policy: Policy {
-            put: true,
-            ..policy(
-                "schemaCompatibilityStrategy",
-                "schemaCompatibilityStrategy",
-                strategy,
-            )
-        },
-        namespace: "schema_compatibility_strategy",
-        broker: |settings| settings.schema_compatibility_strategy.name().into(),
-    },
-    Own {
-        policy: Policy {
-            unset: Unset::Flag(false),
-            delete: false,
-            ..policy(
-                "schemaValidationEnforced",
-                "schemaValidationEnforced",
-                boolean,
-            )
-        },
-        namespace: "schema_validation_enforced",
-        broker: |_| false.into(),
-    },
-    Own {
-        policy: Policy {
-            unset: Unset::List,
-            ..policy(
-                "subscriptionTypesEnabled",
-                "subscriptionTypesEnabled",
-                subscription_types,
-            )
-        },
-        namespace: "",
-        broker: |_| Value::Null,
-    },
-    Own {
-        policy: policy(
-            "autoSubscriptionCreation",
-            "autoSubscriptionCreation",
-            auto_subscription_creation,
-        ),
-        namespace: "autoSubscriptionCreationOverride",
-        broker: |settings| json!({ "allowAutoSubscriptionCreation": settings.allow_auto_subscription_creation }),
-    },
-];
-
 pub(in crate::admin) fn routes(base: &str) -> Routes {
     let at = |path: &str| format!("{base}/{{topic}}/{path}");
-    let mut router = Routes::new().route(
-        &at("policies"),
-        delete(Operation::ManagePolicies, remove_all),
-    );
-    for own in &POLICIES {
+    let operation = Operation::ManagePolicies;
+    let mut router = Routes::new()
+        .route(&at("policies"), delete(operation, remove_all))
+        .route(&at("backlogQuotaMap"), get(operation, topic_quotas))
+        .route(
+            &at("backlogQuota"),
+            post(operation, set_topic_quota).delete(operation, remove_topic_quota),
+        )
+        .route(&at("{subscription}/dispatchRate"), subscription::methods());
+    for own in POLICIES {
         router = router.route(&at(own.policy.path), methods(own));
     }
     router
@@ -196,13 +54,16 @@ fn methods(own: &'static Own) -> Methods {
                     headers: HeaderMap,
                     bytes: Bytes| async move {
         let body = match own.policy.path {
-            TTL => params.get(TTL).map_or(Value::Null, Value::from),
+            name @ ("messageTTL" | "subscriptionExpirationTime") => {
+                params.get(name).map_or(Value::Null, Value::from)
+            }
+            "dispatcherPauseOnAckStatePersistent" => true.into(),
             _ => answer::body(&headers, &bytes)?,
         };
         own.set(&shared, &target, &body).await
     };
     let remove = move |State(shared): State<Shared>, target: Target| async move {
-        own.store(&shared, &target, None).await
+        own.set(&shared, &target, &Value::Null).await
     };
     let operation = match own.policy.path {
         "maxMessageSize" => Operation::LimitMessageSize,
@@ -238,74 +99,25 @@ impl Shared {
         Ok(found.map_or_else(Default::default, |found| (document(&found), found.version)))
     }
 
-    /// A topic's own policies as they are stored, whether it is there or not.
-    pub(in crate::admin) async fn policies_of_topic(
+    /// Changes a topic's own policies. For who holds `changes`.
+    pub(super) async fn change_own_policies(
         &self,
-        key: String,
-    ) -> Result<Map<String, Value>, Refusal> {
-        let found = self.get(key).await?;
-        Ok(found.map_or_else(Map::new, |found| document(&found)))
-    }
-}
-
-impl Own {
-    /// With `applied`: what counts, be it the namespace's or the broker's.
-    async fn show(&self, shared: &Shared, target: &Target, applied: bool) -> Answer {
-        let (own, _) = shared.own_policies(target).await?;
-        let settings = shared.settings();
-        let broker = (self.broker)(&settings);
-        if !applied || broker.is_null() || own.contains_key(self.policy.field) {
-            return Ok(self.policy.show(&own, &shared.cluster));
-        }
-        let namespace = shared.namespace(target.name.namespace()).await?;
-        let namespace = namespace.unwrap_or_default();
-        let value = namespace.get(self.namespace).filter(|value| match value {
-            Value::Null => false,
-            Value::String(word) => word != "UNDEFINED",
-            _ => true,
-        });
-        Ok(answer::value(value.unwrap_or(&broker)))
-    }
-
-    async fn set(&self, shared: &Shared, target: &Target, body: &Value) -> Answer {
-        let value = match body {
-            Value::Null => None,
-            body => Some((self.policy.check)(&self.policy, body)?),
-        };
-        if self.policy.path == "maxMessageSize"
-            && let Some(size) = value.as_ref().and_then(Value::as_i64)
-        {
-            let most = shared.settings().max_message_size;
-            if u64::try_from(size).is_ok_and(|size| size <= most) {
-                return self.store(shared, target, value).await;
-            }
-            shared.own_policies(target).await?;
-            return Err(answer::failed(
-                "topic-level maxMessageSize must be greater than or equal to 0 and must be smaller than that in the broker-level",
-            ));
-        }
-        self.store(shared, target, value).await
-    }
-
-    async fn store(&self, shared: &Shared, target: &Target, value: Option<Value>) -> Answer {
-        let value = value.filter(|value| !value.is_null());
-        let _one = shared.changes.lock().await;
+        target: &Target,
+        change: impl Fn(&mut Policies),
+    ) -> Answer {
         for _ in 0..TRIES {
-            let (mut own, version) = shared.own_policies(target).await?;
-            match &value {
-                Some(value) => own.insert(self.policy.field.to_owned(), value.clone()),
-                None => own.remove(self.policy.field),
-            };
+            let (mut own, version) = self.own_policies(target).await?;
+            change(&mut own);
             let key = topic_policies_key(&target.name);
             let done = match (own.is_empty(), version) {
                 (true, 0) => true,
                 (true, _) => {
-                    shared.delete(key).await?;
+                    self.delete(key).await?;
                     true
                 }
                 (false, version) => {
                     let text = Value::Object(own).to_string();
-                    shared.put(key, text, Some(version)).await?
+                    self.put(key, text, Some(version)).await?
                 }
             };
             if done {
@@ -317,22 +129,105 @@ impl Own {
             "Concurrent modification",
         ))
     }
+
+    /// A topic's own policies as they are stored, whether it is there or not.
+    pub(in crate::admin) async fn policies_of_topic(
+        &self,
+        key: String,
+    ) -> Result<Map<String, Value>, Refusal> {
+        let found = self.get(key).await?;
+        Ok(found.map_or_else(Map::new, |found| document(&found)))
+    }
+}
+
+impl Own {
+    /// What counts, be it the topic's, the namespace's or the broker's.
+    pub(super) async fn applied(
+        &self,
+        shared: &Shared,
+        target: &Target,
+    ) -> Result<Option<Value>, Refusal> {
+        if let Some(own) = shared
+            .own_policies(target)
+            .await?
+            .0
+            .remove(self.policy.field)
+        {
+            return Ok(Some(own));
+        }
+        let namespace = shared
+            .namespace(target.name.namespace())
+            .await?
+            .unwrap_or_default();
+        let same = super::POLICIES
+            .iter()
+            .find(|policy| policy.field == self.namespace);
+        let inherited = match same {
+            Some(policy) => policy.stored(&namespace, &shared.cluster),
+            None => namespace.get(self.namespace),
+        };
+        let inherited = inherited.filter(|value| *value != "UNDEFINED").cloned();
+        let value = inherited.unwrap_or_else(|| (self.broker)(&shared.settings()));
+        Ok(Some(value).filter(|value| !value.is_null()))
+    }
+
+    pub(super) async fn show(&self, shared: &Shared, target: &Target, applied: bool) -> Answer {
+        let value = match applied {
+            true => self.applied(shared, target).await?,
+            false => shared
+                .own_policies(target)
+                .await?
+                .0
+                .remove(self.policy.field),
+        };
+        Ok(self.policy.show(value.as_ref()))
+    }
+
+    async fn set(&self, shared: &Shared, target: &Target, body: &Value) -> Answer {
+        let value = self.policy.checked(body)?;
+        let _one = shared.changes.lock().await;
+        if let Some(value) = &value {
+            shared.own_policies(target).await?;
+            self.check_context(shared, target, value).await?;
+            warn_if_inert(target.name.as_str(), self.policy.path, value);
+        }
+        shared
+            .change_own_policies(target, |own| {
+                set_field(own, self.policy.field, value.as_ref())
+            })
+            .await
+    }
+
+    /// Refuses a value that contradicts settings, clusters or other policies.
+    async fn check_context(
+        &self,
+        shared: &Shared,
+        target: &Target,
+        value: &Value,
+    ) -> Result<(), Refusal> {
+        let most = shared.settings().max_message_size;
+        match self.policy.path {
+            "maxMessageSize" if value.as_u64().is_none_or(|size| size > most) => {
+                Err(answer::failed(
+                    "topic-level maxMessageSize must be greater than or equal to 0 and must be smaller than that in \
+                 the broker-level",
+                ))
+            }
+            "retention" => {
+                check_retention(Some(&applied_quotas(shared, target).await?), value, "topic")
+            }
+            "replication" => known_clusters(shared, value).await.map(drop),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Everything that a topic says itself goes, except its permissions.
 async fn remove_all(State(shared): State<Shared>, target: Target) -> Answer {
     let _one = shared.changes.lock().await;
-    let (mut own, version) = shared.own_policies(&target).await?;
-    own.retain(|field, _| field == DESTINATION_AUTH);
-    let key = topic_policies_key(&target.name);
-    // Another version means that the topic was deleted meanwhile, and its policies with it.
-    match own.is_empty() {
-        true => shared.delete(key).await?,
-        false => {
-            shared
-                .put(key, Value::Object(own).to_string(), Some(version))
-                .await?
-        }
-    };
-    Ok(StatusCode::NO_CONTENT.into_response())
+    shared
+        .change_own_policies(&target, |own| {
+            own.retain(|field, _| field == DESTINATION_AUTH)
+        })
+        .await
 }
