@@ -65,6 +65,7 @@ pub fn command() -> Command {
         .about("A message broker that speaks the Apache Pulsar binary protocol")
         .arg(conf)
         .args(flags)
+        .after_help("`vela tokens --help` shows how to make keys and tokens.")
         .subcommand(Command::new("broker").about("Run the broker (what plain `vela` does)"))
         .subcommand(
             Command::new("config")

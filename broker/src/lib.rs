@@ -1,6 +1,7 @@
 //! Vela: a message broker that speaks the Apache Pulsar binary protocol, thread-per-core on io_uring.
 
 pub mod admin;
+pub mod authentication;
 pub mod cli;
 pub mod config;
 pub mod engine;

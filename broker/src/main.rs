@@ -2,9 +2,14 @@
 
 use std::path::Path;
 use std::process::ExitCode;
-use vela_broker::{cli, logging, runtime};
+use vela_broker::{authentication, cli, config, logging, runtime};
 
 fn main() -> ExitCode {
+    // A command line of its own: no setting of the broker applies to it.
+    let mut arguments = std::env::args_os().skip(1);
+    if arguments.next().is_some_and(|first| first == "tokens") {
+        return authentication::cli::run(arguments);
+    }
     let matches = cli::command().get_matches();
     // A name that is not UTF-8 is none of ours.
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
@@ -56,7 +61,7 @@ fn main() -> ExitCode {
                     "statusFilePath {file} does not exist: GET /status.html answers 404 until it does"
                 );
             }
-            match runtime::run(&effective.settings) {
+            match run_broker(effective) {
                 Ok(true) => ExitCode::SUCCESS,
                 Ok(false) => ExitCode::FAILURE,
                 Err(error) => {
@@ -66,4 +71,11 @@ fn main() -> ExitCode {
             }
         }
     }
+}
+
+/// True: the broker ended cleanly.
+fn run_broker(mut effective: config::Effective) -> Result<bool, runtime::StartError> {
+    authentication::bootstrap::apply(&mut effective)
+        .map_err(runtime::StartError::Authentication)?;
+    runtime::run(&effective.settings)
 }

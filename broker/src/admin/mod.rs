@@ -3,6 +3,7 @@
 
 mod answer;
 mod api;
+mod authentication;
 mod authorization;
 mod brokers;
 mod clusters;
@@ -41,6 +42,7 @@ mod urls;
 
 use self::metrics::Metrics;
 use self::routes::{Operation, Routes, get};
+use crate::authentication::Authenticator;
 use crate::config::Settings;
 use crate::engine::EngineStats;
 use crate::engine::admin::{Asker, Request};
@@ -158,6 +160,8 @@ pub trait Broker: Send + Sync + 'static {
     fn sample(&self) -> Sample;
     /// Its settings now.
     fn configuration(&self) -> Configuration;
+    /// Its providers; `None` if authentication is off.
+    fn authenticator(&self) -> Option<&Authenticator>;
     /// Reads or changes metadata. `done` is called once, on any thread: with what was read, with an error, or after
     /// a change when every core goes by it.
     fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>);
@@ -369,6 +373,10 @@ fn router(shared: Shared) -> Router {
         .layer(axum::middleware::from_fn_with_state(
             shared.clone(),
             server::read_body,
+        ))
+        .layer(axum::middleware::from_fn_with_state(
+            shared.clone(),
+            authentication::authenticate,
         ))
         .layer(axum::middleware::from_fn(answer::framework))
         .layer(axum::middleware::from_fn_with_state(

@@ -71,7 +71,7 @@ impl Limits {
             connections,
             places: Arc::new(Semaphore::new(connections)),
             unauthenticated: Unauthenticated::new(settings, connections / 2),
-            authentication: false,
+            authentication: settings.authentication_enabled,
             header: usize::try_from(settings.http_max_request_header_size).unwrap_or(8192),
             idle: Duration::from_millis(settings.http_server_idle_timeout),
             descriptors: crate::runtime::connection_descriptors(shards),

@@ -115,6 +115,10 @@ impl Broker for Fake {
         }
     }
 
+    fn authenticator(&self) -> Option<&crate::authentication::Authenticator> {
+        None
+    }
+
     fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>) {
         let changed = match &request {
             MetaRequest::Put { key, value, .. } => Some((key.clone(), Some(value.clone()))),

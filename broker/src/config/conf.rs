@@ -41,7 +41,7 @@ impl Conf {
     /// Reads `file`, then takes the `variables` that begin with [`PREFIX`] in its stead where both name a setting.
     ///
     /// # Errors
-    /// A text for a person if the file cannot be read or is none of settings, or if something is to be protected as Vela cannot.
+    /// A text for a person if the file cannot be read or is none of settings.
     pub fn read(
         file: Option<&Path>,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -64,7 +64,6 @@ impl Conf {
                 conf.said.insert(name.to_owned(), said);
             }
         }
-        conf.refuse_to_be_open()?;
         Ok(conf)
     }
 
@@ -99,25 +98,6 @@ impl Conf {
             Some((_, Place::Line(line))) => format!("line {line} of {}", self.file),
             _ => format!("environment variable {PREFIX}{name}"),
         }
-    }
-
-    /// Whoever has Pulsar ask for passwords or TLS must not get a broker that serves everybody instead.
-    fn refuse_to_be_open(&self) -> Result<(), String> {
-        for name in unserved::PROTECTION {
-            let Some((value, _)) = self.said.get(*name) else {
-                continue;
-            };
-            if definition(name).is_some() || unserved::is_off(value) {
-                continue;
-            }
-            return Err(format!(
-                "setting {name} is \"{}\" ({}), but Vela has neither TLS nor authentication: whoever reaches its ports may do anything. \
-                 If that is acceptable, say so: empty the setting there, or with {PREFIX}{name}= in the environment",
-                shown(value),
-                self.place(name)
-            ));
-        }
-        Ok(())
     }
 
     /// What is said of settings that Vela does not have, if there are any.
@@ -350,29 +330,12 @@ mod tests {
                 &[],
                 ["line 3 of ", "\\u", "four", "\\\\"],
             ),
-            (
-                b"authenticationEnabled=true\n",
-                &[],
-                [
-                    "authenticationEnabled",
-                    "line 1 of ",
-                    "neither TLS",
-                    "PULSAR_PREFIX_authenticationEnabled=",
-                ],
-            ),
         ] {
             let error = effective(file, variables).unwrap_err();
             for part in parts {
                 assert!(error.contains(part), "{error:?} does not say {part:?}");
             }
         }
-    }
-
-    #[test]
-    fn who_accepts_to_be_open_says_so() {
-        let file =
-            b"authenticationEnabled=true\nauthorizationEnabled=false\nbrokerServicePortTls=\n";
-        conf(file, &[("PULSAR_PREFIX_authenticationEnabled", "")]).unwrap();
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod definition;
 mod listeners;
 mod properties;
 mod resolve;
+mod secret;
 mod settings;
 mod threshold;
 mod unserved;
@@ -19,6 +20,7 @@ pub use conf::{Conf, LARGEST, PREFIX, Unserved};
 pub use definition::Definition;
 pub use listeners::{AdvertisedListeners, BindAddresses};
 pub use resolve::{Effective, Lookup, SettingError, Source, resolve, resolve_with};
+pub use secret::Secret;
 pub use settings::{DEFINITIONS, Settings};
 pub use threshold::Threshold;
 pub use value::{

@@ -94,6 +94,11 @@ pub fn resolve_with(
             if text.contains("${") {
                 let fault =
                     "nothing is put in for ${...}, here as in Pulsar: write the value itself";
+                // As the setting shows it, which hides a secret.
+                let shown = definition
+                    .set(&mut settings, text)
+                    .then(|| definition.get(&settings));
+                let text = shown.as_deref().unwrap_or(text);
                 return Err(refused(definition, text, other(), Some(fault.to_owned())));
             }
             (text.to_owned(), source)

@@ -2,9 +2,6 @@
 //!
 //! A name that becomes a setting of Vela's counts as one from then on, whatever stands here.
 
-/// Those that keep strangers out.
-pub(super) const PROTECTION: &[&str] = &["authenticationEnabled", "authorizationEnabled"];
-
 /// Those that turn on or bound something that people notice, unless they are off.
 const WISHES: &[&str] = &[
     "additionalServlets",
@@ -31,13 +28,17 @@ const WISHES: &[&str] = &[
     "strictlyVerifySubscriptionName",
     "tlsAllowInsecureConnection",
     "tlsEnabledWithKeyStore",
+    "tokenSettingPrefix",
     "transactionCoordinatorEnabled",
     "webServiceHaProxyProtocolEnabled",
     "webSocketServiceEnabled",
 ];
 
 /// Those that are noticed unless they have this value, which is Pulsar's default.
-const DEPARTURES: &[(&str, &str)] = &[("topicLevelPoliciesEnabled", "true")];
+const DEPARTURES: &[(&str, &str)] = &[
+    ("openIDFallbackDiscoveryMode", "DISABLED"),
+    ("topicLevelPoliciesEnabled", "true"),
+];
 
 /// Whether the value turns a setting off: none, `false`, or a number that is not above 0.
 pub(super) fn is_off(value: &str) -> bool {
@@ -49,11 +50,7 @@ pub(super) fn is_off(value: &str) -> bool {
 /// Whether it is known what a setting would do. If so and it does not [ask](asks) for it, there is nothing to say.
 pub(super) fn known(name: &str) -> bool {
     let departures = DEPARTURES.iter().map(|(known, _)| known);
-    PROTECTION
-        .iter()
-        .chain(WISHES)
-        .chain(departures)
-        .any(|known| *known == name)
+    WISHES.iter().chain(departures).any(|known| *known == name)
 }
 
 /// Whether a setting asks for something that people will miss.

@@ -9,6 +9,7 @@ use vela_limiter::{HoldCounts, Reason};
 use vela_proto::BaseCommand;
 
 use super::admin::{Answer, Asker};
+use super::authentication::AuthRequest;
 use super::keys::{Key, ShardKey};
 use super::layout::Followers;
 use super::message::{
@@ -55,6 +56,8 @@ pub struct Effects {
     pub resumed: Vec<ConnId>,
     /// Connections to close once their output has been tried.
     pub close: Vec<ConnId>,
+    /// Credentials to verify.
+    pub authentications: Vec<AuthRequest>,
     /// Messages to other cores, by core.
     pub mail: Vec<Vec<Message>>,
     /// Blocks to write, by shard, in order.

@@ -15,6 +15,7 @@ use vela_proto::{BaseCommand, ServerError};
 
 pub use self::open::{KeySharedMeta, OpenConsumer, OpenProducer, OpenSchema};
 use super::admin::{Asker, Request};
+use super::authentication::{AuthError, Identity};
 pub use super::client::{AccessMode, ClientKey, ClientRef, CoreId, SessionRef, SubType};
 use super::layout::{Member, Share};
 use super::name::TopicName;
@@ -470,6 +471,11 @@ pub enum ToTopics {
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum ToCore {
+    /// The outcome of verifying the credentials of one of its sessions.
+    Authenticated {
+        session: SessionRef,
+        outcome: Result<Identity, AuthError>,
+    },
     /// A question about a schema. Answered by [`ToTopics::SchemaDecided`] or [`ToSession::SchemaAnswer`].
     AskSchema(Box<Ask>),
     /// SCALABLE_TOPIC_SUBSCRIBE, to the core of the topic. Answered by [`ToSession::Shared`].

@@ -4,6 +4,7 @@
 //! out on sockets and disks, the simulator on imagined ones. It never waits, locks, reads a clock or draws a random number.
 
 pub mod admin;
+pub mod authentication;
 pub mod authorization;
 mod client;
 mod commit;
@@ -44,6 +45,7 @@ pub use self::message::{CoreId, Message, TerminateError, ToCore, ToSession, ToTo
 pub use self::metadata::Metadata;
 use self::name::TopicName;
 pub use self::output::OutBuf;
+use self::principal::PeerCertificate;
 use self::schema::registry::{self, Registry};
 use self::session::Sessions;
 pub use self::settings::{AutoTopicType, PublishPacing, ServiceAddress, Settings};
@@ -249,6 +251,10 @@ impl Engine {
     fn core_message(&mut self, message: ToCore, now: Now) {
         match message {
             ToCore::Admin { asker, request } => self.admin(asker, *request, now),
+            ToCore::Authenticated { session, outcome } => {
+                self.sessions
+                    .authenticated(&mut self.cx, session, outcome, now)
+            }
             ToCore::AskSchema(ask) => self.schemas.ask(&mut self.cx, *ask, now),
             ToCore::Join {
                 client,
@@ -301,7 +307,19 @@ impl CoreEngine for Engine {
     }
 
     fn accept(&mut self, peer: SocketAddr, local: SocketAddr, now: Now) -> ConnId {
-        self.sessions.accept(&mut self.cx, peer, local, now)
+        let conn = self.sessions.accept(&mut self.cx, peer, local, now);
+        if self.cx.settings.authentication_enabled {
+            self.sessions.require_authentication(conn, now);
+        }
+        conn
+    }
+
+    fn peer_certificate(&mut self, conn: ConnId, certificate: PeerCertificate) {
+        self.sessions.peer_certificate(conn, certificate);
+    }
+
+    fn is_authenticated(&mut self, conn: ConnId) -> bool {
+        self.sessions.is_authenticated(conn)
     }
 
     fn max_frame(&self) -> usize {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 pub struct Principal {
     /// The role that the peer's own credentials prove. Never empty.
     pub role: Arc<str>,
-    /// The role of the client behind a proxy. Present exactly if `role` is one of `proxyRoles`.
+    /// The role of the client behind a proxy. Present if authorization is on and `role` is one of `proxyRoles`.
     pub original: Option<Arc<str>>,
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::authentication::ProxyRoles;
 use super::listeners::Listeners;
 use super::metadata::{AutoCreation, ConsumerRates, Quotas, Rate, SubTypes};
 use super::schema::Strategy;
@@ -52,6 +53,14 @@ settings! {
     cluster_name: String = settings.cluster_name.clone(),
     /// Largest message, bytes.
     max_message_size: u32 = to_u32(settings.max_message_size),
+    /// Connections must authenticate.
+    authentication_enabled: bool = settings.authentication_enabled,
+    /// How long the answer to a challenge may take, milliseconds; 0 = expiry is not checked.
+    authentication_refresh_check_ms: u64 = settings.authentication_refresh_check_seconds.saturating_mul(1000),
+    /// The credentials that a proxy forwards are verified.
+    authenticate_original_auth_data: bool = settings.authenticate_original_auth_data,
+    /// Who may act for other clients.
+    proxy_roles: ProxyRoles = settings.into(),
     /// Between keep-alive checks, seconds; 0 = off.
     keep_alive_interval_seconds: u32 = to_u32(settings.keep_alive_interval_seconds),
     /// How long the holder of a contested name may take to answer a PING, milliseconds; 0 = the newcomer fails at once.

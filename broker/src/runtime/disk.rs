@@ -5,6 +5,7 @@
 
 use super::contract::{Now, Storage};
 use super::dynamic::Dynamic;
+use super::verifier::Verifier;
 use super::write_meter::WriteMeter;
 use crate::admin::WriteSample;
 use crate::config;
@@ -447,16 +448,18 @@ impl<W: Wal> ShardIo<W> {
 pub(super) struct Disk<W> {
     shards: Vec<ShardIo<W>>,
     meta: MetaEnd,
+    verifier: Option<Verifier>,
     events: Vec<WalEvent>,
     handed: Vec<FileWrite>,
     closed: bool,
 }
 
 impl<W: Wal> Disk<W> {
-    pub(super) fn new(shards: Vec<ShardIo<W>>, meta: MetaEnd) -> Self {
+    pub(super) fn new(shards: Vec<ShardIo<W>>, meta: MetaEnd, verifier: Option<Verifier>) -> Self {
         Self {
             shards,
             meta,
+            verifier,
             events: Vec::new(),
             handed: Vec::new(),
             closed: false,
@@ -475,6 +478,8 @@ impl<W: Wal> Disk<W> {
 
 impl<W: Wal + 'static> Storage<Engine> for Disk<W> {
     fn carry_out(&mut self, engine: &mut Engine, now: Now) -> bool {
+        let verifier = self.verifier.as_ref();
+        let verifying = verifier.is_some_and(|verifier| verifier.carry_out(engine, now));
         let effects = engine.effects();
         for (asker, answer) in effects.admin.drain(..) {
             asker.answer(answer);
@@ -486,7 +491,7 @@ impl<W: Wal + 'static> Storage<Engine> for Disk<W> {
             && effects.metadata.is_empty()
             && effects.metadata_reads.is_empty()
         {
-            return false;
+            return verifying;
         }
         let writes = std::mem::take(&mut effects.writes);
         let reads = std::mem::take(&mut effects.reads);

@@ -68,7 +68,7 @@ fn block(seq: u64) -> Block {
 fn disk() -> (Disk<MemoryWal>, MemoryWal, Engine) {
     let wal = MemoryWal::new(SHARD, EPOCH, MemoryOptions::default(), None);
     let (_, mut meta) = meta_ends(1);
-    let disk = Disk::new(vec![ShardIo::new(wal.clone())], meta.remove(0));
+    let disk = Disk::new(vec![ShardIo::new(wal.clone())], meta.remove(0), None);
     (disk, wal, engine())
 }
 

@@ -126,6 +126,9 @@ pub enum StartError {
         /// How many are needed.
         cores: u16,
     },
+    /// A provider cannot be set up.
+    #[error("authentication: {0}")]
+    Authentication(String),
     /// More cores than there are.
     #[error(
         "cores is {asked}, but this process may run on {allowed} CPUs only: ask for fewer, or widen the affinity mask or cpuset"

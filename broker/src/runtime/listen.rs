@@ -160,7 +160,7 @@ impl<M: Send + 'static> Acceptor<M> {
             post,
             connection_limits: Arc::default(),
             unauthenticated: Unauthenticated::new(settings, ceiling),
-            authentication: false,
+            authentication: settings.authentication_enabled,
             handshakes,
             complaint: Complaint::default(),
         }

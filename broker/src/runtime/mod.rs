@@ -28,6 +28,7 @@ mod shards;
 mod start;
 mod trickle;
 mod unauthenticated;
+mod verifier;
 mod volume;
 mod watchdog;
 mod web;

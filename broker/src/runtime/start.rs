@@ -15,6 +15,7 @@ use super::post::Post;
 use super::preflight;
 use super::rates::RateTable;
 use super::shards::{OpenShard, core_of, open_shards, reserve_ids};
+use super::verifier::Verifier;
 use super::volume::Volume;
 use super::web::Web;
 use crate::admin;
@@ -73,6 +74,7 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
     let settings = dynamic.settings();
     let settings = settings.as_ref();
     let post: Arc<Post<Message>> = Arc::new(Post::new(cores));
+    let verifier = Verifier::start(settings, &post)?;
     let mut shards = open_shards(settings, &data, &epochs, used, reactor, &post)?;
     reserve_ids(&mut meta, &mut shards)
         .map_err(|cause| StartError::metadata(data.path(), &cause))?;
@@ -102,7 +104,7 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
     let meta = Arc::downgrade(&shared);
     // From here on the cores keep it open.
     drop(shared);
-    let parts = parts(&dynamic, &data, ends, metadata, service, shards, &post);
+    let parts = parts(&dynamic, &data, ends, metadata, service, shards, &verifier);
     let cluster = Cluster::start(&common, Arc::clone(&post), parts)?;
 
     let ready = Arc::new(AtomicBool::new(false));
@@ -110,6 +112,7 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
         ready: Arc::clone(&ready),
         post: Arc::clone(&post),
         figures: cluster.figures.clone(),
+        authenticator: verifier.map(|verifier| verifier.authenticator),
         intake,
         dynamic: Arc::clone(&dynamic),
         meta,
@@ -126,6 +129,7 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
         }
     };
     ready.store(true, Ordering::Release);
+    crate::authentication::warn_if_open(settings, &addresses);
     announce(&addresses);
     tracing::info!(
         cores,
@@ -368,9 +372,9 @@ fn parts(
     metadata: Metadata,
     service: ServiceAddress,
     shards: Vec<OpenShard>,
-    post: &Arc<Post<Message>>,
+    verifier: &Option<Verifier>,
 ) -> Vec<impl FnOnce() -> (Engine, Disk<FileWal>) + Send + 'static> {
-    let cores = post.cores();
+    let cores = u16::try_from(ends.len()).unwrap_or(u16::MAX);
     let shared = dynamic.engine();
     let mut hosted: Vec<Vec<OpenShard>> = (0..cores).map(|_| Vec::new()).collect();
     for shard in shards {
@@ -395,7 +399,7 @@ fn parts(
                 log_budget,
                 rates: Arc::clone(&rates) as Arc<dyn SharedRates>,
             };
-            let metadata = metadata.clone();
+            let (metadata, verifier) = (metadata.clone(), verifier.clone());
             move || {
                 let (mut io, mut shards) = (Vec::new(), Vec::new());
                 for (wal, shard, state) in hosted {
@@ -403,7 +407,7 @@ fn parts(
                     io.push(ShardIo::new(wal));
                 }
                 let engine = Engine::new(config, shards, metadata);
-                (engine, Disk::new(io, meta))
+                (engine, Disk::new(io, meta, verifier))
             }
         })
         .collect()

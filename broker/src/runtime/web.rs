@@ -7,6 +7,7 @@ use super::memory::Intake;
 use super::post::Post;
 use super::unauthenticated::Unauthenticated;
 use crate::admin::{Broker, Configuration, CoreSample, MemorySample, Place, Sample};
+use crate::authentication::Authenticator;
 use crate::engine::admin::{Asker, Request};
 use crate::engine::message::CoreId;
 use crate::engine::{Message, ToCore};
@@ -21,6 +22,7 @@ pub(super) struct Web {
     pub(super) ready: Arc<AtomicBool>,
     pub(super) post: Arc<Post<Message>>,
     pub(super) figures: Vec<Arc<Mutex<Figures>>>,
+    pub(super) authenticator: Option<Arc<Authenticator>>,
     pub(super) intake: Arc<Intake>,
     pub(super) dynamic: Arc<Dynamic>,
     /// Weak: the store closes with the last core, not with a connection of HTTP.
@@ -62,6 +64,10 @@ impl Broker for Web {
 
     fn configuration(&self) -> Configuration {
         self.dynamic.configuration()
+    }
+
+    fn authenticator(&self) -> Option<&Authenticator> {
+        self.authenticator.as_deref()
     }
 
     fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>) {

@@ -158,6 +158,11 @@ impl DataDir {
         Ok(())
     }
 
+    /// Whether a broker has made `path` its data directory.
+    pub fn exists(path: &Path) -> bool {
+        path.join(FORMAT).exists()
+    }
+
     /// The directory.
     pub fn path(&self) -> &Path {
         &self.path

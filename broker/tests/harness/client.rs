@@ -22,6 +22,19 @@ pub mod say {
         connect_as("test")
     }
 
+    /// CONNECT with a token, of a client that answers challenges.
+    pub fn connect_with(token: &str) -> BaseCommand {
+        let mut command = connect();
+        let connect = command.connect.as_mut().unwrap();
+        connect.auth_method_name = Some("token".to_owned());
+        connect.auth_data = Some(token.to_owned().into());
+        connect
+            .feature_flags
+            .get_or_insert_default()
+            .supports_auth_refresh = Some(true);
+        command
+    }
+
     pub fn connect_as(client_version: &str) -> BaseCommand {
         let connect = proto::CommandConnect {
             client_version: client_version.into(),
@@ -354,6 +367,15 @@ pub struct Client {
 }
 
 impl Client {
+    /// A connection that has said nothing yet.
+    pub fn open(world: &mut World, core: CoreId) -> Client {
+        Client {
+            peer: world.open(core),
+            next_request: 1,
+            inbox: Vec::new(),
+        }
+    }
+
     /// Connects to a core and shakes hands.
     pub fn connect(world: &mut World, core: CoreId) -> Client {
         Client::connect_as(world, core, "test")
@@ -361,11 +383,7 @@ impl Client {
 
     /// A connection of a client that says it is this one.
     pub fn connect_as(world: &mut World, core: CoreId, version: &str) -> Client {
-        let mut client = Client {
-            peer: world.open(core),
-            next_request: 1,
-            inbox: Vec::new(),
-        };
+        let mut client = Client::open(world, core);
         client.say(world, &say::connect_as(version));
         world.run_until_idle();
         client.expect(world, Type::Connected);

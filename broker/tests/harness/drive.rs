@@ -297,6 +297,10 @@ impl World {
                 self.mail[usize::from(index * self.config.cores) + to].push_back(batch);
             }
         }
+        self.authentications.extend(effects.authentications);
+        if !self.verifier_paused {
+            self.verify_credentials();
+        }
         self.terminated.extend(effects.terminated);
         for (asker, answer) in effects.admin {
             asker.answer(answer);

@@ -13,6 +13,7 @@
     clippy::indexing_slicing
 )]
 
+mod authentication;
 pub mod client;
 mod drive;
 
@@ -258,6 +259,9 @@ pub struct World {
     pub struck: u64,
     /// No write ends while this is set.
     pub disk_paused: bool,
+    /// Credentials that wait to be verified, and whether they keep waiting.
+    pub authentications: Vec<vela_broker::engine::authentication::AuthRequest>,
+    pub verifier_paused: bool,
     /// Steps done.
     pub step_count: u64,
     /// Segments dropped.
@@ -303,6 +307,8 @@ impl World {
             chances: 0,
             struck: 0,
             disk_paused: false,
+            authentications: Vec::new(),
+            verifier_paused: false,
             step_count: 0,
             dropped_segments: 0,
             checkpoints_done: 0,

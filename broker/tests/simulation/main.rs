@@ -13,6 +13,7 @@ mod harness;
 
 mod access;
 mod actor;
+mod authentication;
 mod bounds;
 mod brittle;
 mod cleaning;

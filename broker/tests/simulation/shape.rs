@@ -22,7 +22,6 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("broker/src/admin/stats/mod.rs topic", 124),
     ("broker/src/engine/schema/avro/mod.rs canonical", 86),
     ("broker/src/engine/session/events.rs client_event", 78),
-    ("broker/src/engine/session/messages.rs message", 72),
     (
         "broker/src/engine/topic/admin/subscriptions.rs subscription",
         83,

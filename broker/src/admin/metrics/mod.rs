@@ -47,6 +47,9 @@ pub(super) async fn scrape(State(shared): State<Shared>) -> Answer {
     let sample = shared.broker.sample();
     let stalled: Vec<bool> = sample.cores.iter().map(|core| core.stalled).collect();
     let (rows, missing) = shared.rows(exposed, &stalled).await;
+    with_local_recorder(&shared.metrics.recorder, || {
+        crate::authentication::record_metrics(shared.broker.authenticator())
+    });
     let mut head = shared.metrics.render(&sample, missing);
     // Writing to a String does not fail.
     let _ = histograms::write(&mut head, &sample.cores);

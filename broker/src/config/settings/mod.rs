@@ -2,6 +2,8 @@
 //! it, so that all of them make one flat [`Settings`].
 
 #[macro_use]
+mod authentication;
+#[macro_use]
 mod authorization;
 #[macro_use]
 mod machine;
@@ -76,6 +78,7 @@ macro_rules! settings {
 settings! {[
     network
     tls
+    authentication
     topics
     subscriptions
     authorization

@@ -23,10 +23,10 @@ impl Session {
         let Ok(command) = decode_command(frame.command()) else {
             return self.protocol_error(cx);
         };
-        if self.stage == Stage::Start {
+        if self.stage != Stage::Connected {
             return match (kind, command.connect) {
                 (Type::Connect, Some(connect)) => self.connect(cx, &connect),
-                (Type::AuthResponse, _) => self.unexpected_auth(cx, command.auth_response),
+                (Type::AuthResponse, _) => self.auth_response(cx, command.auth_response),
                 _ => self.protocol_error(cx),
             };
         }
@@ -56,7 +56,7 @@ impl Session {
                     self.redeliver(cx, &redeliver);
                 }
             }
-            Type::AuthResponse => self.unexpected_auth(cx, command.auth_response),
+            Type::AuthResponse => self.auth_response(cx, command.auth_response),
             _ => self.question(cx, kind, command, now),
         }
     }
@@ -173,6 +173,11 @@ impl Session {
         self.version = connect.protocol_version.unwrap_or(0).min(PROTOCOL_VERSION);
         self.client_version = super::peers::short(&connect.client_version);
         self.brittle = super::peers::is_brittle(connect);
+        self.authenticate(cx, connect);
+    }
+
+    /// Ends the handshake.
+    pub(super) fn connected(&mut self, cx: &mut Context) {
         self.stage = Stage::Connected;
         self.follow_pending_bytes(cx, cx.bytes_held);
         let watchers = cx.settings.enable_broker_topic_list_watcher
@@ -198,20 +203,6 @@ impl Session {
             ..reply::base(Type::Connected)
         };
         self.send(cx, &connected);
-    }
-
-    /// No authentication round is running, so nobody can answer one. An answer without credentials is not one either.
-    fn unexpected_auth(&mut self, cx: &mut Context, answer: Option<proto::CommandAuthResponse>) {
-        let credentials = answer.and_then(|answer| answer.response);
-        if credentials.is_some_and(|c| c.auth_method_name.is_some() && c.auth_data.is_some()) {
-            self.send_error(
-                cx,
-                reply::NO_REQUEST,
-                ServerError::AuthenticationError,
-                "No authentication is in progress on this connection",
-            );
-        }
-        self.protocol_error(cx);
     }
 
     fn redeliver(

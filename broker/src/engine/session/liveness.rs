@@ -142,7 +142,7 @@ impl Session {
         }
         self.closed_by_broker
             .retain(|_, closed| closed.until > now.ms);
-        if self.stage == Stage::Start || (self.liveness.pinged && !self.is_unread()) {
+        if self.stage != Stage::Connected || (self.liveness.pinged && !self.is_unread()) {
             self.close(cx);
             return None;
         }
@@ -203,7 +203,7 @@ impl Sessions {
         self.timers.first()
     }
 
-    /// What sessions have set times for: probes, the keep-alive, pauses, watchers.
+    /// What sessions have set times for: probes, the keep-alive, pauses, watchers, authentication.
     pub(in crate::engine) fn run_timers(&mut self, cx: &mut Context, now: Now) {
         let interval = u64::from(cx.settings.keep_alive_interval_seconds) * 1000;
         while let Some((slot, generation)) = self.timers.pop(now.ms) {
@@ -215,11 +215,12 @@ impl Sessions {
             }
             let watchers = session.tell_watchers(cx, now);
             session.judge_probes(cx, now);
+            let credentials = session.check_authentication(cx, now);
             let next = match interval {
                 0 => None,
                 interval => session.keep_alive(cx, interval, now),
             };
-            for due in watchers.into_iter().chain(next) {
+            for due in watchers.into_iter().chain(next).chain(credentials) {
                 self.timers.set(due, slot, generation);
             }
         }

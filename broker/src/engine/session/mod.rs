@@ -4,6 +4,7 @@
 //! answer that is not there yet comes later as a message. What it must not do is confuse two holders of one producer or consumer id, so a frame
 //! that names an id whose close is still running is held, and with it everything behind it, until the close is done.
 
+mod authentication;
 mod clients;
 mod commands;
 mod events;
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use vela_codec::{Frame, encode, hot};
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
+use self::authentication::Authentication;
 use self::layouts::Layouts;
 use self::listing::{Listing, Watchers};
 use self::liveness::Liveness;
@@ -55,6 +57,8 @@ enum Stage {
     Start,
     /// CONNECTED was sent.
     Connected,
+    /// Between the two: the credentials of CONNECT are being verified, and frames wait.
+    Authenticating,
     /// Closing; nothing that arrives counts any more.
     Closing,
 }
@@ -136,6 +140,8 @@ pub(super) struct Session {
     peer: SocketAddr,
     local: SocketAddr,
     stage: Stage,
+    /// `None` where authentication is off.
+    authentication: Option<Box<Authentication>>,
     version: i32,
     /// What the client says it is, for statistics.
     client_version: String,
@@ -311,6 +317,7 @@ impl Sessions {
             peer,
             local,
             stage: Stage::Start,
+            authentication: None,
             version: 0,
             client_version: String::new(),
             brittle: false,
@@ -378,6 +385,9 @@ impl Sessions {
         };
         cx.turn_units = cx.turn_units.saturating_sub(turns::cost(kind));
         match (session.stage, kind) {
+            (Stage::Start, Type::Ping | Type::Pong) if session.pings_too_often() => {
+                session.protocol_error(cx)
+            }
             (Stage::Closing, _) | (_, Type::Pong) => {}
             (_, Type::Ping) => {
                 session.out.encode(encode::pong);

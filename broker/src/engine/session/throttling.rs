@@ -65,6 +65,12 @@ pub(in crate::engine) fn may_hide_life(frames: &VecDeque<Frame>) -> bool {
     !frames.iter().all(is_send)
 }
 
+impl Stage {
+    fn takes_frames(self) -> bool {
+        matches!(self, Stage::Start | Stage::Connected)
+    }
+}
+
 impl Session {
     /// Is a question open that the next frames wait for?
     fn awaits_answer(&self) -> bool {
@@ -73,7 +79,7 @@ impl Session {
 
     /// Does the session take the next frame?
     pub(super) fn wants_frames(&self, pacing: PublishPacing) -> bool {
-        self.stage != Stage::Closing
+        self.stage.takes_frames()
             && self.holds.frame.is_none()
             && !self.awaits_answer()
             && (pacing == PublishPacing::Read || self.holds.throttle.may_deliver())
@@ -102,7 +108,7 @@ impl Session {
 
     /// May its socket be read?
     pub(super) fn read_rule(&self) -> ReadRule {
-        if self.stage == Stage::Closing || self.holds.frame.is_some() || self.awaits_answer() {
+        if !self.stage.takes_frames() || self.holds.frame.is_some() || self.awaits_answer() {
             ReadRule::Stop
         } else if self.holds.throttle.may_read() {
             ReadRule::Read
@@ -295,7 +301,7 @@ impl Sessions {
         for slot in &mut self.slots {
             // The handshake is done in any case; CONNECT takes the hold over.
             if let Some(session) = slot.session.as_deref_mut()
-                && session.stage != Stage::Start
+                && !matches!(session.stage, Stage::Start | Stage::Authenticating)
             {
                 session.follow_pending_bytes(cx, held);
             }

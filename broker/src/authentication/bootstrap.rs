@@ -1,0 +1,100 @@
+//! `authenticationBootstrap`: a broker that is protected from its first start, without anything to prepare.
+//!
+//! The folder `auth` of the data directory holds a key and a super user's token. Its presence records that the broker
+//! is protected. A data directory that has served without it stays open, so that an upgrade locks no client out.
+
+use super::keys::{self, SigningKey};
+use super::source::write_private;
+use crate::config::{DEFINITIONS, Effective, Source};
+use crate::store::lock::DataDir;
+use jsonwebtoken::Algorithm;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+/// The folder in the data directory.
+pub const FOLDER: &str = "auth";
+/// The role of the token.
+const ADMIN: &str = "admin";
+
+/// Makes key and token if they are due, and fills in the settings that the operator has left at their defaults.
+///
+/// # Errors
+/// A text for the operator if the files cannot be made.
+pub fn apply(effective: &mut Effective) -> Result<(), String> {
+    let Effective { settings, sources } = effective;
+    let unset = |name: &str| {
+        let mut all = DEFINITIONS.iter().zip(sources.iter());
+        all.find_map(|(each, source)| {
+            (each.name == name && *source == Source::Default).then_some(each)
+        })
+    };
+    let data = Path::new(&settings.data_dir);
+    let folder = data.join(FOLDER);
+    let wanted = match unset("authenticationEnabled") {
+        Some(_) => !matches!(folder.try_exists(), Ok(false)) || !DataDir::exists(data),
+        None => settings.authentication_enabled && settings.authentication_providers.0.is_empty(),
+    };
+    if !settings.authentication_bootstrap || !wanted {
+        return Ok(());
+    }
+    let fail = |error| {
+        format!(
+            "authenticationBootstrap cannot write to {}: {error}",
+            folder.display()
+        )
+    };
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&folder)
+        .map_err(fail)?;
+    if settings
+        .token_secret_key
+        .expose()
+        .or(settings.token_public_key.expose())
+        .is_none()
+    {
+        let key = key_and_token(&folder).map_err(fail)?;
+        settings.token_secret_key = format!("file://{}", key.display()).into();
+    }
+    for (name, value) in [
+        ("authenticationEnabled", "true"),
+        ("authenticationProviders", "token"),
+        ("authorizationEnabled", "true"),
+        ("superUserRoles", ADMIN),
+    ] {
+        if unset(name).is_some_and(|definition| !definition.set(settings, value)) {
+            return Err(format!(
+                "authenticationBootstrap cannot set {name} to {value}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The path of the key. The key appears last and whole, so a start that was cut short is repeated by the next.
+fn key_and_token(folder: &Path) -> io::Result<PathBuf> {
+    let [key, draft, token] =
+        ["secret.key", "secret.key.new", "admin.token"].map(|name| folder.join(name));
+    // The data directory is not locked yet.
+    let handle = File::open(folder)?;
+    handle.lock()?;
+    if !key.try_exists()? {
+        for stale in [&draft, &token].into_iter().filter(|path| path.exists()) {
+            fs::remove_file(stale)?;
+        }
+        let secret = keys::generate_secret(Algorithm::HS256).map_err(io::Error::other)?;
+        write_private(&draft, &secret)?;
+        let signed = SigningKey::Secret(secret).sign(None, &serde_json::json!({ "sub": ADMIN }));
+        write_private(&token, signed.map_err(io::Error::other)?.as_bytes())?;
+        fs::rename(&draft, &key)?;
+        handle.sync_all()?;
+        tracing::info!(
+            "authentication is on: a token of the role {ADMIN} is in {}",
+            token.display()
+        );
+    }
+    std::path::absolute(key)
+}

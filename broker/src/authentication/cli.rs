@@ -1,0 +1,251 @@
+//! `vela tokens`: keys and tokens, with the subcommands and flags of `pulsar tokens`.
+
+use super::jwt::Claims;
+use super::keys::{self, SigningKey, VerifyingKey};
+use super::{identity, source, wall_ms};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use clap::{Args, Parser, Subcommand};
+use jsonwebtoken::Algorithm;
+use serde_json::{Map, Value, json};
+use std::ffi::OsString;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// Make and check keys and tokens for token authentication
+#[derive(Parser)]
+#[command(name = "tokens", bin_name = "vela tokens")]
+struct Tokens {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Subcommand)]
+enum Action {
+    /// Make a key for tokenSecretKey
+    CreateSecretKey {
+        /// HS256, HS384 or HS512
+        #[arg(short = 'a', long, default_value = "HS256")]
+        signature_algorithm: Algorithm,
+        /// A new file to write it to, instead of standard output
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<PathBuf>,
+        /// Write it in base64
+        #[arg(short, long)]
+        base64: bool,
+    },
+    /// Make a private key, and a public key for tokenPublicKey
+    CreateKeyPair {
+        /// ES256 or ES384
+        #[arg(short = 'a', long, default_value = "ES256")]
+        signature_algorithm: Algorithm,
+        /// A new file for the private key
+        #[arg(long, value_name = "FILE")]
+        output_private_key: PathBuf,
+        /// A new file for the public key
+        #[arg(long, value_name = "FILE")]
+        output_public_key: PathBuf,
+    },
+    /// Make a token
+    Create(Create),
+    /// Print the header and the claims of a token, without verifying it
+    Show(Input),
+    /// Verify a token and print its claims
+    Validate(Validate),
+}
+
+#[derive(Args)]
+struct Create {
+    /// The role
+    #[arg(short, long, value_name = "ROLE")]
+    subject: String,
+    /// How long it is valid: seconds, or a time such as 30m, 12h, 7d, 1y. Without it the token never expires
+    #[arg(short, long, value_name = "TIME", value_parser = seconds)]
+    expiry_time: Option<u64>,
+    /// The secret key: file:///PATH or data:;base64,DATA
+    #[arg(long, value_name = "KEY", conflicts_with = "private_key")]
+    secret_key: Option<String>,
+    /// Or the private key, in the same forms
+    #[arg(long, value_name = "KEY")]
+    private_key: Option<String>,
+    /// By default the key decides
+    #[arg(short = 'a', long)]
+    signature_algorithm: Option<Algorithm>,
+}
+
+#[derive(Args)]
+struct Validate {
+    #[command(flatten)]
+    input: Input,
+    /// The secret key: file:///PATH or data:;base64,DATA
+    #[arg(long, value_name = "KEY", conflicts_with = "public_key")]
+    secret_key: Option<String>,
+    /// Or the public key, in the same forms
+    #[arg(long, value_name = "KEY")]
+    public_key: Option<String>,
+    /// Accept only algorithms of this one's family
+    #[arg(short = 'a', long)]
+    signature_algorithm: Option<Algorithm>,
+}
+
+#[derive(Args)]
+struct Input {
+    /// The token
+    #[arg(env = "TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// Read it from standard input
+    #[arg(short = 'i', long)]
+    stdin: bool,
+    /// Read it from a file
+    #[arg(short = 'f', long, value_name = "FILE")]
+    token_file: Option<String>,
+}
+
+/// Runs `vela tokens` with the arguments that follow it.
+pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    // Pulsar has short flags of two letters, which clap has not.
+    let mut pair_flag = "--private-key";
+    let arguments = arguments
+        .enumerate()
+        .map(|(at, argument)| match argument.to_str() {
+            Some("validate") if at == 0 => {
+                pair_flag = "--public-key";
+                argument
+            }
+            Some("-sk") => "--secret-key".into(),
+            Some("-pk") => pair_flag.into(),
+            _ => argument,
+        });
+    let tokens = Tokens::parse_from(std::iter::once("tokens".into()).chain(arguments));
+    let print = |bytes: Vec<u8>| {
+        let written = io::stdout()
+            .write_all(&bytes)
+            .and_then(|()| io::stdout().flush());
+        written.map_err(|error| format!("cannot write to standard output: {error}"))
+    };
+    match tokens.action.run().and_then(print) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("vela tokens: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+impl Action {
+    /// Returns what goes to standard output.
+    fn run(self) -> Result<Vec<u8>, String> {
+        let line = match self {
+            Self::CreateSecretKey {
+                signature_algorithm,
+                output,
+                base64,
+            } => {
+                let key = keys::generate_secret(signature_algorithm)?;
+                let key = if base64 {
+                    BASE64_STANDARD.encode(key).into()
+                } else {
+                    key
+                };
+                return match output {
+                    Some(path) => write(&path, &key).map(|()| Vec::new()),
+                    None => Ok(key),
+                };
+            }
+            Self::CreateKeyPair {
+                signature_algorithm,
+                output_private_key,
+                output_public_key,
+            } => {
+                let (private, public) = keys::generate_pair(signature_algorithm)?;
+                write(&output_private_key, &private)?;
+                return write(&output_public_key, &public)
+                    .map(|()| Vec::new())
+                    .inspect_err(|_| {
+                        // Half a pair is of no use, and would stand in the way of the next attempt.
+                        let _ = std::fs::remove_file(&output_private_key);
+                    });
+            }
+            Self::Create(create) => create.token()?,
+            Self::Show(input) => {
+                let token = jsonwebtoken::dangerous::insecure_decode::<Value>(input.read()?);
+                let token = token.map_err(|error| format!("it is no JSON Web Token: {error}"))?;
+                format!("{}\n---\n{}", json!(token.header), token.claims)
+            }
+            Self::Validate(validate) => validate.claims()?.to_string(),
+        };
+        Ok(format!("{line}\n").into())
+    }
+}
+
+impl Create {
+    fn token(self) -> Result<String, String> {
+        let key = match (self.secret_key, self.private_key) {
+            (Some(key), _) => SigningKey::Secret(read_key(&key)?),
+            (_, Some(key)) => SigningKey::Private(read_key(&key)?),
+            _ => return Err("name the key with --secret-key or --private-key".to_owned()),
+        };
+        identity(&self.subject, None)
+            .map_err(|_| "a role has 1 to 1024 bytes and no control characters")?;
+        let mut claims = Map::from_iter([("sub".to_owned(), self.subject.into())]);
+        if let Some(seconds) = self.expiry_time {
+            claims.insert(
+                "exp".to_owned(),
+                seconds.saturating_add(wall_ms() / 1000).into(),
+            );
+        }
+        key.sign(self.signature_algorithm, &claims.into())
+    }
+}
+
+impl Validate {
+    fn claims(self) -> Result<Value, String> {
+        let mut key = match (self.secret_key, self.public_key) {
+            (Some(key), _) => VerifyingKey::secret(&read_key(&key)?)?,
+            (_, Some(key)) => VerifyingKey::public(&read_key(&key)?)?,
+            _ => return Err("name the key with --secret-key or --public-key".to_owned()),
+        };
+        if let Some(wanted) = self.signature_algorithm {
+            key.algorithms
+                .retain(|each| each.family() == wanted.family());
+        }
+        let claims = Claims::verify(&self.input.read()?, &key, wall_ms(), 0);
+        claims
+            .map(|claims| claims.all.into())
+            .map_err(|failure| format!("the token is not valid: {failure:?}"))
+    }
+}
+
+impl Input {
+    fn read(self) -> Result<Vec<u8>, String> {
+        let mut bytes = Vec::new();
+        if self.stdin {
+            let read = io::stdin().take(source::SOURCE_MAX).read_to_end(&mut bytes);
+            read.map_err(|error| format!("cannot read standard input: {error}"))?;
+        } else if let Some(path) = self.token_file {
+            bytes = source::read_file(&path)?;
+        } else {
+            bytes = self
+                .token
+                .ok_or("give the token as an argument, or with --stdin or --token-file")?
+                .into();
+        }
+        Ok(vela_input::text(bytes)?.trim().into())
+    }
+}
+
+fn read_key(value: &str) -> Result<Vec<u8>, String> {
+    source::read(value).map_err(|cause| format!("the key: {cause}"))
+}
+
+fn write(path: &Path, key: &[u8]) -> Result<(), String> {
+    source::write_private(path, key)
+        .map_err(|error| format!("cannot create {}: {error}", path.display()))
+}
+
+/// In lower case: Pulsar reads `10M` as minutes, humantime as months.
+fn seconds(text: &str) -> Result<u64, humantime::DurationError> {
+    let with_unit = |_| humantime::parse_duration(&text.to_lowercase()).map(|time| time.as_secs());
+    text.parse().or_else(with_unit)
+}

@@ -1,0 +1,82 @@
+//! The claims of a JSON Web Token (RFC 7519), as the token and OpenID providers read them.
+
+use super::keys::VerifyingKey;
+use super::{Failure, crypto};
+use jsonwebtoken::Validation;
+use jsonwebtoken::errors::ErrorKind;
+use serde_json::{Map, Value};
+
+/// The claims of a token whose signature is valid, and that is valid now.
+pub(super) struct Claims {
+    pub(super) all: Map<String, Value>,
+    /// From when on it is refused, leeway included; milliseconds since the Unix epoch.
+    pub(super) expires_ms: Option<u64>,
+}
+
+impl Claims {
+    pub(super) fn verify(
+        token: &[u8],
+        key: &VerifyingKey,
+        now_ms: u64,
+        leeway_ms: u64,
+    ) -> Result<Self, Failure> {
+        crypto::install();
+        // Times are compared below: sessions need the very moment from which a token is refused.
+        let mut validation = Validation::default();
+        validation.algorithms.clone_from(&key.algorithms);
+        validation.required_spec_claims.clear();
+        (validation.validate_exp, validation.validate_aud) = (false, false);
+        let decoded = jsonwebtoken::decode(token, &key.key, &validation).map_err(|error| {
+            match error.kind() {
+                ErrorKind::InvalidSignature => Failure::WrongSignature,
+                ErrorKind::InvalidAlgorithm => Failure::WrongAlgorithm,
+                _ => Failure::Malformed,
+            }
+        })?;
+        let all: Map<String, Value> = decoded.claims;
+        let time_ms = |name| match all.get(name).map(Value::as_f64) {
+            None => Ok(None),
+            Some(None) => Err(Failure::Malformed),
+            // The conversion saturates at both ends.
+            Some(Some(seconds)) => Ok(Some((seconds * 1000.0) as u64)),
+        };
+        let expires_ms = time_ms("exp")?.map(|at| at.saturating_add(leeway_ms));
+        if expires_ms.is_some_and(|at| at <= now_ms) {
+            return Err(Failure::Expired);
+        }
+        if time_ms("nbf")?.is_some_and(|at| at.saturating_sub(leeway_ms) > now_ms) {
+            return Err(Failure::NotYetValid);
+        }
+        Ok(Self { all, expires_ms })
+    }
+
+    /// A claim that is one value or a list of them.
+    fn values(&self, claim: &str) -> &[Value] {
+        match self.all.get(claim) {
+            Some(Value::Array(values)) => values,
+            Some(value) => std::slice::from_ref(value),
+            None => &[],
+        }
+    }
+
+    pub(super) fn require_audience(&self, claim: &str, allowed: &[String]) -> Result<(), Failure> {
+        let is_allowed = |value: &Value| allowed.iter().any(|each| value == each);
+        match self.values(claim).iter().any(is_allowed) {
+            true => Ok(()),
+            false => Err(Failure::WrongAudience),
+        }
+    }
+
+    /// The role is the claim's text, or the first of a list. `sub` cannot be a list.
+    pub(super) fn role(&self, claim: &str) -> Result<&str, Failure> {
+        if self
+            .all
+            .get("sub")
+            .is_some_and(|subject| !subject.is_string())
+        {
+            return Err(Failure::Malformed);
+        }
+        let first = self.values(claim).first().ok_or(Failure::MissingClaim)?;
+        first.as_str().ok_or(Failure::InvalidRole)
+    }
+}

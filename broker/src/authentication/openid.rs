@@ -1,0 +1,66 @@
+//! The OpenID Connect provider: tokens of configured issuers, verified with the keys that those publish.
+
+use super::issuer::Issuer;
+use super::jwt::Claims;
+use super::{Failure, Identity, identity, wall_ms};
+use crate::config::Settings;
+use serde_json::Value;
+use std::sync::Arc;
+
+pub(super) struct OpenId {
+    issuers: Vec<Arc<Issuer>>,
+    audiences: Vec<String>,
+    role_claim: String,
+    leeway_ms: u64,
+}
+
+impl OpenId {
+    pub(super) fn new(settings: &Settings) -> Result<Self, String> {
+        let urls = settings.open_id_allowed_token_issuers.0.clone();
+        let audiences = settings.open_id_allowed_audiences.0.clone();
+        if urls.is_empty() || audiences.is_empty() {
+            return Err(
+                "the OpenID provider needs openIDAllowedTokenIssuers and openIDAllowedAudiences"
+                    .to_owned(),
+            );
+        }
+        let issuers = urls
+            .into_iter()
+            .map(|url| Issuer::new(url, settings).map(Arc::new));
+        Ok(Self {
+            issuers: issuers.collect::<Result<_, _>>()?,
+            audiences,
+            role_claim: settings.open_id_role_claim.clone(),
+            leeway_ms: settings
+                .open_id_accepted_time_leeway_seconds
+                .saturating_mul(1000),
+        })
+    }
+
+    pub(super) async fn verify(&self, token: &[u8]) -> Result<Identity, Failure> {
+        let (issuer, key_id) = self.signer(token)?;
+        let key = issuer.key(key_id.as_deref()).await?;
+        let claims = Claims::verify(token, &key, wall_ms(), self.leeway_ms)?;
+        if !["sub", "iat", "exp"]
+            .iter()
+            .all(|name| claims.all.contains_key(*name))
+        {
+            return Err(Failure::MissingClaim);
+        }
+        claims.require_audience("aud", &self.audiences)?;
+        identity(claims.role(&self.role_claim)?, claims.expires_ms)
+    }
+
+    /// The issuer and key id that an unverified token names. It only selects among the configured issuers: no URL
+    /// of a token is ever fetched.
+    fn signer(&self, token: &[u8]) -> Result<(&Arc<Issuer>, Option<String>), Failure> {
+        let unverified = jsonwebtoken::dangerous::insecure_decode::<Value>(token)
+            .map_err(|_| Failure::Malformed)?;
+        let named = unverified.claims.get("iss").and_then(Value::as_str);
+        let issuer = self
+            .issuers
+            .iter()
+            .find(|issuer| named == Some(&issuer.url));
+        Ok((issuer.ok_or(Failure::UnknownIssuer)?, unverified.header.kid))
+    }
+}

@@ -1,0 +1,106 @@
+//! Why authentication fails, and how the operator hears of it. Labels and log lines are made of constants and the
+//! peer's address, never of what a client sent.
+
+use super::lock;
+use metrics::{counter, describe_counter};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// A provider and its method.
+type Names = (&'static str, &'static str);
+
+/// For failures that no provider has seen.
+pub(super) const NO_PROVIDER: Names = ("none", "none");
+/// Time between two warnings about failures, at the least. Those in between are logged at debug level.
+const WARN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why credentials were not accepted. The variants' names are the values of the metric's `reason` label.
+#[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
+pub(super) enum Failure {
+    NoCredentials,
+    Malformed,
+    WrongAlgorithm,
+    WrongSignature,
+    Expired,
+    NotYetValid,
+    WrongAudience,
+    MissingClaim,
+    InvalidRole,
+    UnknownIssuer,
+    UnknownKey,
+    WrongPassword,
+    IssuerUnavailable,
+    Overloaded,
+    TimedOut,
+}
+
+impl Failure {
+    /// Whether it says nothing about the credentials.
+    pub(super) fn is_temporary(self) -> bool {
+        matches!(
+            self,
+            Self::IssuerUnavailable | Self::Overloaded | Self::TimedOut
+        )
+    }
+}
+
+/// Counts since the start.
+#[derive(Default)]
+pub(super) struct Outcomes {
+    successes: Mutex<BTreeMap<Names, u64>>,
+    failures: Mutex<BTreeMap<(Names, Failure), u64>>,
+    overloads: AtomicU64,
+    warned: Mutex<Option<Instant>>,
+}
+
+impl Outcomes {
+    pub(super) fn success(&self, provider: Names) {
+        *lock(&self.successes).entry(provider).or_default() += 1;
+    }
+
+    pub(super) fn overload(&self) {
+        self.overloads.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// One attempt has failed with each of these providers.
+    pub(super) fn failure(&self, failures: &[(Names, Failure)], peer: IpAddr) {
+        let mut reasons = Vec::new();
+        for key @ ((provider, _), failure) in failures {
+            *lock(&self.failures).entry(*key).or_default() += 1;
+            reasons.push(format!("{failure:?} (provider: {provider})"));
+        }
+        let reasons = reasons.join(", ");
+        let mut warned = lock(&self.warned);
+        if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+            *warned = Some(Instant::now());
+            tracing::warn!(%peer, "authentication failed: {reasons}");
+        } else {
+            tracing::debug!(%peer, "authentication failed: {reasons}");
+        }
+    }
+
+    /// Hands the counts to the current recorder.
+    pub(super) fn record(&self) {
+        const SUCCESSES: &str = "pulsar_authentication_success_total";
+        const FAILURES: &str = "pulsar_authentication_failures_total";
+        describe_counter!(SUCCESSES, "Credentials accepted, by provider");
+        describe_counter!(FAILURES, "Credentials not accepted, by provider and reason");
+        for (&(provider, method), &count) in lock(&self.successes).iter() {
+            counter!(SUCCESSES, "provider_name" => provider, "auth_method" => method)
+                .absolute(count);
+        }
+        let mut failures = lock(&self.failures).clone();
+        failures.insert(
+            (NO_PROVIDER, Failure::Overloaded),
+            self.overloads.load(Ordering::Relaxed),
+        );
+        for (((provider, method), failure), count) in failures {
+            let reason = format!("{failure:?}");
+            counter!(FAILURES, "provider_name" => provider, "auth_method" => method, "reason" => reason)
+                .absolute(count);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The forms in which Pulsar takes a key or a password file. Errors never repeat a value that could be the secret.
+
+use base64::Engine as _;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// Largest key, key set, discovery document or password file, in bytes. A larger one is an error.
+pub(super) const SOURCE_MAX: u64 = 1 << 20;
+
+/// The bytes of `file:///path`, `file:/path`, a plain path, `data:[type];base64,...`, or bare base64 or base64url.
+pub(super) fn read(value: &str) -> Result<Vec<u8>, String> {
+    if let Some(path) = value.strip_prefix("file:") {
+        return read_file(path.strip_prefix("//").unwrap_or(path));
+    }
+    if let Some(url) = value.strip_prefix("data:") {
+        // Pulsar takes the text itself for the key if the semicolon is missing (apache/pulsar#6761).
+        let data = url
+            .split_once(";base64,")
+            .and_then(|(_, data)| decode(data));
+        return data
+            .ok_or_else(|| "a data URL must be data:;base64, followed by base64".to_owned());
+    }
+    if Path::new(value).exists() {
+        return read_file(value);
+    }
+    // A path can be valid base64. A missing file must not become a key that anybody can guess.
+    let is_path = value.starts_with('/') && !value.ends_with('=');
+    decode(value).filter(|_| !is_path).ok_or_else(|| {
+        "it is neither an existing file nor base64: write file:///PATH or data:;base64,DATA"
+            .to_owned()
+    })
+}
+
+fn decode(text: &str) -> Option<Vec<u8>> {
+    let url_safe = |_| BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('='));
+    BASE64_STANDARD.decode(text).or_else(url_safe).ok()
+}
+
+pub(super) fn read_file(path: &str) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(SOURCE_MAX + 1).read_to_end(&mut bytes)) {
+        Ok(size) if size as u64 <= SOURCE_MAX => Ok(bytes),
+        Ok(_) => Err(format!("{path} is larger than {SOURCE_MAX} bytes")),
+        Err(error) => Err(format!("cannot read {path}: {error}")),
+    }
+}
+
+/// Writes a new file that only its owner can read. An existing one is an error: it may be a key that is in use.
+pub(super) fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}

@@ -1,0 +1,99 @@
+//! The thread that verifies the credentials of binary connections, so that no core does.
+
+use super::error::StartError;
+use super::post::Post;
+use crate::authentication::Authenticator;
+use crate::config::Settings;
+use crate::engine::authentication::{AuthError, AuthRequest, Identity};
+use crate::engine::message::SessionRef;
+use crate::engine::{CoreEngine, Engine, Message, Now, ToCore};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::Semaphore;
+
+/// Verifications under way, of all cores. Further clients are told ServiceNotReady.
+const IN_FLIGHT: usize = 2048;
+/// How soon an outcome is offered again to a core whose mailbox was full.
+const RETRY: Duration = Duration::from_millis(5);
+
+/// A core's handle on the thread.
+#[derive(Clone)]
+pub(super) struct Verifier {
+    pub(super) authenticator: Arc<Authenticator>,
+    runtime: Handle,
+    in_flight: Arc<Semaphore>,
+    post: Arc<Post<Message>>,
+}
+
+impl Verifier {
+    /// Loads the providers and starts the thread, which ends with the process. `None` if authentication is off.
+    pub(super) fn start(
+        settings: &Settings,
+        post: &Arc<Post<Message>>,
+    ) -> Result<Option<Self>, StartError> {
+        if !settings.authentication_enabled {
+            let text = "authorizationEnabled is true, but without authenticationEnabled no client has a role: set both";
+            return match settings.authorization_enabled {
+                true => Err(StartError::Authentication(text.to_owned())),
+                false => Ok(None),
+            };
+        }
+        let authenticator = Authenticator::new(settings).map_err(StartError::Authentication)?;
+        let fail = |cause| StartError::System {
+            what: "cannot start the authentication thread",
+            cause,
+        };
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .map_err(fail)?;
+        let verifier = Self {
+            authenticator: Arc::new(authenticator),
+            runtime: runtime.handle().clone(),
+            in_flight: Arc::new(Semaphore::new(IN_FLIGHT)),
+            post: Arc::clone(post),
+        };
+        std::thread::Builder::new()
+            .name("vela-auth".to_owned())
+            .spawn(move || runtime.block_on(std::future::pending::<()>()))
+            .map_err(fail)?;
+        Ok(Some(verifier))
+    }
+
+    /// Takes an engine's requests. True if it had any.
+    pub(super) fn carry_out(&self, engine: &mut Engine, now: Now) -> bool {
+        let requests = std::mem::take(&mut engine.effects().authentications);
+        let any = !requests.is_empty();
+        for AuthRequest {
+            session,
+            peer,
+            credentials,
+        } in requests
+        {
+            let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_owned() else {
+                self.authenticator.count_overload();
+                engine.mail(
+                    session.core,
+                    mail(session, Err(AuthError::Unavailable)),
+                    now,
+                );
+                continue;
+            };
+            let (authenticator, post) = (Arc::clone(&self.authenticator), Arc::clone(&self.post));
+            self.runtime.spawn(async move {
+                let mut mail = mail(session, authenticator.verify(&[credentials], peer).await);
+                while let Err(back) = post.send(session.core, session.core, mail) {
+                    mail = back;
+                    tokio::time::sleep(RETRY).await;
+                }
+                drop(permit);
+            });
+        }
+        any
+    }
+}
+
+fn mail(session: SessionRef, outcome: Result<Identity, AuthError>) -> Vec<Message> {
+    vec![ToCore::Authenticated { session, outcome }.into()]
+}

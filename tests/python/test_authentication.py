@@ -1,0 +1,292 @@
+"""Authentication end to end: each provider, over the binary protocol and HTTP."""
+
+import base64
+import json
+import ssl
+import subprocess
+import urllib.error
+import urllib.request
+
+import pulsar
+import pytest
+
+from oidc_issuer import AUDIENCE, Issuer
+from rawpulsar import RawConnection
+from tokens import TOKEN_PROVIDER, KeyPair, SecretKey, bearer, encode, openssl
+from waiting import eventually
+
+pytestmark = pytest.mark.restart
+
+OPENID = ("--authentication-enabled", "--authentication-providers", "openid")
+PASSWORD = "open:sesame"
+
+
+def status(broker, headers=None, path="/admin/v2/clusters", **options):
+    request = urllib.request.Request(broker.admin + path, headers=headers or {}, **options)
+    try:
+        with urllib.request.urlopen(request, timeout=60) as answer:
+            return answer.status
+    except urllib.error.HTTPError as error:
+        return error.code
+
+
+def connect(broker, data, method="token"):
+    """The name of the error that CONNECT gets, or CONNECTED."""
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.send("CONNECT", client_version="raw", auth_method_name=method, auth_data=data.encode())
+        answer = raw.next()
+        if answer.type == "ERROR":
+            raw.expect_closed()
+        return answer.get("error", answer.type)
+
+
+def accepts(broker, token):
+    """Whether both ports accept a token. They must agree."""
+    answers = connect(broker, token), status(broker, bearer(token))
+    assert answers in [("CONNECTED", 200), ("AuthenticationError", 401)]
+    return answers[1] == 200
+
+
+def basic(login):
+    return {"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"}
+
+
+def data_url(data):
+    return f"data:;base64,{base64.b64encode(data).decode()}"
+
+
+def oauth2(issuer):
+    login = {"issuer_url": issuer.url, "client_id": "app", "client_secret": "secret", "audience": AUDIENCE}
+    return pulsar.AuthenticationOauth2(json.dumps(login))
+
+
+@pytest.fixture(scope="module")
+def key(tmp_path_factory):
+    return SecretKey(tmp_path_factory.mktemp("key"))
+
+
+@pytest.fixture(scope="module")
+def issuer():
+    with Issuer() as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def secured(make_broker, key, issuer):
+    """A broker with three providers, named as in Pulsar's broker.conf."""
+    classes = ["AuthenticationProviderToken", "AuthenticationProviderBasic", "oidc.AuthenticationProviderOpenID"]
+    providers = ",".join(f"org.apache.pulsar.broker.authentication.{name}" for name in classes)
+    process = make_broker(arguments=[
+        "--authentication-enabled", "--authentication-providers", providers, "--log-level", "trace",
+        "--token-secret-key", data_url(key.secret), *issuer.arguments,
+        "--basic-auth-conf", data_url(b"ann:" + openssl("passwd", "-apr1", PASSWORD)),
+    ]).start()
+    yield process
+    assert process.stop() == 0
+
+
+@pytest.fixture
+def start(make_broker):
+    """Starts brokers that end with the test."""
+    started = []
+
+    def start_one(*arguments):
+        started.append(make_broker(arguments=arguments, cores=1))
+        return started[-1].start()
+
+    yield start_one
+    for process in started:
+        process.kill()
+
+
+@pytest.fixture
+def tool(vela_binary):
+    def run(*arguments):
+        return subprocess.run([vela_binary, "tokens", *arguments], capture_output=True, text=True, check=True).stdout
+
+    return run
+
+
+@pytest.mark.parametrize("lookup", ["url", "admin"])
+def test_the_official_client_signs_in_with_each_provider(secured, key, issuer, make_client, topic, lookup):
+    logins = [pulsar.AuthenticationToken(key.token("app")), pulsar.AuthenticationBasic("ann", PASSWORD), oauth2(issuer)]
+    for number, login in enumerate(logins):
+        client = make_client(getattr(secured, lookup), authentication=login)
+        consumer = client.subscribe(topic, f"s{number}")
+        client.create_producer(topic).send(b"hello")
+        assert consumer.receive(60_000).data() == b"hello"
+
+
+def test_invalid_tokens_are_refused(secured, key, issuer, tmp_path):
+    assert connect(secured, key.token("app") + "\n") == "CONNECTED"
+    for why, token in {
+        "another key": SecretKey(tmp_path).token("app"),
+        "expired": key.token("app", expires_in=-1),
+        "no role": key.token(None),
+        "unsigned": encode({"alg": "none"}, {"sub": "app"}, lambda _: b""),
+        "unknown extension": encode({"alg": "HS256", "crit": ["x"], "x": 1}, {"sub": "app"}, key.sign),
+        "another audience": issuer.token("app", aud="other"),
+        "another issuer": issuer.token("app", iss=f"{issuer.url}/other"),
+        "expired at the issuer": issuer.token("app", exp=1),
+        "no expiry": issuer.token("app", exp=None),
+        "another token's signature": issuer.token("admin")[:-342] + issuer.token("app")[-342:],
+    }.items():
+        assert not accepts(secured, token), why
+    assert not [path for path in issuer.requests if "other" in path]
+
+
+def test_wrong_passwords_and_methods_are_refused(secured, key):
+    assert status(secured, basic(f"ann:{PASSWORD}")) == 200
+    for login in ["ann:open", f"bob:{PASSWORD}", "ann", ""]:
+        assert (connect(secured, login, "basic"), status(secured, basic(login))) == ("AuthenticationError", 401)
+    for method in ["none", "TOKEN", "tls", "basic"]:
+        assert connect(secured, key.token("app"), method) == "AuthenticationError"
+        assert status(secured, bearer(key.token("app")) | {"X-Pulsar-Auth-Method-Name": method}) == 401
+
+
+def test_only_probes_and_scrapes_need_no_credentials(secured):
+    for path in ["/status.html", "/metrics", "/metrics/"]:
+        assert status(secured, path=path) == 200
+    for path in ["/admin/v2/brokers/ready", "/admin/unknown", "/lookup/v2/topic/persistent/public/default/t"]:
+        assert status(secured, path=path) == 401
+    assert status(secured, path="/admin/v2/tenants/t", method="PUT", data=b"{}") == 401
+
+
+def test_metrics_can_be_closed_and_the_method_required(start, key):
+    broker = start(*key.arguments, "--authenticate-metrics-endpoint", "--strict-auth-method")
+    token = bearer(key.token("app"))
+    named = token | {"X-Pulsar-Auth-Method-Name": "token"}
+    assert [status(broker, headers, "/metrics") for headers in ({}, token, named)] == [401, 401, 200]
+
+
+def test_the_anonymous_role_is_not_for_wrong_credentials(start, key):
+    broker = start(*key.arguments, "--anonymous-user-role", "guest")
+    assert (connect(broker, "", "none"), status(broker)) == ("CONNECTED", 200)
+    assert not accepts(broker, "wrong")
+
+
+def test_expired_tokens_are_refreshed_or_end_the_connection(start, key, make_client, topic):
+    with Issuer(lifetime=4) as issuer:
+        broker = start(*key.arguments, *issuer.arguments, "--authentication-providers", "token,openid")
+        logins = [pulsar.AuthenticationToken(lambda: key.token("app", expires_in=4)), oauth2(issuer)]
+        producers = [make_client(broker.url, authentication=login).create_producer(topic) for login in logins]
+
+        def addresses():
+            url = f"{broker.admin}/admin/v2/{topic.replace(':/', '')}/stats"
+            with urllib.request.urlopen(urllib.request.Request(url, headers=bearer(key.token("app")))) as answer:
+                return {publisher["address"] for publisher in json.load(answer)["publishers"]}
+
+        before, static = addresses(), {"auth_method_name": "token", "auth_data": key.token("app", 4).encode()}
+        with RawConnection(broker.host, broker.port) as raw:
+            raw.connect(feature_flags={"supports_auth_refresh": True}, **static)
+            logins_before = broker.metric("pulsar_authentication_success_total")
+            raw.expect("AUTH_CHALLENGE", challenge={"auth_method_name": "token", "auth_data": b"PulsarAuthRefresh"})
+            raw.send("AUTH_RESPONSE", response=static)
+            raw.expect("ERROR", error="AuthenticationError", message="Failed to authenticate")
+            raw.expect_closed()
+        eventually(lambda: broker.metric("pulsar_authentication_success_total") >= logins_before + 2, "refreshes")
+        for producer in producers:
+            producer.send(b"still here")
+        assert len(before) == 2 and addresses() == before
+        assert issuer.requests.count("/token") >= 2
+
+
+def test_an_issuers_keys_are_cached(secured, issuer, tmp_path):
+    assert accepts(secured, issuer.token("app"))
+    assert not accepts(secured, KeyPair(tmp_path, "ES256").token(iss=issuer.url))
+    assert issuer.requests.count("/keys") == 1
+
+
+def test_keys_rotate_and_outlast_an_outage_of_the_issuer(start):
+    with Issuer() as issuer:
+        broker = start(*OPENID, *issuer.arguments, "--open-id-cache-refresh-after-write-seconds", "0")
+        old, issuer.available = issuer.token("app"), False
+        assert (connect(broker, old), status(broker, bearer(old))) == ("ServiceNotReady", 503)
+        issuer.available = True
+        eventually(lambda: connect(broker, old) == "CONNECTED", "the issuer is back")
+        issuer.rotate("ES256")
+        new = issuer.token("app")
+        eventually(lambda: connect(broker, new) == "CONNECTED", "the new key is fetched")
+        assert not accepts(broker, old)
+        issuer.available, failed = False, broker.log(1000).count("cannot fetch")
+        eventually(lambda: accepts(broker, new) and broker.log(1000).count("cannot fetch") > failed, "a fetch fails")
+        assert accepts(broker, new)
+
+
+def test_keys_come_from_a_file_or_from_a_trusted_https_issuer(start, tmp_path):
+    certificate, private, keys = tmp_path / "issuer.pem", tmp_path / "issuer.key", tmp_path / "keys.json"
+    openssl(
+        "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=issuer",
+        "-addext", "subjectAltName=DNS:localhost", "-addext", "basicConstraints=CA:FALSE",
+        "-out", certificate, "-keyout", private,
+    )
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificate, private)
+    with Issuer(tls=tls) as issuer:
+        token, arguments = issuer.token("app"), (*OPENID, *issuer.arguments)
+        keys.write_text(json.dumps(issuer.key_set()))
+        assert connect(start(*arguments), token) == "ServiceNotReady"
+        assert accepts(start(*arguments, "--open-id-key-set-url", f"file://{keys}"), token)
+        assert issuer.requests == []
+        assert accepts(start(*arguments, "--open-id-token-issuer-trust-certs-file-path", str(certificate)), token)
+
+
+@pytest.mark.parametrize("algorithms", ["RS256 RS384 RS512 PS256 PS384 PS512", "ES256", "ES384"])
+def test_public_keys_verify_what_openssl_and_the_tool_sign(start, tool, tmp_path, algorithms):
+    pair = KeyPair(tmp_path, algorithms[:5])
+    broker = start(*TOKEN_PROVIDER, "--token-public-key", data_url(pair.public))
+    pem = data_url(openssl("pkey", "-in", pair.path, "-pubout"))
+    for algorithm in algorithms.split():
+        pair.algorithm = algorithm
+        assert accepts(broker, pair.token(sub="app")), algorithm
+        made = tool("create", "-pk", pair.path, "-s", "app", "-a", algorithm)
+        assert json.loads(tool("validate", "-pk", pem, made)) == {"sub": "app"}
+
+
+def test_the_tool_makes_keys_and_tokens(tool, secured, key, tmp_path):
+    token = tool("create", "--secret-key", f"file://{key.path}", "--subject", "app", "--expiry-time", "1y").strip()
+    assert accepts(secured, token)
+    assert json.loads(tool("show", token).split("---")[1]).keys() == {"sub", "exp"}
+    for longer in SecretKey(tmp_path, 384), SecretKey(tmp_path, 512):
+        tool("validate", "-sk", longer.path, longer.token("app"))
+
+    secret, private, public = tmp_path / "secret", tmp_path / "private", tmp_path / "public"
+    tool("create-secret-key", "--output", secret)
+    assert (len(secret.read_bytes()), secret.stat().st_mode & 0o777) == (32, 0o600)
+    tool("create-key-pair", "--output-private-key", private, "--output-public-key", public)
+    assert openssl("pkey", "-inform", "DER", "-in", private, "-pubout", "-outform", "DER") == public.read_bytes()
+    for refused in [("create-secret-key", "--output", secret), ("validate", "-sk", secret, token)]:
+        with pytest.raises(subprocess.CalledProcessError):
+            tool(*refused)
+
+
+def test_secrets_are_in_no_log_metric_or_dump(secured, key):
+    valid, expired = key.token("app"), key.token("app", expires_in=-1)
+    assert accepts(secured, valid) and not accepts(secured, expired)
+    connect(secured, f"{PASSWORD}:{PASSWORD}", "basic")
+    request = urllib.request.Request(f"{secured.admin}/admin/v2/brokers/configuration/runtime", headers=bearer(valid))
+    with urllib.request.urlopen(request) as answer:
+        shown = answer.read().decode() + secured.http("/metrics") + secured.log(10**6)
+    binary, _, *flags = secured.command
+    shown += subprocess.check_output([binary, "config", *flags], text=True)
+    assert 'reason="Expired"' in shown and "authentication failed: Expired" in shown
+    for secret in [valid[-40:], expired[-40:], PASSWORD, *(flag[13:] for flag in flags if flag.startswith("data:"))]:
+        assert secret not in shown
+
+
+def test_an_open_broker_says_so(broker, secured):
+    for process, is_open in [(broker, 1), (secured, 0)]:
+        assert process.log(10**6).count("authentication is off") == is_open
+        assert process.metric("vela_authentication_enabled") == 1 - is_open
+
+
+@pytest.mark.parametrize(("providers", "arguments", "says"), [
+    ("", (), "authenticationProviders is empty"),
+    ("sasl", (), "which Vela does not have"),
+    ("token", (), "needs tokenSecretKey or tokenPublicKey"),
+    ("token", ("--token-secret-key", data_url(b"short")), "needs at least 32"),
+    ("openid", ("--open-id-allowed-audiences=a", "--open-id-allowed-token-issuers=ftp:"), "must begin with https"),
+])
+def test_a_broker_that_cannot_authenticate_does_not_start(start, providers, arguments, says):
+    with pytest.raises(RuntimeError, match=says):
+        start("--authentication-enabled", "--authentication-providers", providers, *arguments)
