@@ -14,6 +14,8 @@ COPY --from=build --chown=10001:10001 /image/data /data
 # By number, so that Kubernetes can tell that it is not root.
 USER 10001:10001
 ENV VELA_DATA_DIR=/data
+# A new volume gets a key and a super user's token in /data/auth, and clients need a token.
+ENV VELA_AUTHENTICATION_BOOTSTRAP=true
 VOLUME /data
 EXPOSE 6650 8080
 STOPSIGNAL SIGTERM

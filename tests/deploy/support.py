@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
@@ -50,6 +51,12 @@ def settings() -> dict[str, dict[str, Any]]:
     return json.loads(run(VELA, "config", "--json", env={}))
 
 
+def tokens(data: Path) -> tuple[str, str]:
+    """The token that the first start has left in a data directory, and one of a role without permissions."""
+    stranger = run(VELA, "tokens", "create", "--secret-key", data / "auth/secret.key", "--subject", "stranger")
+    return (data / "auth/admin.token").read_text(), stranger.strip()
+
+
 class Broker:
     """A broker on loopback, started by `command`; its files are in `place`."""
 
@@ -69,6 +76,21 @@ class Broker:
         if not found and self._process.poll() is not None:
             raise AssertionError(f"the broker ended with {self._process.returncode}:\n{self.log()}")
         return (found[1], found[2]) if found else None
+
+    def status(self, path: str, token: str | None = None) -> int:
+        """The status that its web port answers with."""
+        request = urllib.request.Request(self.web + path, headers={"Authorization": f"Bearer {token}"} if token else {})
+        try:
+            with urllib.request.urlopen(request, timeout=30) as answer:
+                return answer.status
+        except urllib.error.HTTPError as error:
+            return error.code
+
+    def check_protected(self, admin: str, stranger: str) -> None:
+        """Only the token `admin` may administer it, and scrapes need none."""
+        found = [self.status("/admin/v2/tenants", token) for token in (None, stranger, admin)]
+        found += [self.status("/admin/v2/brokers/ready", stranger), self.status("/metrics")]
+        assert found == [401, 401, 200, 200, 200], f"{found}\n{self.log()}"
 
     def log(self) -> str:
         """What it has logged."""

@@ -9,7 +9,7 @@ from typing import Any
 import kubernetes_validate
 import yaml
 
-from support import DEPLOY, LOOPBACK, VELA, Broker, get, run, settings
+from support import DEPLOY, LOOPBACK, VELA, Broker, get, run, settings, tokens
 
 CHART = DEPLOY / "helm/vela"
 # The oldest that Chart.yaml allows, and a new one.
@@ -95,11 +95,13 @@ class Chart(unittest.TestCase):
             with self.subTest(wrong=wrong), self.assertRaises(AssertionError):
                 render({"broker": wrong})
 
-    def test_the_broker_answers_what_the_probes_ask(self) -> None:
+    def test_the_broker_is_protected_and_answers_what_the_probes_ask(self) -> None:
         container_ = container(render({}))
+        env = [f"{entry['name']}={entry['value']}" for entry in container_["env"]]
         with tempfile.TemporaryDirectory() as place:
-            broker = Broker(Path(place), VELA, *LOOPBACK, "--shards", "1")
+            broker = Broker(Path(place), "env", *env, VELA, *LOOPBACK, "--shards", "1", "--data-dir", "data")
             try:
+                broker.check_protected(*tokens(Path(place) / "data"))
                 for kind in ("startup", "liveness", "readiness"):
                     get(broker.web + container_[f"{kind}Probe"]["httpGet"]["path"])
             finally:

@@ -74,8 +74,11 @@ class Container(unittest.TestCase):
     def test_the_smallest_container_of_the_manual_serves_with_io_uring(self) -> None:
         broker, name = self.start(self.profile(set()))
         self.assertEqual(get(f"{broker.web}/status.html").strip(), "OK")
+        create = ["runc", "--root", str(self.place / "state"), "exec", name, "/usr/bin/vela", "tokens", "create"]
+        create += ["--secret-key", "file:///data/auth/secret.key", "--subject"]
+        broker.check_protected(run(*create, "admin").strip(), run(*create, "stranger").strip())
         self.stop(broker, name)
-        self.assertEqual(broker.warnings(), [])
+        self.assertEqual([line for line in broker.warnings() if "authentication failed" not in line], [])
 
     def test_without_io_uring_it_says_so_once_and_serves(self) -> None:
         broker, name = self.start(self.profile(RING))

@@ -5,7 +5,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from support import DEPLOY, VELA, run, settings
+from support import DEPLOY, LOOPBACK, VELA, Broker, run, settings, tokens
 
 
 class Systemd(unittest.TestCase):
@@ -26,3 +26,13 @@ class Systemd(unittest.TestCase):
         self.assertGreater(len(pairs), 3)
         self.assertLessEqual(pairs.keys(), {setting["variable"] for setting in settings().values()})
         run(VELA, "config", env=pairs)
+
+    def test_the_first_start_protects_the_service(self) -> None:
+        text = (DEPLOY / "systemd/vela.service").read_text() + (DEPLOY / "systemd/vela.env").read_text()
+        env = re.findall(r"^(?:Environment=)?(VELA_.*)$", text, re.MULTILINE)
+        with tempfile.TemporaryDirectory() as place:
+            broker = Broker(Path(place), "env", *env, VELA, *LOOPBACK, "--shards", "1", "--data-dir", "data")
+            try:
+                broker.check_protected(*tokens(Path(place) / "data"))
+            finally:
+                broker.stop()

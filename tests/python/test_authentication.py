@@ -10,6 +10,7 @@ import urllib.request
 import pulsar
 import pytest
 
+from certificates import Authority
 from oidc_issuer import AUDIENCE, Issuer
 from rawpulsar import RawConnection
 from tokens import TOKEN_PROVIDER, KeyPair, SecretKey, bearer, encode, openssl
@@ -21,10 +22,10 @@ OPENID = ("--authentication-enabled", "--authentication-providers", "openid")
 PASSWORD = "open:sesame"
 
 
-def status(broker, headers=None, path="/admin/v2/clusters", **options):
-    request = urllib.request.Request(broker.admin + path, headers=headers or {}, **options)
+def status(broker, headers=None, path="/admin/v2/clusters", tls=None, **options):
+    request = urllib.request.Request((broker.admin_tls if tls else broker.admin) + path, headers=headers or {}, **options)
     try:
-        with urllib.request.urlopen(request, timeout=60) as answer:
+        with urllib.request.urlopen(request, timeout=60, context=tls) as answer:
             return answer.status
     except urllib.error.HTTPError as error:
         return error.code
@@ -165,6 +166,48 @@ def test_the_anonymous_role_is_not_for_wrong_credentials(start, key):
     assert not accepts(broker, "wrong")
 
 
+def test_a_certificate_proves_its_common_name(start, key, tmp_path, make_client, topic):
+    authority = Authority(tmp_path)
+    broker = start(*key.arguments, *authority.broker_arguments(), "--authentication-providers", "token,tls",
+                   "--authorization-enabled", "--super-user-roles", "Doe Jane")
+    admin, other = authority.issue("Doe Jane"), authority.issue("other")
+    login = pulsar.AuthenticationTLS(*admin)
+    client = make_client(broker.url_tls, authentication=login, tls_trust_certs_file_path=authority.pem)
+    client.create_producer(topic).send(b"hello")
+    assert connect(broker, "Doe Jane", "tls") == "AuthenticationError"
+    assert [status(broker, tls=authority.context(shown)) for shown in (admin, other, None)] == [200, 401, 401]
+    assert status(broker, bearer(key.token("other")), tls=authority.context(admin)) == 401, "the token is asked first"
+
+
+def test_only_proxies_name_an_original_principal_over_http(start, key):
+    broker = start(*key.arguments, "--authorization-enabled", "--super-user-roles=admin,proxy", "--proxy-roles=proxy")
+    for role, original, expected in [
+        ("proxy", "admin", 200), ("proxy", "app", 401), ("proxy", "", 401), ("proxy", "proxy", 401),
+        ("admin", "admin", 200), ("admin", "app", 401), ("app", "admin", 401),
+    ]:
+        headers = bearer(key.token(role)) | {"X-Original-Principal": original}
+        assert status(broker, headers) == expected, (role, original)
+
+
+def test_bootstrap_locks_nobody_out_on_an_upgrade_and_never_reopens_by_itself(start, tmp_path):
+    broker = start("--data-dir", str(tmp_path))
+    command, token = [*broker.command, "--authentication-bootstrap"], tmp_path / "auth/admin.token"
+
+    def is_open_after_restart(*arguments):
+        broker.kill()
+        broker.command = [*command, *arguments]
+        return status(broker.start()) == 200
+
+    assert is_open_after_restart()
+    assert not is_open_after_restart("--authentication-enabled")
+    first = token.read_text()
+    assert token.stat().st_mode & 0o777 == 0o600 and first not in broker.log(1000)
+    assert is_open_after_restart("--authentication-enabled=false")
+    assert not is_open_after_restart() and accepts(broker, first)
+    (tmp_path / "auth/secret.key").unlink()
+    assert not is_open_after_restart() and not accepts(broker, first) and accepts(broker, token.read_text())
+
+
 def test_expired_tokens_are_refreshed_or_end_the_connection(start, key, make_client, topic):
     with Issuer(lifetime=4) as issuer:
         broker = start(*key.arguments, *issuer.arguments, "--authentication-providers", "token,openid")
@@ -282,6 +325,7 @@ def test_an_open_broker_says_so(broker, secured):
 
 @pytest.mark.parametrize(("providers", "arguments", "says"), [
     ("", (), "authenticationProviders is empty"),
+    ("", ("--authentication-enabled=false", "--authorization-enabled"), "authenticationEnabled"),
     ("sasl", (), "which Vela does not have"),
     ("token", (), "needs tokenSecretKey or tokenPublicKey"),
     ("token", ("--token-secret-key", data_url(b"short")), "needs at least 32"),

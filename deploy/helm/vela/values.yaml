@@ -15,7 +15,10 @@ broker:
   # Settings by Pulsar's names, as `vela --help` lists them in its own spelling, such as
   #   maxMessageSize: 10M
   #   brokerDeduplicationEnabled: true
-  configData: {}
+  configData:
+    # A new volume gets a key and a super user's token, and clients need a token. A volume that has served without
+    # authentication stays open until you add authenticationEnabled: true. With false there, a new one is open too.
+    authenticationBootstrap: true
 
   ports:
     pulsar: 6650
@@ -67,7 +70,7 @@ broker:
   gracePeriod: 60
 
   service:
-    # ClusterIP, NodePort or LoadBalancer. Anybody who reaches the ports may do anything.
+    # ClusterIP, NodePort or LoadBalancer. Without TLS, tokens travel in the clear.
     type: ClusterIP
     annotations: {}
 
