@@ -223,7 +223,7 @@ impl WriteMeter {
 fn wall(at_ms: u64, now: Now) -> u64 {
     match at_ms {
         0 => 0,
-        at => now.wall_ms.saturating_sub(now.ms.saturating_sub(at)),
+        at => now.wall_ms_of(at),
     }
 }
 

@@ -281,6 +281,10 @@ impl Engine {
                 let answer = admin::Answer::Sessions(self.sessions.describe(&sessions));
                 self.cx.effects.admin.push((asker, answer));
             }
+            admin::Request::Held { from } => {
+                let answer = admin::Answer::Held(self.sessions.held(&self.cx, from, now));
+                self.cx.effects.admin.push((asker, answer));
+            }
             request => self.topics.admin(&mut self.cx, asker, request, now),
         }
     }
@@ -344,6 +348,10 @@ impl CoreEngine for Engine {
 
     fn excused(&mut self, conn: ConnId, now: Now) {
         self.sessions.excused(&self.cx, conn, now);
+    }
+
+    fn held_by_memory(&mut self, conn: ConnId, held: bool, now: Now) {
+        self.sessions.held_by_memory(conn, held, now);
     }
 
     fn may_hide_life(&self, frames: &VecDeque<Frame>) -> bool {

@@ -8,3 +8,10 @@ pub struct Now {
     /// Milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
+
+impl Now {
+    /// What the wall clock showed at an earlier monotonic time.
+    pub(crate) fn wall_ms_of(self, ms: u64) -> u64 {
+        self.wall_ms.saturating_sub(self.ms.saturating_sub(ms))
+    }
+}

@@ -330,19 +330,22 @@ impl Conn {
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// Where to read this connection's next bytes to; none: not now, and something else will wake it.
     pub(super) fn source(&mut self, key: usize, now: Now) -> Option<Source> {
-        let source = self.find_source(key);
+        let source = self.find_source(key, now);
         if let Some(conn) = self.conns.get_mut(key) {
             if source.is_none() {
                 conn.excuse(now);
             } else if conn.inbound.held {
                 conn.inbound.held = false;
                 self.memory.intake.let_go();
+                if let Some(id) = conn.id {
+                    self.engine.held_by_memory(id, false, now);
+                }
             }
         }
         source
     }
 
-    fn find_source(&mut self, key: usize) -> Option<Source> {
+    fn find_source(&mut self, key: usize, now: Now) -> Option<Source> {
         if self.reads_held() {
             self.waiting.push(key);
             return None;
@@ -386,6 +389,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let conn = self.conns.get_mut(key)?;
         if !std::mem::replace(&mut conn.inbound.held, true) {
             self.memory.intake.hold();
+            self.engine.held_by_memory(id, true, now);
         }
         None
     }

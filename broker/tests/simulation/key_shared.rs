@@ -13,7 +13,7 @@ use crate::harness::World;
 use crate::harness::client::{Client, say};
 
 /// SUBSCRIBE of a consumer that wants these hashes. With two consumers, "low" keys are the first one's.
-fn wanting(topic: &str, id: u64, request: u64, first: i32, last: i32) -> BaseCommand {
+pub fn wanting(topic: &str, id: u64, request: u64, first: i32, last: i32) -> BaseCommand {
     let mut subscribe = say::subscribe(topic, "s", true, id, request);
     subscribe.sub_type = SubType::KeyShared as i32;
     subscribe.key_shared_meta = Some(KeySharedMeta {
@@ -28,7 +28,7 @@ fn wanting(topic: &str, id: u64, request: u64, first: i32, last: i32) -> BaseCom
 }
 
 /// Subscribes a named consumer; the broker shares the keys out.
-fn join(client: &mut Client, world: &mut World, topic: &str, id: u64, name: &str) {
+pub fn join(client: &mut Client, world: &mut World, topic: &str, id: u64, name: &str) {
     let request = client.request();
     let mut subscribe = say::subscribe(topic, "s", true, id, request);
     subscribe.sub_type = SubType::KeyShared as i32;
@@ -37,7 +37,7 @@ fn join(client: &mut Client, world: &mut World, topic: &str, id: u64, name: &str
     client.success(world, request);
 }
 
-fn send(client: &mut Client, world: &mut World, sequence: u64, key: &str, text: &str) {
+pub fn send(client: &mut Client, world: &mut World, sequence: u64, key: &str, text: &str) {
     let time = world.now.wall_ms;
     world.feed(
         client.peer,
@@ -48,7 +48,7 @@ fn send(client: &mut Client, world: &mut World, sequence: u64, key: &str, text: 
 
 /// Low and high keys by their slots among ranges (Murmur3 as the protocol has it).
 const LOW: &str = "key1";
-const HIGH: &str = "hello";
+pub const HIGH: &str = "hello";
 
 /// Two consumers, 7 for low slots and 8 for high ones.
 fn low_and_high(client: &mut Client, world: &mut World, topic: &str) {

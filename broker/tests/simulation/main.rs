@@ -21,6 +21,7 @@ mod consume;
 mod crossing;
 mod dedup;
 mod delayed;
+mod diagnosis;
 mod dispatch_rates;
 mod ends;
 mod expiry;

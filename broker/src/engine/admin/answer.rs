@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
+use super::diagnosis::{FindingsPage, HeldPage};
 use super::figures::Page;
 use super::policies::{QuotaStats, ThrottleStats};
 use crate::engine::client::SessionRef;
@@ -75,6 +76,10 @@ pub enum Answer {
     Stats(Box<TopicStats>),
     /// Counters and rates of a part of the topics.
     Figures(Page),
+    /// Connections that are held.
+    Held(HeldPage),
+    /// What waits in a part of the topics.
+    Findings(FindingsPage),
     /// The log behind the topic.
     Internal(Box<InternalStats>),
     /// Peers of sessions; `None`: it is gone.

@@ -4,6 +4,7 @@
 //! handed to the runtime as an effect. What changes something is answered once it is durable.
 
 mod answer;
+pub mod diagnosis;
 mod figures;
 mod policies;
 
@@ -19,6 +20,8 @@ pub use self::policies::{
 };
 
 pub use super::meter::Writes;
+
+use std::sync::Arc;
 
 use super::client::SessionRef;
 use super::name::TopicName;
@@ -59,6 +62,18 @@ pub enum Request {
         from: Option<PageStart>,
         /// Producers and consumers one by one, too.
         clients: bool,
+    },
+    /// The connections of this core that are held. Answered by [`Answer::Held`], which says how to go on.
+    Held {
+        /// The slot to begin with.
+        from: usize,
+    },
+    /// What waits in a part of the topics that live here. Answered by [`Answer::Findings`], which says how to go on.
+    Diagnose {
+        /// What to look at.
+        query: Arc<diagnosis::Query>,
+        /// Where to begin; `None`: with the first topic.
+        from: Option<PageStart>,
     },
     /// Who is at the other end of these sessions of this core. Answered by [`Answer::Sessions`], in order.
     Sessions(Vec<SessionRef>),

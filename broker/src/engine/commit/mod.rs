@@ -3,6 +3,7 @@
 //! The order of the queue is the order of the log, so receipts are in order and nothing is answered early, by construction.
 
 mod cleaner;
+mod diagnosis;
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -7,6 +7,7 @@
 mod authentication;
 mod clients;
 mod commands;
+mod diagnosis;
 mod events;
 mod layouts;
 mod listing;

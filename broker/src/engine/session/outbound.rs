@@ -18,6 +18,14 @@ const HIGH: usize = 8 << 20;
 /// Output at which it goes on.
 const LOW: usize = 1 << 20;
 
+/// Output at which a session whose socket takes no more is held, bytes.
+pub(super) fn limit(cx: &Context) -> usize {
+    match cx.settings.pause_receiving_if_unwritable {
+        true => HIGH.min(cx.settings.write_buffer_high_water_mark as usize),
+        false => HIGH,
+    }
+}
+
 /// How a session stands with its output.
 #[derive(Default, Debug)]
 pub(super) struct Outbound {
@@ -63,6 +71,7 @@ impl Session {
                 .set(throttle, Reason::OutboundFull, true, counts);
             // So that the release tells the runtime to go on.
             self.reading = false;
+            self.record_holds(now);
         } else if outbound.full.is_on() && waits <= low {
             let throttle = &mut self.holds.throttle;
             let counts = &mut cx.counters.holds;
@@ -170,6 +179,7 @@ impl Sessions {
             && session.holds.outbound.cooldown.is_some()
             && let Some(at) = session.count_request(cx, kind, now)
         {
+            session.record_holds(now);
             self.timers.set(at, conn.slot, conn.generation);
         }
     }

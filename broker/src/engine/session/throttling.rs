@@ -9,6 +9,7 @@ use vela_codec::{Frame, hot};
 use vela_limiter::{Latch, Reason, Throttle};
 use vela_proto::base_command::Type;
 
+use super::diagnosis::History;
 use super::lookup::MAX_INQUIRIES;
 use super::outbound::Outbound;
 use super::{Session, Sessions, Stage};
@@ -24,13 +25,17 @@ use crate::invariant::take_off;
 pub(super) struct Holds {
     pub(super) throttle: Throttle,
     pending_requests: Latch,
-    pending_bytes: Latch,
-    over_share: Latch,
+    pub(super) pending_bytes: Latch,
+    pub(super) over_share: Latch,
     /// Bytes of its SENDs that are not answered.
-    unanswered: u64,
+    pub(super) unanswered: u64,
     /// The second in which it last published.
     published: u64,
     pub(super) outbound: Outbound,
+    /// The runtime does not read the socket for lack of memory.
+    pub(super) memory: bool,
+    /// When it was held; `None`: never.
+    pub(super) history: Option<Box<History>>,
     /// The frame waits for the next turn.
     pub(super) turn: bool,
     /// A frame that must wait for a close of the same id, or for the next turn.
@@ -138,6 +143,7 @@ impl Session {
                 true,
                 &mut cx.counters.holds,
             );
+            self.record_holds(now);
         }
         let limit = cx.settings.max_pending_publish_requests_per_connection;
         if limit > 0 && self.pending_publishes >= limit {
@@ -148,6 +154,7 @@ impl Session {
                 true,
                 &mut cx.counters.holds,
             );
+            self.record_holds(now);
         }
     }
 
@@ -259,6 +266,7 @@ impl Sessions {
         };
         if hold {
             session.holds.throttle.hold(reason, &mut cx.counters.holds);
+            session.record_holds(now);
             session.reading = false;
         } else {
             let _ = session
@@ -274,14 +282,14 @@ impl Sessions {
     pub(in crate::engine) fn reconsider_bytes(&mut self, cx: &mut Context, now: Now) {
         let limit = cx.pending_bytes_limit;
         if cx.bytes_held && (limit == 0 || cx.pending_bytes <= limit / 2) {
-            self.hold_bytes(cx, false);
+            self.hold_bytes(cx, false, now);
             for slot in &mut self.slots {
                 if let Some(session) = slot.session.as_deref_mut() {
                     Self::settle(session, cx, now);
                 }
             }
         } else if !cx.bytes_held && limit > 0 && cx.pending_bytes > limit {
-            self.hold_bytes(cx, true);
+            self.hold_bytes(cx, true, now);
         }
     }
 
@@ -296,7 +304,7 @@ impl Sessions {
         }
     }
 
-    fn hold_bytes(&mut self, cx: &mut Context, held: bool) {
+    fn hold_bytes(&mut self, cx: &mut Context, held: bool, now: Now) {
         cx.bytes_held = held;
         for slot in &mut self.slots {
             // The handshake is done in any case; CONNECT takes the hold over.
@@ -304,12 +312,14 @@ impl Sessions {
                 && !matches!(session.stage, Stage::Start | Stage::Authenticating)
             {
                 session.follow_pending_bytes(cx, held);
+                session.record_holds(now);
             }
         }
     }
 
     /// Lets a held frame go on and tells the runtime when frames or bytes are wanted again.
     pub(super) fn settle(session: &mut Session, cx: &mut Context, now: Now) {
+        session.record_releases(now);
         if session.stage != Stage::Closing
             && !session.holds.turn
             && session.holds.throttle.may_deliver()

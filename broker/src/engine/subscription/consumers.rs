@@ -102,6 +102,11 @@ impl Consumer {
         self.blocked
     }
 
+    /// Delivered bytes that its socket has not taken, and how many there may be.
+    pub(crate) fn window(&self) -> (usize, usize) {
+        (self.unwritten, self.window)
+    }
+
     pub(crate) fn priority(&self) -> i32 {
         self.priority
     }

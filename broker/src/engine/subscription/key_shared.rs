@@ -227,6 +227,11 @@ impl KeyShared {
         self.keys.waiting()
     }
 
+    /// See [`Keys::blocker`].
+    pub(crate) fn blocker(&self) -> Option<Option<ConsumerKey>> {
+        self.keys.blocker().map(|holder| holder.map(consumer))
+    }
+
     /// Does this entry wait?
     pub(crate) fn waits(&self, position: Position) -> bool {
         self.keys.waits(position)

@@ -5,6 +5,7 @@ pub(crate) mod chunks;
 pub(crate) mod consumers;
 pub(crate) mod content;
 pub(crate) mod delayed;
+mod diagnosis;
 pub(crate) mod dispatch;
 pub(crate) mod dispatcher;
 mod expiry;

@@ -32,10 +32,7 @@ impl CoreUnacked {
         take_off!(self.total, sub.counted, "unacknowledged messages of a core");
         self.total += now;
         sub.counted = now;
-        let limit = match u64::from(cx.settings.max_unacked_messages_per_broker) {
-            0 => 0,
-            limit => (limit / u64::from(cx.cores.max(1))).max(1),
-        };
+        let limit = Self::limit(cx);
         let was_over = self.over;
         self.over = match limit {
             0 => false,
@@ -58,6 +55,14 @@ impl CoreUnacked {
             self.blocked.remove(&key);
         }
         was_over && !self.over && !self.blocked.is_empty()
+    }
+
+    /// This core's part of the limit; 0: there is none.
+    pub(crate) fn limit(cx: &Context) -> u64 {
+        match u64::from(cx.settings.max_unacked_messages_per_broker) {
+            0 => 0,
+            limit => (limit / u64::from(cx.cores.max(1))).max(1),
+        }
     }
 
     /// A subscription goes.

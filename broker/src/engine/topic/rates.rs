@@ -3,6 +3,8 @@
 //! A publish that has been read is charged in full and goes on; a balance at zero or below holds its connection until the debt is paid.
 //! Hold and release come in pairs (one ticket per connection and limiter), so the late release of an earlier burst never clears a newer hold.
 
+mod diagnosis;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -129,6 +129,12 @@ impl Delayed {
         self.soon.len() as u64 + self.far.count() + searched
     }
 
+    /// The time before which none of those is due; `None`: there is none, or it is being looked for.
+    pub(crate) fn next_time(&self) -> Option<u64> {
+        let next = self.soon.first().map_or(self.horizon, |(at, _)| *at);
+        (next != u64::MAX).then_some(next)
+    }
+
     /// Entries that are due and have not gone out.
     pub(crate) fn due(&self) -> usize {
         self.due.len()

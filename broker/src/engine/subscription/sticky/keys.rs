@@ -159,6 +159,16 @@ impl Keys {
         self.waiting.len()
     }
 
+    /// Looks among the oldest waiting entries for one that no credit would let go. Answers who holds its draining
+    /// slot, or `Some(None)` if the slot has no owner.
+    pub(crate) fn blocker(&self) -> Option<Option<Member>> {
+        const LOOKS: usize = 64;
+        let slots = self.waiting.values().take(LOOKS);
+        let mut states = slots.filter_map(|slot| self.slots.get(slot));
+        let state = states.find(|state| state.ready.is_none())?;
+        Some((state.count > 0).then_some(state.holder))
+    }
+
     /// Does this entry wait?
     pub(crate) fn waits(&self, position: Position) -> bool {
         self.waiting.contains_key(&position)

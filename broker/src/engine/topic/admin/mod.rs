@@ -1,5 +1,6 @@
 //! Administration of the topics of a core.
 
+mod diagnosis;
 mod figures;
 mod inquiries;
 mod stats;
@@ -32,12 +33,18 @@ impl Topics {
                 self.hasten_quota_check(now);
                 reply(cx, asker, Answer::Done);
             }
+            Request::Diagnose { query, from } => {
+                let page = self.diagnose(cx, &query, from.as_ref(), now);
+                reply(cx, asker, Answer::Findings(page));
+            }
             Request::Create { names, properties } => {
                 self.create_topics(cx, asker, &names, &properties, now);
             }
             Request::Topic { name, ask } => self.ask(cx, asker, &name, ask, now),
             // Sessions are not the topics' to know.
-            Request::Sessions(_) => reply(cx, asker, Answer::Sessions(Vec::new())),
+            Request::Sessions(_) | Request::Held { .. } => {
+                reply(cx, asker, Answer::Sessions(Vec::new()))
+            }
         }
     }
 
