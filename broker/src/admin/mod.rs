@@ -10,6 +10,7 @@ mod clusters;
 mod configuration;
 mod cores;
 mod cross_site;
+mod diagnosis;
 mod header_case;
 mod inactive;
 mod lookup;
@@ -38,6 +39,7 @@ mod tools_tests;
 #[cfg(test)]
 mod topic_tests;
 mod topics;
+mod ui;
 mod urls;
 
 use self::metrics::Metrics;
@@ -214,6 +216,7 @@ struct Shared {
     broker: Arc<dyn Broker>,
     cluster: Arc<str>,
     metrics: Arc<Metrics>,
+    diagnostics: Arc<diagnosis::Diagnostics>,
     /// Held by who changes something: changes that look at several keys do not cross each other.
     changes: Arc<tokio::sync::Mutex<()>>,
     /// Answers to scrapes.
@@ -321,6 +324,7 @@ fn shared(broker: Arc<dyn Broker>, limit: Duration, header_case: Extensions) -> 
         cluster,
         broker,
         changes: Arc::default(),
+        diagnostics: Arc::default(),
         scrapes: Arc::new(Semaphore::new(metrics::SCRAPES)),
         in_flight: Arc::new(Semaphore::new(cores::IN_FLIGHT)),
         payloads: Arc::new(Semaphore::new(messages::PAYLOADS)),
@@ -345,6 +349,8 @@ fn router(shared: Shared) -> Router {
         .merge(configuration::routes())
         .merge(rates::routes())
         .merge(brokers::routes())
+        .merge(diagnosis::routes())
+        .merge(ui::routes())
         .merge(clusters::routes())
         .merge(tenants::routes())
         .merge(namespaces::routes())

@@ -1,0 +1,65 @@
+// Modal dialogs. The browser's own <dialog> traps the focus, closes on Escape and gives the focus back.
+
+import { h } from "./dom.js";
+
+let opened = 0;
+
+export function openDialog(title, ...content) {
+  const id = `dialog-${++opened}`;
+  const dialog = h("dialog", { "aria-labelledby": id }, h("h2", { id }, title), content);
+  dialog.addEventListener("close", () => dialog.remove());
+  document.body.append(dialog);
+  dialog.showModal();
+  return dialog;
+}
+
+export function field(label, attributes) {
+  const defaults = { required: true, autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
+  return h("label.field", null, label, h("input", { ...defaults, ...attributes }));
+}
+
+/** Radio buttons from `[value, label, ...fields]`. Only the fields of the chosen one are shown and submitted. */
+export function choice(name, legend, options) {
+  const groups = options.map(([, , ...fields], index) => h("fieldset", { disabled: index > 0 }, fields));
+  const radios = options.map(([value, label], index) => {
+    const onchange = () => groups.forEach((group) => (group.disabled = group !== groups[index]));
+    return h("label.radio", null, h("input", { type: "radio", name, value, checked: index === 0, onchange }), label);
+  });
+  return [h("fieldset", null, h("legend", null, legend), radios), groups];
+}
+
+/** Shows a form and calls `run` with its values. Errors stay in the dialog. Resolves to whether `run` succeeded. */
+export function confirm({ title, text, fields = [], verb, danger = false, run }) {
+  const problem = h("p.problem", { role: "alert" });
+  const submit = h(danger ? "button.danger" : "button.primary", null, verb);
+  // Where data can be lost, a second press of Enter must not be enough.
+  const cancel = h("button", { type: "button", autofocus: danger, onclick: () => dialog.close() }, "Cancel");
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    // Not `disabled`, which would drop the focus.
+    if (submit.ariaDisabled) return;
+    submit.ariaDisabled = "true";
+    cancel.textContent = "Close";
+    problem.textContent = "";
+    try {
+      await run(Object.fromEntries(new FormData(event.target)));
+      dialog.close("done");
+    } catch (error) {
+      problem.textContent = error.message;
+      if (!dialog.open) toast(`${title} failed: ${error.message}`);
+    }
+    submit.ariaDisabled = null;
+  };
+  const buttons = h("div.buttons", null, cancel, submit);
+  const dialog = openDialog(title, h("form", { onsubmit }, h("p", null, text), fields, problem, buttons));
+  return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue === "done")));
+}
+
+let toastTimer;
+
+export function toast(text) {
+  const element = document.getElementById("toast");
+  element.textContent = text;
+  clearTimeout(toastTimer);
+  toastTimer = setTimeout(() => (element.textContent = ""), 6000);
+}

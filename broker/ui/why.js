@@ -1,0 +1,34 @@
+// The same question as `vela why`.
+
+import { get } from "./api.js";
+import { field } from "./dialog.js";
+import { h } from "./dom.js";
+import { count } from "./format.js";
+import { allClear, card, empty, findings, heading, href } from "./widgets.js";
+
+const FILTERS = { producer: "Producer", consumer: "Consumer", subscription: "Subscription", topic: "Topic" };
+
+export function why(filter) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    location.hash = href("why", Object.fromEntries(new FormData(event.target)));
+  };
+  // The key replaces what was typed when the address changes, and only then.
+  const form = () => h("form.card.filters", { onsubmit, "data-key": href("why", filter) },
+    Object.entries(FILTERS).map(([name, label]) =>
+      field(label, { name, value: filter[name], required: false, placeholder: "any", "data-key": name })),
+    h("button.primary", { "data-key": "explain" }, "Explain"));
+  return {
+    title: "Why",
+    load: (signal) => get("brokers/why", filter, signal).catch((error) => {
+      if (error.status === 404 || error.status === 412) return { refusal: error.message };
+      throw error;
+    }),
+    draw: ({ refusal, findings: list, omitted }) => [
+      heading("Why is it waiting?", "Name a client or a topic, or leave the fields empty for everything that waits."),
+      form(),
+      card("Findings", omitted > 0 && h("span.note", null, `${count(omitted)} more are not shown`),
+        refusal ? empty(refusal) : list.length ? findings(list) : allClear()),
+    ],
+  };
+}

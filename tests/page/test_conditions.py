@@ -1,0 +1,88 @@
+"""The page with many topics, a slow or lost connection, and names and payloads that look like code."""
+
+import pulsar
+from playwright.sync_api import expect
+
+from publishing import make_partitions
+from rawpulsar import RawConnection
+
+MARKUP = "<img src=x onerror=alert(1)>&amp;'\"`"
+
+
+def test_ten_thousand_topics_over_a_slow_connection(page, broker, look):
+    make_partitions(broker, "persistent://public/default/sensor", 10_000)
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.connect()
+        raw.subscribe("persistent://public/default/sensor-partition-7777")
+        raw.producer("persistent://public/default/sensor-partition-7777")
+        raw.publish(b"x")
+    network = page.context.new_cdp_session(page)
+    network.send("Network.enable")
+    network.send("Network.emulateNetworkConditions", {
+        "offline": False, "latency": 300, "downloadThroughput": 50_000, "uploadThroughput": 50_000,
+    })
+    page.goto("/#/topics")
+    expect(page.get_by_text("1–50 of 10,000")).to_be_visible()
+    page.get_by_role("link", name="Next").click()
+    expect(page.get_by_text("51–100 of 10,000")).to_be_visible()
+    page.get_by_role("link", name="Backlog").click()
+    rows = page.locator("tbody tr")
+    expect(rows.first).to_contain_text("sensor-partition-7777")
+    page.get_by_role("searchbox").press_sequentially("n-777", delay=250)
+    expect(rows).to_have_count(11)
+    expect(page.get_by_role("searchbox")).to_have_value("n-777")
+    look("topics")
+    sizes = page.evaluate("performance.getEntriesByType('resource').map(each => [each.name, each.decodedBodySize])")
+    assert 0 < max(size for name, size in sizes if "/admin/" in name) < 20_000
+    assert 0 < sum(size for name, size in sizes if "/ui/" in name) < 80_000
+
+
+def test_names_and_payloads_stay_text(page, client, look):
+    topic = f"{MARKUP} 50%+é#?{'long' * 30}"
+    names = [f"{MARKUP}/%2F+", "..", "__proto__"]
+    consumers = [client.subscribe(topic, name, consumer_name=MARKUP) for name in names]
+    consumers[0].close()
+    producer = client.create_producer(
+        topic, producer_name=MARKUP, batching_enabled=True, batching_max_publish_delay_ms=600_000,
+        compression_type=pulsar.CompressionType.LZ4,
+    )
+    for batch in [[MARKUP.encode(), b"\x00\xffbinary"], ["€".encode() * 300_000]]:
+        for payload in batch:
+            producer.send_async(payload, lambda *_: None, properties={MARKUP: "ü"}, partition_key="ключ")
+        producer.flush()
+
+    page.goto("/")
+    expect(page.get_by_role("region", name="What is waiting")).to_contain_text(names[0])
+    page.get_by_role("link", name=topic).last.click()
+    expect(page.get_by_role("heading", level=1)).to_have_text(topic)
+    expect(page.get_by_role("region", name="Producers")).to_contain_text(MARKUP)
+    look("names")
+    dialog = page.get_by_role("dialog")
+    for name in names:
+        page.get_by_role("button", name=f"Peek {name}").click()
+        expect(dialog.locator("pre")).to_contain_text([MARKUP, "00 ff 62 69"])
+        expect(dialog.locator("article").last).to_contain_text(f"Keyключ{MARKUP}ü")
+        expect(page.locator("main img, dialog img")).to_have_count(0)
+        page.keyboard.press("Escape")
+    page.get_by_role("button", name="Latest messages").click()
+    expect(dialog).to_contain_text("878.9 KiB, of which the first 64.0 KiB are shown€€€")
+
+
+def test_the_browser_is_told_to_refuse_markup(browser, broker):
+    with browser.new_page() as page:
+        policy = page.goto(broker.admin).headers["content-security-policy"]
+        assert "default-src 'none'" in policy and "frame-ancestors 'none'" in policy and "unsafe" not in policy
+        attempt = "() => { try { document.body.innerHTML = '<b>' } catch (error) { return error.name } }"
+        assert page.evaluate(attempt) == "TypeError"
+
+
+def test_the_theme_is_kept_and_a_restart_is_survived(page, broker):
+    page.goto("/")
+    page.get_by_role("button", name="Theme").click()
+    page.reload()
+    expect(page.locator("html")).to_have_css("color-scheme", "dark")
+    expect(page.get_by_text("No topics yet")).to_be_visible()
+    broker.kill()
+    expect(page.locator("#problem")).to_contain_text("The broker does not answer. Showing the state of")
+    broker.start()
+    expect(page.locator("#problem")).to_be_empty()
