@@ -1,4 +1,7 @@
-//! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`.
+//! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`.
+
+mod web_client;
+pub mod why;
 
 use crate::config::{self, Conf, DEFINITIONS, Definition, Effective, SettingError};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -17,9 +20,8 @@ pub enum Invocation {
 /// The variable of the environment that names a file as `--conf` does.
 const CONF: &str = "VELA_CONF";
 
-/// The command line's grammar. Flags come from the table of settings.
-#[must_use]
-pub fn command() -> Command {
+/// `--conf`, and a flag for each row of the table of settings.
+fn setting_flags() -> Vec<Arg> {
     let flags = DEFINITIONS.iter().map(|definition| {
         let mut help = definition.doc.trim().to_owned();
         match (definition.unit, Unit::named(definition.unit)) {
@@ -39,7 +41,6 @@ pub fn command() -> Command {
             .visible_aliases(definition.aliases)
             .value_name("VALUE")
             .help(help)
-            .global(true)
             // A repeated flag: the last one counts, as in most tools.
             .overrides_with(definition.name)
             .action(ArgAction::Set);
@@ -57,14 +58,19 @@ pub fn command() -> Command {
             "A broker.conf or standalone.conf of Apache Pulsar: settings for which neither flag nor environment has a value. \
              `vela config --conf FILE` shows what comes of it [env: {CONF}]"
         ))
-        .global(true)
         .overrides_with("conf")
         .value_parser(value_parser!(PathBuf));
+    std::iter::once(conf).chain(flags).collect()
+}
+
+/// The command line's grammar.
+#[must_use]
+pub fn command() -> Command {
+    let settings = setting_flags();
     Command::new("vela")
         .version(env!("CARGO_PKG_VERSION"))
         .about("A message broker that speaks the Apache Pulsar binary protocol")
-        .arg(conf)
-        .args(flags)
+        .args(&settings)
         .after_help("`vela tokens --help` shows how to make keys and tokens.")
         .subcommand(Command::new("broker").about("Run the broker (what plain `vela` does)"))
         .subcommand(
@@ -77,6 +83,9 @@ pub fn command() -> Command {
                         .action(ArgAction::SetTrue),
                 ),
         )
+        .mut_subcommands(|command| command.args(&settings))
+        // Settings mean nothing to the subcommands below.
+        .subcommand(why::command())
 }
 
 /// Reads what Pulsar's forms of configuration say: the file that `matches` or [`CONF`] name, and `variables`.

@@ -11,13 +11,24 @@ fn main() -> ExitCode {
         return authentication::cli::run(arguments);
     }
     let matches = cli::command().get_matches();
+    match matches.subcommand_matches("why") {
+        Some(_) if matches.args_present() => {
+            eprintln!("vela why: it takes no settings; name the broker with --admin-url");
+            ExitCode::from(2)
+        }
+        Some(why) => cli::why::run(why),
+        None => run_with_settings(&matches),
+    }
+}
+
+fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
     // A name that is not UTF-8 is none of ours.
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let unknown = cli::unknown_variables(variables);
     let texts = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let read = cli::conf(&matches, texts.collect()).and_then(|conf| {
-        let invocation = cli::interpret(&matches, &|name| std::env::var(name).ok(), &conf);
+    let read = cli::conf(matches, texts.collect()).and_then(|conf| {
+        let invocation = cli::interpret(matches, &|name| std::env::var(name).ok(), &conf);
         Ok((invocation.map_err(|error| error.to_string())?, conf))
     });
     let (invocation, conf) = match read {

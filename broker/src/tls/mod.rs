@@ -1,7 +1,7 @@
 //! TLS for the binary protocol and for HTTP: certificates, their renewal, and the record layer of a connection.
 
 mod config;
-mod pem;
+pub(crate) mod pem;
 mod session;
 #[cfg(test)]
 mod tests;

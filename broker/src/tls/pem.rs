@@ -10,7 +10,7 @@ const MAX_FILE: u64 = 1 << 20;
 
 const DAMAGED: &str = "it is not valid PEM: a section is cut short, or is not base64";
 
-pub(super) fn read(path: &str) -> Result<Vec<u8>, String> {
+pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(MAX_FILE + 1).read_to_end(&mut bytes))
@@ -22,7 +22,7 @@ pub(super) fn read(path: &str) -> Result<Vec<u8>, String> {
 }
 
 /// Undoes what editors and YAML do to a file: UTF-16, a byte order mark, other line ends, indentation.
-fn normalize(bytes: &[u8]) -> String {
+pub(crate) fn normalize(bytes: &[u8]) -> String {
     let text = vela_input::text(bytes.to_vec());
     let text = text.unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
     let lines = text.split(['\r', '\n']);
@@ -30,7 +30,7 @@ fn normalize(bytes: &[u8]) -> String {
 }
 
 /// All certificates in their order; at least one.
-pub(super) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
+pub(crate) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
     let text = normalize(bytes);
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match found {
@@ -43,7 +43,7 @@ pub(super) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>,
 }
 
 /// The first private key: PKCS #8, PKCS #1 or SEC 1.
-pub(super) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> {
+pub(crate) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> {
     let text = normalize(bytes);
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         _ if text.contains("ENCRYPTED") => {

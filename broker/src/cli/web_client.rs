@@ -1,0 +1,174 @@
+//! How a subcommand reaches the web port of a running broker. The flags are named as those of `vela-client`.
+
+use crate::tls::pem;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use clap::Args;
+use serde_json::Value;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::sign::CertifiedKey;
+use ureq::http::{HeaderValue, StatusCode, Uri, header};
+use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
+
+/// Longer than the broker waits for a core, so that its own explanation arrives first.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+// Not `Debug`: it holds secrets.
+#[derive(Args)]
+pub(super) struct Connection {
+    /// The broker's web port: http://HOST:PORT or https://HOST:PORT
+    #[arg(long, alias = "url", value_name = "URL", value_parser = web_url)]
+    #[arg(env = "PULSAR_WEB_URL", default_value = "http://127.0.0.1:8080")]
+    admin_url: String,
+    /// A token: the text, or token:TEXT, file:///PATH, env:NAME
+    #[arg(long, env = "PULSAR_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// Name and password instead of a token: the text, or file:///PATH, env:NAME
+    #[arg(long, value_name = "NAME:PASSWORD")]
+    basic: Option<String>,
+    /// Trust the certificates in this file instead of the public authorities
+    #[arg(long, value_name = "FILE")]
+    tls_trust_cert_path: Option<String>,
+    /// A client certificate
+    #[arg(long, value_name = "FILE", requires = "tls_key_file")]
+    tls_certificate_file: Option<String>,
+    /// The key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "tls_certificate_file")]
+    tls_key_file: Option<String>,
+}
+
+fn web_url(text: &str) -> Result<String, &'static str> {
+    let uri = text.parse::<Uri>().unwrap_or_default();
+    match uri.scheme_str() {
+        Some("http" | "https") if !text.contains(['@', '?', '#']) => {
+            Ok(text.trim_end_matches('/').to_owned())
+        }
+        _ => Err("write the web port as http://HOST:PORT or https://HOST:PORT"),
+    }
+}
+
+impl Connection {
+    /// The JSON of a successful answer; `null` if the answer is no JSON.
+    pub(super) fn get<'a>(
+        &self,
+        path: &str,
+        query: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Value, String> {
+        let url = &self.admin_url;
+        // Credentials go to the address that was named and to no other.
+        let config = ureq::Agent::config_builder()
+            .proxy(None)
+            .max_redirects(0)
+            .tls_config(self.tls()?)
+            .timeout_global(Some(TIMEOUT))
+            .http_status_as_error(false)
+            .accept("application/json");
+        let mut request = config
+            .build()
+            .new_agent()
+            .get(format!("{url}{path}"))
+            .query_pairs(query);
+        if let Some(authorization) = self.authorization()? {
+            request = request.header(header::AUTHORIZATION, authorization);
+        }
+        let failed = |error| format!("no answer from {url}: {error}");
+        let mut response = request.call().map_err(failed)?;
+        let body = response.body_mut().read_to_vec().map_err(failed)?;
+        let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let reason = answer.get("reason").and_then(Value::as_str);
+        match (response.status(), reason) {
+            (StatusCode::OK, _) => Ok(answer),
+            (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => Err(format!(
+                "{url} answers {status}: sign in as a super user with --token, --basic or --tls-certificate-file"
+            )),
+            (_, Some(reason)) => Err(reason.to_owned()),
+            (status, None) => Err(format!("{url} answers {status}")),
+        }
+    }
+
+    fn authorization(&self) -> Result<Option<HeaderValue>, String> {
+        let text = match (&self.basic, &self.token) {
+            (Some(basic), _) => {
+                let pair = Some(secret(basic)?).filter(|pair| pair.contains(':'));
+                format!(
+                    "Basic {}",
+                    BASE64_STANDARD.encode(pair.ok_or("--basic takes NAME:PASSWORD")?)
+                )
+            }
+            (None, Some(token)) if !token.is_empty() => {
+                format!(
+                    "Bearer {}",
+                    secret(token)?.trim().trim_start_matches("token:")
+                )
+            }
+            _ => return Ok(None),
+        };
+        let value =
+            HeaderValue::try_from(text).map_err(|_| "the token must be one line of text")?;
+        Ok(Some(value))
+    }
+
+    fn tls(&self) -> Result<TlsConfig, String> {
+        let roots = match &self.tls_trust_cert_path {
+            Some(path) => RootCerts::new_with_certs(&for_ureq(&certificates(path)?)),
+            None => RootCerts::WebPki,
+        };
+        let files = self
+            .tls_certificate_file
+            .as_ref()
+            .zip(self.tls_key_file.as_ref());
+        let config = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()))
+            .root_certs(roots)
+            .client_cert(files.map(|(chain, key)| identity(chain, key)).transpose()?);
+        Ok(config.build())
+    }
+}
+
+/// The text itself, or what `file:PATH` or `env:NAME` holds: those do not show in the list of processes.
+fn secret(value: &str) -> Result<String, String> {
+    match value.split_once(':') {
+        Some(("file", path)) => {
+            let path = path.strip_prefix("//").unwrap_or(path);
+            let text = pem::read(path)
+                .and_then(vela_input::text)
+                .map_err(unusable(path))?;
+            Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+        }
+        Some(("env", name)) => {
+            std::env::var(name).map_err(|_| format!("the variable {name} is not set"))
+        }
+        _ => Ok(value.to_owned()),
+    }
+}
+
+fn unusable<E: Display>(path: &str) -> impl Fn(E) -> String {
+    move |error| format!("cannot use {path}: {error}")
+}
+
+fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    pem::certificates(&pem::read(path).map_err(unusable(path))?).map_err(unusable(path))
+}
+
+fn for_ureq(certificates: &[CertificateDer<'_>]) -> Vec<Certificate<'static>> {
+    certificates
+        .iter()
+        .map(|der| Certificate::from_der(der).to_owned())
+        .collect()
+}
+
+fn identity(chain_path: &str, key_path: &str) -> Result<ClientCert, String> {
+    let chain = certificates(chain_path)?;
+    let bytes = pem::read(key_path).map_err(unusable(key_path))?;
+    // Checked here because ureq panics over a key that does not fit its certificate.
+    let key = pem::private_key(&bytes).map_err(unusable(key_path))?;
+    CertifiedKey::from_der(chain.clone(), key, &ring::default_provider())
+        .map_err(|error| format!("cannot use {key_path} as the key of {chain_path}: {error}"))?;
+    let key =
+        PrivateKey::from_pem(pem::normalize(&bytes).as_bytes()).map_err(unusable(key_path))?;
+    Ok(ClientCert::new_with_certs(&for_ureq(&chain), key))
+}
