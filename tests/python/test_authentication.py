@@ -23,7 +23,8 @@ PASSWORD = "open:sesame"
 
 
 def status(broker, headers=None, path="/admin/v2/clusters", tls=None, **options):
-    request = urllib.request.Request((broker.admin_tls if tls else broker.admin) + path, headers=headers or {}, **options)
+    base = broker.admin_tls if tls else broker.admin
+    request = urllib.request.Request(base + path, headers=headers or {}, **options)
     try:
         with urllib.request.urlopen(request, timeout=60, context=tls) as answer:
             return answer.status

@@ -6,15 +6,13 @@
 use super::keys::{self, SigningKey};
 use super::source::write_private;
 use crate::config::{DEFINITIONS, Effective, Source};
-use crate::store::lock::DataDir;
+use crate::store::lock::{AUTH_FOLDER, DataDir};
 use jsonwebtoken::Algorithm;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// The folder in the data directory.
-pub const FOLDER: &str = "auth";
 /// The role of the token.
 const ADMIN: &str = "admin";
 
@@ -31,7 +29,7 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
         })
     };
     let data = Path::new(&settings.data_dir);
-    let folder = data.join(FOLDER);
+    let folder = data.join(AUTH_FOLDER);
     let wanted = match unset("authenticationEnabled") {
         Some(_) => !matches!(folder.try_exists(), Ok(false)) || !DataDir::exists(data),
         None => settings.authentication_enabled && settings.authentication_providers.0.is_empty(),

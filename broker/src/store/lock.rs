@@ -14,6 +14,8 @@ use super::regular;
 pub const FORMAT_VERSION: u32 = 2;
 const LOCK: &str = "LOCK";
 const FORMAT: &str = "format";
+/// The folder of keys and tokens, which a first start fills before it opens the directory.
+pub const AUTH_FOLDER: &str = "auth";
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -177,7 +179,8 @@ impl DataDir {
 /// Closes an empty directory to everybody but its owner. One that holds something keeps its mode, on which a backup
 /// may depend, and so does a volume that belongs to somebody else.
 fn make_private(dir: &Path) -> io::Result<()> {
-    let is_empty = fs::read_dir(dir)?.next().is_none();
+    let is_empty =
+        fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|entry| entry.file_name() == AUTH_FOLDER));
     let mode = fs::metadata(dir)?.permissions().mode() & 0o777;
     let private = fs::Permissions::from_mode(mode & 0o700);
     let closed = is_empty && fs::set_permissions(dir, private).is_ok();
