@@ -58,7 +58,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_are_no_token_key_or_certificate(bytes: Vec<u8>) {
-        prop_assert!(provider(|_| {}).verify(&bytes, 0).is_err());
+        prop_assert!(provider(|_| ()).verify(&bytes, 0).is_err());
         prop_assert!(VerifyingKey::public(&bytes).is_err());
         let certificate = crate::engine::principal::PeerCertificate(bytes.into());
         prop_assert!(certificate::verify(Some(&certificate)).is_err());
