@@ -106,6 +106,8 @@ pub struct Counters {
     pub topic_rate_holds: u64,
     /// Connections closed because of what they sent.
     pub protocol_errors: u64,
+    /// Commands refused and clients closed for lack of a permission.
+    pub unauthorized: u64,
     /// Holds of this core's connections, and their ends.
     pub holds: HoldCounts,
 }

@@ -21,6 +21,7 @@ pub use self::quota::{Quota, Quotas};
 pub use self::retention::Retention;
 pub use self::sub_types::SubTypes;
 
+use super::authorization::Permissions;
 use super::name::TopicName;
 use super::schema::{SchemaId, SchemaRules, Strategy};
 
@@ -211,12 +212,15 @@ pub struct Metadata {
     topics: BTreeMap<String, TopicPolicy>,
     /// The grace period of policies is not over.
     in_grace: bool,
+    /// Who was granted what.
+    pub permissions: Permissions,
 }
 
 impl Metadata {
     /// Takes over one key of the metadata store; keys of other tables and values that make no sense are left alone. True if policies may be
     /// others now.
     pub fn apply(&mut self, key: &str, value: Option<&Bytes>) -> bool {
+        self.permissions.apply(key, value.map(Bytes::as_ref));
         if let Some(namespace) = key.strip_prefix(NAMESPACE) {
             // One that is being deleted is there no more, for clients.
             let policy = value.map(NamespacePolicy::read);

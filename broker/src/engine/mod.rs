@@ -135,6 +135,9 @@ impl Engine {
 
     /// Takes over settings that changed while running; whoever waits because of an old one is looked at again at once.
     pub fn configure(&mut self, settings: Arc<Settings>, now: Now) {
+        if settings.authorizer != self.cx.settings.authorizer {
+            self.sessions.permissions_changed(&self.cx);
+        }
         self.cx.configure(settings);
         self.sessions.reconsider_bytes(&mut self.cx, now);
         self.sessions.reconsider_requests(&mut self.cx, now);
@@ -211,10 +214,14 @@ impl Engine {
         let topic = metadata::partitioned_topic(key);
         let partitions = |cx: &Context| cx.metadata.partitions(topic.as_deref()?);
         let before = partitions(&self.cx);
+        let revision = self.cx.metadata.permissions.revision();
         // Policies concern every topic; that a topic has partitions concerns no other one.
         if self.cx.metadata.apply(key, value) {
             self.cx.look_for_rates();
             self.cx.policies_changed = true;
+        }
+        if self.cx.metadata.permissions.revision() != revision {
+            self.sessions.permissions_changed(&self.cx);
         }
         // One that is deleted has nothing to read instead.
         let after = partitions(&self.cx);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::authentication::ProxyRoles;
+use super::authorization::Authorizer;
 use super::listeners::Listeners;
 use super::metadata::{AutoCreation, ConsumerRates, Quotas, Rate, SubTypes};
 use super::schema::Strategy;
@@ -51,6 +52,8 @@ settings! {
 
     /// Prefix of generated producer names.
     cluster_name: String = settings.cluster_name.clone(),
+    /// `None` = authorization is off.
+    authorizer: Option<Authorizer> = Authorizer::of(settings),
     /// Largest message, bytes.
     max_message_size: u32 = to_u32(settings.max_message_size),
     /// Connections must authenticate.

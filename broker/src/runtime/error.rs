@@ -129,6 +129,9 @@ pub enum StartError {
     /// A provider cannot be set up.
     #[error("authentication: {0}")]
     Authentication(String),
+    /// Permissions cannot be enforced as the settings ask.
+    #[error("{0}")]
+    Authorization(&'static str),
     /// More cores than there are.
     #[error(
         "cores is {asked}, but this process may run on {allowed} CPUs only: ask for fewer, or widen the affinity mask or cpuset"

@@ -79,6 +79,32 @@ pub(super) fn reactor(wanted: Uring) -> Result<Kind, StartError> {
     Ok(Kind::Epoll)
 }
 
+/// Refuses settings under which roles would get other rights than their operator expects.
+pub(super) fn authorization(settings: &crate::config::Settings) -> Result<(), StartError> {
+    const PROVIDER: &str = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider";
+    if !settings.authorization_enabled {
+        return Ok(());
+    }
+    if !settings.authentication_enabled {
+        return Err(StartError::Authorization(
+            "authorizationEnabled needs authenticationEnabled, which gives clients their roles: set both or neither",
+        ));
+    }
+    if settings
+        .authorization_provider
+        .as_ref()
+        .is_some_and(|name| name != PROVIDER)
+    {
+        return Err(StartError::Authorization(
+            "authorizationProvider names a provider that Vela does not have: empty it for Pulsar's default rules",
+        ));
+    }
+    if settings.super_user_roles.0.is_empty() {
+        tracing::warn!("superUserRoles is empty: nobody can manage tenants or the broker");
+    }
+    Ok(())
+}
+
 fn uring_refused(error: Errno, sysctl: Option<&str>) -> StartError {
     let sysctl = sysctl.map(str::trim);
     let remedy = match (error, sysctl) {

@@ -53,6 +53,7 @@ const META_REQUESTS: usize = 1024;
 /// # Errors
 /// [`StartError`] if it cannot start; nothing is left running then.
 pub fn run(settings: &Settings) -> Result<bool, StartError> {
+    preflight::authorization(settings)?;
     let stop = signals()?;
     raise_open_files();
     let cpus = preflight::cpus(settings.cores)?;
@@ -287,6 +288,7 @@ fn load_metadata(
     let retaining = grace::begin(meta).map_err(fail)?;
     let mut metadata = Metadata::default();
     for prefix in [
+        engine::metadata::TENANT,
         engine::metadata::NAMESPACE,
         engine::metadata::RESOURCE_GROUP,
         engine::metadata::PARTITIONED,

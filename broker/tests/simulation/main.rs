@@ -14,6 +14,7 @@ mod harness;
 mod access;
 mod actor;
 mod authentication;
+mod authorization;
 mod bounds;
 mod brittle;
 mod cleaning;

@@ -180,6 +180,11 @@ const COUNTERS: &[PerCore] = &[
         value: |core| core.engine.counters.protocol_errors,
     },
     PerCore {
+        name: "vela_unauthorized_total",
+        help: "Commands refused and clients closed for lack of a permission",
+        value: |core| core.engine.counters.unauthorized,
+    },
+    PerCore {
         name: "vela_core_turns_total",
         help: "Turns of the core's loop",
         value: |core| core.turns,

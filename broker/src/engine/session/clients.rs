@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::revocation::Authorized;
 use super::{Client, ClientState, Session};
 use crate::engine::context::Context;
 use crate::engine::message::{
@@ -153,6 +154,7 @@ impl Session {
         }
         let known = Client {
             sent_name,
+            authorized: Authorized::keep(cx, &open.topic, None, request_id),
             ..Client::opening(cx, client, &open.topic)
         };
         let core = known.core;
@@ -246,7 +248,10 @@ impl Session {
             Err((error, message)) => return self.send_error(cx, request_id, error, message),
         };
         let client = self.next_client(id);
-        let known = Client::opening(cx, client, &open.topic);
+        let known = Client {
+            authorized: Authorized::keep(cx, &open.topic, Some(&open.subscription), request_id),
+            ..Client::opening(cx, client, &open.topic)
+        };
         let core = known.core;
         self.consumers.insert(id, known);
         cx.post(core, ToTopic::OpenConsumer { client, open });

@@ -30,6 +30,9 @@ impl Session {
                 _ => self.protocol_error(cx),
             };
         }
+        if !self.authorize(cx, kind, &command) {
+            return;
+        }
         match kind {
             Type::Producer => {
                 if let Some(producer) = command.producer {

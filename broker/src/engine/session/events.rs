@@ -114,7 +114,7 @@ impl Session {
         self.answer_producer(cx, client.id, answer);
     }
 
-    fn consumer_closed(
+    pub(super) fn consumer_closed(
         &mut self,
         cx: &mut Context,
         client: ClientRef,

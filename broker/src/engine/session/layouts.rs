@@ -10,6 +10,7 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::clients::check_name;
 use super::{Session, Sessions, Stage, WRITTEN_BELOW};
+use crate::engine::authorization::{Operation, Resource};
 use crate::engine::context::Context;
 use crate::engine::layout::{GroupName, Layout, Member, Share, ordinary};
 use crate::engine::message::{ClientRef, Question, SessionRef, ToCore};
@@ -34,6 +35,18 @@ pub(super) struct Layouts {
     shares: BTreeMap<u64, Share>,
     /// The session is among those that tell in this turn or the next.
     queued: bool,
+}
+
+impl Layouts {
+    /// What the connection must stay authorized for.
+    pub(super) fn operations(&self) -> impl Iterator<Item = (Operation, Resource<'_>)> {
+        let lookup = |topic| (Operation::Lookup, Resource::topic(topic, None));
+        let groups = self.members.values().map(|(_, member)| {
+            let group = Resource::topic(&member.topic, Some(&member.group.subscription));
+            (Operation::UseSubscription, group)
+        });
+        self.followed.values().map(lookup).chain(groups)
+    }
 }
 
 type Refusal = (ServerError, String);
@@ -134,7 +147,7 @@ impl Session {
         self.send(cx, &layout_update(update));
     }
 
-    fn refuse_layout(&mut self, cx: &mut Context, id: u64, (error, message): Refusal) {
+    pub(super) fn refuse_layout(&mut self, cx: &mut Context, id: u64, (error, message): Refusal) {
         let update = proto::CommandScalableTopicUpdate {
             session_id: id,
             error: Some(error as i32),
@@ -205,7 +218,7 @@ impl Session {
         })
     }
 
-    fn answer_member(
+    pub(super) fn answer_member(
         &mut self,
         cx: &mut Context,
         request_id: u64,

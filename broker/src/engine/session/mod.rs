@@ -5,6 +5,7 @@
 //! that names an id whose close is still running is held, and with it everything behind it, until the close is done.
 
 mod authentication;
+mod authorization;
 mod clients;
 mod commands;
 mod diagnosis;
@@ -17,6 +18,7 @@ mod messages;
 mod outbound;
 mod peers;
 mod publish;
+mod revocation;
 mod schemas;
 pub(super) mod throttling;
 mod timers;
@@ -102,6 +104,7 @@ struct Client {
     unwritten: u32,
     /// What a producer calls itself, if that is no text: its answers name it so.
     sent_name: Option<Bytes>,
+    authorized: Option<Box<revocation::Authorized>>,
     state: ClientState,
 }
 
@@ -124,6 +127,7 @@ impl Client {
             volatile: topic.domain() == Domain::NonPersistent,
             unwritten: 0,
             sent_name: None,
+            authorized: None,
             state: ClientState::Opening,
         }
     }

@@ -48,12 +48,15 @@ pub(super) struct Turns {
     pub(super) lists: VecDeque<SessionRef>,
     /// Those that have something to tell of layouts.
     pub(super) layouts: VecDeque<SessionRef>,
+    /// Those that are to be authorized again.
+    pub(super) recheck: super::revocation::Recheck,
 }
 
 impl Sessions {
     /// The turn is over; the next one has its own units. True if somebody waits for it.
     pub(in crate::engine) fn next_turn(&mut self, cx: &mut Context, now: Now) -> bool {
         cx.turn_units = UNITS;
+        self.recheck(cx, now);
         for _ in 0..self.turns.commands.len() {
             if cx.turn_units == 0 {
                 break;
@@ -84,5 +87,6 @@ impl Sessions {
         !self.turns.commands.is_empty()
             || !self.turns.lists.is_empty()
             || !self.turns.layouts.is_empty()
+            || self.turns.recheck.left > 0
     }
 }
