@@ -206,6 +206,25 @@ class TestPulsarClient:
         assert sorted(payloads(printed)) == ["0", "1"], printed
 
 
+def test_permissions_are_granted_shown_and_revoked(tools, namespace):
+    topic = f"persistent://{namespace}/granted"
+    tools.admin("topics", "create", topic)
+    tools.admin("namespaces", "grant-permission", namespace, "--role", "checkout", "--actions", "produce")
+    tools.admin("topics", "grant-permission", topic, "--role", "spiffe://shop/app", "--actions", "consume")
+    tools.admin("namespaces", "grant-subscription-permission", namespace, "-s", "team:billing", "--roles", "billing")
+    assert tools.admin_json("namespaces", "policies", namespace)["auth_policies"] == {
+        "namespace_auth": {"checkout": ["produce"]},
+        "destination_auth": {topic: {"spiffe://shop/app": ["consume"]}},
+        "subscription_auth_roles": {"team:billing": ["billing"]},
+    }
+    assert {"checkout", "spiffe://shop/app"} <= set(tools.admin("topics", "permissions", topic).split())
+    tools.admin("namespaces", "revoke-permission", namespace, "--role", "checkout")
+    tools.admin("topics", "revoke-permission", topic, "--role", "spiffe://shop/app")
+    tools.admin("namespaces", "revoke-subscription-permission", namespace, "-s", "team:billing", "--role", "billing")
+    assert not any(tools.admin_json("namespaces", "policies", namespace)["auth_policies"].values())
+    tools.admin("topics", "delete", topic)
+
+
 def test_pulsar_perf_produces_and_consumes(broker, tools, topic, tmp_path):
     """Each counts by itself and ends by itself."""
     (tmp_path / "client.conf").write_text(f"brokerServiceUrl={broker.url}\nwebServiceUrl={broker.admin}\n")

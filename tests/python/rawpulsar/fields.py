@@ -68,6 +68,18 @@ CommandWatchTopicList: 1 request_id u! | 2 watcher_id u! | 3 namespace s! | 4 to
 CommandWatchTopicListSuccess: 1 request_id u! | 2 watcher_id u! | 3 topic s* | 4 topics_hash s!
 CommandWatchTopicUpdate: 1 watcher_id u! | 2 new_topics s* | 3 deleted_topics s* | 4 topics_hash s!
 CommandWatchTopicListClose: 1 request_id u! | 2 watcher_id u!
+CommandInTxn: 1 request_id u! | 2 txnid_least_bits u | 3 txnid_most_bits u
+CommandScalableTopicLookup: 1 session_id u! | 2 topic s! | 3 create_if_missing b
+CommandScalableTopicUpdate: 1 session_id u! | 2 dag y | 3 error e:ServerError | 4 message s | 5 resolved_topic_name s
+CommandScalableTopicClose: 1 session_id u!
+CommandScalableTopicSubscribe: 1 request_id u! | 2 topic s! | 3 subscription s! | 4 consumer_name s! | 5 consumer_id u! | 6 consumer_type u!
+CommandScalableTopicSubscribeResponse: 1 request_id u! | 2 error e:ServerError | 3 message s | 4 assignment y
+CommandScalableTopicAssignmentUpdate: 1 consumer_id u! | 2 assignment y!
+CommandScalableTopicUnsubscribe: 1 request_id u! | 2 consumer_id u!
+CommandWatchScalableTopics: 1 watch_id u! | 2 namespace s!
+CommandWatchScalableTopicsUpdate: 1 watch_id u! | 2 snapshot y | 3 diff y | 4 error e:ServerError | 5 message s
+CommandWatchTcAssignmentsUpdate: 1 watch_id u! | 2 snapshot y | 3 error e:ServerError | 4 message s
+CommandOfWatch: 1 watch_id u!
 """
 
 ENUMS = """
@@ -129,12 +141,29 @@ COMMANDS = """
 40 GET_OR_CREATE_SCHEMA_RESPONSE CommandGetOrCreateSchemaResponse
 50 NEW_TXN CommandNewTxn
 51 NEW_TXN_RESPONSE CommandNewTxnResponse
+52 ADD_PARTITION_TO_TXN CommandInTxn
+54 ADD_SUBSCRIPTION_TO_TXN CommandInTxn
 56 END_TXN CommandEndTxn
 57 END_TXN_RESPONSE CommandEndTxnResponse
+58 END_TXN_ON_PARTITION CommandInTxn
+60 END_TXN_ON_SUBSCRIPTION CommandInTxn
 62 TC_CLIENT_CONNECT_REQUEST CommandTcClientConnectRequest
 63 TC_CLIENT_CONNECT_RESPONSE CommandTcClientConnectResponse
 64 WATCH_TOPIC_LIST CommandWatchTopicList
 65 WATCH_TOPIC_LIST_SUCCESS CommandWatchTopicListSuccess
 66 WATCH_TOPIC_UPDATE CommandWatchTopicUpdate
 67 WATCH_TOPIC_LIST_CLOSE CommandWatchTopicListClose
+70 SCALABLE_TOPIC_LOOKUP CommandScalableTopicLookup
+71 SCALABLE_TOPIC_UPDATE CommandScalableTopicUpdate
+72 SCALABLE_TOPIC_CLOSE CommandScalableTopicClose
+73 SCALABLE_TOPIC_SUBSCRIBE CommandScalableTopicSubscribe
+74 SCALABLE_TOPIC_SUBSCRIBE_RESPONSE CommandScalableTopicSubscribeResponse
+75 SCALABLE_TOPIC_ASSIGNMENT_UPDATE CommandScalableTopicAssignmentUpdate
+76 WATCH_SCALABLE_TOPICS CommandWatchScalableTopics
+77 WATCH_SCALABLE_TOPICS_UPDATE CommandWatchScalableTopicsUpdate
+78 WATCH_SCALABLE_TOPICS_CLOSE CommandOfWatch
+79 WATCH_TC_ASSIGNMENTS CommandOfWatch
+80 WATCH_TC_ASSIGNMENTS_UPDATE CommandWatchTcAssignmentsUpdate
+81 WATCH_TC_ASSIGNMENTS_CLOSE CommandOfWatch
+82 SCALABLE_TOPIC_UNSUBSCRIBE CommandScalableTopicUnsubscribe
 """

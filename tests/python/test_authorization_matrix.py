@@ -1,0 +1,108 @@
+"""Every route that the broker lists and every command of the protocol, with every kind of credentials and role."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from rawpulsar.frames import command_frame, entry_bytes, send_frame
+from secured import COMMANDS, TOPIC, answer, secured_broker
+
+pytestmark = pytest.mark.vela_only
+
+UNKNOWN = ["nobody", "wrong", "expired"]
+# `neighbour` has every right in another tenant.
+KNOWN = ["stranger", "neighbour", "producer", "consumer", "admin", "super"]
+ALLOWED = {
+    "nothing": UNKNOWN + KNOWN,
+    "login": KNOWN,
+    "produce or consume": ["producer", "consumer", "admin", "super"],
+    **dict.fromkeys(("produce", "own producer"), ["producer", "admin", "super"]),
+    **dict.fromkeys(("consume", "own consumer"), ["consumer", "admin", "super"]),
+    "tenant admin": ["admin", "super"],
+    "super user": ["super"],
+}
+# The only routes that are open to roles without a permission.
+OPEN = {
+    "/metrics": "nothing",
+    "/status.html": "nothing",
+    "/": "nothing",
+    "/ui/{file}": "nothing",
+    "/admin/v2/brokers/ready": "login",
+    "/admin/v2/brokers/version": "login",
+    "/admin/v2/namespaces/grantPermissionsOnTopics": "login",
+    "/admin/v2/namespaces/revokePermissionsOnTopics": "login",
+}
+# What shows that a command of a producer or consumer was carried out.
+EFFECT = {
+    "SEND": "SEND_RECEIPT", "FLOW": "MESSAGE", "ACK": "ACK_RESPONSE", "REDELIVER_UNACKNOWLEDGED_MESSAGES": "MESSAGE",
+    "SEEK": "SUCCESS", "UNSUBSCRIBE": "SUCCESS", "CONSUMER_STATS": "CONSUMER_STATS_RESPONSE",
+    "GET_LAST_MESSAGE_ID": "GET_LAST_MESSAGE_ID_RESPONSE",
+}
+
+
+@pytest.fixture(scope="module")
+def secured(make_broker, tmp_path_factory):
+    with secured_broker(make_broker, tmp_path_factory.mktemp("key")) as broker:
+        with broker.connect("super") as connection:
+            connection.producer(TOPIC)
+            connection.publish(b"for consumers")
+        yield broker
+
+
+def test_every_route(make_broker, tmp_path):
+    names = {"tenant": "sec", "namespace": "ns", "domain": "persistent"}
+    with secured_broker(make_broker, tmp_path) as broker:
+        listing = {"method": "GET", "path": "/admin/v2/brokers/routes", "needs": "super user"}
+        routes = [listing, *broker.do("GET", listing["path"])]
+        assert len(routes) > 300
+        for route in routes:
+            path = re.sub(r"\{(\w+)\}", lambda name: names.get(name[1], "1"), route["path"])
+            statuses = {role: broker.call(role, route["method"], path)[0] for role in UNKNOWN + KNOWN}
+            let_in = [role for role, status in statuses.items() if status not in (401, 403)]
+            assert let_in == ALLOWED[route["needs"]], (route, statuses)
+            assert "stranger" not in let_in or OPEN.get(route["path"]) == route["needs"], route
+
+
+def test_the_table_has_every_command_that_clients_send():
+    proto = (Path(__file__).resolve().parents[2] / "proto/proto/pulsar.proto").read_text()
+    types = re.findall(r"([A-Z_]+) *= \d+;", proto.split("message BaseCommand")[1].split("}")[0])
+    of_brokers = r".*(RESPONSE|SUCCESS|UPDATE|ERROR|RECEIPT|CHANGE|CHALLENGE|MIGRATED)|CONNECTED|MESSAGE|REACHED_.*"
+    assert {name for name in types if not re.fullmatch(of_brokers, name)} == {*COMMANDS, "CONNECT", "PING", "PONG"}
+
+
+def frame(command, **others):
+    fields = COMMANDS[command][1] | others
+    return send_frame(entry_bytes(b"x"), **fields) if command == "SEND" else command_frame(command, **fields)
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_no_command_is_served_without_valid_credentials(secured, command):
+    with secured.open() as connection:
+        assert answer(connection, frame(command)) == "closed"
+    for role in UNKNOWN:
+        with secured.open() as connection:
+            sent = command_frame("CONNECT", **secured.credentials(role)) + frame(command)
+            assert [answer(connection, sent), answer(connection)] == ["ERROR AuthenticationError", "closed"], role
+
+
+def is_carried_out(connection, command, role):
+    needs = COMMANDS[command][0]
+    ping = command_frame("PING")
+    if command not in EFFECT:
+        # Some commands have no answer; the PONG behind them shows that they were taken.
+        answered = answer(connection, frame(command) + (ping if needs == "login" else b""))
+        assert answered != "closed"
+        return "AuthorizationError" not in answered
+    subscribe = frame("SUBSCRIBE", subscription=f"{role}-{command}", initialPosition="Earliest")
+    if answer(connection, frame("PRODUCER") if needs == "own producer" else subscribe) == "ERROR AuthorizationError":
+        return answer(connection, frame(command) + ping) not in ("closed", "PONG", "ERROR MetadataError")
+    behind = frame("FLOW") if command.startswith("REDELIVER") else b""
+    return answer(connection, frame(command) + behind) == EFFECT[command]
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_every_command(secured, command):
+    for role in KNOWN:
+        with secured.connect(role) as connection:
+            assert is_carried_out(connection, command, role) == (role in ALLOWED[COMMANDS[command][0]]), role

@@ -1,0 +1,94 @@
+"""What Apache Pulsar 5.0.1 answered each role (tests/data/authorization), replayed: the same status or error.
+
+Three differences hold throughout, and the others are listed below:
+- Texts are not compared. Vela's name the role and what it lacks, Pulsar's a Java method.
+- A route that Vela does not serve answers 501 to every role that has logged in.
+- Vela has no scalable topics, so the commands of the V5 API name an ordinary one.
+"""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from rawpulsar.frames import command_frame
+from secured import COMMANDS, answer, secured_broker
+
+pytestmark = pytest.mark.vela_only
+
+DATA = Path(__file__).resolve().parents[1] / "data/authorization"
+ROLES = ["nobody", "stranger", "consumer", "producer", "admin", "super"]
+NAMES = {"CLUSTER": "standalone", "BROKER": "broker:8080", "BUNDLE": "0x00000000_0xffffffff"}
+
+# Calls below /admin/v2, Vela's statuses for the roles from `stranger` to `super`, and why they are not Pulsar's.
+CALLS_DIFFER = {
+    "GET brokers/internal-configuration": ([401, 401, 401, 401, 501], "not served"),
+    "POST brokers/configuration/dispatcherMaxReadBatchSize/100": ([401, 401, 401, 401, 412], "no dynamic setting here"),
+    "DELETE brokers/configuration/dispatcherMaxReadBatchSize": ([401, 401, 401, 401, 412], "no dynamic setting here"),
+    "DELETE non-persistent/sec/ns/t/truncate": ([401, 401, 401, 204, 204], "Pulsar says 412 before it looks at rights"),
+    "GET persistent/sec/ns/t/examinemessage": ([401, 404, 401, 404, 404], "an empty topic: Pulsar says 412"),
+}
+# Commands, Vela's answer to the roles that it lets in, and why it is not Pulsar's.
+COMMANDS_DIFFER = [
+    (".*TXN.*|TC_CLIENT_CONNECT_REQUEST", "ERROR NotAllowedError", "no transactions"),
+    ("WATCH_TC_ASSIGNMENTS", "WATCH_TC_ASSIGNMENTS_UPDATE ServiceNotReady", "no transactions"),
+    ("WATCH_SCALABLE_TOPICS", "WATCH_SCALABLE_TOPICS_UPDATE NotAllowedError", "no scalable topics"),
+]
+# Fields in which a recorded command departs from the sample of its type.
+VARIANTS = {
+    "PARTITIONED_METADATA no auto-creation": {"metadata_auto_creation_enabled": False},
+    "PRODUCER initial_subscription_name": {"producer_id": 2, "initial_subscription_name": "first"},
+    "PRODUCER new topic": {"producer_id": 3, "topic": "sec/ns/new"},
+    "SUBSCRIBE new topic": {"consumer_id": 2, "topic": "sec/ns/new"},
+    "SUBSCRIBE reader": {"consumer_id": 3, "subType": "Exclusive", "durable": False},
+    "SUBSCRIBE again": {"consumer_id": 4},
+    "UNSUBSCRIBE": {"consumer_id": 4},
+}
+
+
+@pytest.fixture
+def secured(make_broker, tmp_path):
+    with secured_broker(make_broker, tmp_path) as broker:
+        yield broker
+
+
+def test_rest_calls(secured):
+    differences, served = {}, 0
+    for line in (DATA / "rest.jsonl").read_text().splitlines():
+        recorded = json.loads(re.sub("|".join(NAMES), lambda name: NAMES[name[0]], line))
+        statuses = []
+        for role in ROLES[: len(recorded["status"])]:
+            if not statuses or statuses[-1] < 300:
+                for call in recorded.get("before", ()):
+                    secured.call("super", *call)
+            statuses.append(secured.call(role, *recorded["call"])[0])
+        assert statuses[0] == recorded["status"][0], recorded
+        if set(statuses[1:]) == {501}:
+            continue
+        served += 1
+        if statuses != recorded["status"]:
+            differences[" ".join(recorded["call"][:2]).replace("/admin/v2/", "")] = statuses[1:]
+            print(recorded["call"], recorded["status"][1:], statuses[1:])
+    assert differences == {call: statuses for call, (statuses, _) in CALLS_DIFFER.items()}
+    assert served >= 250
+
+
+def test_commands(secured):
+    connection = secured.open()
+    for line in (DATA / "commands.tsv").read_text().splitlines():
+        name, role, expected = line.split("\t")
+        command = name.split()[0]
+        needs, fields = COMMANDS.get(command, ("login", {}))
+        if command == "CONNECT":
+            connection.close()
+            connection, fields = secured.open(), secured.credentials(role)
+        if name == "SUBSCRIBE reader":
+            fields = fields | {"subscription": f"reader-{role}"}
+        if needs == "login" or "AuthorizationError" not in expected:
+            expected = next((ours for which, ours, _ in COMMANDS_DIFFER if re.fullmatch(which, command)), expected)
+        assert answer(connection, command_frame(command, **fields | VARIANTS.get(name, {}))) == expected, line
+        if expected == "closed" and role != "nobody":
+            connection.close()
+            connection = secured.connect(role)
+    connection.close()
