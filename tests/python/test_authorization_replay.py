@@ -26,6 +26,8 @@ CALLS_DIFFER = {
     "GET brokers/internal-configuration": ([401, 401, 401, 401, 501], "not served"),
     "POST brokers/configuration/dispatcherMaxReadBatchSize/100": ([401, 401, 401, 401, 412], "no dynamic setting here"),
     "DELETE brokers/configuration/dispatcherMaxReadBatchSize": ([401, 401, 401, 401, 412], "no dynamic setting here"),
+    "POST namespaces/sec/ns/offloadPolicies": ([403, 403, 403, 204, 204], "only stored, so no driver is asked for"),
+    "POST persistent/sec/ns/t/offloadPolicies": ([403, 403, 403, 204, 204], "only stored, so no driver is asked for"),
     "DELETE non-persistent/sec/ns/t/truncate": ([401, 401, 401, 204, 204], "Pulsar says 412 before it looks at rights"),
     "GET persistent/sec/ns/t/examinemessage": ([401, 404, 401, 404, 404], "an empty topic: Pulsar says 412"),
 }

@@ -321,11 +321,12 @@ fn methods(policy: &'static Policy) -> Methods {
     let remove = move |State(shared): State<Shared>, Path((tenant, name)): Name| async move {
         policy.store(&shared, &tenant, &name, None).await
     };
-    let change = match policy.path {
-        "delayedDelivery" => Operation::SetDelayedDelivery,
-        _ => Operation::ManagePolicies,
+    let (read, change) = match policy.path {
+        "delayedDelivery" => (Operation::ManagePolicies, Operation::SetDelayedDelivery),
+        "persistence/bookieAffinity" => (Operation::ManageBroker, Operation::ManageBroker),
+        _ => (Operation::ManagePolicies, Operation::ManagePolicies),
     };
-    let methods = get(Operation::ManagePolicies, show);
+    let methods = get(read, show);
     let methods = if policy.put {
         methods.put(change, set)
     } else {
