@@ -139,6 +139,7 @@ def main() -> int:
         f"--segment-size-mb={args.segment_mb}", f"--segment-cleaning-interval-seconds={CLEANING_SECONDS}",
         "--managed-ledger-max-ledger-rollover-time-minutes=1", "--retention-check-interval-in-seconds=5",
         "--message-expiry-check-interval-in-minutes=0", "--max-clients-per-connection=0",
+        "--broker-service-compaction-monitor-interval-in-seconds=2",
     ]
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder, "data")

@@ -2,12 +2,15 @@
 //!
 //! `[0x0e02, size, broker entry metadata] [0x0e01, CRC-32C] metadata size, metadata, payload`
 
+use std::borrow::Cow;
+
 use bytes::{BufMut, BytesMut};
 use prost::Message as _;
 use thiserror::Error;
-use vela_proto::{BrokerEntryMetadata, MessageMetadata};
+use vela_proto::{BrokerEntryMetadata, CompressionType, MessageMetadata};
 
 use crate::checksum;
+use crate::compress::decompress;
 use crate::hot::MetadataView;
 use crate::required::decode_metadata;
 use crate::wire::Malformed;
@@ -133,6 +136,25 @@ impl<'a> Entry<'a> {
     /// If it cannot be found or read.
     pub fn decode_metadata(&self) -> Result<MessageMetadata, Malformed> {
         decode_metadata(self.metadata.ok_or(Malformed::Truncated)?)
+    }
+
+    /// The payload of a batch, uncompressed to `limit` bytes at most, and how many messages it says it has. `None` if it
+    /// is no batch, is encrypted, or cannot be uncompressed.
+    #[must_use]
+    pub fn unpack_batch(&self, limit: usize) -> Option<(Cow<'a, [u8]>, i32)> {
+        let metadata = self.metadata_view()?;
+        let count = metadata.num_messages_in_batch?;
+        if metadata.encryption_keys > 0 {
+            return None;
+        }
+        let payload = match CompressionType::try_from(metadata.compression).ok()? {
+            CompressionType::None => Cow::Borrowed(self.payload),
+            compression => {
+                let announced = metadata.uncompressed_size as usize;
+                Cow::Owned(decompress(compression, self.payload, announced, limit).ok()?)
+            }
+        };
+        Some((payload, count))
     }
 
     /// Reads the broker entry metadata, if it is there and readable.

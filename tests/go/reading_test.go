@@ -3,6 +3,7 @@ package conformance
 import (
 	"context"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 
@@ -126,6 +127,33 @@ func TestTableView(t *testing.T) {
 		s.until("the view shows the topic", func() bool { return value("a") == "3" && value("b") == "2" && view.Size() == 2 })
 		put("b", "4")
 		s.until("the view follows the topic", func() bool { return value("b") == "4" })
+	})
+}
+
+func TestTableViewOfACompactedTopic(t *testing.T) {
+	run(t, func(s *scenario) {
+		put := func(key, value string) *pulsar.ProducerMessage {
+			return &pulsar.ProducerMessage{Key: key, Payload: []byte(value)}
+		}
+		typed := func(o *pulsar.ProducerOptions) { o.Schema = pulsar.NewStringSchema(nil) }
+		// The topic ends with a deletion: who waited for that message would wait for good.
+		s.sendAll(s.producer(typed, batching(3)),
+			put("a", "1"), put("b", "2"), put("c", "3"), put("a", "4"), put("a", "5"), put("c", ""))
+		compaction := topicPath(s.topic, "/compaction")
+		s.admin("PUT", compaction, "")
+		s.until("it is compacted", func() bool { return strings.Contains(s.admin("GET", compaction, ""), "SUCCESS") })
+		read := s.read(s.reader(func(o *pulsar.ReaderOptions) { o.ReadCompacted = true }))
+		// Of Apache Pulsar this client shows the removed messages of a batch, as empty ones.
+		s.equal(strings.Join(read, ""), "25", "the compacted view")
+		view, err := s.client.CreateTableView(pulsar.TableViewOptions{
+			Topic: s.topic, Schema: pulsar.NewStringSchema(nil), SchemaValueType: reflect.TypeOf(new(string)),
+		})
+		s.must(err, "table view")
+		s.Cleanup(view.Close)
+		s.equal(view.Size(), 2, "keys")
+		s.equal(*view.Get("a").(*string), "5", "the last value")
+		s.send(s.producer(typed), put("d", "6"))
+		s.until("the view follows the topic", func() bool { return view.ContainsKey("d") })
 	})
 }
 

@@ -35,7 +35,7 @@ NOT_SERVED = {
     593: "changing properties of a subscription",
     596: "changing properties of a subscription",
     **{n: "replicated subscriptions" for n in (597, 598)},
-    **{n: "compaction, offload" for n in (757, 758, 759, 760, 761)},
+    **{n: "offload" for n in (760, 761)},
     **{n: "splitting bundles" for n in (775, 776)},
     **{n: "clearing and unsubscribing a whole namespace" for n in (778, 779, 780, 781, 782)},
 }
@@ -50,6 +50,7 @@ DIFFERS = {
     590: "another partition may be named",
     591: "another partition may be named",
     594: "follows 593",
+    758: "so small a compaction may be over before anybody can ask",
     777: "follows 775",
     799: "says what is wrong in words of its own",
     860: "clients make topics again at once, sooner or later than this call",

@@ -7,6 +7,7 @@ mod authentication;
 mod authorization;
 mod brokers;
 mod clusters;
+mod compaction;
 mod configuration;
 mod cores;
 mod cross_site;
@@ -365,6 +366,7 @@ fn router(shared: Shared) -> Router {
             .merge(policies::topic::routes(&base))
             .merge(permissions::topic_routes(&base))
             .merge(partitioned::routes(&base))
+            .merge(compaction::routes(&base))
             .merge(stats::routes(&base))
             .merge(subscriptions::routes(&base))
             .merge(messages::routes(&base));

@@ -9,7 +9,6 @@ const WISHES: &[&str] = &[
     "brokerEntryMetadataInterceptors",
     "brokerEntryPayloadProcessors",
     "brokerInterceptors",
-    "brokerServiceCompactionThresholdInBytes",
     "clientLibraryVersionCheckEnabled",
     "enablePackagesManagement",
     "enableShadowTopics",

@@ -1,6 +1,7 @@
 //! This core's copy of the metadata that requests look at: which namespaces there are, which topics are partitioned.
 
 mod auto_creation;
+mod compaction;
 mod consumption;
 pub mod grace;
 mod lifetime;
@@ -131,6 +132,8 @@ pub struct NamespacePolicy {
     pub subscription_types: SubTypes,
     /// Topics; 0 = no limit.
     pub max_topics: Option<u32>,
+    /// Bytes that are not compacted beyond which a topic is; 0 = never.
+    pub compaction_threshold: Option<u64>,
     /// What becomes of topics that nobody uses.
     pub inactive: Option<InactivePolicy>,
     /// What stays of acknowledged messages.
@@ -168,6 +171,8 @@ pub struct TopicPolicy {
     pub max_message_size: Option<u32>,
     /// What stays of acknowledged messages.
     pub retention: Option<Retention>,
+    /// Bytes that are not compacted beyond which a topic is; 0 = never.
+    pub compaction_threshold: Option<u64>,
     /// What becomes of it when nobody uses it.
     pub inactive: Option<InactivePolicy>,
     /// Publish rate.
@@ -347,6 +352,7 @@ impl NamespacePolicy {
                 .and_then(|policy| flag(policy, "allowAutoSubscriptionCreation")),
             subscription_types: SubTypes::read(&policies, "subscription_types_enabled"),
             max_topics: limit(&policies, "max_topics_per_namespace"),
+            compaction_threshold: number(&policies, "compaction_threshold"),
             inactive: inactive(&policies, "inactive_topic_policies"),
             retention: Retention::read(&policies, "retention_policies"),
             ttl_seconds: limit(&policies, grace::TTL),
@@ -402,6 +408,7 @@ impl TopicPolicy {
             max_consumers_per_subscription: limit(&policies, "maxConsumersPerSubscription"),
             max_subscriptions: limit(&policies, "maxSubscriptionsPerTopic"),
             max_message_size: limit(&policies, "maxMessageSize"),
+            compaction_threshold: number(&policies, "compactionThreshold"),
             inactive: inactive(&policies, "inactiveTopicPolicies"),
             retention: Retention::read(&policies, "retention"),
             publish_rate: policies.get("publishRate").map(|rate| {

@@ -8,6 +8,7 @@ pub mod authentication;
 pub mod authorization;
 mod client;
 mod commit;
+mod compaction;
 pub mod context;
 pub(crate) mod contract;
 mod keys;
@@ -433,6 +434,7 @@ impl CoreEngine for Engine {
     fn shutdown(&mut self) {
         self.topics.stop_cleaning();
         self.sessions.close_all(&mut self.cx);
+        self.topics.stop_compacting();
     }
 
     fn is_quiet(&self) -> bool {

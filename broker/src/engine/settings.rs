@@ -122,6 +122,15 @@ settings! {
     /// Subscriptions without backlog do not keep a topic.
     broker_delete_inactive_topics_when_caught_up: bool =
         settings.broker_delete_inactive_topics_mode == InactiveTopicMode::CaughtUp,
+    /// Bytes that are not compacted beyond which a topic is; 0 = never. Policies win.
+    compaction_threshold: u64 = settings.broker_service_compaction_threshold_in_bytes,
+    /// How often such topics are looked for, milliseconds; 0 = never.
+    compaction_monitor_interval_ms: u64 =
+        settings.broker_service_compaction_monitor_interval_in_seconds.saturating_mul(1000),
+    /// Bytes of keys at which a pass of compaction reads no further.
+    compaction_key_memory: u64 = settings.compaction_key_memory_mb.saturating_mul(1 << 20),
+    /// Compaction keeps messages without a key.
+    topic_compaction_retain_null_key: bool = settings.topic_compaction_retain_null_key,
     /// How old messages may become that a subscription has not acknowledged, seconds; 0 = as old as they like. Policies win.
     ttl_duration_default_in_seconds: u32 = to_u32(settings.ttl_duration_default_in_seconds),
     /// How often older ones are looked for, milliseconds.

@@ -18,6 +18,7 @@ mod authorization;
 mod bounds;
 mod brittle;
 mod cleaning;
+mod compaction;
 mod consume;
 mod crossing;
 mod dedup;

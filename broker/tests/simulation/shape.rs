@@ -19,7 +19,7 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("bench/src/run.rs run", 71),
     ("broker/src/admin/stats/mod.rs partitioned_stats", 73),
     ("broker/src/admin/stats/mod.rs subscription", 105),
-    ("broker/src/admin/stats/mod.rs topic", 124),
+    ("broker/src/admin/stats/mod.rs topic", 116),
     ("broker/src/engine/schema/avro/mod.rs canonical", 86),
     ("broker/src/engine/session/events.rs client_event", 78),
     (
@@ -53,7 +53,7 @@ const LONG_FILES: &[(&str, usize)] = &[
 const UPWARD: usize = 8;
 /// The rooms of the engine, each naming only those before it. Files that are no room of their own are `common`, but for the names that all
 /// use: those are `names`.
-const ROOMS: [&str; 11] = [
+const ROOMS: [&str; 12] = [
     "names",
     "schema",
     "layout",
@@ -61,6 +61,7 @@ const ROOMS: [&str; 11] = [
     "admin",
     "common",
     "commit",
+    "compaction",
     "subscription",
     "topic",
     "session",

@@ -1,6 +1,6 @@
 //! Apache Pulsar's metrics of topics: names, labels and units are Pulsar's, and so are the types, which are gauges even where something only grows.
 
-use crate::engine::admin::{Figures, QuotaStats, ThrottleStats, Writes};
+use crate::engine::admin::{CompactionStats, Figures, QuotaStats, ThrottleStats, Writes};
 
 /// What a series is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +102,11 @@ macro_rules! families {
         const VALUE: fn(&ThrottleStats) -> u64 = $value;
         |of, _| of.throttle.as_deref().map_or(Number::None, |of| Number::Count(VALUE(of)))
     }};
+    // Nor of one that is not compacted.
+    (compaction $value:expr) => {{
+        const VALUE: fn(&CompactionStats) -> Number = $value;
+        |of, _| of.compaction.as_deref().map_or(Number::None, VALUE)
+    }};
     (other $value:expr) => { $value };
 }
 
@@ -165,6 +170,47 @@ families! {
     "entry_size_le_overflow" TOPICS, "Entries above 1 MiB, in the last whole minute", writes |of| Number::Count(of.sizes[8]);
     "entry_size_count" TOPICS, "Entries published in the last whole minute", writes |of| Number::Count(of.sizes.iter().sum());
     "entry_size_sum" TOPICS, "Bytes of those", writes |of| Number::Count(of.bytes);
+
+    "compaction_succeed_count" TOPIC, "Compactions that succeeded since the start",
+        compaction |of| Number::Count(of.succeeded);
+    "compaction_failed_count" TOPIC, "Compactions that failed since the start",
+        compaction |of| Number::Count(of.failed);
+    "compaction_removed_event_count" TOPIC, "Messages that compactions removed since the start",
+        compaction |of| Number::Count(of.removed);
+    "compaction_duration_time_in_mills" TOPIC, "Time that compactions took since the start, milliseconds",
+        compaction |of| Number::Count(of.duration_ms);
+    "compaction_read_throughput" TOPIC, "Bytes that compaction read per second, over the last whole minute",
+        compaction |of| Number::Rate(of.read_throughput);
+    "compaction_write_throughput" TOPIC, "Bytes that compaction wrote per second, over the last whole minute",
+        compaction |of| Number::Rate(of.write_throughput);
+    "compaction_compacted_entries_count" TOPIC, "Entries of the compacted view",
+        compaction |of| Number::Count(of.entries);
+    "compaction_compacted_entries_size" TOPIC, "Bytes of the compacted view",
+        compaction |of| Number::Count(of.bytes);
+    "compaction_latency_le_0_5" TOPIC, "Compacted entries on disk in 0 to 0.5 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[0]);
+    "compaction_latency_le_1" TOPIC, "Compacted entries on disk in 0.5 to 1 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[1]);
+    "compaction_latency_le_5" TOPIC, "Compacted entries on disk in 1 to 5 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[2]);
+    "compaction_latency_le_10" TOPIC, "Compacted entries on disk in 5 to 10 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[3]);
+    "compaction_latency_le_20" TOPIC, "Compacted entries on disk in 10 to 20 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[4]);
+    "compaction_latency_le_50" TOPIC, "Compacted entries on disk in 20 to 50 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[5]);
+    "compaction_latency_le_100" TOPIC, "Compacted entries on disk in 50 to 100 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[6]);
+    "compaction_latency_le_200" TOPIC, "Compacted entries on disk in 100 to 200 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[7]);
+    "compaction_latency_le_1000" TOPIC, "Compacted entries on disk in 200 to 1000 ms, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[8]);
+    "compaction_latency_overflow" TOPIC, "Compacted entries on disk in over a second, in the last whole minute",
+        compaction |of| Number::Count(of.writes.times[9]);
+    "compaction_latency_count" TOPIC, "Compacted entries stored in the last whole minute",
+        compaction |of| Number::Count(of.writes.times.iter().sum());
+    "compaction_latency_sum" TOPIC, "Time that storing those took, microseconds",
+        compaction |of| Number::Count(of.writes.ms * 1000);
 
     "subscription_back_log" SUBSCRIPTION, "Entries not acknowledged", count |of| of.backlog;
     "subscription_back_log_no_delayed" SUBSCRIPTION, "Entries not acknowledged that do not wait for their time", count |of| of.backlog.saturating_sub(of.delayed);

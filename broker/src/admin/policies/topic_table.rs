@@ -242,7 +242,7 @@ pub(super) static POLICIES: &[Own] = &[
     Own {
         policy: policy("compactionThreshold", "compactionThreshold", not_negative),
         namespace: "compaction_threshold",
-        broker: |_| 0.into(),
+        broker: |settings| settings.broker_service_compaction_threshold_in_bytes.into(),
     },
     Own {
         policy: policy("entryFilters", "entryFilters", entry_filters),

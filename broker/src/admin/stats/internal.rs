@@ -119,12 +119,17 @@ fn internal(stats: &InternalStats, persistent: bool) -> Value {
             .collect();
         put("properties", Value::Object(properties));
         put("schemaLedgers", Value::Array(Vec::new()));
-        put(
-            "compactedLedger",
-            json!({ "ledgerId": -1, "entries": -1, "size": -1, "offloaded": false, "underReplicated": false }),
-        );
+        put("compactedLedger", compacted_ledger(stats));
     }
     Value::Object(all)
+}
+
+fn compacted_ledger(stats: &InternalStats) -> Value {
+    let (id, entries, size) = match &stats.compacted {
+        Some(ledger) => (ledger.id, ledger.entries, ledger.bytes as i64),
+        None => (-1, -1, -1),
+    };
+    json!({ "ledgerId": id, "entries": entries, "size": size, "offloaded": false, "underReplicated": false })
 }
 
 /// Ranges as Pulsar writes them: open below, closed above.

@@ -11,7 +11,7 @@ use crate::admin::answer::{self, Refusal};
 use crate::admin::messages::time;
 use crate::admin::params::Params;
 use crate::admin::target::Target;
-use crate::admin::{Answer, Shared};
+use crate::admin::{Answer, Shared, compaction};
 use crate::engine::admin::{
     Answer as Reply, Ask, ConsumerStats, ProducerStats, Request, SessionInfo, SubscriptionStats,
     TopicStats,
@@ -333,15 +333,7 @@ impl View<'_> {
             "delayedMessageIndexSizeInBytes",
             delayed.sum::<u64>().into(),
         );
-        put(
-            "compaction",
-            json!({
-                "lastCompactionRemovedEventCount": 0,
-                "lastCompactionSucceedTimestamp": 0,
-                "lastCompactionFailedTimestamp": 0,
-                "lastCompactionDurationTimeInMills": 0,
-            }),
-        );
+        put("compaction", compaction::stats(stats.compaction.as_deref()));
         if owned {
             put("ownerBroker", self.owner.into());
         }

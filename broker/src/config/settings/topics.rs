@@ -49,6 +49,22 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     broker_delete_inactive_topics_mode: InactiveTopicMode = InactiveTopicMode::NoSubscriptions,
     "brokerDeleteInactiveTopicsMode", dynamic;
 
+    /// Bytes published since its last compaction beyond which a topic is compacted, unless a policy says. 0: never.
+    broker_service_compaction_threshold_in_bytes: u64 = 0,
+    "brokerServiceCompactionThresholdInBytes" in 0..=9223372036854775807 as "bytes", dynamic;
+
+    /// How often topics are looked for that are over their compaction threshold. 0: never.
+    broker_service_compaction_monitor_interval_in_seconds: u64 = 60,
+    "brokerServiceCompactionMonitorIntervalInSeconds" in 0..=2147483647 as "seconds", dynamic;
+
+    /// Compaction keeps messages that have no key.
+    topic_compaction_retain_null_key: bool = false,
+    "topicCompactionRetainNullKey", dynamic;
+
+    /// Memory for keys that a core takes while it compacts. A topic with more new keys is compacted in several passes.
+    compaction_key_memory_mb: u64 = 32,
+    "compactionKeyMemoryMB" in 1..=65536 as "MiB", dynamic;
+
     /// Age at which a message counts as acknowledged on every durable subscription, unless a policy says another one. 0: none.
     ttl_duration_default_in_seconds: u64 = 0,
     "ttlDurationDefaultInSeconds" in 0..=2147483647 as "seconds", dynamic;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
+use super::compaction::{CompactionStats, CompactionStatus};
 use super::diagnosis::{FindingsPage, HeldPage};
 use super::figures::Page;
 use super::policies::{QuotaStats, ThrottleStats};
@@ -72,6 +73,8 @@ pub enum Answer {
         /// Its bytes as published.
         data: Bytes,
     },
+    /// How the last compaction has gone.
+    Compaction(CompactionStatus),
     /// Counters and rates.
     Stats(Box<TopicStats>),
     /// Counters and rates of a part of the topics.
@@ -126,6 +129,8 @@ pub struct TopicStats {
     pub publishers: Vec<ProducerStats>,
     /// The topic's epoch, if a producer ever had it for itself.
     pub epoch: Option<u64>,
+    /// Of a topic that is compacted.
+    pub compaction: Option<Box<CompactionStats>>,
     /// Producers that wait for exclusive access.
     pub waiting_publishers: u64,
     /// Subscriptions by name.
@@ -300,6 +305,8 @@ pub struct InternalStats {
     pub terminated: bool,
     /// Oldest first; the last one is open.
     pub ledgers: Vec<LedgerStats>,
+    /// The ledger of the compacted view.
+    pub compacted: Option<LedgerStats>,
     /// Durable subscriptions by name.
     pub cursors: BTreeMap<String, CursorStats>,
     /// Properties of the topic.

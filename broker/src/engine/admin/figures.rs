@@ -1,5 +1,6 @@
 //! What topics count and measure, for metrics: in pages, so that nobody waits long for a core that is asked.
 
+use super::compaction::CompactionStats;
 use super::policies::{QuotaStats, ThrottleStats};
 use crate::engine::meter::Writes;
 use crate::engine::name::TopicName;
@@ -132,6 +133,8 @@ pub struct Figures {
     pub last_advanced_ms: u64,
     /// Entries stored in the last whole window; `None`: none since the topic was loaded.
     pub writes: Option<Box<Writes>>,
+    /// Of a topic that is compacted.
+    pub compaction: Option<Box<CompactionStats>>,
 }
 
 impl Figures {

@@ -4,6 +4,7 @@
 //! handed to the runtime as an effect. What changes something is answered once it is durable.
 
 mod answer;
+mod compaction;
 pub mod diagnosis;
 mod figures;
 mod policies;
@@ -12,6 +13,7 @@ pub use self::answer::{
     Answer, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats, SessionInfo,
     SubscriptionStats, TopicStats,
 };
+pub use self::compaction::{CompactionStats, CompactionStatus};
 pub use self::figures::{
     ClientFigures, Figures, Page, PageStart, SubscriptionFigures, TopicFigures,
 };
@@ -118,6 +120,10 @@ pub enum Ask {
     Unload,
     /// It takes no message any more. Answered with its last one: [`Answer::Id`]; again the same.
     Terminate,
+    /// Starts a compaction: [`Answer::Conflict`] if one is under way.
+    Compact,
+    /// [`Answer::Compaction`].
+    CompactionStatus,
     /// Every subscription moves to the end, and what was stored is removed.
     Truncate,
     /// Ledgers that are due are closed and removed now.

@@ -5,7 +5,7 @@
 mod cleaner;
 mod diagnosis;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use vela_proto::ServerError;
@@ -15,7 +15,7 @@ use super::admin;
 use super::keys::{ProducerKey, TopicKey};
 use super::message::{ClientEvent, ClientRef, CoreId, Receipt, Refusal, SendId, SessionRef};
 use crate::invariant::{broken, invariant, take_off};
-use crate::store::log::{AckedId, CursorId, Position, Record, ShardLog, TopicId};
+use crate::store::log::{AckedId, CursorId, Position, Record, ShardLog, TopicId, TopicState};
 use crate::store::wal::WalError;
 
 /// Ids, and words of their ack sets, in one Acked record, about: far below the largest record whatever the ids are.
@@ -134,6 +134,8 @@ pub(crate) struct Shard {
     /// The last block that was on its way when that began: a failure that heals is over when it is acknowledged.
     failed_at: u64,
     pub(crate) next_topic: TopicId,
+    /// Topics of the log that no client knows: they hold the compacted views of the others.
+    pub(crate) companions: BTreeMap<TopicId, TopicState>,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) cleaner: Cleaner,
     /// Topics that wait for a block to be read back.
@@ -207,6 +209,7 @@ impl Shard {
             failure: None,
             failed_at: 0,
             next_topic,
+            companions: BTreeMap::new(),
             checkpoint: Checkpoint {
                 requested: has_log,
                 ..Checkpoint::default()
@@ -237,6 +240,13 @@ impl Shard {
     /// Records were appended straight to the log, up to block `seq`.
     pub(crate) fn appended(&mut self, seq: u64) {
         self.last_seq = self.last_seq.max(seq);
+    }
+
+    /// Sets a named value of a topic, in the log and in its state; an empty one removes it.
+    pub(crate) fn set_property(&mut self, state: &mut TopicState, key: &str, value: &[u8]) {
+        let topic = state.id;
+        self.append(&Record::TopicProperty { topic, key, value });
+        state.set_property(key, value);
     }
 
     /// Appends acknowledged ids, in records that stay small whatever one ACK brings.

@@ -105,4 +105,6 @@ pub struct OpenConsumer {
     pub schema: OpenSchema,
     /// It takes messages of any schema (AUTO_CONSUME).
     pub any_schema: bool,
+    /// It reads the compacted view of the topic.
+    pub read_compacted: bool,
 }

@@ -298,6 +298,7 @@ impl Session {
             version: self.version,
             schema,
             any_schema,
+            read_compacted: subscribe.read_compacted == Some(true),
         })
     }
 

@@ -27,7 +27,7 @@ const WIDE_SET: Refusal = (
 const RESETTING: Refusal = (ServerError::UnknownError, "the subscription is being reset");
 /// Words of an ack set that are taken for an entry whose batch size is not at hand: twice the batch that clients make by
 /// default. What a set may hold on to in memory is bounded by it.
-const UNCHECKED_WORDS: usize = 32;
+pub(super) const UNCHECKED_WORDS: usize = 32;
 /// Words of an ack set that are taken at all, 65,536 messages: an entry may claim far more messages than it holds, and what
 /// it claims must not decide how much memory and log a set takes.
 pub(crate) const MAX_WORDS: usize = 1024;
@@ -56,7 +56,7 @@ impl Subscription {
         cx: &Context,
         log: &mut Log<'_>,
         consumer: ConsumerKey,
-        ids: Vec<AckedId>,
+        mut ids: Vec<AckedId>,
         cumulative: bool,
         now: Now,
     ) -> Acknowledged {
@@ -68,6 +68,9 @@ impl Subscription {
         }
         let before = self.mark_delete(log.state);
         let mut done = Acknowledged::default();
+        if let Some(view) = log.view {
+            self.defer_acks(log, view, &mut ids, cumulative);
+        }
         if !cumulative {
             (done.refusal, done.goes_on) = self.ack_individually(cx, log, consumer, ids, now);
         } else if let [id] = ids.as_slice()
@@ -75,6 +78,10 @@ impl Subscription {
         {
             // Anything but one id, and any id on a Shared subscription, is accepted and means nothing.
             done.refusal = self.ack_cumulative(cx, log, id);
+        }
+        if let Some(view) = log.view {
+            self.catch_up(log, view);
+            done.goes_on |= self.lags();
         }
         let after = self.mark_delete(log.state);
         self.read = self.read.max(after);
@@ -214,7 +221,7 @@ impl Subscription {
     }
 
     /// Changes the cursor.
-    fn apply(&mut self, log: &mut Log<'_>, id: &log::AckedId<'_>) -> Outcome {
+    pub(super) fn apply(&mut self, log: &mut Log<'_>, id: &log::AckedId<'_>) -> Outcome {
         let ledgers = &log.state.ledgers;
         match self.cursor {
             Some(cursor) => log.state.ack(cursor, id).unwrap_or_else(|| {

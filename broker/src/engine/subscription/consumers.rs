@@ -36,6 +36,8 @@ pub(crate) struct Consumer {
     pub(crate) epoch: Option<u64>,
     /// It takes messages of any schema (AUTO_CONSUME).
     pub(crate) any_schema: bool,
+    /// It reads the compacted view of the topic.
+    pub(crate) read_compacted: bool,
     pub(crate) connected_ms: u64,
     account: Account,
     /// Its SUBSCRIBE was answered: what it is sent comes behind the answer.
@@ -74,6 +76,7 @@ impl Consumer {
             arrival: 0,
             epoch: open.epoch,
             any_schema: open.any_schema,
+            read_compacted: open.read_compacted,
             connected_ms: wall_ms,
             account: Account::default(),
             opened: false,

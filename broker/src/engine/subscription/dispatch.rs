@@ -13,6 +13,7 @@ use super::permits::Permits;
 use super::unacked::CoreUnacked;
 use super::{Log, Subscription};
 use crate::engine::commit::Shard;
+use crate::engine::compaction::{Unread, View, ViewEntry};
 use crate::engine::context::Context;
 use crate::engine::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::engine::message::{Delivery, ToSession};
@@ -39,6 +40,8 @@ enum Source {
     Due,
     /// It was never read.
     New,
+    /// The same, of the compacted view.
+    Compacted,
 }
 
 /// Entries that no client may see count as acknowledged.
@@ -125,6 +128,7 @@ impl Subscription {
             log: &mut log,
             sub: self,
             hidden: Vec::new(),
+            compacted: None,
             rule,
         };
         let again = run.dispatch(cx, now);
@@ -155,6 +159,8 @@ struct Run<'a, 'l> {
     /// Topic and subscription.
     key: (TopicKey, SubscriptionKey),
     hidden: Vec<Position>,
+    /// The entry of [`Source::Compacted`], unless it is acknowledged.
+    compacted: Option<ViewEntry>,
     /// What is delayed.
     rule: Rule,
 }
@@ -252,7 +258,10 @@ impl Run<'_, '_> {
             self.sub.delayed.put_aside(position, at, self.rule.limit);
             return Look::Passed;
         }
-        let ack_set = self.sub.acks(self.log.state).ack_set(position);
+        let ack_set = match source {
+            Source::Compacted => self.compacted.as_ref().map(|entry| entry.kept.as_slice()),
+            _ => self.sub.acks(self.log.state).ack_set(position),
+        };
         let ack_set = ack_set.map(<[i64]>::to_vec).unwrap_or_default();
         let Some(permits) = Permits::finalize(content.count, &ack_set) else {
             // Its consumers have acknowledged each of its messages.
@@ -286,6 +295,9 @@ impl Run<'_, '_> {
         let hint = match source {
             Source::New => &mut self.sub.hint,
             Source::Aside | Source::Replay | Source::Due => &mut self.sub.replay_hint,
+            Source::Compacted => {
+                return Some(self.compacted.as_ref().map(|entry| entry.data.clone()));
+            }
         };
         let state = &*self.log.state;
         match self
@@ -296,19 +308,27 @@ impl Run<'_, '_> {
         {
             Read::Entry(data) => Some(Some(data)),
             Read::Gone => Some(None),
-            Read::Miss => {
-                self.log.shard.readers.insert(self.key.0);
-                None
-            }
-            Read::Corrupt => {
-                // Never skipped silently: delivery stops here, the log says where, and a restart checks the file.
-                if self.sub.unreadable.replace(position) == Some(position) {
-                    return None;
-                }
-                tracing::error!(topic = %state.name, %position, subscription = %self.sub.name, "a stored entry cannot be read: nothing behind it is delivered until it is skipped (topics skip -n 1) or the subscription is moved");
-                None
-            }
+            Read::Miss => self.wait(Unread::Miss),
+            Read::Corrupt => self.wait(Unread::Damaged(position)),
         }
+    }
+
+    /// Delivery stops at an entry that is not at hand. A damaged one is never skipped silently: the log says where it
+    /// is, and a restart checks the file.
+    #[cold]
+    fn wait<T>(&mut self, why: Unread) -> Option<T> {
+        let Unread::Damaged(position) = why else {
+            self.log.shard.readers.insert(self.key.0);
+            return None;
+        };
+        if self.sub.unreadable.replace(position) != Some(position) {
+            tracing::error!(
+                topic = %self.log.state.name, %position, subscription = %self.sub.name,
+                "a stored entry cannot be read: nothing behind it is delivered until it is skipped (topics skip -n 1) \
+                 or the subscription is moved"
+            );
+        }
+        None
     }
 
     /// The next entry to hand out: what was put aside and can go now; what came back or has come due, in the order of the log; then what was
@@ -335,11 +355,29 @@ impl Run<'_, '_> {
         if !goes_on {
             return None;
         }
+        if let Some(view) = self.log.view
+            && self.sub.read < view.horizon
+            && self.sub.reads_compacted()
+        {
+            return self.next_compacted(view);
+        }
         let next = self
             .sub
             .acks(self.log.state)
             .next_unacked(&self.log.state.ledgers, self.sub.read)?;
         (next <= self.log.confirmed).then_some((next, Source::New))
+    }
+
+    /// The next entry of the compacted view. Behind the last one the horizon is passed, as if it were acknowledged.
+    #[cold]
+    fn next_compacted(&mut self, view: &View) -> Option<(Position, Source)> {
+        let position;
+        (position, self.compacted) = match self.sub.next_compacted(self.log, view) {
+            Ok(Some((entry, open))) => (entry.position, open.then_some(entry)),
+            Ok(None) => (view.horizon, None),
+            Err(why) => return self.wait(why),
+        };
+        Some((position, Source::Compacted))
     }
 
     /// The first entry that is due.
@@ -374,7 +412,7 @@ impl Run<'_, '_> {
                 self.sub.replay.remove(&position);
             }
             Source::Due => self.sub.delayed.take(position),
-            Source::New => self.sub.read = position,
+            Source::New | Source::Compacted => self.sub.read = position,
         }
     }
 

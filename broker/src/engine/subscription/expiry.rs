@@ -16,7 +16,7 @@ impl Subscription {
         to: Position,
         now: Now,
     ) -> Option<u64> {
-        let cursor = self.cursor?;
+        let cursor = self.cursor.filter(|_| !self.is_compaction())?;
         // A seek that is under way decides where the cursor stands.
         if self.resetting || to <= self.mark_delete(log.state) {
             return None;

@@ -2,6 +2,7 @@
 
 pub(crate) mod ack;
 pub(crate) mod chunks;
+mod compacted;
 pub(crate) mod consumers;
 pub(crate) mod content;
 pub(crate) mod delayed;
@@ -22,6 +23,7 @@ pub(crate) use self::dispatch::ENTRY_COST;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::compacted::Compacted;
 use self::consumers::{Consumer, Consumers};
 use self::delayed::Delayed;
 use self::dispatcher::Dispatcher;
@@ -29,6 +31,7 @@ use self::pending_acks::PendingAcks;
 use self::sticky::Slot;
 use self::throttle::Throttle;
 use crate::engine::commit::Shard;
+use crate::engine::compaction::View;
 use crate::engine::context::Context;
 use crate::engine::keys::ConsumerKey;
 use crate::engine::message::{ClientKey, ClientRef, OpenConsumer, SubType};
@@ -44,6 +47,8 @@ pub(crate) struct Log<'a> {
     pub(crate) confirmed: Position,
     /// Index of the topic in its partitioned topic, or -1.
     pub(crate) partition: i32,
+    /// Its compacted view, if it has one.
+    pub(crate) view: Option<&'a View>,
 }
 
 /// A subscription: a cursor and who reads behind it.
@@ -69,6 +74,8 @@ pub(crate) struct Subscription {
     pub(crate) redelivered: BTreeMap<Position, u32>,
     pub(crate) hint: ReadHint,
     pub(crate) replay_hint: ReadHint,
+    /// Where it stands in the compacted view, if it has read that.
+    pub(crate) compacted: Option<Box<Compacted>>,
     /// The entry that stops it, because it cannot be read; the log has named it.
     pub(crate) unreadable: Option<Position>,
     /// Its part in dispatch rates.
@@ -122,6 +129,7 @@ impl Subscription {
             replay_hint: ReadHint::default(),
             throttle: None,
             max_unacked: MaxUnacked::default(),
+            compacted: None,
             blocked: false,
             stopped: false,
             counted: 0,

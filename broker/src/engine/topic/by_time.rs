@@ -4,6 +4,7 @@ use vela_codec::entry::Entry;
 
 use super::Topic;
 use crate::engine::commit::Shard;
+use crate::engine::compaction::{Search, Unread, ViewEntry};
 use crate::store::log::{Position, Read};
 
 /// A search that is under way. It goes on where it stood when the entry that it needs is in memory.
@@ -21,6 +22,8 @@ pub(super) struct TimeSearch {
     timeless: u64,
     /// The earliest time that was read.
     oldest: u64,
+    /// The same in the compacted view, which may begin before the first ledger that is left.
+    compacted: Search,
 }
 
 /// Of those, at most. What stands in front of more of them counts as young.
@@ -43,9 +46,11 @@ fn published(topic: &Topic, shard: &mut Shard, rank: u64) -> Published {
         Read::Miss => return Published::Miss,
         Read::Gone | Read::Corrupt => return Published::Unknown,
     };
-    let entry = Entry::parse(&data).ok();
-    let view = entry.and_then(|entry| entry.metadata_view());
-    view.map_or(Published::Unknown, |view| Published::At(view.publish_time))
+    publish_time(&data).map_or(Published::Unknown, Published::At)
+}
+
+fn publish_time(data: &[u8]) -> Option<u64> {
+    Some(Entry::parse(data).ok()?.metadata_view()?.publish_time)
 }
 
 impl TimeSearch {
@@ -59,6 +64,7 @@ impl TimeSearch {
             lowest_first: false,
             timeless: 0,
             oldest: u64::MAX,
+            compacted: Search::default(),
         }
     }
 
@@ -114,9 +120,18 @@ impl TimeSearch {
                 self.low = at + 1;
             }
         }
-        Some(match topic.position_at(self.low) {
+        let found = match topic.position_at(self.low) {
             Some(position) if position <= topic.confirmed => topic.state.ledgers.prev(position),
             _ => topic.confirmed,
-        })
+        };
+        let Some(view) = topic.view().filter(|_| self.low == 0) else {
+            return Some(found);
+        };
+        let young = |entry: &ViewEntry| publish_time(&entry.data) >= Some(self.time);
+        match self.compacted.first(view, shard, young) {
+            Ok(Some(entry)) => Some(found.min(entry.position.before())),
+            Ok(None) | Err(Unread::Damaged(_)) => Some(found),
+            Err(Unread::Miss) => None,
+        }
     }
 }

@@ -1,22 +1,28 @@
 //! Segment cleaning, as far as topics have a part in it: they are the index that says which entries are alive.
 
+use std::collections::BTreeMap;
+
 use super::{Topic, Topics};
 use crate::engine::commit::Pending;
 use crate::engine::context::Context;
 use crate::engine::keys::{ShardKey, Table, TopicKey};
 use crate::engine::time::Now;
 use crate::store::log::mover::{Index, Progress};
-use crate::store::log::{Ledgers, TopicId};
+use crate::store::log::{Ledgers, TopicId, TopicState};
 
 /// The topics of one shard by their ids.
 struct ShardIndex<'a> {
     shard: ShardKey,
     keys: &'a [(TopicId, TopicKey)],
     topics: &'a mut Table<TopicKey, Topic>,
+    companions: &'a mut BTreeMap<TopicId, TopicState>,
 }
 
 impl Index for ShardIndex<'_> {
     fn ledgers(&mut self, id: TopicId) -> Option<&mut Ledgers> {
+        if let Some(companion) = self.companions.get_mut(&id) {
+            return Some(&mut companion.ledgers);
+        }
         let at = self.keys.binary_search_by_key(&id, |(id, _)| *id).ok()?;
         // The topic may have been deleted, and its key given to another.
         let topic = self.topics.find_mut(self.keys.get(at)?.1)?;
@@ -88,6 +94,7 @@ impl Topics {
             keys = topics.map(|(key, topic)| (topic.state.id, key)).collect();
             keys.sort_unstable();
             let ids = keys.iter().map(|(id, _)| *id);
+            let ids = ids.chain(shard.companions.keys().copied());
             shard.cleaner.begin_survey(ids.collect());
         }
         let has_room = !shard.is_stuck() && !shard.is_full();
@@ -95,6 +102,7 @@ impl Topics {
             shard: key,
             keys: &keys,
             topics: &mut self.topics,
+            companions: &mut shard.companions,
         };
         let dead = shard.cleaner.survey(&shard.log, &mut index);
         let rate = cx.settings.segment_cleaning_bytes_per_second;

@@ -149,6 +149,7 @@ impl Topics {
         self.clock = now;
         let key = cx.shard_key(shard);
         self.shards[key].acknowledge(upto, synced);
+        self.compaction_written();
         while let Some(pending) = self.shards[key].next_settled() {
             self.settle(cx, shard, pending);
         }
@@ -189,6 +190,7 @@ impl Topics {
     /// A write failed. A full disk, or a lack of open files, heals by itself; anything else ends the shard, and what waits for it is refused.
     pub(crate) fn write_failed(&mut self, cx: &mut Context, shard: u32, error: WalError) {
         let key = cx.shard_key(shard);
+        self.compaction_written();
         let Some(given) = self.shards[key].fail(error) else {
             return;
         };
@@ -308,6 +310,7 @@ impl Topics {
         let topics = self.topics.values();
         let topics = topics.filter(|topic| topic.log() == Some(key) && !topic.deleted);
         let mut states: Vec<_> = topics.map(|topic| &topic.state).collect();
+        states.extend(shard.companions.values());
         states.sort_unstable_by_key(|state| state.id);
         let bytes = checkpoint::encode(seq, shard.next_topic, states);
         shard.checkpoint.make(seq, bytes);

@@ -154,6 +154,7 @@ impl Topics {
             let shard = &mut self.shards[log];
             shard.append(&Record::TopicDeleted { topic: id });
             shard.push_behind(Pending::Vacate { topic: topic_key });
+            self.discard_view(topic_key);
         }
         self.volatile_gone(topic_key);
         for asker in deletion.askers {

@@ -1,5 +1,6 @@
 //! Dispatch, as far as the topic has a part in it: whose turn it is, and what follows from it.
 
+use super::compaction::view_of;
 use super::{Topic, Topics};
 use crate::engine::context::Context;
 use crate::engine::keys::{SubscriptionKey, TopicKey};
@@ -43,6 +44,7 @@ impl Topics {
             state,
             subs,
             confirmed,
+            compaction,
             ..
         } = topic;
         for (sub_key, sub) in subs.iter_mut() {
@@ -56,6 +58,7 @@ impl Topics {
                 shard,
                 confirmed: *confirmed,
                 partition,
+                view: view_of(compaction),
             };
             if sub.throttle.is_some() {
                 self.throttling.begin_run(cx, sub, &log, now);

@@ -23,7 +23,7 @@ impl Topic {
     fn idle_subscriptions(&mut self, limit: u64, now: Now) -> Vec<(SubscriptionKey, CursorId)> {
         let subs = self.subs.iter_mut();
         subs.filter_map(|(key, sub)| {
-            let cursor = sub.cursor?;
+            let cursor = sub.cursor.filter(|_| !sub.is_compaction())?;
             // A consumer that a seek sent away comes back.
             if !sub.consumers.is_empty() || !sub.waiting.is_empty() || sub.resetting {
                 return None;

@@ -58,6 +58,11 @@ impl Topic {
         if !self.producers.is_empty() || !self.access.queue.is_empty() {
             return false;
         }
+        if self.view().is_some_and(|view| view.entries > 0) {
+            return false;
+        }
+        // The subscription of compaction keeps a topic only by its backlog.
+        let caught_up = caught_up || self.subs.values().all(|sub| sub.is_compaction());
         if self.subs.is_empty() {
             return true;
         }

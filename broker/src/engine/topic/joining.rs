@@ -196,6 +196,10 @@ impl Topics {
         self.throttling.forget(topic_key, sub_key, &mut sub);
         topic.sub_names.remove(&sub.name);
         topic.trim_if_loose(&mut self.shards, now);
+        // The view of a deleted topic goes behind the record that says so.
+        if sub.is_compaction() && !topic.deleted {
+            self.discard_view(topic_key);
+        }
         self.reopen_waiting(cx, sub.waiting, now);
     }
 

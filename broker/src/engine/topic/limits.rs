@@ -28,6 +28,8 @@ pub(super) struct Limits {
     pub(super) subscriptions: u32,
     /// Bytes of one entry, checksum and metadata included.
     pub(super) message_size: u32,
+    /// Bytes that are not compacted beyond which it is compacted.
+    pub(super) compaction_threshold: u64,
     /// How far in the future a message may be delivered, milliseconds.
     pub(super) delay_ms: u64,
     /// The types that subscriptions may have.
@@ -49,6 +51,9 @@ impl Limits {
         let limit = |topic: Option<u32>, namespace: Option<u32>, broker: u32| {
             topic.or(namespace).unwrap_or(broker)
         };
+        let compaction = topic
+            .compaction_threshold
+            .or(namespace.compaction_threshold);
         Limits {
             dedup: !volatile
                 && topic
@@ -77,6 +82,10 @@ impl Limits {
                 settings.max_subscriptions_per_topic,
             ),
             message_size: topic.max_message_size.unwrap_or(0),
+            compaction_threshold: match volatile {
+                true => 0,
+                false => compaction.unwrap_or(settings.compaction_threshold),
+            },
             delay_ms: match volatile {
                 true => 0,
                 false => topic
@@ -114,6 +123,9 @@ impl Topics {
         }
         // What is delayed may be due now.
         topic.mark_dirty(&mut self.dirty);
+        if limits.compaction_threshold > 0 && !topic.deleted {
+            self.keep_for_compaction(topic_key);
+        }
         if before.is_none_or(|before| before.dedup != limits.dedup) {
             self.switch_dedup(cx, topic_key, limits.dedup, now);
         }
@@ -177,7 +189,8 @@ impl Topic {
     /// May it have one more subscription? For who has taken the limits over.
     pub(super) fn check_subscription_limit(&self) -> Result<(), String> {
         let limit = self.limits.unwrap_or_default().subscriptions;
-        if over(self.sub_names.len(), limit) {
+        let internal = usize::from(self.compaction_subscription().is_some());
+        if over(self.sub_names.len() - internal, limit) {
             return Err(format!(
                 "Topic {} has reached its limit of subscriptions: maxSubscriptionsPerTopic is {limit}",
                 self.name

@@ -6,6 +6,7 @@ mod admin;
 mod by_time;
 mod cleaning;
 mod commits;
+mod compaction;
 mod counts;
 mod dedup;
 mod delays;
@@ -45,6 +46,7 @@ use rustc_hash::FxHashMap;
 use self::access::Access;
 use self::admin::Inquiry;
 use self::by_time::TimeSearch;
+use self::compaction::{Compaction, Compactor, view_of};
 use self::counts::Counts;
 pub(crate) use self::counts::TOO_MANY;
 use self::dedup::{Gone, Sweep};
@@ -65,6 +67,7 @@ use self::throttling::Throttling;
 use self::volatile::Volatile;
 use self::walk::{SearchWalk, Walk};
 use super::commit::Shard;
+use super::compaction::is_companion;
 use super::context::Context;
 use super::keys::{ProducerKey, ShardKey, SubscriptionKey, Table, TopicKey};
 use super::message::{ClientKey, ClientRef, CoreId};
@@ -115,6 +118,7 @@ pub(super) struct Topic {
     entries_added: u64,
     /// Questions of administration that need entries which are not in memory.
     inquiries: Vec<Inquiry>,
+    compaction: Option<Box<Compaction>>,
     /// It was deleted; its topic_key stays taken until nothing in the log's queue names it.
     deleted: bool,
     /// It is on its way out: nobody joins it.
@@ -161,6 +165,7 @@ impl Topic {
             writes: None,
             entries_added: 0,
             inquiries: Vec::new(),
+            compaction: None,
             deleted: false,
             deletion: None,
             ended: state.terminated.is_some(),
@@ -196,6 +201,7 @@ impl Topic {
             shard: &mut shards[self.shard],
             confirmed: self.confirmed,
             partition: self.name.partition(),
+            view: view_of(&self.compaction),
         };
         (&mut self.subs, log)
     }
@@ -270,6 +276,7 @@ pub(super) struct Topics {
     grace: Grace,
     throttling: Throttling,
     deletions: Deletions,
+    compactor: Compactor,
     counts: Counts,
 }
 
@@ -306,6 +313,7 @@ impl Topics {
             grace: Grace::default(),
             throttling: Throttling::default(),
             deletions: Deletions::default(),
+            compactor: Compactor::default(),
             counts: Counts::default(),
         };
         for (number, log, state) in shards {
@@ -314,6 +322,9 @@ impl Topics {
                 .insert(Shard::new(number, log, state.next_topic, budget));
             for topic in state.topics.into_values() {
                 match TopicName::parse(&topic.name) {
+                    _ if is_companion(&topic.name) => {
+                        topics.shards[index].companions.insert(topic.id, topic);
+                    }
                     Ok(name) => {
                         topics.counts.found(&name);
                         topics.insert(name, topic, index);
@@ -324,6 +335,7 @@ impl Topics {
                 }
             }
         }
+        topics.load_views();
         topics
     }
 
@@ -414,8 +426,12 @@ impl Topics {
         for topic_key in dirty.drain(..) {
             if let Some(topic) = self.topics.find_mut(topic_key) {
                 topic.dirty = false;
+                let compacts = topic.compaction.is_some();
                 if topic.quota.is_some() {
                     self.poll_quota(cx, topic_key, now);
+                }
+                if compacts {
+                    self.poll_compaction(cx, topic_key, now);
                 }
                 self.poll_operations(cx, topic_key, now);
                 self.poll_inquiries(cx, topic_key, now);
@@ -475,6 +491,7 @@ impl Topics {
             delays,
             self.rates.next_wakeup(),
             self.sweep.next_wakeup(),
+            self.compactor.next_wakeup(),
             self.inactive.next_wakeup(),
             self.shards
                 .values()
@@ -503,6 +520,7 @@ impl Topics {
         self.sweep_sequences(cx, now);
         self.tick_failover(cx, now);
         self.tick_delayed(now);
+        self.tick_compaction(cx, now);
         self.look_for_inactive(cx, now);
         self.read_again(now);
         self.look_for_old_ledgers(cx, now);

@@ -11,7 +11,7 @@ use super::{Topic, Topics};
 use crate::engine::commit::{Answer, Shard};
 use crate::engine::context::Context;
 use crate::engine::keys::{SubscriptionKey, TopicKey};
-use crate::engine::message::{ClientEvent, ClientRef, SeekTarget, ToSession};
+use crate::engine::message::{ClientEvent, ClientRef, SeekTarget};
 use crate::engine::reply;
 use crate::engine::subscription::ack::MAX_WORDS;
 use crate::engine::time::Now;
@@ -193,6 +193,7 @@ impl Topics {
                 sub.own.reset(to, next);
             }
         }
+        sub.compacted = None;
         sub.rewind(to);
     }
 
@@ -277,7 +278,13 @@ impl Topics {
         let topic = &mut self.topics[topic_key];
         let shard = &mut self.shards[topic.shard];
         let mut last = topic.confirmed;
-        let batch_index = if topic.state.ledgers.contains(last) {
+        let view = topic.view_for(sub);
+        let batch_index = if let Some(view) = view
+            && !topic.has_uncompacted(last)
+        {
+            last = view.last;
+            view.last_index
+        } else if topic.state.ledgers.contains(last) {
             match topic.read(shard, last) {
                 Read::Entry(data) => {
                     let view = Entry::parse(&data)
@@ -310,23 +317,17 @@ impl Topics {
             .map_or(Position::EARLIEST, |sub| sub.mark_delete(&topic.state));
         // A cursor before everything stands before the first entry there is, as clients see it.
         let mark_delete = match topic.state.ledgers.first() {
-            Some(first) if mark_delete.ledger < 0 => first.before(),
+            Some(first) if mark_delete.ledger < 0 && view.is_none() => first.before(),
             _ => mark_delete,
         };
-        let command = Box::new(reply::last_message_id(
+        let command = reply::last_message_id(
             request_id,
             last,
             topic.name.partition(),
             batch_index,
             mark_delete,
-        ));
-        cx.tell(
-            client.session,
-            ToSession::Reply {
-                session: client.session,
-                command,
-            },
         );
+        cx.reply(client.session, command);
         Step::Done
     }
 
@@ -394,6 +395,10 @@ impl Topic {
     /// The mark-delete position that makes `target` the next entry: the next existing one if it is gone, behind everything if it is beyond.
     pub(super) fn seek_position(&self, target: Position) -> Position {
         if target < Position::new(0, 0) {
+            if self.view().is_some() {
+                // The view may begin before the first ledger that is left.
+                return Position::EARLIEST;
+            }
             return self
                 .state
                 .ledgers

@@ -4,7 +4,6 @@
 //! across the place where it had stopped. Answered as a repeat, its new messages would be lost; stored as it is, its old ones would be there twice;
 //! refused, clients of C++, Python and Go would send it again until they give up. So the new messages are stored, as a batch of their own.
 
-use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
@@ -30,25 +29,8 @@ const TIMES: usize = 32;
 pub(super) fn ids_inside(data: &[u8], limit: usize) -> Option<RangeInclusive<i64>> {
     let entry = Entry::parse(data).ok()?;
     let limit = limit.min(CHEAP.max(entry.payload.len().saturating_mul(TIMES)));
-    let (payload, count) = unpack(&entry, limit)?;
+    let (payload, count) = entry.unpack_batch(limit)?;
     batch::sequence_ids(&payload, count)
-}
-
-/// The payload of a batch that is not encrypted, uncompressed to `limit` bytes at most, and how many messages it says it has.
-fn unpack<'a>(entry: &Entry<'a>, limit: usize) -> Option<(Cow<'a, [u8]>, i32)> {
-    let metadata = entry.metadata_view()?;
-    let count = metadata.num_messages_in_batch?;
-    if metadata.encryption_keys > 0 {
-        return None;
-    }
-    let payload = match CompressionType::try_from(metadata.compression).ok()? {
-        CompressionType::None => Cow::Borrowed(entry.payload),
-        compression => {
-            let announced = metadata.uncompressed_size as usize;
-            Cow::Owned(compress::decompress(compression, entry.payload, announced, limit).ok()?)
-        }
-    };
-    Some((payload, count))
 }
 
 /// The new part of a batch, or what its producer is told. Batches are small and unpack to much: each turn takes some apart.
@@ -73,7 +55,7 @@ pub(super) fn take_new(cx: &mut Context, data: &[u8], known: i64) -> Result<Byte
 /// apart.
 fn new_part(data: &[u8], known: i64, limit: usize) -> Option<(BytesMut, usize)> {
     let entry = Entry::parse(data).ok()?;
-    let (payload, count) = unpack(&entry, limit)?;
+    let (payload, count) = entry.unpack_batch(limit)?;
     let metadata = entry.decode_metadata().ok()?;
     let (keyed, ordered) = (
         metadata.partition_key.is_some(),

@@ -100,7 +100,10 @@ impl Topic {
 
     /// The durable subscription that is furthest behind, and its mark-delete position, if it has a backlog.
     fn slowest_subscription(&self) -> Option<(&Subscription, Position)> {
-        let durable = self.subs.values().filter(|sub| sub.cursor.is_some());
+        let durable = self
+            .subs
+            .values()
+            .filter(|sub| sub.cursor.is_some() && !sub.is_compaction());
         let slowest = durable
             .map(|sub| (sub, sub.mark_delete(&self.state)))
             .min_by_key(|(_, at)| *at);

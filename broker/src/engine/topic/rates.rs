@@ -208,6 +208,7 @@ impl Topics {
         self.reconsider_inactive(cx, now);
         self.reconsider_retention(cx, now);
         self.reconsider_cleaning(cx, now);
+        self.reconsider_compaction(cx, now);
         self.reconsider_expiry(cx, now);
         self.reconsider_idle(cx, now);
         let time = nanos(now);

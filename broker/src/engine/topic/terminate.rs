@@ -22,10 +22,12 @@ impl super::Topic {
     fn is_finished(&self, sub: SubscriptionKey) -> bool {
         self.ended
             && self.subs.find(sub).is_some_and(|sub| {
-                self.state
-                    .ledgers
-                    .next(sub.mark_delete(&self.state))
-                    .is_none()
+                let done = sub.mark_delete(&self.state);
+                let (end, done) = match self.view().filter(|_| sub.reads_compacted()) {
+                    Some(view) => (done >= view.last, done.max(view.horizon)),
+                    None => (true, done),
+                };
+                end && self.state.ledgers.next(done).is_none()
             })
     }
 }

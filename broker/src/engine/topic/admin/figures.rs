@@ -127,6 +127,7 @@ impl Topic {
     fn own_figures(&mut self, now: Now) -> Figures {
         Figures {
             topics: 1,
+            compaction: self.compaction_stats(now),
             producers: self.producers.len() as u64,
             messages_in: self.inbound.messages.total(),
             bytes_in: self.inbound.bytes.total(),

@@ -288,7 +288,10 @@ impl Topics {
         let subs: Vec<(String, SubscriptionKey, bool)> = topic
             .sub_names
             .iter()
-            .filter(|(name, _)| only.is_none_or(|only| only == name.as_str()))
+            .filter(|(name, sub)| match only {
+                Some(only) => only == name.as_str(),
+                None => !topic.subs[**sub].is_compaction(),
+            })
             .map(|(name, sub)| {
                 let resetting = topic.subs.find(*sub).is_some_and(|sub| sub.resetting);
                 (name.clone(), *sub, resetting)

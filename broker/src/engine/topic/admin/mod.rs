@@ -8,10 +8,11 @@ mod subscriptions;
 mod topics;
 
 pub(super) use self::inquiries::Inquiry;
+pub(super) use self::stats::backlog_size;
 
 use self::inquiries::Reading;
 use super::{TOO_MANY, Topics};
-use crate::engine::admin::{Answer, Ask, Asker, Request, SubscriptionAsk};
+use crate::engine::admin::{Answer, Ask, Asker, CompactionStatus, Request, SubscriptionAsk};
 use crate::engine::commit::{self, Terminator};
 use crate::engine::context::Context;
 use crate::engine::keys::{ShardKey, TopicKey};
@@ -89,6 +90,11 @@ impl Topics {
             Ask::Terminate => self.terminate(cx, name, Terminator::Admin(asker)),
             Ask::Truncate => self.truncate(cx, asker, topic_key, now),
             Ask::Trim => self.trim_now(cx, asker, topic_key, now),
+            Ask::Compact => {
+                let answer = self.compact(topic_key);
+                self.reply_after(cx, asker, self.topics[topic_key].shard, answer);
+            }
+            Ask::CompactionStatus => self.tell_compaction(cx, asker, topic_key),
             Ask::Properties => {
                 let answer = self.properties(topic_key);
                 reply(cx, asker, answer);
@@ -104,13 +110,8 @@ impl Topics {
             }
             Ask::Entry(position) => self.entry(cx, asker, topic_key, position),
             Ask::ExpireAll { before_ms } => {
-                self.search(
-                    cx,
-                    asker,
-                    topic_key,
-                    before_ms,
-                    inquiries::Then::Expire { subscription: None },
-                );
+                let then = inquiries::Then::Expire { subscription: None };
+                self.search(cx, asker, topic_key, before_ms, then);
             }
             Ask::Subscription { name, ask } => {
                 self.subscription(cx, asker, topic_key, name, ask, now);
@@ -155,6 +156,14 @@ impl Topics {
         }
     }
 
+    /// Success is told once the log has the switch to the new view; anything else even if the log is stuck.
+    fn tell_compaction(&mut self, cx: &mut Context, asker: Asker, topic_key: TopicKey) {
+        let topic = &self.topics[topic_key];
+        let status = topic.compaction_status();
+        let shard = (status == CompactionStatus::Succeeded).then_some(topic.shard);
+        self.reply_after(cx, asker, shard, Answer::Compaction(status));
+    }
+
     /// Answers once everything appended so far is acknowledged; without a shard at once.
     fn reply_after(
         &mut self,
@@ -186,6 +195,8 @@ fn needs_log(ask: &Ask) -> bool {
             SubscriptionAsk::Delete { .. } | SubscriptionAsk::Properties
         ),
         Ask::LastMessageId
+        | Ask::Compact
+        | Ask::CompactionStatus
         | Ask::MessageIdByTime(_)
         | Ask::Examine { .. }
         | Ask::Entry(_)
@@ -205,9 +216,11 @@ fn changes(ask: &Ask) -> bool {
         | Ask::LastMessageId
         | Ask::MessageIdByTime(_)
         | Ask::Examine { .. }
+        | Ask::CompactionStatus
         | Ask::Entry(_) => false,
         Ask::Subscription { ask, .. } => !matches!(ask, SubscriptionAsk::Properties),
         Ask::Unload
+        | Ask::Compact
         | Ask::Terminate
         | Ask::Truncate
         | Ask::Trim

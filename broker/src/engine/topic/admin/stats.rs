@@ -77,16 +77,7 @@ impl Topic {
             };
             sub.stats(&mut stats, now);
             if volatile {
-                // As Pulsar: who is active and who has which keys is told of persistent topics only.
-                stats.active_consumer = None;
-                stats.key_shared_mode = None;
-                stats.allow_out_of_order = false;
-                for consumer in &mut stats.consumers {
-                    consumer.key_ranges = None;
-                    consumer.draining = Vec::new();
-                    consumer.drains = false;
-                    consumer.drained = 0;
-                }
+                hide_owners(&mut stats);
             }
             drop_rate += stats.drop_rate;
             subscriptions.insert(sub.name.clone(), stats);
@@ -107,6 +98,7 @@ impl Topic {
             waiting_publishers: self.access.queue.len() as u64,
             deduplication: self.limits.is_some_and(|limits| limits.dedup),
             epoch: self.access.epoch,
+            compaction: self.compaction_stats(now),
             subscriptions,
         }
     }
@@ -159,6 +151,12 @@ impl Topic {
             },
             terminated: self.state.terminated.is_some(),
             ledgers: listed.collect(),
+            compacted: self.view().map(|view| LedgerStats {
+                id: view.ledger,
+                entries: view.entries as i64,
+                bytes: view.bytes,
+                ..LedgerStats::default()
+            }),
             cursors: cursors.collect(),
             properties: super::topics::properties_of(&self.state),
         }
@@ -257,8 +255,25 @@ impl Consumer {
     }
 }
 
+/// As Pulsar: who is active and who has which keys is told of persistent topics only.
+fn hide_owners(stats: &mut SubscriptionStats) {
+    stats.active_consumer = None;
+    stats.key_shared_mode = None;
+    stats.allow_out_of_order = false;
+    for consumer in &mut stats.consumers {
+        consumer.key_ranges = None;
+        consumer.draining = Vec::new();
+        consumer.drains = false;
+        consumer.drained = 0;
+    }
+}
+
 /// Bytes of the entries that are not acknowledged: of whole ledgers exactly, of a part in proportion.
-pub(super) fn backlog_size(acks: &AckState, ledgers: &Ledgers, confirmed: Position) -> u64 {
+pub(in crate::engine::topic) fn backlog_size(
+    acks: &AckState,
+    ledgers: &Ledgers,
+    confirmed: Position,
+) -> u64 {
     let from = acks.mark_delete();
     let total = bytes_between(ledgers, from, confirmed);
     let all = ledgers.entries_between(from, confirmed);

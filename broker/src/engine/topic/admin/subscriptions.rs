@@ -213,7 +213,7 @@ impl Topics {
 
     /// Acknowledges everything up to `to`. Consumers that are connected are closed, and come back: what they hold
     /// may be acknowledged now. False if there was nothing to acknowledge.
-    pub(super) fn advance(
+    pub(in crate::engine::topic) fn advance(
         &mut self,
         cx: &mut Context,
         topic_key: TopicKey,

@@ -231,6 +231,7 @@ impl Topics {
             // Nothing is stored, and nobody has anything in front of it.
             return reply(cx, asker, Answer::Done);
         }
+        self.discard_view(topic_key);
         for sub in self.sub_slots(topic_key) {
             let end = self.topics.find(topic_key).map(|topic| topic.confirmed);
             if let Some(end) = end {

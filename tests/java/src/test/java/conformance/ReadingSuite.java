@@ -119,6 +119,26 @@ class ReadingSuite extends Scenario {
     }
 
     @Test
+    void tableViewOfACompactedTopic() throws Exception {
+        Producer<byte[]> producer = producer(batching(3));
+        // The topic ends with a deletion: who waited for that message would wait for good.
+        for (String pair : List.of("a=1", "b=2", "c=3", "a=4", "a=5", "c")) {
+            String[] parts = pair.split("=");
+            producer.newMessage().key(parts[0]).value(parts.length > 1 ? bytes(parts[1]) : null).sendAsync();
+        }
+        producer.flush();
+        admin("PUT", path("/compaction"), "");
+        until("it is compacted", () -> admin("GET", path("/compaction"), "").contains("SUCCESS"));
+        var reader = client.newReader().topic(topic).startMessageId(MessageId.earliest).readCompacted(true);
+        assertEquals(List.of("2", "5"), read(keep(reader.receiverQueueSize(1).create())));
+        TableView<byte[]> view = keep(client.newTableView(Schema.BYTES).topic(topic).create());
+        assertEquals(2, view.size());
+        assertEquals("5", new String(view.get("a")));
+        producer().newMessage().key("d").value(bytes("6")).send();
+        until("the view follows the topic", () -> view.containsKey("d"));
+    }
+
+    @Test
     void seekByPublishTimeOfEachMessage() throws Exception {
         List<Message<byte[]>> messages = new ArrayList<>();
         sendNumbers(producer(batching(4)), 0, 20);

@@ -1,0 +1,200 @@
+//! Consumers with `readCompacted`: they get the compacted view up to its horizon, and then the topic.
+//!
+//! The cursor stays one of the topic. Nobody acknowledges what compaction has removed, so after an acknowledgment the
+//! mark-delete position *catches up*: it moves to just before the first entry of the view that is still open.
+//!
+//! A cursor cannot note single entries of ledgers that are gone, and takes the acknowledgment of the first entry that is
+//! left for that of everything before it. Such acknowledgments are *deferred* in memory until it has caught up.
+
+use std::collections::BTreeMap;
+
+use super::ack::UNCHECKED_WORDS;
+use super::dispatcher::Dispatcher;
+use super::{Log, Subscription};
+use crate::engine::compaction::{SUBSCRIPTION, Unread, View, ViewEntry, ViewReader, intersect};
+use crate::engine::message::AckedId;
+use crate::store::log::{self, AckState, Position, Record};
+
+/// Deferred acknowledgments of a subscription. Beyond it the highest is forgotten, and its message may come again.
+const DEFERRED_MAX: usize = 16_384;
+/// Entries that a cursor catches up over in one go.
+const CATCH_UP_MAX: usize = 4096;
+/// The ack set of an entry of which nothing is open.
+const NOTHING: &[i64] = &[0];
+
+/// Where a subscription stands in the view.
+#[derive(Default)]
+pub(crate) struct Compacted {
+    delivery: ViewReader,
+    catch_up: ViewReader,
+    /// What is still open of each entry.
+    deferred: BTreeMap<Position, Vec<i64>>,
+    /// The cursor has yet to catch up.
+    lags: bool,
+}
+
+impl Compacted {
+    /// Takes what is acknowledged out of `entry.kept`. False if nothing is left.
+    fn is_open(&self, acks: &AckState, entry: &mut ViewEntry) -> bool {
+        let deferred = self.deferred.get(&entry.position).map(Vec::as_slice);
+        for open in [acks.ack_set(entry.position), deferred]
+            .into_iter()
+            .flatten()
+        {
+            intersect(&mut entry.kept, open);
+        }
+        let some = entry.kept.is_empty() || entry.kept.iter().any(|word| *word != 0);
+        some && !acks.is_acked(entry.position)
+    }
+}
+
+impl Subscription {
+    /// Is it the one that keeps what is not compacted yet? No policy moves or deletes that one.
+    pub(crate) fn is_compaction(&self) -> bool {
+        self.cursor.is_some() && self.name == SUBSCRIPTION
+    }
+
+    /// Does the consumer that is served read the compacted view?
+    pub(crate) fn reads_compacted(&self) -> bool {
+        let Dispatcher::Single { single, .. } = &self.dispatcher else {
+            return false;
+        };
+        single
+            .active()
+            .is_some_and(|active| self.consumers[active].read_compacted)
+    }
+
+    /// Has the cursor yet to [catch up](Self::catch_up)?
+    pub(crate) fn lags(&self) -> bool {
+        self.compacted
+            .as_ref()
+            .is_some_and(|compacted| compacted.lags)
+    }
+
+    /// The entry of the view that is read next, and whether anything of it is open.
+    pub(super) fn next_compacted(
+        &mut self,
+        log: &mut Log<'_>,
+        view: &View,
+    ) -> Result<Option<(ViewEntry, bool)>, Unread> {
+        let mut compacted = self.compacted.take().unwrap_or_default();
+        let next = compacted.delivery.next(view, log.shard, self.read);
+        let judge = |mut entry| {
+            let open = compacted.is_open(self.acks(log.state), &mut entry);
+            (entry, open)
+        };
+        let next = next.map(|entry| entry.map(judge));
+        self.compacted = Some(compacted);
+        next
+    }
+
+    /// Takes those ids out of an ACK that have to be deferred, and notes whether the cursor has to catch up.
+    #[cold]
+    pub(super) fn defer_acks(
+        &mut self,
+        log: &Log<'_>,
+        view: &View,
+        ids: &mut Vec<AckedId>,
+        cumulative: bool,
+    ) {
+        let mark_delete = self.mark_delete(log.state);
+        if mark_delete >= view.horizon || !self.reads_compacted() {
+            return;
+        }
+        let compacted = self.compacted.get_or_insert_default();
+        if cumulative {
+            // It passes what was removed by itself, but for what lies behind the last entry.
+            let at_end = ids.iter().any(|id| id.position >= view.last);
+            compacted.lags |= at_end || !compacted.deferred.is_empty();
+            return;
+        }
+        compacted.lags = true;
+        let Some(through) = deferred_through(log, view, mark_delete) else {
+            return;
+        };
+        for id in ids.extract_if(.., |id| id.position <= through) {
+            let open = match id.ack_set.len() {
+                0 => NOTHING,
+                1..=UNCHECKED_WORDS => id.ack_set.as_slice(),
+                // Too wide to keep. The acknowledgment of the batch's last message has no set.
+                _ => continue,
+            };
+            intersect(compacted.deferred.entry(id.position).or_default(), open);
+            if compacted.deferred.len() > DEFERRED_MAX {
+                compacted.deferred.pop_last();
+            }
+        }
+    }
+
+    /// Moves the mark-delete position over what is acknowledged or removed. If it still [lags](Self::lags) afterwards,
+    /// the answer says whether it waits for a block.
+    #[cold]
+    pub(crate) fn catch_up(&mut self, log: &mut Log<'_>, view: &View) -> bool {
+        let Some(mut compacted) = self.compacted.take_if(|compacted| compacted.lags) else {
+            return false;
+        };
+        let (mut to, mut waits) = (self.mark_delete(log.state), false);
+        for _ in 0..CATCH_UP_MAX {
+            match compacted.catch_up.next(view, log.shard, to) {
+                Ok(Some(mut entry)) => {
+                    if !compacted.is_open(self.acks(log.state), &mut entry) {
+                        to = entry.position;
+                        continue;
+                    }
+                    to = entry.position.before();
+                }
+                Ok(None) => to = view.horizon,
+                // Dispatch reports what is damaged.
+                Err(unread) => waits = unread == Unread::Miss,
+            }
+            compacted.lags = waits;
+            break;
+        }
+        self.move_cursor(log, to);
+        let all = deferred_through(log, view, self.mark_delete(log.state)).is_none();
+        while let Some(first) = compacted.deferred.first_entry()
+            && (all || *first.key() <= to)
+        {
+            let (position, open) = first.remove_entry();
+            if position > to {
+                let id = log::AckedId {
+                    position,
+                    ack_set: open.into(),
+                    batch_size: None,
+                };
+                self.apply(log, &id);
+                if let Some(cursor) = self.cursor {
+                    log.shard.append_acks(log.state.id, cursor, &[id]);
+                }
+            }
+        }
+        self.read = self.read.max(self.mark_delete(log.state));
+        self.compacted = Some(compacted);
+        waits
+    }
+
+    fn move_cursor(&mut self, log: &mut Log<'_>, to: Position) {
+        if to <= self.mark_delete(log.state) {
+            return;
+        }
+        // Both fail only for a position that is behind.
+        if let Some(cursor) = self.cursor {
+            let (topic, ack_set) = (log.state.id, Vec::new().into());
+            log.shard.append(&Record::MarkDeleted {
+                topic,
+                cursor,
+                to,
+                ack_set,
+            });
+            let _ = log.state.ack_cumulative(cursor, to, &[]);
+        } else {
+            let _ = self.own.ack_cumulative(&log.state.ledgers, to, &[]);
+        }
+    }
+}
+
+/// The last position whose acknowledgment a cursor at `mark_delete` cannot take, if there is one.
+fn deferred_through(log: &Log<'_>, view: &View, mark_delete: Position) -> Option<Position> {
+    let first = log.state.ledgers.first().unwrap_or(Position::LATEST);
+    (mark_delete < first.before().min(view.horizon)).then(|| first.min(log.confirmed))
+}
