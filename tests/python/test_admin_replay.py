@@ -30,14 +30,9 @@ NOT_SERVED = {
     **{n: "isolation policies" for n in (54, 55, 56, 57, 58, 59, 60)},
     61: "migration of a cluster",
     483: "internal-info",
-    520: "backlog size",
-    **{n: "analyzing a backlog" for n in (521, 522, 523)},
-    593: "changing properties of a subscription",
-    596: "changing properties of a subscription",
     **{n: "replicated subscriptions" for n in (597, 598)},
     **{n: "offload" for n in (760, 761)},
     **{n: "splitting bundles" for n in (775, 776)},
-    **{n: "clearing and unsubscribing a whole namespace" for n in (778, 779, 780, 781, 782)},
 }
 # Calls whose status is the same and whose body differs, and why.
 DIFFERS = {
@@ -49,7 +44,6 @@ DIFFERS = {
     496: "partitions of a non-persistent topic come with their first client",
     590: "another partition may be named",
     591: "another partition may be named",
-    594: "follows 593",
     758: "so small a compaction may be over before anybody can ask",
     777: "follows 775",
     799: "says what is wrong in words of its own",
@@ -57,6 +51,7 @@ DIFFERS = {
 }
 # Calls whose status differs, and why.
 STATUS_DIFFERS = {
+    779: (204, "topics without the subscription are passed over; Pulsar fails"),
     918: (204, "replication_clusters null counts as not given; Pulsar fails"),
 }
 
@@ -280,8 +275,9 @@ def test_recorded_calls_are_answered_as_recorded(make_broker):
         if number in STATUS_DIFFERS:
             status = replay.send(call)[0]
             assert status == STATUS_DIFFERS[number][0], f"{number}: {status}"
-            status = replay.send({"method": "DELETE", "path": call["path"], "n": 0})[0]
-            assert status == 204, "what only Vela makes must go again"
+            if call["method"] == "PUT":
+                status = replay.send({"method": "DELETE", "path": call["path"], "n": 0})[0]
+                assert status == 204, "what only Vela makes must go again"
             continue
         found = replay.compare(call)
         if number in DIFFERS:

@@ -5,6 +5,7 @@ mod answer;
 mod api;
 mod authentication;
 mod authorization;
+mod backlog;
 mod brokers;
 mod clusters;
 mod compaction;
@@ -345,6 +346,10 @@ fn router(shared: Shared) -> Router {
             "/admin/v2/brokers/ready",
             get(Operation::ReadVersion, ready),
         )
+        .route(
+            "/admin/v2/broker-stats/topics",
+            get(Operation::ManageBroker, stats::all_topics),
+        )
         .route("/status.html", get(Operation::Public, status))
         .route("/metrics", get(Operation::ReadMetrics, metrics::scrape))
         .merge(configuration::routes())
@@ -356,6 +361,7 @@ fn router(shared: Shared) -> Router {
         .merge(tenants::routes())
         .merge(namespaces::routes())
         .merge(permissions::routes())
+        .merge(backlog::namespace_routes())
         .merge(policies::routes())
         .merge(lookup::routes())
         .merge(schemas::routes());
@@ -367,6 +373,7 @@ fn router(shared: Shared) -> Router {
             .merge(permissions::topic_routes(&base))
             .merge(partitioned::routes(&base))
             .merge(compaction::routes(&base))
+            .merge(backlog::topic_routes(&base))
             .merge(stats::routes(&base))
             .merge(subscriptions::routes(&base))
             .merge(messages::routes(&base));

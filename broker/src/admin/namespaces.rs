@@ -474,7 +474,7 @@ async fn unload_topics(shared: &Shared, names: Vec<TopicName>) -> Answer {
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-fn parsed(names: &[String]) -> Vec<TopicName> {
+pub(super) fn parsed(names: &[String]) -> Vec<TopicName> {
     names
         .iter()
         .filter_map(|name| TopicName::parse(name).ok())
@@ -494,12 +494,21 @@ async fn unload_bundle(
     State(shared): State<Shared>,
     Path((tenant, name, bundle)): Path<(String, String, String)>,
 ) -> Answer {
-    let full = format!("{tenant}/{name}");
-    let stored = shared.namespace(&full).await?;
+    let names = topics_of_bundle(&shared, &format!("{tenant}/{name}"), &bundle).await?;
+    unload_topics(&shared, names).await
+}
+
+/// The topics in a bundle of `tenant/namespace`.
+pub(super) async fn topics_of_bundle(
+    shared: &Shared,
+    full: &str,
+    bundle: &str,
+) -> Result<Vec<TopicName>, Refusal> {
+    let stored = shared.namespace(full).await?;
     let stored = stored.ok_or_else(|| missing("Namespace does not exist"))?;
     let bounds = boundaries(&stored);
     let Some((low, high)) = bundle.split_once('_') else {
-        return Ok(answer::internal("Invalid bundle range"));
+        return Err(answer::internal("Invalid bundle range").into());
     };
     let Some(at) = bounds.iter().position(|bound| bound == low) else {
         return Err(answer::failed(&format!(
@@ -515,9 +524,9 @@ async fn unload_bundle(
             )));
         }
     }
-    let mut names = shared.topics_of(&full).await?;
+    let mut names = shared.topics_of(full).await?;
     names.retain(|topic| bundle_of(&bounds, topic) == bundle);
-    unload_topics(&shared, parsed(&names)).await
+    Ok(parsed(&names))
 }
 
 #[cfg(test)]

@@ -18,6 +18,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Bytes of a subscription's properties, as for clients.
 const PROPERTIES_MAX: usize = 64 << 10;
+/// Why a subscription is not deleted.
+pub(super) const CONNECTED: &str = "Subscription has active connected consumers";
 
 pub(super) fn routes(base: &str) -> Routes {
     let one = format!("{base}/{{topic}}/subscription/{{subscription}}");
@@ -55,11 +57,12 @@ pub(super) fn routes(base: &str) -> Routes {
         )
         .route(
             &at("properties"),
-            get(Operation::UseSubscription, properties),
+            get(Operation::UseSubscription, properties)
+                .put(Operation::UseSubscription, set_properties),
         )
 }
 
-fn about(target: &Target, ask: SubscriptionAsk) -> Ask {
+pub(super) fn about(target: &Target, ask: SubscriptionAsk) -> Ask {
     Ask::Subscription {
         name: target.part("subscription").to_owned(),
         ask,
@@ -89,7 +92,7 @@ type Place = (CursorTarget, Map<String, Value>);
 ///
 /// # Errors
 /// 400 if it is none.
-fn cursor_target(body: &Value) -> Result<Option<Place>, Refusal> {
+pub(super) fn cursor_target(body: &Value) -> Result<Option<Place>, Refusal> {
     let at = |position| CursorTarget {
         position,
         batch_index: -1,
@@ -146,16 +149,7 @@ async fn create(
             "Create subscription on non-persistent topic can only be done through client",
         ));
     }
-    let properties: Vec<_> = answer::string_map(&Value::Object(properties))?
-        .into_iter()
-        .collect();
-    let size = |(key, value): &(String, String)| key.len() + value.len();
-    let size: usize = properties.iter().map(size).sum();
-    if size > PROPERTIES_MAX {
-        return Err(answer::failed(&format!(
-            "The properties of a subscription may have {PROPERTIES_MAX} bytes, these have {size}"
-        )));
-    }
+    let properties = checked_properties(&Value::Object(properties))?;
     let in_partitioned =
         target.partitions.is_some() || shared.parent(&target.name).await?.is_some();
     let create_topic = in_partitioned
@@ -206,9 +200,7 @@ async fn remove(State(shared): State<Shared>, target: Target, params: Params) ->
         match reply {
             Reply::Done => gone = true,
             Reply::Clients { .. } => {
-                return Err(answer::failed(
-                    "Subscription has active connected consumers",
-                ));
+                return Err(answer::failed(CONNECTED));
             }
             Reply::NoTopic | Reply::NoSubscription if target.partitions.is_some() => {
                 missing = Some(reply);
@@ -320,4 +312,27 @@ async fn properties(State(shared): State<Shared>, target: Target) -> Answer {
         }
     }
     Ok(answer::value(&Value::Object(all)))
+}
+
+async fn set_properties(
+    State(shared): State<Shared>,
+    target: Target,
+    headers: HeaderMap,
+    bytes: Bytes,
+) -> Answer {
+    let properties = checked_properties(&answer::body(&headers, &bytes)?)?;
+    let ask = || about(&target, SubscriptionAsk::SetProperties(properties.clone()));
+    change(&shared, &target, ask).await
+}
+
+fn checked_properties(object: &Value) -> Result<Vec<(String, String)>, Refusal> {
+    let properties: Vec<_> = answer::string_map(object)?.into_iter().collect();
+    let size = |(key, value): &(String, String)| key.len() + value.len();
+    let size: usize = properties.iter().map(size).sum();
+    if size > PROPERTIES_MAX {
+        return Err(answer::failed(&format!(
+            "The properties of a subscription may have {PROPERTIES_MAX} bytes, these have {size}"
+        )));
+    }
+    Ok(properties)
 }

@@ -122,6 +122,8 @@ settings! {
     /// Subscriptions without backlog do not keep a topic.
     broker_delete_inactive_topics_when_caught_up: bool =
         settings.broker_delete_inactive_topics_mode == InactiveTopicMode::CaughtUp,
+    /// Entries that an analysis of a backlog reads at most.
+    subscription_backlog_scan_max_entries: u64 = settings.subscription_backlog_scan_max_entries,
     /// Bytes that are not compacted beyond which a topic is; 0 = never. Policies win.
     compaction_threshold: u64 = settings.broker_service_compaction_threshold_in_bytes,
     /// How often such topics are looked for, milliseconds; 0 = never.

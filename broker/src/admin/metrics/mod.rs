@@ -25,18 +25,27 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, Prometheu
 use std::fmt::Write;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
+use tokio::sync::OwnedSemaphorePermit;
 use vela_limiter::{HoldCounts, Reason};
 
 /// Answers to scrapes that are made or read at once: each holds the figures of all topics. Further ones wait, then hear 503.
 pub(super) const SCRAPES: usize = 4;
 
+impl Shared {
+    /// Waits to be one of the [`SCRAPES`].
+    pub(super) async fn scrape_place(&self) -> Result<OwnedSemaphorePermit, answer::Refusal> {
+        let place = Arc::clone(&self.scrapes).acquire_owned();
+        let Ok(Ok(place)) = tokio::time::timeout(self.limit / 2, place).await else {
+            let text = format!("{SCRAPES} others are being answered; ask again, and less often");
+            return Err(answer::reason(StatusCode::SERVICE_UNAVAILABLE, &text).into());
+        };
+        Ok(place)
+    }
+}
+
 /// Answers a scrape.
 pub(super) async fn scrape(State(shared): State<Shared>) -> Answer {
-    let place = Arc::clone(&shared.scrapes).acquire_owned();
-    let Ok(Ok(place)) = tokio::time::timeout(shared.limit / 2, place).await else {
-        let text = format!("{SCRAPES} others are being answered; ask again, and less often");
-        return Err(answer::reason(StatusCode::SERVICE_UNAVAILABLE, &text).into());
-    };
+    let place = shared.scrape_place().await?;
     let settings = shared.settings();
     let exposed = Exposed {
         topics: settings.expose_topic_level_metrics_in_prometheus,

@@ -1,8 +1,11 @@
 //! Statistics of topics as JSON, with the names that Pulsar gives them.
 
+mod broker;
 mod internal;
 mod policies;
 mod sum;
+
+pub(super) use self::broker::all_topics;
 
 use self::internal::{internal_stats, partitioned_internal_stats};
 use self::sum::sum;

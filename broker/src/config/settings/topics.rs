@@ -49,6 +49,10 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     broker_delete_inactive_topics_mode: InactiveTopicMode = InactiveTopicMode::NoSubscriptions,
     "brokerDeleteInactiveTopicsMode", dynamic;
 
+    /// Entries that one analyzeBacklog request reads at most.
+    subscription_backlog_scan_max_entries: u64 = 10000,
+    "subscriptionBacklogScanMaxEntries" in 1..=9223372036854775807 as "entries", dynamic;
+
     /// Bytes published since its last compaction beyond which a topic is compacted, unless a policy says. 0: never.
     broker_service_compaction_threshold_in_bytes: u64 = 0,
     "brokerServiceCompactionThresholdInBytes" in 0..=9223372036854775807 as "bytes", dynamic;

@@ -55,6 +55,10 @@ pub enum Answer {
     Crowded(String),
     /// It cannot be done now, because of something else that is being done, and why.
     Conflict(String),
+    /// Bytes.
+    Size(u64),
+    /// What is in a backlog.
+    Backlog(BacklogAnalysis),
     /// Names.
     Names(Vec<String>),
     /// Small named values.
@@ -87,6 +91,21 @@ pub enum Answer {
     Internal(Box<InternalStats>),
     /// Peers of sessions; `None`: it is gone.
     Sessions(Vec<Option<SessionInfo>>),
+}
+
+/// What a scan of a backlog has found.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BacklogAnalysis {
+    /// Entries that are not acknowledged as a whole.
+    pub entries: u64,
+    /// Messages in them.
+    pub messages: u64,
+    /// Those of the entries that are markers.
+    pub markers: u64,
+    /// The first and the last of the entries.
+    pub range: Option<(Position, Position)>,
+    /// The scan reached a limit before the end of the backlog.
+    pub aborted: bool,
 }
 
 /// Who is at the other end of a connection.

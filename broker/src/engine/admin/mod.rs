@@ -10,8 +10,8 @@ mod figures;
 mod policies;
 
 pub use self::answer::{
-    Answer, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats, SessionInfo,
-    SubscriptionStats, TopicStats,
+    Answer, BacklogAnalysis, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats,
+    SessionInfo, SubscriptionStats, TopicStats,
 };
 pub use self::compaction::{CompactionStats, CompactionStatus};
 pub use self::figures::{
@@ -145,6 +145,10 @@ pub enum Ask {
     },
     /// One entry by its id: [`Answer::Entry`].
     Entry(Position),
+    /// Bytes of the entries behind this one: [`Answer::Size`].
+    BacklogSize(Position),
+    /// Every subscription acknowledges everything.
+    ClearBacklog,
     /// Expires messages published before this time on every subscription.
     ExpireAll {
         /// Milliseconds since the Unix epoch.
@@ -204,6 +208,10 @@ pub enum SubscriptionAsk {
     ExpireTo(CursorTarget),
     /// The n-th unacknowledged entry, from 1: [`Answer::Entry`].
     Peek(u64),
+    /// Counts its backlog from this entry on: [`Answer::Backlog`].
+    Analyze(Position),
+    /// Replaces its properties.
+    SetProperties(Vec<(String, String)>),
     /// [`Answer::Properties`].
     Properties,
 }

@@ -14,6 +14,7 @@ pub(crate) mod joining;
 pub(crate) mod key_shared;
 pub(crate) mod pending_acks;
 pub(crate) mod permits;
+pub(crate) mod properties;
 pub(crate) mod single;
 pub(crate) mod sticky;
 pub(crate) mod throttle;

@@ -8,7 +8,7 @@ use crate::engine::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::engine::message::{ClientEvent, ClientRef, OpenConsumer, SubType};
 use crate::engine::subscription::dispatcher::Dispatcher;
 use crate::engine::subscription::joining::Admission;
-use crate::engine::subscription::{ORPHAN_MS, Subscription};
+use crate::engine::subscription::{ORPHAN_MS, Subscription, properties};
 use crate::engine::time::Now;
 use crate::store::log::{Position, Record};
 use vela_proto::ServerError;
@@ -195,6 +195,9 @@ impl Topics {
         self.unacked.forget((topic_key, sub_key), &sub);
         self.throttling.forget(topic_key, sub_key, &mut sub);
         topic.sub_names.remove(&sub.name);
+        if !topic.deleted {
+            properties::forget(&mut self.shards[topic.shard], &mut topic.state, &sub.name);
+        }
         topic.trim_if_loose(&mut self.shards, now);
         // The view of a deleted topic goes behind the record that says so.
         if sub.is_compaction() && !topic.deleted {
@@ -409,6 +412,8 @@ pub(crate) fn create_durable(
     mark_delete: Position,
     properties: &[(&str, &str)],
 ) -> SubscriptionKey {
+    // A crash may have left those of an earlier subscription of this name.
+    properties::forget(shard, &mut topic.state, name);
     let cursor = topic.state.next_cursor;
     shard.append(&Record::CursorCreated {
         topic: topic.state.id,

@@ -3,6 +3,7 @@
 use super::super::by_time::TimeSearch;
 use super::super::joining::Expel;
 use super::super::{Topic, Topics};
+use super::backlog::Scan;
 use super::reply;
 use crate::engine::admin::{Answer, Asker, CursorTarget};
 use crate::engine::commit::Shard;
@@ -31,6 +32,8 @@ pub(super) enum Reading {
     LastMessageId,
     /// One entry.
     Entry(Position),
+    /// The entries of a backlog.
+    Backlog(Box<Scan>),
     /// When the oldest entries of backlogs were published, to be told among the statistics.
     Oldest(BTreeMap<String, Oldest>),
     /// The first entry of a time.
@@ -230,6 +233,9 @@ impl Topics {
                 Read::Gone => Step::Answer(Answer::NoMessage),
                 Read::Corrupt => Step::Answer(Answer::Failed(CORRUPT.into())),
             },
+            Reading::Backlog(scan) => scan
+                .poll(topic, shard, &mut self.dirty, now)
+                .map_or(Step::Waits, Step::Answer),
             Reading::Oldest(oldest) => topic.stats_of_oldest(shard, oldest, now),
             Reading::Reset {
                 subscription,

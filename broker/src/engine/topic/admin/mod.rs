@@ -1,5 +1,6 @@
 //! Administration of the topics of a core.
 
+mod backlog;
 mod diagnosis;
 mod figures;
 mod inquiries;
@@ -100,6 +101,8 @@ impl Topics {
                 reply(cx, asker, answer);
             }
             Ask::SetProperties(changes) => self.set_properties(cx, asker, topic_key, &changes),
+            Ask::BacklogSize(after) => reply(cx, asker, self.size_behind(topic_key, after)),
+            Ask::ClearBacklog => self.clear_backlog(cx, asker, topic_key, now),
             Ask::LastMessageId => self.inquire(cx, asker, topic_key, Reading::LastMessageId),
             Ask::MessageIdByTime(time) => {
                 self.search(cx, asker, topic_key, time, inquiries::Then::Id)
@@ -195,6 +198,8 @@ fn needs_log(ask: &Ask) -> bool {
             SubscriptionAsk::Delete { .. } | SubscriptionAsk::Properties
         ),
         Ask::LastMessageId
+        | Ask::BacklogSize(_)
+        | Ask::ClearBacklog
         | Ask::Compact
         | Ask::CompactionStatus
         | Ask::MessageIdByTime(_)
@@ -217,9 +222,11 @@ fn changes(ask: &Ask) -> bool {
         | Ask::MessageIdByTime(_)
         | Ask::Examine { .. }
         | Ask::CompactionStatus
+        | Ask::BacklogSize(_)
         | Ask::Entry(_) => false,
         Ask::Subscription { ask, .. } => !matches!(ask, SubscriptionAsk::Properties),
         Ask::Unload
+        | Ask::ClearBacklog
         | Ask::Compact
         | Ask::Terminate
         | Ask::Truncate

@@ -2,7 +2,6 @@
 
 use super::super::quota::bytes_between;
 use super::super::{Topic, Topics};
-use super::subscriptions::properties_of;
 use crate::engine::admin::{
     Answer, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats,
     SubscriptionStats, TopicStats,
@@ -72,7 +71,7 @@ impl Topic {
                 delayed: sub.delayed.waiting(),
                 delayed_memory: sub.delayed.memory() as u64,
                 durable: sub.cursor.is_some(),
-                properties: properties_of(&self.state, sub),
+                properties: sub.properties(&self.state),
                 ..SubscriptionStats::default()
             };
             sub.stats(&mut stats, now);

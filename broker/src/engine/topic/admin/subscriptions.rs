@@ -3,14 +3,14 @@
 use super::super::joining::Expel;
 use super::super::joining::create_durable;
 use super::super::{Topic, Topics};
+use super::backlog::Scan;
 use super::inquiries::{Reading, Then};
 use super::reply;
 use crate::engine::admin::{Answer, Asker, CursorTarget, SubscriptionAsk};
 use crate::engine::context::Context;
 use crate::engine::keys::{SubscriptionKey, TopicKey};
-use crate::engine::subscription::Subscription;
 use crate::engine::time::Now;
-use crate::store::log::{Position, Record, TopicState};
+use crate::store::log::{Position, Record};
 
 impl Topics {
     pub(super) fn subscription(
@@ -59,42 +59,73 @@ impl Topics {
             }
             SubscriptionAsk::ResetTo(target) => {
                 let subscription = name;
-                self.inquire(
-                    cx,
-                    asker,
-                    topic_key,
-                    Reading::Reset {
-                        subscription,
-                        target,
-                    },
-                );
+                let reading = Reading::Reset {
+                    subscription,
+                    target,
+                };
+                self.inquire(cx, asker, topic_key, reading);
             }
             SubscriptionAsk::ExpireBefore(time) => {
                 let subscription = Some(name);
                 self.search(cx, asker, topic_key, time, Then::Expire { subscription });
             }
             SubscriptionAsk::ExpireTo(target) => {
-                let topic = &self.topics[topic_key];
-                let to = topic.start(target);
-                let to = match target.excluded {
-                    true => topic.state.ledgers.prev(target.position).min(to),
-                    false => to.max(target.position.min(topic.confirmed)),
-                };
-                let before = self.backlog(topic_key, sub_key);
-                self.move_on(cx, asker, topic_key, sub_key, Some(to), now);
-                self.note_expired(topic_key, sub_key, before, now);
+                self.expire_to(cx, asker, topic_key, sub_key, target, now);
             }
             SubscriptionAsk::Peek(number) => {
                 let position = self.nth_unacked(topic_key, sub_key, number, false);
                 self.read_or_none(cx, asker, topic_key, position);
             }
+            SubscriptionAsk::Analyze(from) => {
+                let scan = Scan::new(cx, name, from, now);
+                self.inquire(cx, asker, topic_key, Reading::Backlog(scan));
+            }
+            SubscriptionAsk::SetProperties(properties) => {
+                self.replace_properties(cx, asker, topic_key, sub_key, &properties);
+            }
             SubscriptionAsk::Properties => {
                 let topic = &self.topics[topic_key];
-                let properties = properties_of(&topic.state, &topic.subs[sub_key]);
+                let properties = topic.subs[sub_key].properties(&topic.state);
                 let properties = properties.into_iter().collect();
                 reply(cx, asker, Answer::Properties(properties));
             }
         }
+    }
+
+    fn expire_to(
+        &mut self,
+        cx: &mut Context,
+        asker: Asker,
+        topic_key: TopicKey,
+        sub_key: SubscriptionKey,
+        target: CursorTarget,
+        now: Now,
+    ) {
+        let topic = &self.topics[topic_key];
+        let to = topic.start(target);
+        let to = match target.excluded {
+            true => topic.state.ledgers.prev(target.position).min(to),
+            false => to.max(target.position.min(topic.confirmed)),
+        };
+        let before = self.backlog(topic_key, sub_key);
+        self.move_on(cx, asker, topic_key, sub_key, Some(to), now);
+        self.note_expired(topic_key, sub_key, before, now);
+    }
+
+    fn replace_properties(
+        &mut self,
+        cx: &mut Context,
+        asker: Asker,
+        topic_key: TopicKey,
+        sub_key: SubscriptionKey,
+        properties: &[(String, String)],
+    ) {
+        let (subs, log) = self.topics[topic_key].subscriptions(&mut self.shards);
+        let answer = match subs[sub_key].set_properties(log.shard, log.state, properties) {
+            true => Answer::Done,
+            false => Answer::NotAllowed("a non-durable subscription has no properties".into()),
+        };
+        self.reply_after(cx, asker, self.topics[topic_key].shard, answer);
     }
 
     fn create(
@@ -322,12 +353,4 @@ impl Topic {
             at => self.seek_position(at),
         }
     }
-}
-
-/// The properties of a subscription.
-pub(super) fn properties_of(state: &TopicState, sub: &Subscription) -> Vec<(String, String)> {
-    sub.cursor
-        .and_then(|cursor| state.cursors.get(&cursor))
-        .map(|cursor| cursor.properties.clone())
-        .unwrap_or_default()
 }
