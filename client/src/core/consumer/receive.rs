@@ -1,6 +1,5 @@
 //! MESSAGE commands: what each cost is settled first, then where each of its permits goes.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -355,9 +354,6 @@ impl Consumer {
         }
         self.batches
             .delivered(entry, size, delivery.ack_set.as_ref());
-        let compacted: HashSet<u32> = (delivery.metadata.compacted_batch_indexes.iter())
-            .filter_map(|&index| u32::try_from(index).ok())
-            .collect();
         let (mut accepted, mut acknowledged, mut broken) = (false, false, false);
         let mut reader = BatchReader::new(payload, count);
         for index in 0..size {
@@ -380,10 +376,7 @@ impl Consumer {
                 self.stats.skipped += 1;
                 continue;
             }
-            if message.metadata.compacted_out()
-                || compacted.contains(&index)
-                || self.position.is_before(entry, Some(index))
-            {
+            if message.metadata.compacted_out() || self.position.is_before(entry, Some(index)) {
                 self.stats.skipped += 1;
                 self.batches.skip(entry, index);
                 continue;

@@ -60,6 +60,17 @@ pub(super) fn batch(count: u32) -> Bytes {
     batch_with(count, |_, _| {})
 }
 
+/// As Apache Pulsar 5 writes it: removed messages are marked, and the metadata lists those that are kept.
+pub(super) fn compacted_batch(count: u32, kept: &[i32]) -> Bytes {
+    let mut metadata = metadata();
+    metadata.num_messages_in_batch = Some(count as i32);
+    metadata.compacted_batch_indexes = kept.to_vec();
+    let payload = payload_of(count, |index, single| {
+        single.compacted_out = Some(!kept.contains(&(index as i32)));
+    });
+    entry(&metadata, &payload)
+}
+
 pub(super) fn compressed_batch(count: u32, compression: CompressionType) -> Bytes {
     let payload = payload_of(count, |_, _| {});
     let mut metadata = metadata();

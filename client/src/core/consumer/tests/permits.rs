@@ -155,11 +155,7 @@ fn acknowledged_indexes_cost_nothing_and_return_nothing() {
 #[test]
 fn compacted_messages_return_theirs() {
     let mut bench = Bench::new(|_| {});
-    let data = build::batch_with(10, |index, single| {
-        if index % 2 == 0 {
-            single.compacted_out = Some(true);
-        }
-    });
+    let data = build::compacted_batch(10, &[1, 3, 5, 7, 9]);
     bench.deliver(0, data, |_| {}).unwrap();
     let taken = bench.take_all();
     assert_eq!(taken.len(), 5);
