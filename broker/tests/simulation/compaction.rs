@@ -341,10 +341,7 @@ fn acknowledgments_in_any_order_lose_nothing_and_leave_no_backlog() {
             if rng.one_in(8) {
                 table.crash(|_, _| Kept::Nothing);
                 table.subscribe(true, None);
-                let again = table.receive(10_000);
-                assert!(open.iter().all(|got| again.contains(got)), "seed {seed}");
-                assert_eq!(again.first(), open.first(), "seed {seed}");
-                open = again;
+                assert_eq!(table.receive(10_000), open, "seed {seed}");
             }
         }
         let stats = table.internal();
@@ -372,6 +369,22 @@ fn a_batch_costs_and_needs_acknowledged_only_what_is_left_of_it() {
     table.crash(|_, _| Kept::Nothing);
     table.subscribe(true, None);
     assert_eq!(table.texts(), ["a=2"]);
+}
+
+#[test]
+fn a_seek_takes_back_acknowledgments_that_came_out_of_order() {
+    let mut table = Table::of("a=1 b=1 c=1");
+    table.compact();
+    table.subscribe(true, None);
+    let got = table.receive(10);
+    table.ack(got[1].id());
+    table
+        .client
+        .say(&mut table.world, &say::seek_id(CONSUMER, 0, got[0].id()));
+    table.client.success(&mut table.world, 0);
+    table.crash(|_, _| Kept::Nothing);
+    table.subscribe(true, None);
+    assert_eq!(table.receive(10), got);
 }
 
 #[test]

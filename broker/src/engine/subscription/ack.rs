@@ -20,7 +20,7 @@ const BEHIND: Refusal = (
     ServerError::UnknownError,
     "the position is behind the mark-delete position of the subscription",
 );
-const WIDE_SET: Refusal = (
+pub(super) const WIDE_SET: Refusal = (
     ServerError::UnknownError,
     "the ack set is wider than the batch can be",
 );
@@ -68,9 +68,9 @@ impl Subscription {
         }
         let before = self.mark_delete(log.state);
         let mut done = Acknowledged::default();
-        if let Some(view) = log.view {
-            self.defer_acks(log, view, &mut ids, cumulative);
-        }
+        let deferring = log
+            .view
+            .and_then(|view| self.defer_acks(log, view, &mut ids, cumulative));
         if !cumulative {
             (done.refusal, done.goes_on) = self.ack_individually(cx, log, consumer, ids, now);
         } else if let [id] = ids.as_slice()
@@ -80,7 +80,8 @@ impl Subscription {
             done.refusal = self.ack_cumulative(cx, log, id);
         }
         if let Some(view) = log.view {
-            self.catch_up(log, view);
+            let settling = self.settle_deferred(log, view);
+            done.refusal = done.refusal.or(deferring).or(settling);
             done.goes_on |= self.lags();
         }
         let after = self.mark_delete(log.state);

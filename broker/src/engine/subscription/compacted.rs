@@ -4,31 +4,32 @@
 //! mark-delete position *catches up*: it moves to just before the first entry of the view that is still open.
 //!
 //! A cursor cannot note single entries of ledgers that are gone, and takes the acknowledgment of the first entry that is
-//! left for that of everything before it. Such acknowledgments are *deferred* in memory until it has caught up.
+//! left for that of everything before it. Such acknowledgments are *deferred* until it has caught up.
 
-use std::collections::BTreeMap;
+use vela_proto::ServerError;
 
-use super::ack::UNCHECKED_WORDS;
+use super::ack::{UNCHECKED_WORDS, WIDE_SET};
+use super::deferred::Deferred;
 use super::dispatcher::Dispatcher;
 use super::{Log, Subscription};
+use crate::engine::commit::Shard;
 use crate::engine::compaction::{SUBSCRIPTION, Unread, View, ViewEntry, ViewReader, intersect};
-use crate::engine::message::AckedId;
-use crate::store::log::{self, AckState, Position, Record};
+use crate::engine::message::{AckedId, Refusal};
+use crate::store::log::{self, AckState, Position, Record, TopicState};
 
-/// Deferred acknowledgments of a subscription. Beyond it the highest is forgotten, and its message may come again.
-const DEFERRED_MAX: usize = 16_384;
 /// Entries that a cursor catches up over in one go.
 const CATCH_UP_MAX: usize = 4096;
-/// The ack set of an entry of which nothing is open.
-const NOTHING: &[i64] = &[0];
+const TOO_MANY: Refusal = (
+    ServerError::TooManyRequests,
+    "too many compacted messages are acknowledged out of order: acknowledge the oldest one",
+);
 
 /// Where a subscription stands in the view.
 #[derive(Default)]
 pub(crate) struct Compacted {
     delivery: ViewReader,
     catch_up: ViewReader,
-    /// What is still open of each entry.
-    deferred: BTreeMap<Position, Vec<i64>>,
+    deferred: Deferred,
     /// The cursor has yet to catch up.
     lags: bool,
 }
@@ -36,7 +37,7 @@ pub(crate) struct Compacted {
 impl Compacted {
     /// Takes what is acknowledged out of `entry.kept`. False if nothing is left.
     fn is_open(&self, acks: &AckState, entry: &mut ViewEntry) -> bool {
-        let deferred = self.deferred.get(&entry.position).map(Vec::as_slice);
+        let deferred = self.deferred.get(entry.position);
         for open in [acks.ack_set(entry.position), deferred]
             .into_iter()
             .flatten()
@@ -71,13 +72,31 @@ impl Subscription {
             .is_some_and(|compacted| compacted.lags)
     }
 
+    fn take_compacted(&mut self, state: &TopicState) -> Box<Compacted> {
+        self.compacted.take().unwrap_or_else(|| {
+            let deferred = Deferred::load(state, self.cursor);
+            Box::new(Compacted {
+                lags: !deferred.is_empty(),
+                deferred,
+                ..Compacted::default()
+            })
+        })
+    }
+
+    /// Forgets where it stands in the view, because the cursor is reset or deleted, or the view is.
+    pub(crate) fn leave_view(&mut self, shard: &mut Shard, state: &mut TopicState) {
+        self.take_compacted(state)
+            .deferred
+            .forget(shard, state, Position::LATEST);
+    }
+
     /// The entry of the view that is read next, and whether anything of it is open.
     pub(super) fn next_compacted(
         &mut self,
         log: &mut Log<'_>,
         view: &View,
     ) -> Result<Option<(ViewEntry, bool)>, Unread> {
-        let mut compacted = self.compacted.take().unwrap_or_default();
+        let mut compacted = self.take_compacted(log.state);
         let next = compacted.delivery.next(view, log.shard, self.read);
         let judge = |mut entry| {
             let open = compacted.is_open(self.acks(log.state), &mut entry);
@@ -96,34 +115,37 @@ impl Subscription {
         view: &View,
         ids: &mut Vec<AckedId>,
         cumulative: bool,
-    ) {
+    ) -> Option<Refusal> {
         let mark_delete = self.mark_delete(log.state);
         if mark_delete >= view.horizon || !self.reads_compacted() {
-            return;
+            return None;
         }
-        let compacted = self.compacted.get_or_insert_default();
-        if cumulative {
-            // It passes what was removed by itself, but for what lies behind the last entry.
-            let at_end = ids.iter().any(|id| id.position >= view.last);
-            compacted.lags |= at_end || !compacted.deferred.is_empty();
-            return;
-        }
-        compacted.lags = true;
-        let Some(through) = deferred_through(log, view, mark_delete) else {
-            return;
-        };
-        for id in ids.extract_if(.., |id| id.position <= through) {
-            let open = match id.ack_set.len() {
-                0 => NOTHING,
-                1..=UNCHECKED_WORDS => id.ack_set.as_slice(),
-                // Too wide to keep. The acknowledgment of the batch's last message has no set.
-                _ => continue,
-            };
-            intersect(compacted.deferred.entry(id.position).or_default(), open);
-            if compacted.deferred.len() > DEFERRED_MAX {
-                compacted.deferred.pop_last();
+        let mut compacted = self.take_compacted(log.state);
+        let through = deferred_through(log, view, mark_delete);
+        let mut refusal = None;
+        ids.retain(|id| {
+            // The cursor takes all of a cumulative one but the part of a batch.
+            if Some(id.position) > through || (cumulative && id.ack_set.is_empty()) {
+                return true;
             }
-        }
+            match id.ack_set.len() <= UNCHECKED_WORDS {
+                true => compacted.deferred.add(id.position, &id.ack_set),
+                false => refusal = Some(WIDE_SET),
+            }
+            cumulative
+        });
+        // A cumulative one passes what was removed by itself, but for what lies behind the last entry.
+        let at_end = ids.iter().any(|id| id.position >= view.last);
+        compacted.lags |= !cumulative || at_end || !compacted.deferred.is_empty();
+        self.compacted = Some(compacted);
+        refusal
+    }
+
+    /// Ends an ACK: what the cursor cannot catch up with is stored.
+    #[cold]
+    pub(super) fn settle_deferred(&mut self, log: &mut Log<'_>, view: &View) -> Option<Refusal> {
+        self.catch_up(log, view);
+        (!self.compacted.as_mut()?.deferred.save(log)).then_some(TOO_MANY)
     }
 
     /// Moves the mark-delete position over what is acknowledged or removed. If it still [lags](Self::lags) afterwards,
@@ -151,15 +173,12 @@ impl Subscription {
             break;
         }
         self.move_cursor(log, to);
-        let all = deferred_through(log, view, self.mark_delete(log.state)).is_none();
-        while let Some(first) = compacted.deferred.first_entry()
-            && (all || *first.key() <= to)
-        {
-            let (position, open) = first.remove_entry();
-            if position > to {
+        if deferred_through(log, view, self.mark_delete(log.state)).is_none() {
+            for position in compacted.deferred.behind(to) {
+                let ack_set = compacted.deferred.get(position).unwrap_or_default().into();
                 let id = log::AckedId {
                     position,
-                    ack_set: open.into(),
+                    ack_set,
                     batch_size: None,
                 };
                 self.apply(log, &id);
@@ -167,7 +186,9 @@ impl Subscription {
                     log.shard.append_acks(log.state.id, cursor, &[id]);
                 }
             }
+            to = Position::LATEST;
         }
+        compacted.deferred.forget(log.shard, log.state, to);
         self.read = self.read.max(self.mark_delete(log.state));
         self.compacted = Some(compacted);
         waits

@@ -5,6 +5,7 @@ pub(crate) mod chunks;
 mod compacted;
 pub(crate) mod consumers;
 pub(crate) mod content;
+mod deferred;
 pub(crate) mod delayed;
 mod diagnosis;
 pub(crate) mod dispatch;
@@ -76,7 +77,7 @@ pub(crate) struct Subscription {
     pub(crate) hint: ReadHint,
     pub(crate) replay_hint: ReadHint,
     /// Where it stands in the compacted view, if it has read that.
-    pub(crate) compacted: Option<Box<Compacted>>,
+    compacted: Option<Box<Compacted>>,
     /// The entry that stops it, because it cannot be read; the log has named it.
     pub(crate) unreadable: Option<Position>,
     /// Its part in dispatch rates.

@@ -196,7 +196,9 @@ impl Topics {
         self.throttling.forget(topic_key, sub_key, &mut sub);
         topic.sub_names.remove(&sub.name);
         if !topic.deleted {
-            properties::forget(&mut self.shards[topic.shard], &mut topic.state, &sub.name);
+            let shard = &mut self.shards[topic.shard];
+            sub.leave_view(shard, &mut topic.state);
+            properties::forget(shard, &mut topic.state, &sub.name);
         }
         topic.trim_if_loose(&mut self.shards, now);
         // The view of a deleted topic goes behind the record that says so.

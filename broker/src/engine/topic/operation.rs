@@ -178,6 +178,7 @@ impl Topics {
         let topic = &mut self.topics[topic_key];
         let shard = &mut self.shards[topic.shard];
         let sub = &mut topic.subs[sub_key];
+        sub.leave_view(shard, &mut topic.state);
         match sub.cursor {
             Some(cursor) => {
                 shard.append(&Record::CursorReset {
@@ -193,7 +194,6 @@ impl Topics {
                 sub.own.reset(to, next);
             }
         }
-        sub.compacted = None;
         sub.rewind(to);
     }
 

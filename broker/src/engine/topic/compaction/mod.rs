@@ -130,7 +130,7 @@ impl Topics {
             delete_companion(shard, view.companion);
         }
         for sub in topic.subs.values_mut() {
-            sub.compacted = None;
+            sub.leave_view(shard, &mut topic.state);
         }
         topic.mark_dirty(&mut self.dirty);
         if let Some(job) = compaction.job {
