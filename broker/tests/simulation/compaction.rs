@@ -4,10 +4,12 @@
 use vela_broker::engine::CoreEngine;
 use vela_broker::engine::admin::{Answer, Ask, CompactionStatus, InternalStats, SubscriptionAsk};
 use vela_broker::store::memory::Kept;
+use vela_broker::store::wal::Wal;
 use vela_codec::batch::{BatchReader, BatchWriter};
 use vela_proto::base_command::Type;
 use vela_proto::{CommandSubscribe, MessageIdData, MessageMetadata, SingleMessageMetadata};
 
+use super::cleaning;
 use super::restart::small;
 use super::rng::{Rng, seeds};
 use crate::harness::client::{Client, Got, say};
@@ -85,7 +87,7 @@ struct Table {
 impl Table {
     fn new(config: WorldConfig) -> Table {
         let mut world = World::new(config);
-        let topic = world.topic_on(1, "t");
+        let topic = world.topic_on(world.config.cores - 1, "t");
         let mut client = Client::connect(&mut world, 0);
         client.producer(&mut world, &topic, 1);
         Table {
@@ -544,4 +546,28 @@ fn compaction_waits_for_a_slow_disk_and_fails_on_a_full_one() {
     assert_eq!(table.view().len(), 301);
     table.compact();
     assert_eq!(table.internal().compacted.unwrap().entries, 301);
+}
+
+#[test]
+fn cleaning_keeps_the_view_and_frees_older_views_and_all_ledgers() {
+    let mut table = Table::new(cleaning::config());
+    for round in 0..40 {
+        table.publish(&format!("{}={}", round % 3, "v".repeat(3000)));
+        table.compact();
+    }
+    let view = table.read(None);
+    // Another topic fills the segment of the view with what nobody keeps.
+    table
+        .client
+        .producer(&mut table.world, &cleaning::topic(0), 2);
+    for _ in 0..100 {
+        table.client.send(&mut table.world, 2, 0, &"w".repeat(3000));
+        table.client.receipt(&mut table.world);
+    }
+    cleaning::wait(&mut table.world, 5 * 3_600_000);
+    assert_eq!(table.internal().entries, 0);
+    assert!(table.world.wal(0).segments().len() <= 2);
+    assert_eq!(table.read(None), view);
+    table.crash(|_, _| Kept::Nothing);
+    assert_eq!(table.read(None), view);
 }
