@@ -104,7 +104,8 @@ class TestBacklogQuota:
         with pytest.raises(pulsar.ProducerBlockedQuotaExceededException):
             client.create_producer(topic)
         admin.does("POST", path + by_age, {"limitTime": 1, "policy": "consumer_backlog_eviction"})
-        checked_until(admin, path, lambda stats: stats["subscriptions"]["s"]["msgBacklog"] == 0)
+        client.create_producer(topic).send(b"Pulsar evicts a ledger only if an entry follows it")
+        checked_until(admin, path, lambda stats: stats["subscriptions"]["s"]["msgBacklog"] <= 1)
 
     def test_must_be_below_the_retention(self, admin, namespace, path):
         admin.does("POST", namespace + "/backlogQuota", {"limitSize": 2 << 20, "policy": "producer_exception"})
@@ -139,8 +140,13 @@ class TestRates:
         admin.does("DELETE", path + "/s/dispatchRate")
         assert len(drain(limited, 15, quiet_ms=10)) == 15
 
+    def test_name_their_subscription_encoded_once(self, admin, path):
+        admin.does("POST", path + "/a+b/dispatchRate", rate(1))
+        assert [admin.get(f"{path}/{name}/dispatchRate") for name in ("a%20b", "a%2Bb")] == [rate(1), None]
+
     def test_refuse_a_consumer_that_subscribes_too_often(self, admin, make_client, topic, path):
-        admin.does("POST", path + "/subscribeRate", {"subscribeThrottlingRatePerConsumer": 2, "ratePeriodInSecond": 900})
+        twice = {"subscribeThrottlingRatePerConsumer": 2, "ratePeriodInSecond": 900}
+        admin.does("POST", path + "/subscribeRate", twice)
         for _ in range(2):
             make_client().subscribe(topic, "s", consumer_name="restless").close()
         with pytest.raises(pulsar.NotAllowedError):
@@ -148,7 +154,9 @@ class TestRates:
         make_client().subscribe(topic, "s", consumer_name="another")
 
 
-@pytest.mark.parametrize("where", ["{namespace}/maxUnackedMessagesPerConsumer", "{path}/maxUnackedMessagesOnSubscription"])
+@pytest.mark.parametrize("where", [
+    "{namespace}/maxUnackedMessagesPerConsumer", "{path}/maxUnackedMessagesOnSubscription",
+])
 def test_unacknowledged_messages_stop_deliveries(admin, client, namespace, topic, path, where):
     admin.does("POST", where.format(namespace=namespace, path=path), 5)
     publish(client, topic, 20)

@@ -42,7 +42,7 @@ fn names(segments: &[&str]) -> Vec<(usize, Encoded)> {
             _,
             "dispatchRate",
         ] => {
-            vec![(6, Encoded::Once), (7, Encoded::Twice)]
+            vec![(6, Encoded::Once), (7, Encoded::Once)]
         }
         [
             "",
