@@ -8,7 +8,7 @@ import uuid
 import pulsar
 import pytest
 
-from test_admin_topics import admin, path  # noqa: F401 (fixtures)
+from test_admin_topics import Admin
 from waiting import LIMIT_MS, drain, eventually
 
 SHARED = pulsar.ConsumerType.Shared
@@ -22,6 +22,11 @@ def rate(messages=-1, size=-1, period=1):
 
 
 @pytest.fixture
+def admin(broker):
+    return Admin(broker)
+
+
+@pytest.fixture
 def namespace(admin):
     """The path of a namespace of this test's own."""
     made = f"/admin/v2/namespaces/public/policies-{uuid.uuid4().hex[:8]}"
@@ -30,12 +35,17 @@ def namespace(admin):
 
 
 @pytest.fixture
-def topic(admin, namespace):
-    """A topic in it, with the subscription `s`."""
-    name = namespace.removeprefix("/admin/v2/namespaces/") + "/t"
-    admin.does("PUT", f"/admin/v2/persistent/{name}")
-    admin.does("PUT", f"/admin/v2/persistent/{name}/subscription/s")
-    return f"persistent://{name}"
+def path(admin, namespace):
+    """The path of a topic in it, with the subscription `s`."""
+    made = namespace.replace("/namespaces/", "/persistent/") + "/t"
+    admin.does("PUT", made)
+    admin.does("PUT", made + "/subscription/s")
+    return made
+
+
+@pytest.fixture
+def topic(path):
+    return path.replace("/admin/v2/persistent/", "persistent://")
 
 
 def publish(client, topic, count):

@@ -8,7 +8,7 @@ use super::{Metadata, document, flag};
 use crate::engine::name::TopicName;
 
 /// A partitioned topic as the metadata store has it: the number of partitions in decimal, or a JSON document
-/// `{"partitions":N,"properties":{...}}` if it has properties, with `"unfinished":true` while its partitions are being made.
+/// `{"partitions":N,"properties":{...}}` if it has properties, with `"unfinished":true` until all are made.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct PartitionedTopic {
     /// Number of partitions.

@@ -51,7 +51,7 @@ impl Topics {
         }
     }
 
-    /// Checks in the order of Pulsar 5.0.1: existence, limit, quota, encryption, schema, access mode, end, address, name.
+    /// Checks in Pulsar 5.0.1's order: existence, limit, quota, encryption, schema, access mode, end, address, name.
     fn try_open_producer(
         &mut self,
         cx: &mut Context,
