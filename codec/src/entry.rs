@@ -138,8 +138,8 @@ impl<'a> Entry<'a> {
         decode_metadata(self.metadata.ok_or(Malformed::Truncated)?)
     }
 
-    /// The payload of a batch, uncompressed to `limit` bytes at most, and how many messages it says it has. `None` if it
-    /// is no batch, is encrypted, or cannot be uncompressed.
+    /// The payload of a batch, uncompressed to `limit` bytes at most, and how many messages it says it has. `None` if
+    /// it is no batch, is encrypted, or cannot be uncompressed.
     #[must_use]
     pub fn unpack_batch(&self, limit: usize) -> Option<(Cow<'a, [u8]>, i32)> {
         let metadata = self.metadata_view()?;

@@ -3,8 +3,8 @@
 //! The cursor stays one of the topic. Nobody acknowledges what compaction has removed, so after an acknowledgment the
 //! mark-delete position *catches up*: it moves to just before the first entry of the view that is still open.
 //!
-//! A cursor cannot note single entries of ledgers that are gone, and takes the acknowledgment of the first entry that is
-//! left for that of everything before it. Such acknowledgments are *deferred* until it has caught up.
+//! A cursor cannot note single entries of ledgers that are gone, and takes the acknowledgment of the first entry that
+//! is left for that of everything before it. Such acknowledgments are *deferred* until it has caught up.
 
 use vela_proto::ServerError;
 
