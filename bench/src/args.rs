@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use vela_client::cli::Security;
 use vela_input::{TIMES, Unit, bytes_within, seconds};
 
 use crate::connection::host_of;
@@ -47,12 +48,27 @@ pub(crate) enum Command {
     Proxy(crate::proxy::ProxyArgs),
 }
 
+impl Command {
+    /// The broker, for the commands that are its clients.
+    pub(crate) fn target(&self) -> Option<&TargetArgs> {
+        match self {
+            Self::Run(args) => Some(&args.target),
+            Self::Publish(args) => Some(&args.target),
+            Self::Consume(args) => Some(&args.target),
+            Self::Idle(args) => Some(&args.target),
+            _ => None,
+        }
+    }
+}
+
 /// Where the broker is, and what of it is measured.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TargetArgs {
     /// Broker to connect to
     #[arg(long, default_value = "pulsar://127.0.0.1:6650", value_name = "URL", value_parser = url)]
     pub(crate) url: String,
+    #[command(flatten)]
+    pub(crate) security: Security,
     /// Process of the broker on this machine: its processor time and memory are measured
     #[arg(long, value_name = "PID")]
     pub(crate) broker_pid: Option<u32>,
@@ -286,7 +302,7 @@ pub(crate) struct FloorArgs {
 fn url(text: &str) -> Result<String, String> {
     match host_of(text) {
         Some(_) => Ok(text.to_owned()),
-        None => Err("must be of the form pulsar://HOST:PORT (TLS is not supported)".into()),
+        None => Err("must be of the form pulsar://HOST:PORT or pulsar+ssl://HOST:PORT".into()),
     }
 }
 

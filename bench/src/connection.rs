@@ -11,11 +11,15 @@ use vela_proto::command_lookup_topic_response::LookupType;
 use vela_proto::command_subscribe::{InitialPosition, SubType};
 use vela_proto::{
     BaseCommand, CommandConnect, CommandLookupTopic, CommandProducer, CommandSubscribe,
+    FeatureFlags,
 };
 
+use crate::credentials;
 use crate::error::{Context as _, Failure, Result, fail};
+use crate::transport::Transport;
 use crate::wire::Input;
 
+const TLS_SCHEME: &str = "pulsar+ssl://";
 /// The version of the protocol spoken.
 const PROTOCOL_VERSION: i32 = 21;
 /// How long a request may take.
@@ -27,6 +31,8 @@ const MAX_REDIRECTS: usize = 20;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Address {
     pub(crate) socket: SocketAddr,
+    /// With TLS: the host that the broker's certificate must be for.
+    pub(crate) tls_host: Option<String>,
     /// `host:port` of the broker behind the proxy, if the lookup said to go through it.
     pub(crate) behind_proxy: Option<String>,
 }
@@ -36,7 +42,7 @@ impl Address {
     pub(crate) fn resolve(url: &str) -> Result<Self> {
         let Some(host) = host_of(url) else {
             return fail(format!(
-                "'{url}' is not a URL of the form pulsar://HOST:PORT (TLS is not supported)"
+                "'{url}' is not a URL of the form pulsar://HOST:PORT or pulsar+ssl://HOST:PORT"
             ));
         };
         let socket = host
@@ -44,8 +50,12 @@ impl Address {
             .context(|| format!("cannot resolve the address of {url}"))?
             .next()
             .ok_or_else(|| Failure(format!("the host of {url} has no address")))?;
+        let tls_host = host
+            .rsplit_once(':')
+            .filter(|_| url.starts_with(TLS_SCHEME));
         Ok(Self {
             socket,
+            tls_host: tls_host.map(|(name, _)| name.trim_matches(['[', ']']).to_owned()),
             behind_proxy: None,
         })
     }
@@ -53,7 +63,10 @@ impl Address {
 
 /// `host:port` of a URL such as `pulsar://localhost:6650`.
 pub(crate) fn host_of(url: &str) -> Option<&str> {
-    let host = url.strip_prefix("pulsar://")?.trim_end_matches('/');
+    let host = url
+        .strip_prefix("pulsar://")
+        .or(url.strip_prefix(TLS_SCHEME))?
+        .trim_end_matches('/');
     let (name, port) = host.rsplit_once(':')?;
     (!name.is_empty() && port.parse::<u16>().is_ok()).then_some(host)
 }
@@ -62,21 +75,27 @@ pub(crate) fn host_of(url: &str) -> Option<&str> {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) stream: TcpStream,
+    pub(crate) transport: Transport,
     pub(crate) input: Input,
     next_request: u64,
 }
 
 impl Connection {
-    /// Connects without a handshake. Input is read `input` bytes at a time.
+    /// Connects without CONNECT. Input is read `input` bytes at a time.
     pub(crate) fn dial(address: &Address, input: usize) -> Result<Self> {
-        let stream = TcpStream::connect(address.socket)
+        let mut stream = TcpStream::connect(address.socket)
             .context(|| format!("cannot connect to {}", address.socket))?;
         stream
             .set_nodelay(true)
             .and_then(|()| stream.set_read_timeout(Some(REQUEST_TIMEOUT)))
             .context(|| format!("cannot set up the socket to {}", address.socket))?;
+        let transport = match &address.tls_host {
+            Some(host) => Transport::tls(&mut stream, host)?,
+            None => Transport::default(),
+        };
         Ok(Self {
             stream,
+            transport,
             input: Input::new(input),
             next_request: 1,
         })
@@ -85,7 +104,7 @@ impl Connection {
     /// Connects and shakes hands.
     pub(crate) fn open(address: &Address, input: usize) -> Result<Self> {
         let mut connection = Self::dial(address, input)?;
-        connection.send(&connect(address.behind_proxy.clone()))?;
+        connection.send(&connect(address.behind_proxy.clone())?)?;
         connection.await_connected()?;
         Ok(connection)
     }
@@ -124,7 +143,10 @@ impl Connection {
                     describe(&answer)
                 ));
             };
-            let url = found.broker_service_url.clone().unwrap_or_default();
+            let url = match from.tls_host {
+                Some(_) => found.broker_service_url_tls(),
+                None => found.broker_service_url(),
+            };
             match found.response() {
                 LookupType::Failed => {
                     return fail(format!(
@@ -135,14 +157,14 @@ impl Connection {
                 }
                 LookupType::Connect if found.proxy_through_service_url() => {
                     return Ok(Address {
-                        socket: from.socket,
-                        behind_proxy: host_of(&url).map(Into::into),
+                        behind_proxy: host_of(url).map(Into::into),
+                        ..from
                     });
                 }
-                LookupType::Connect => return Address::resolve(&url),
+                LookupType::Connect => return Address::resolve(url),
                 LookupType::Redirect => {
                     authoritative = found.authoritative();
-                    from = Address::resolve(&url)?;
+                    from = Address::resolve(url)?;
                     other = Some(Self::open(&from, 4096)?);
                 }
             }
@@ -224,8 +246,9 @@ impl Connection {
 
     /// Writes bytes, waiting for room.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        self.stream
-            .write_all(bytes)
+        self.transport
+            .outgoing(&mut BytesMut::from(bytes))
+            .and_then(|bytes| self.stream.write_all(&bytes.split()))
             .context(|| "the connection broke while sending".into())
     }
 
@@ -241,17 +264,22 @@ impl Connection {
                         encode::pong(&mut out);
                         self.write(&out)?;
                     }
+                    Type::AuthChallenge => {
+                        let mut out = BytesMut::new();
+                        credentials::answer(command, &mut out)?;
+                        self.write(&out)?;
+                    }
                     Type::Pong | Type::ActiveConsumerChange => {}
                     _ => return Ok(command),
                 }
             }
-            match self.stream.read(self.input.space()) {
+            match self.stream.read(self.transport.space(&mut self.input)) {
                 Ok(0) => {
                     return fail(format!(
                         "the broker closed the connection instead of answering {request}"
                     ));
                 }
-                Ok(n) => self.input.filled(n),
+                Ok(n) => self.transport.filled(&mut self.input, n)?,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     return fail(format!(
@@ -266,17 +294,24 @@ impl Connection {
 }
 
 /// The first command of a connection.
-pub(crate) fn connect(behind_proxy: Option<String>) -> BaseCommand {
-    BaseCommand {
+pub(crate) fn connect(behind_proxy: Option<String>) -> Result<BaseCommand> {
+    let credentials = credentials::auth_data(None)?;
+    Ok(BaseCommand {
         r#type: Type::Connect as i32,
         connect: Some(CommandConnect {
             client_version: concat!("vela-bench ", env!("CARGO_PKG_VERSION")).into(),
             protocol_version: Some(PROTOCOL_VERSION),
             proxy_to_broker_url: behind_proxy,
+            feature_flags: credentials.auth_data.is_some().then(|| FeatureFlags {
+                supports_auth_refresh: Some(true),
+                ..FeatureFlags::default()
+            }),
+            auth_method_name: credentials.auth_method_name,
+            auth_data: credentials.auth_data,
             ..CommandConnect::default()
         }),
         ..BaseCommand::default()
-    }
+    })
 }
 
 /// An unexpected command in words: its type, and the error it carries.
@@ -309,12 +344,13 @@ mod tests {
     fn urls() {
         assert_eq!(host_of("pulsar://a.b:6650"), Some("a.b:6650"));
         assert_eq!(host_of("pulsar://[::1]:6650/"), Some("[::1]:6650"));
+        assert_eq!(host_of("pulsar+ssl://a:1"), Some("a:1"));
         for bad in [
             "",
             "a:1",
             "pulsar://a",
             "pulsar://:1",
-            "pulsar+ssl://a:1",
+            "https://a:1",
             "pulsar://a:99999",
         ] {
             assert_eq!(host_of(bad), None, "{bad}");

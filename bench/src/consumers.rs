@@ -14,6 +14,7 @@ use vela_proto::base_command::Type;
 
 use self::consumer::{Consumer, end, flow, new_ack};
 use crate::connection::describe;
+use crate::credentials;
 use crate::error::{Context as _, Result, fail};
 use crate::links::Links;
 use crate::measure::Recorder;
@@ -173,6 +174,7 @@ impl Consumers {
             .context(|| "a consumer's connection carries a damaged command".into())?;
         match command.r#type() {
             Type::Ping => encode::pong(out),
+            Type::AuthChallenge => credentials::answer(command, out)?,
             Type::Pong | Type::ActiveConsumerChange => {}
             Type::Success => {
                 let request = command.success.map_or(0, |success| success.request_id);

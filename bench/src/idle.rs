@@ -1,11 +1,12 @@
 //! Many connections that do nothing: what each costs the broker in memory.
 
 use serde::Serialize;
-use vela_codec::encode;
+use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
 
 use crate::args::IdleArgs;
 use crate::connection::{Address, Connection, connect};
+use crate::credentials;
 use crate::error::{Context as _, Result};
 use crate::measure::{self, monotonic_ns, ns};
 use crate::net::Net;
@@ -62,6 +63,27 @@ impl Report for IdleReport {
     }
 }
 
+/// Keeps the connections alive until then; answers how many pings came.
+fn hold(net: &mut Net, until: u64) -> Result<u64> {
+    let mut pings = 0;
+    while monotonic_ns() < until {
+        let left = until.saturating_sub(monotonic_ns()).min(1_000_000_000);
+        net.poll(left, |_, frame, out, _| {
+            if frame.type_is(Type::Ping) {
+                encode::pong(out);
+                pings += 1;
+            } else if frame.type_is(Type::AuthChallenge) {
+                let challenge =
+                    decode_command(frame.command).context(|| "a challenge is damaged".into())?;
+                credentials::answer(challenge, out)?;
+            }
+            Ok(())
+        })?;
+        net.flush();
+    }
+    Ok(pings)
+}
+
 /// Opens, holds and measures; answers whether all connections stayed.
 pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
     measure::pin_to(args.target.cpu.as_ref())?;
@@ -80,7 +102,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
         for _ in 0..AT_A_TIME.min(wanted - opened) {
             let doing = || format!("connection {} of {wanted}", opened + batch.len() + 1);
             let mut connection = Connection::dial(&address, INPUT).context(doing)?;
-            connection.send(&connect(None)).context(doing)?;
+            connection.send(&connect(None)?).context(doing)?;
             batch.push(connection);
         }
         for mut connection in batch {
@@ -96,19 +118,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
     let connect_seconds = (monotonic_ns() - start) as f64 / 1e9;
     let connected = rss()?;
 
-    let until = monotonic_ns() + ns(args.hold);
-    let mut pings = 0;
-    while monotonic_ns() < until {
-        let left = until.saturating_sub(monotonic_ns()).min(1_000_000_000);
-        net.poll(left, |_, frame, out, _| {
-            if frame.type_is(Type::Ping) {
-                encode::pong(out);
-                pings += 1;
-            }
-            Ok(())
-        })?;
-        net.flush();
-    }
+    let pings = hold(&mut net, monotonic_ns() + ns(args.hold))?;
     let held = rss()?;
     let closed = net.closed.len();
     let fault = net

@@ -21,6 +21,7 @@ use rustix::net::{RecvFlags, SendFlags, recv, send};
 use crate::connection::Connection;
 use crate::error::{Context as _, Result};
 use crate::measure::monotonic_ns;
+use crate::transport::Transport;
 use crate::wire::{Input, RawFrame};
 
 struct Link {
@@ -28,6 +29,7 @@ struct Link {
     socket: TcpStream,
     /// The same socket, for waiting.
     stream: glommio::net::TcpStream,
+    transport: Transport,
     input: Input,
     output: BytesMut,
     /// In the list of those with something to write.
@@ -140,6 +142,7 @@ impl Links {
         self.links.push(Some(Link {
             socket,
             stream: stream.into(),
+            transport: connection.transport,
             input: connection.input,
             output: BytesMut::new(),
             dirty: false,
@@ -168,7 +171,7 @@ impl Links {
     /// Bytes that wait to be written to a connection.
     pub(crate) fn backlog(&self, index: usize) -> usize {
         match self.links.get(index) {
-            Some(Some(link)) => link.output.len(),
+            Some(Some(link)) => link.output.len() + link.transport.backlog(),
             _ => 0,
         }
     }
@@ -285,7 +288,11 @@ impl Links {
         let Some(Some(link)) = self.links.get_mut(index) else {
             return Ok(0);
         };
-        let read = match recv(&link.socket, link.input.space(), RecvFlags::empty()) {
+        let read = match recv(
+            &link.socket,
+            link.transport.space(&mut link.input),
+            RecvFlags::empty(),
+        ) {
             Ok((n, _)) => Ok(n),
             Err(Errno::AGAIN | Errno::INTR) if link.empty < patience => {
                 link.empty += 1;
@@ -293,7 +300,9 @@ impl Links {
             }
             Err(Errno::AGAIN | Errno::INTR) => {
                 let mut cx = Context::from_waker(&link.waker);
-                match Pin::new(&mut link.stream).poll_read(&mut cx, link.input.space()) {
+                match Pin::new(&mut link.stream)
+                    .poll_read(&mut cx, link.transport.space(&mut link.input))
+                {
                     Poll::Ready(result) => result,
                     Poll::Pending => {
                         link.hot = false;
@@ -310,7 +319,7 @@ impl Links {
             }
             Ok(n) => {
                 link.empty = 0;
-                link.input.filled(n);
+                link.transport.filled(&mut link.input, n)?;
                 let now = monotonic_ns();
                 while let Some(frame) = link.input.next()? {
                     handle(index, frame, &mut link.output, now)?;
@@ -333,13 +342,17 @@ impl Links {
             return;
         };
         link.blocked = false;
-        while !link.output.is_empty() {
-            let written = match send(&link.socket, &link.output, SendFlags::NOSIGNAL) {
+        let output = match link.transport.outgoing(&mut link.output) {
+            Ok(output) => output,
+            Err(error) => return self.close(index, error.to_string()),
+        };
+        while !output.is_empty() {
+            let written = match send(&link.socket, output, SendFlags::NOSIGNAL) {
                 Ok(n) => Ok(n),
                 Err(Errno::INTR) => continue,
                 Err(Errno::AGAIN) => {
                     let mut cx = Context::from_waker(&link.waker);
-                    match Pin::new(&mut link.stream).poll_write(&mut cx, &link.output) {
+                    match Pin::new(&mut link.stream).poll_write(&mut cx, output) {
                         Poll::Ready(result) => result,
                         Poll::Pending => {
                             link.blocked = true;
@@ -350,7 +363,7 @@ impl Links {
                 Err(error) => Err(error.into()),
             };
             match written {
-                Ok(n) => link.output.advance(n),
+                Ok(n) => output.advance(n),
                 Err(error) => {
                     self.close(index, error.to_string());
                     return;
@@ -358,7 +371,7 @@ impl Links {
             }
         }
         // All written: the buffer begins at its start again.
-        link.output.clear();
+        output.clear();
     }
 
     fn close(&mut self, index: usize, reason: String) {

@@ -12,6 +12,7 @@ mod args;
 mod connection;
 mod consume;
 mod consumers;
+mod credentials;
 mod engine;
 mod error;
 mod floor;
@@ -36,6 +37,7 @@ mod schedule;
 mod setup;
 mod sink;
 mod start;
+mod transport;
 mod verify;
 mod wire;
 mod worker;
@@ -55,6 +57,12 @@ const INVALID: u8 = 3;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    if let Some(target) = cli.command.target()
+        && let Err(failure) = credentials::install(&target.security)
+    {
+        eprintln!("vela-bench: {failure}");
+        return ExitCode::from(WRONG);
+    }
     let result = match &cli.command {
         Command::Run(args) => match run::read(args) {
             Ok((name, settings)) => run::run(args, name, settings),

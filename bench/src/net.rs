@@ -12,6 +12,7 @@ use rustix::net::{RecvFlags, SendFlags, recv, send};
 use crate::connection::Connection;
 use crate::error::{Context as _, Result};
 use crate::measure::monotonic_ns;
+use crate::transport::Transport;
 use crate::wire::{Input, RawFrame};
 
 /// Bytes asked for in one read of a connection at first.
@@ -23,6 +24,7 @@ const LISTENER: u64 = u64::MAX;
 
 struct Link {
     stream: TcpStream,
+    transport: Transport,
     input: Input,
     output: BytesMut,
     /// In the list of those with something to write.
@@ -57,7 +59,7 @@ impl Net {
 
     /// Takes over a connection; answers its index.
     pub(crate) fn add(&mut self, connection: Connection) -> Result<usize> {
-        self.add_stream(connection.stream, connection.input)
+        self.add_stream(connection.stream, connection.transport, connection.input)
     }
 
     /// Accepts connections from now on.
@@ -125,7 +127,12 @@ impl Net {
         result
     }
 
-    fn add_stream(&mut self, stream: TcpStream, input: Input) -> Result<usize> {
+    fn add_stream(
+        &mut self,
+        stream: TcpStream,
+        transport: Transport,
+        input: Input,
+    ) -> Result<usize> {
         let index = self.links.len();
         stream
             .set_nonblocking(true)
@@ -133,6 +140,7 @@ impl Net {
         self.watch(&stream, index as u64)?;
         self.links.push(Some(Link {
             stream,
+            transport,
             input,
             output: BytesMut::new(),
             dirty: false,
@@ -156,7 +164,7 @@ impl Net {
             // Without it a connection is slow, not wrong.
             let _ = stream.set_nodelay(true);
             // One that cannot be watched is dropped, that is closed: its peer notices.
-            let _ = self.add_stream(stream, Input::new(READ_SIZE));
+            let _ = self.add_stream(stream, Transport::default(), Input::new(READ_SIZE));
         }
     }
 
@@ -168,10 +176,14 @@ impl Net {
         let Some(Some(link)) = self.links.get_mut(index) else {
             return Ok(());
         };
-        match recv(&link.stream, link.input.space(), RecvFlags::empty()) {
+        match recv(
+            &link.stream,
+            link.transport.space(&mut link.input),
+            RecvFlags::empty(),
+        ) {
             Ok((0, _)) => self.close(index, "the peer closed it".into()),
             Ok((n, _)) => {
-                link.input.filled(n);
+                link.transport.filled(&mut link.input, n)?;
                 let now = monotonic_ns();
                 while let Some(frame) = link.input.next()? {
                     handle(index, frame, &mut link.output, now)?;
@@ -192,9 +204,13 @@ impl Net {
             return;
         };
         let mut full = false;
-        while !link.output.is_empty() {
-            match send(&link.stream, &link.output, SendFlags::NOSIGNAL) {
-                Ok(n) => link.output.advance(n),
+        let output = match link.transport.outgoing(&mut link.output) {
+            Ok(output) => output,
+            Err(error) => return self.close(index, error.to_string()),
+        };
+        while !output.is_empty() {
+            match send(&link.stream, output, SendFlags::NOSIGNAL) {
+                Ok(n) => output.advance(n),
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {
                     full = true;
@@ -209,7 +225,7 @@ impl Net {
         }
         if !full {
             // All written: the buffer begins at its start again.
-            link.output.clear();
+            output.clear();
         }
         if full != link.blocked {
             link.blocked = full;

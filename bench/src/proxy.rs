@@ -118,6 +118,9 @@ impl Pair {
 /// Runs until the process is ended.
 pub(crate) fn run(args: &ProxyArgs) -> Result<()> {
     let broker = Address::resolve(&args.to)?;
+    if broker.tls_host.is_some() {
+        return crate::error::fail("the proxy does not speak TLS: --to must be pulsar://HOST:PORT");
+    }
     let (listener, url) = sink::bind(args.port)?;
     println!("proxy is ready: {url}");
     let shared = Arc::new(Shared {

@@ -7,6 +7,7 @@ use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
 
 use crate::connection::describe;
+use crate::credentials;
 use crate::error::{Context as _, Result, fail};
 use crate::links::Links;
 use crate::measure::{Recorder, monotonic_ns, unix_ms};
@@ -333,6 +334,7 @@ fn other_command(frame: RawFrame<'_>, out: &mut BytesMut) -> Result<()> {
         .context(|| "a producer's connection carries a damaged command".into())?;
     match command.r#type() {
         Type::Ping => encode::pong(out),
+        Type::AuthChallenge => credentials::answer(command, out)?,
         Type::Pong => {}
         _ => return fail(format!("a producer got {}", describe(&command))),
     }

@@ -11,7 +11,7 @@ use crate::error::{Result, fail};
 const MAX_FRAME: usize = 64 * 1024 * 1024;
 
 /// Bytes up to which an input grows just because its connection is busy.
-const BUSY_MAX: usize = 256 * 1024;
+pub(crate) const BUSY_MAX: usize = 256 * 1024;
 
 /// A frame, borrowed from the input.
 #[derive(Debug, Clone, Copy)]

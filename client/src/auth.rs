@@ -1,5 +1,9 @@
 //! Who the client says it is: asked for with every connection, and again when the broker challenges (PIP-30).
 
+mod oauth2;
+
+pub use self::oauth2::OAuth2;
+
 use crate::{Error, Result};
 use bytes::Bytes;
 use std::fmt;
@@ -22,6 +26,21 @@ pub trait AuthProvider: Send + Sync {
     /// only says that the credentials expire.
     fn challenge(&self, _data: Bytes) -> AuthFuture<'_> {
         self.data()
+    }
+}
+
+/// For a method that is chosen at run time.
+impl AuthProvider for Box<dyn AuthProvider> {
+    fn method(&self) -> &str {
+        (**self).method()
+    }
+
+    fn data(&self) -> AuthFuture<'_> {
+        (**self).data()
+    }
+
+    fn challenge(&self, data: Bytes) -> AuthFuture<'_> {
+        (**self).challenge(data)
     }
 }
 

@@ -166,7 +166,7 @@ fn read_pem(path: &Path) -> std::result::Result<Vec<u8>, pem::Error> {
     Ok(vela_input::text(bytes.clone()).map_or(bytes, String::into_bytes))
 }
 
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     read_pem(path)
         .and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect())
         .map_err(|error| Error::Tls(format!("the certificates in {}: {error}", path.display())))
@@ -181,6 +181,12 @@ fn fault(error: impl fmt::Display) -> Error {
 pub struct Connector(TlsConnector);
 
 impl Connector {
+    /// The configuration of rustls, for callers that do their own IO.
+    #[must_use]
+    pub fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(self.0.config())
+    }
+
     /// A session over this stream, with a broker of this name or address.
     ///
     /// # Errors

@@ -11,7 +11,6 @@ const FILE: usize = 600;
 const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("bench/src/consumers.rs message", 82),
     ("bench/src/engine.rs carry_out", 87),
-    ("bench/src/idle.rs run", 74),
     ("bench/src/message.rs new", 126),
     ("bench/src/report_page/page.rs latency_plot", 117),
     ("bench/src/result.rs new", 84),

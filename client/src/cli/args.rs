@@ -30,29 +30,9 @@ pub struct Connection {
         default_value = "pulsar://127.0.0.1:6650"
     )]
     pub url: String,
-    /// A token: the text, or token:TEXT, file:///PATH, env:NAME
-    #[arg(long, global = true, env = "PULSAR_TOKEN", hide_env_values = true)]
-    pub token: Option<String>,
-    /// Trust the certificates in this file instead of the public authorities
-    #[arg(long, global = true, value_name = "FILE")]
-    pub tls_trust_cert_path: Option<PathBuf>,
-    /// The client's own certificate
-    #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]
-    pub tls_certificate_file: Option<PathBuf>,
-    /// The key of the client's certificate
-    #[arg(
-        long,
-        global = true,
-        value_name = "FILE",
-        requires = "tls_certificate_file"
-    )]
-    pub tls_key_file: Option<PathBuf>,
-    /// Take any certificate (tests only)
-    #[arg(long, global = true)]
-    pub tls_allow_insecure: bool,
-    /// Take a certificate for another host's name
-    #[arg(long, global = true)]
-    pub tls_no_hostname_verification: bool,
+    /// TLS and credentials.
+    #[command(flatten)]
+    pub security: super::Security,
     /// Which of the broker's addresses to use
     #[arg(long, global = true)]
     pub listener_name: Option<String>,

@@ -10,12 +10,13 @@ mod lines;
 mod output;
 mod produce;
 mod progress;
+mod security;
 mod value;
 
 pub use args::Arguments;
+pub use security::Security;
 
-use crate::auth::Token;
-use crate::{Client, Error, Result, TlsOptions};
+use crate::{Client, Error, Result};
 use args::{Command, Connection};
 use clap::Parser as _;
 use std::future::Future;
@@ -108,24 +109,13 @@ async fn connect(connection: &Connection) -> Result<Client> {
     let mut builder = Client::builder(&connection.url)
         .memory_limit(connection.memory_limit)
         .operation_timeout(connection.operation_timeout);
-    if let Some(token) = &connection.token {
-        builder = builder.auth(Token::parse(token));
+    if let Some(auth) = connection.security.auth()? {
+        builder = builder.auth(auth);
     }
     if let Some(name) = &connection.listener_name {
         builder = builder.listener_name(name);
     }
-    let mut tls = TlsOptions::new()
-        .allow_insecure(connection.tls_allow_insecure)
-        .verify_hostname(!connection.tls_no_hostname_verification);
-    if let Some(path) = &connection.tls_trust_cert_path {
-        tls = tls.trust_certs_file(path);
-    }
-    if let (Some(certificate), Some(key)) =
-        (&connection.tls_certificate_file, &connection.tls_key_file)
-    {
-        tls = tls.client_certificate(certificate, key);
-    }
-    builder.tls(tls).build().await
+    builder.tls(connection.security.tls()).build().await
 }
 
 /// Says when to end: at the first interrupt. At the second the program ends at once.

@@ -1,0 +1,104 @@
+//! What lies between a connection's buffers and its socket: nothing, or TLS. The caller does the reads and writes.
+
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
+
+use bytes::{BufMut as _, BytesMut};
+use tokio_rustls::rustls::ClientConnection;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use crate::credentials;
+use crate::error::{Context as _, Result};
+use crate::wire::{BUSY_MAX, Input};
+
+/// Bytes asked for in one read at first; it doubles while reads fill it.
+const FIRST_READ: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(crate) struct Transport(Option<Box<Tls>>);
+
+#[derive(Debug)]
+struct Tls {
+    session: ClientConnection,
+    received: Vec<u8>,
+    unsent: BytesMut,
+}
+
+impl Transport {
+    /// Shakes hands with `host` over a blocking socket.
+    pub(crate) fn tls(stream: &mut TcpStream, host: &str) -> Result<Self> {
+        let doing = || format!("no TLS session with {host}");
+        let name = ServerName::try_from(host.to_owned()).context(doing)?;
+        let mut session = ClientConnection::new(credentials::tls()?, name).context(doing)?;
+        // The window of sends bounds the output.
+        session.set_buffer_limit(None);
+        while session.is_handshaking() {
+            session.complete_io(stream).context(doing)?;
+        }
+        Ok(Self(Some(Box::new(Tls {
+            session,
+            received: vec![0; FIRST_READ],
+            unsent: BytesMut::new(),
+        }))))
+    }
+
+    /// Where the socket's next bytes go: never empty.
+    pub(crate) fn space<'a>(&'a mut self, input: &'a mut Input) -> &'a mut [u8] {
+        match &mut self.0 {
+            Some(tls) => &mut tls.received,
+            None => input.space(),
+        }
+    }
+
+    /// `n` bytes were put into the space.
+    pub(crate) fn filled(&mut self, input: &mut Input, n: usize) -> Result<()> {
+        match &mut self.0 {
+            Some(tls) => tls.decrypt(input, n).context(|| "TLS failed".into())?,
+            None => input.filled(n),
+        }
+        Ok(())
+    }
+
+    /// What is to be written to the socket for `output`. The caller removes from it what the socket takes.
+    pub(crate) fn outgoing<'a>(
+        &'a mut self,
+        output: &'a mut BytesMut,
+    ) -> io::Result<&'a mut BytesMut> {
+        let Some(tls) = &mut self.0 else {
+            return Ok(output);
+        };
+        tls.session.writer().write_all(output)?;
+        output.clear();
+        while tls.session.wants_write() {
+            tls.session.write_tls(&mut (&mut tls.unsent).writer())?;
+        }
+        Ok(&mut tls.unsent)
+    }
+
+    /// Bytes that were taken from the output and are not written yet.
+    pub(crate) fn backlog(&self) -> usize {
+        self.0.as_ref().map_or(0, |tls| tls.unsent.len())
+    }
+}
+
+impl Tls {
+    fn decrypt(&mut self, input: &mut Input, n: usize) -> io::Result<()> {
+        let mut records = self.received.get(..n).unwrap_or_default();
+        while !records.is_empty() && self.session.read_tls(&mut records)? > 0 {
+            self.session
+                .process_new_packets()
+                .map_err(io::Error::other)?;
+            loop {
+                match self.session.reader().read(input.space()) {
+                    Ok(n) if n > 0 => input.filled(n),
+                    Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
+                    _ => break,
+                }
+            }
+        }
+        if n == self.received.len() && n < BUSY_MAX {
+            self.received.resize(2 * n, 0);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,221 @@
+//! The client credentials grant of OAuth 2.0 (RFC 6749, 4.4), with the token endpoint found by OpenID discovery.
+
+use super::{AuthFuture, AuthProvider};
+use crate::{Error, Result};
+use bytes::Bytes;
+use serde_json::Value;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+use tokio_rustls::rustls::crypto::ring;
+use ureq::http::Response;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::{Agent, Body};
+
+/// How long one request to the issuer may take.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Bytes of an issuer's answer; a longer one is an error.
+const MAX_ANSWER: u64 = 1 << 20;
+/// A token this young answers a challenge, too: all connections of a client are challenged at about the same time.
+const FRESH: Duration = Duration::from_secs(1);
+
+/// `token`, with tokens that an OAuth 2.0 server issues for a client id and a secret.
+///
+/// New connections share a token for half of its lifetime; a challenge fetches a new one.
+pub struct OAuth2 {
+    grant: Grant,
+    /// Locked during a fetch, so that connections opened together cause one request.
+    cached: Mutex<Option<Cached>>,
+}
+
+#[derive(Clone)]
+struct Grant {
+    issuer_url: String,
+    client_id: String,
+    client_secret: String,
+    audience: Option<String>,
+    scope: Option<String>,
+    trusted: Option<PathBuf>,
+}
+
+struct Cached {
+    token: Bytes,
+    asked_at: Instant,
+    usable_for: Duration,
+}
+
+impl OAuth2 {
+    /// For the issuer at this URL.
+    #[must_use]
+    pub fn new(issuer_url: &str, client_id: &str, client_secret: &str) -> Self {
+        let grant = Grant {
+            issuer_url: issuer_url.trim_end_matches('/').to_owned(),
+            client_id: client_id.to_owned(),
+            client_secret: client_secret.to_owned(),
+            audience: None,
+            scope: None,
+            trusted: None,
+        };
+        Self {
+            grant,
+            cached: Mutex::default(),
+        }
+    }
+
+    /// From a key file as Pulsar's clients take it: JSON with `client_id`, `client_secret` and, unless it is given
+    /// here, `issuer_url`.
+    ///
+    /// # Errors
+    /// [`Error::Authentication`] if the file cannot be read or lacks one of these.
+    pub fn from_key_file(path: &Path, issuer_url: Option<&str>) -> Result<Self> {
+        let place = format!("the key file {}", path.display());
+        let text = vela_input::read_text(path).map_err(|error| fault(&place, error))?;
+        let file: Value = serde_json::from_str(&text).map_err(|error| fault(&place, error))?;
+        let get = |name| field(&place, &file, name);
+        let issuer_url = issuer_url.map_or_else(|| get("issuer_url"), Ok)?;
+        Ok(Self::new(
+            issuer_url,
+            get("client_id")?,
+            get("client_secret")?,
+        ))
+    }
+
+    /// Asks for tokens for this audience.
+    #[must_use]
+    pub fn audience(mut self, audience: impl Into<String>) -> Self {
+        self.grant.audience = Some(audience.into());
+        self
+    }
+
+    /// Asks for these scopes, separated by spaces.
+    #[must_use]
+    pub fn scope(mut self, scope: impl Into<String>) -> Self {
+        self.grant.scope = Some(scope.into());
+        self
+    }
+
+    /// Verifies the issuer against the certificates in this PEM file instead of the public authorities.
+    #[must_use]
+    pub fn trust_certs_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.grant.trusted = Some(path.into());
+        self
+    }
+
+    async fn token(&self, max_age: Duration) -> Result<Bytes> {
+        let mut cached = self.cached.lock().await;
+        if let Some(cached) = &*cached
+            && cached.asked_at.elapsed() < cached.usable_for.min(max_age)
+        {
+            return Ok(cached.token.clone());
+        }
+        let grant = self.grant.clone();
+        let fetched = tokio::task::spawn_blocking(move || grant.fetch()).await;
+        let fetched = fetched.map_err(|error| fault(&self.grant.issuer_url, error))??;
+        Ok(cached.insert(fetched).token.clone())
+    }
+}
+
+impl Grant {
+    fn fetch(&self) -> Result<Cached> {
+        let agent = self.agent()?;
+        let url = format!("{}/.well-known/openid-configuration", self.issuer_url);
+        let metadata = document(&url, agent.get(&url).call())?;
+        let url = field(&url, &metadata, "token_endpoint")?;
+        let form = [
+            ("grant_type", Some("client_credentials")),
+            ("client_id", Some(self.client_id.as_str())),
+            ("client_secret", Some(self.client_secret.as_str())),
+            ("audience", self.audience.as_deref()),
+            ("scope", self.scope.as_deref()),
+        ];
+        let form = form
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)));
+        let asked_at = Instant::now();
+        let answer = document(url, agent.post(url).send_form(form))?;
+        let lifetime = answer.get("expires_in").and_then(Value::as_u64);
+        Ok(Cached {
+            token: field(url, &answer, "access_token")?.to_owned().into(),
+            asked_at,
+            usable_for: lifetime.map_or(FRESH, |seconds| Duration::from_secs(seconds) / 2),
+        })
+    }
+
+    fn agent(&self) -> Result<Agent> {
+        let roots = match &self.trusted {
+            Some(path) => {
+                let trusted = crate::tls::read_certificates(path)?;
+                trusted
+                    .iter()
+                    .map(|der| Certificate::from_der(der).to_owned())
+                    .into()
+            }
+            None => RootCerts::WebPki,
+        };
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()))
+            .root_certs(roots);
+        let config = Agent::config_builder()
+            .tls_config(tls.build())
+            // The secret for an issuer with HTTPS never travels in plain text, whatever its metadata says.
+            .https_only(!self.issuer_url.starts_with("http://"))
+            .http_status_as_error(false)
+            .timeout_global(Some(TIMEOUT))
+            .proxy(None);
+        Ok(config.build().into())
+    }
+}
+
+/// The JSON of a successful answer.
+fn document(url: &str, answer: std::result::Result<Response<Body>, ureq::Error>) -> Result<Value> {
+    let (head, body) = answer.map_err(|error| fault(url, error))?.into_parts();
+    let body = body.into_with_config().limit(MAX_ANSWER).read_to_vec();
+    let json = serde_json::from_slice::<Value>(&body.map_err(|error| fault(url, error))?);
+    if head.status.is_success() {
+        return json.map_err(|error| fault(url, error));
+    }
+    let json = json.unwrap_or_default();
+    let reasons = ["error", "error_description"]
+        .into_iter()
+        .filter_map(|name| json.get(name));
+    let text = reasons.fold(head.status.to_string(), |text, reason| {
+        format!("{text}, {reason}")
+    });
+    Err(fault(url, format!("{text:.300}")))
+}
+
+fn field<'a>(place: &str, document: &'a Value, name: &str) -> Result<&'a str> {
+    let text = document.get(name).and_then(Value::as_str);
+    text.ok_or_else(|| fault(place, format!("it has no {name}")))
+}
+
+fn fault(place: &str, error: impl fmt::Display) -> Error {
+    Error::Authentication(format!("OAuth 2.0: {place}: {error}"))
+}
+
+impl AuthProvider for OAuth2 {
+    fn method(&self) -> &str {
+        "token"
+    }
+
+    fn data(&self) -> AuthFuture<'_> {
+        Box::pin(self.token(Duration::MAX))
+    }
+
+    fn challenge(&self, _data: Bytes) -> AuthFuture<'_> {
+        Box::pin(self.token(FRESH))
+    }
+}
+
+impl fmt::Debug for OAuth2 {
+    /// Neither the secret nor a token.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "OAuth2({} at {})",
+            self.grant.client_id, self.grant.issuer_url
+        )
+    }
+}

@@ -1,0 +1,114 @@
+//! The flags for TLS and for signing in, which `vela-bench` has too.
+
+use crate::auth::{Basic, OAuth2, Tls, Token};
+use crate::{AuthProvider, Error, Result, TlsOptions};
+use clap::Args;
+use std::path::PathBuf;
+
+/// Whom to trust, and who to be.
+#[derive(Debug, Clone, Args)]
+pub struct Security {
+    /// A token: the text, or token:TEXT, file:///PATH, env:NAME
+    #[arg(long, global = true, env = "PULSAR_TOKEN", hide_env_values = true)]
+    pub token: Option<String>,
+    /// Sign in with a name and a password, instead of a token
+    #[arg(
+        long,
+        global = true,
+        value_name = "NAME:PASSWORD",
+        env = "PULSAR_BASIC_AUTH",
+        hide_env_values = true
+    )]
+    pub basic_auth: Option<String>,
+    /// Sign in by OAuth 2.0, instead of either: a JSON file with client_id, client_secret and issuer_url
+    #[arg(long, global = true, value_name = "FILE")]
+    pub oauth2_key_file: Option<PathBuf>,
+    /// The issuer, if not that of the key file
+    #[arg(long, global = true, value_name = "URL", requires = "oauth2_key_file")]
+    pub oauth2_issuer_url: Option<String>,
+    /// The audience to ask tokens for
+    #[arg(long, global = true, value_name = "NAME", requires = "oauth2_key_file")]
+    pub oauth2_audience: Option<String>,
+    /// The scopes to ask for, separated by spaces
+    #[arg(
+        long,
+        global = true,
+        value_name = "SCOPES",
+        requires = "oauth2_key_file"
+    )]
+    pub oauth2_scope: Option<String>,
+    /// For the issuer, trust the certificates in this file instead of the public authorities
+    #[arg(long, global = true, value_name = "FILE", requires = "oauth2_key_file")]
+    pub oauth2_trust_cert_path: Option<PathBuf>,
+    /// Trust the certificates in this file instead of the public authorities
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_trust_cert_path: Option<PathBuf>,
+    /// The client's own certificate; without other credentials it signs in by it
+    #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]
+    pub tls_certificate_file: Option<PathBuf>,
+    /// The key of the client's certificate
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        requires = "tls_certificate_file"
+    )]
+    pub tls_key_file: Option<PathBuf>,
+    /// Take any certificate (tests only)
+    #[arg(long, global = true)]
+    pub tls_allow_insecure: bool,
+    /// Take a certificate for another host's name
+    #[arg(long, global = true)]
+    pub tls_no_hostname_verification: bool,
+}
+
+impl Security {
+    /// The options for `pulsar+ssl://`.
+    #[must_use]
+    pub fn tls(&self) -> TlsOptions {
+        let mut tls = TlsOptions::new()
+            .allow_insecure(self.tls_allow_insecure)
+            .verify_hostname(!self.tls_no_hostname_verification);
+        if let Some(path) = &self.tls_trust_cert_path {
+            tls = tls.trust_certs_file(path);
+        }
+        if let (Some(certificate), Some(key)) = (&self.tls_certificate_file, &self.tls_key_file) {
+            tls = tls.client_certificate(certificate, key);
+        }
+        tls
+    }
+
+    /// The method to sign in by, if any.
+    ///
+    /// # Errors
+    /// [`Error::Authentication`] if the credentials are malformed.
+    pub fn auth(&self) -> Result<Option<Box<dyn AuthProvider>>> {
+        Ok(if let Some(path) = &self.oauth2_key_file {
+            let oauth2 = OAuth2::from_key_file(path, self.oauth2_issuer_url.as_deref())?;
+            Some(Box::new(self.configure(oauth2)))
+        } else if let Some(both) = &self.basic_auth {
+            let malformed = || Error::Authentication("--basic-auth must be NAME:PASSWORD".into());
+            let (name, password) = both.split_once(':').ok_or_else(malformed)?;
+            Some(Box::new(Basic::new(name, password)))
+        } else if let Some(token) = &self.token {
+            Some(Box::new(Token::parse(token)))
+        } else if self.tls_certificate_file.is_some() {
+            Some(Box::new(Tls))
+        } else {
+            None
+        })
+    }
+
+    fn configure(&self, mut oauth2: OAuth2) -> OAuth2 {
+        if let Some(audience) = &self.oauth2_audience {
+            oauth2 = oauth2.audience(audience);
+        }
+        if let Some(scope) = &self.oauth2_scope {
+            oauth2 = oauth2.scope(scope);
+        }
+        if let Some(path) = &self.oauth2_trust_cert_path {
+            oauth2 = oauth2.trust_certs_file(path);
+        }
+        oauth2
+    }
+}
