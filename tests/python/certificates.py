@@ -1,15 +1,12 @@
 """Certificates for tests, made with the openssl program."""
 
 import ssl
-import subprocess
 from pathlib import Path
+
+from tokens import openssl
 
 EC = ("ec", "-pkeyopt", "ec_paramgen_curve:P-256")
 RSA = ("rsa:2048",)
-
-
-def openssl(*arguments: str | Path) -> str:
-    return subprocess.run(["openssl", *arguments], check=True, capture_output=True, text=True).stdout
 
 
 class Authority:

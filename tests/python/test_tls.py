@@ -12,9 +12,10 @@ import pulsar
 import pytest
 
 from broker_process import free_port
-from certificates import EC, RSA, Authority, openssl
+from certificates import EC, RSA, Authority
 from rawpulsar import RawConnection, frames
 from rawpulsar.connection import ConnectionClosed
+from tokens import openssl
 from waiting import eventually
 
 pytestmark = pytest.mark.vela_only
@@ -59,7 +60,7 @@ def lookup(url, context, topic):
 
 
 @pytest.mark.parametrize("io_uring, version", [("auto", "TLSv1.3"), ("off", "TLSv1.2")])
-def test_messages_of_all_sizes_pass_a_broker_without_plain_ports(start, authority, make_client, topic, io_uring, version):
+def test_all_sizes_pass_a_broker_without_plain_ports(start, authority, make_client, topic, io_uring, version):
     broker = start("--port", "off", "--web-port", "off", "--io-uring", io_uring, "--tls-protocols", version,
                    "--in-progress-request-frame-memory-limit-enabled", "enabled",
                    "--max-message-publish-buffer-size-in-mb", "1", kind=RSA, cores=2)

@@ -11,6 +11,8 @@ import uuid
 import pulsar
 import pytest
 
+from secure_broker import METHODS, secure_broker
+
 TOOLS = os.environ["PULSAR_TOOLS"]
 JAVA = [os.environ["PULSAR_TOOLS_JAVA"], "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{TOOLS}/target/lib/*"]
 LIMIT_SECONDS = 60
@@ -85,6 +87,17 @@ def send(client, topic, *texts, **options):
 
 
 class TestPulsarAdmin:
+    @pytest.mark.vela_only
+    def test_every_way_of_signing_in_works_over_https(self, tools, vela_binary):
+        with secure_broker(vela_binary) as secure:
+            facts = secure.facts
+            for method in [*METHODS, "wrong"]:
+                code, printed = tools.run(
+                    "pulsar-admin", "--admin-url", facts["admin"], "--tls-trust-cert-path", facts["ca"],
+                    "--auth-plugin", facts[f"{method}.plugin"], "--auth-params", facts[f"{method}.params"],
+                    "tenants", "create", method)
+                assert code == (method == "wrong"), f"{method}: {printed}"
+
     def test_the_broker_is_healthy_and_known(self, tools):
         assert "ok" in tools.admin("brokers", "healthcheck").lower()
         assert tools.admin("brokers", "list", tools.admin("clusters", "list").split()[0]).strip()

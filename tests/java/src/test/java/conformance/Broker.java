@@ -54,7 +54,7 @@ class Broker implements AutoCloseable {
     }
 
     /** The binary under test. A missing one is an error, not a skip: a suite that tests nothing must not be green. */
-    private static String binary() {
+    static String binary() {
         String named = System.getenv("VELA_BIN");
         if (named != null && !named.isEmpty()) {
             if (Files.isExecutable(Path.of(named))) {
