@@ -56,10 +56,12 @@ def main() -> None:
         print("| load | plain, µs | TLS, µs | ratio | plain, messages/s | TLS, messages/s |\n" + "|---" * 6 + "|")
         try:
             for title, load in LOADS.items():
-                rounds = [measure([*bench, *load, "--url", broker.url]) + measure([*bench, *load, "--url", broker.url_tls])
+                rounds = [measure([*bench, *load, "--url", broker.url])
+                          + measure([*bench, *load, "--url", broker.url_tls])
                           for _ in range(options.rounds)]
                 plain, plain_rate, tls, tls_rate = map(statistics.median, zip(*rounds, strict=True))
-                print(f"| {title} | {plain:.2f} | {tls:.2f} | {tls / plain:.2f} | {plain_rate:,.0f} | {tls_rate:,.0f} |")
+                print(f"| {title} | {plain:.2f} | {tls:.2f} | {tls / plain:.2f} "
+                      f"| {plain_rate:,.0f} | {tls_rate:,.0f} |")
         finally:
             broker.kill()
 

@@ -75,7 +75,7 @@ async fn lookup(
     }
     let mut found = json!({
         "brokerId": urls.broker_id,
-        // The C++ and Python clients crash on an answer without it, even if they want the URL with TLS.
+        // The Python client (C++ underneath) crashes on an answer without it, even if it wants the URL with TLS.
         "brokerUrl": "",
         "brokerUrlSsl": "",
     });

@@ -1,23 +1,28 @@
 //! TLS handshakes of the binary protocol, on threads of their own: a signature takes as long as a core needs for
 //! hundreds of messages. A core gets the socket when the handshake is over.
 //!
-//! Their number and their time are bounded by [`Unauthenticated`](super::Unauthenticated), which shuts the socket down.
+//! [`Unauthenticated`](super::Unauthenticated) bounds their number and their time, by shutting sockets down.
 
 use super::post::{Accepted, Post};
 use super::raw;
-use super::unauthenticated::Pending;
+use super::unauthenticated::{Pending, source_of};
 use crate::tls::{Tls, TlsSession};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::Semaphore;
 use vela_limiter::MemoryLimiter;
 
 /// Cores for each thread of handshakes.
 const CORES_PER_THREAD: u16 = 2;
 /// How much nicer than the cores these threads are: on a CPU that both want, handshakes get about a tenth.
 const NICENESS: i32 = 10;
+/// Addresses are hashed to so many queues, which take turns: a client waits for a few handshakes of each address that
+/// floods the broker, not for all of them.
+const QUEUES: usize = 256;
 /// How soon a socket is offered again when the cores' mailboxes are full.
 const RETRY: Duration = Duration::from_millis(5);
 
@@ -26,6 +31,9 @@ pub(super) struct Handshakes {
     runtime: Runtime,
     tls: Arc<Tls>,
     limiter: Arc<MemoryLimiter>,
+    /// Each has a permit per thread, so that clients behind one address can use all threads.
+    queues: [Arc<Semaphore>; QUEUES],
+    hasher: RandomState,
 }
 
 impl Handshakes {
@@ -35,8 +43,9 @@ impl Handshakes {
         limiter: Arc<MemoryLimiter>,
         cores: u16,
     ) -> io::Result<Self> {
+        let threads = cores.div_ceil(CORES_PER_THREAD).max(1).into();
         let runtime = Builder::new_multi_thread()
-            .worker_threads(cores.div_ceil(CORES_PER_THREAD).max(1).into())
+            .worker_threads(threads)
             .thread_name("vela-tls")
             .on_thread_start(|| {
                 // On Linux this changes the calling thread only.
@@ -52,14 +61,22 @@ impl Handshakes {
             runtime,
             tls,
             limiter,
+            queues: std::array::from_fn(|_| Arc::new(Semaphore::new(threads))),
+            hasher: RandomState::new(),
         })
     }
 
     /// Shakes hands, then gives the connection to the core that has the fewest.
     pub(super) fn begin<M: Send + 'static>(&self, mut accepted: Accepted, post: Arc<Post<M>>) {
         let (tls, limiter) = (Arc::clone(&self.tls), Arc::clone(&self.limiter));
+        let hash = self.hasher.hash_one(source_of(accepted.peer.ip()));
+        #[allow(
+            clippy::indexing_slicing,
+            reason = "the index is a remainder of the length"
+        )]
+        let queue = Arc::clone(&self.queues[hash as usize % QUEUES]);
         self.runtime.spawn(async move {
-            let outcome = handshake(&accepted, &tls, limiter).await;
+            let outcome = handshake(&accepted, &queue, &tls, limiter).await;
             tls.note_handshake(accepted.peer, outcome.as_ref().err());
             let Ok(session) = outcome else {
                 return;
@@ -75,6 +92,7 @@ impl Handshakes {
 
 async fn handshake(
     accepted: &Accepted,
+    queue: &Semaphore,
     tls: &Tls,
     limiter: Arc<MemoryLimiter>,
 ) -> io::Result<Box<TlsSession>> {
@@ -87,9 +105,12 @@ async fn handshake(
         };
         // Cleared before the attempt, so that nothing that happens during it is missed.
         socket.ready(interest).await?.clear_ready();
+        let _turn = queue.acquire().await;
         if accepted.pending.as_ref().is_some_and(Pending::is_evicted) {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
+        // With the permit held, so that the others of this address line up behind it and other addresses pass them.
+        tokio::task::yield_now().await;
         match session.handshake(&*accepted.socket) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             outcome => return outcome.map(|()| session),
