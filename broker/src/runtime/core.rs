@@ -20,6 +20,7 @@ use crate::invariant::{broken, invariant};
 use crate::tls::Scratch;
 use rustix::net::Shutdown;
 use slab::Slab;
+use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -99,6 +100,8 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) ready: Vec<Ready>,
     /// Connections to read next. A list may name one whose state says otherwise: it is passed over.
     pub(super) due: Vec<usize>,
+    /// Those of them that have not authenticated, which are read a few at a time.
+    pub(super) due_unauthenticated: VecDeque<Token>,
     /// Connections to read at the tick.
     pub(super) ticked: Vec<usize>,
     /// Connections whose output is to be tried at the next turn.
@@ -153,6 +156,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             calls: Calls::default(),
             ready: Vec::new(),
             due: Vec::new(),
+            due_unauthenticated: VecDeque::new(),
             ticked: Vec::new(),
             carry: Vec::new(),
             waiting: Vec::new(),
@@ -262,7 +266,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// Sleeps until something happens or is due.
     fn sleep(&mut self) {
-        let busy = self.more || !self.due.is_empty() || !self.carry.is_empty();
+        let busy = self.more
+            || !self.due.is_empty()
+            || !self.due_unauthenticated.is_empty()
+            || !self.carry.is_empty();
         let time = match busy || !self.post.rest(self.id) {
             true => Some(Duration::ZERO),
             false => self.pause_us().map(Duration::from_micros),

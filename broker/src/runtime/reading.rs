@@ -13,6 +13,8 @@ use std::collections::VecDeque;
 const EMPTY_TICKS: u8 = 8;
 /// Reads from this many bytes on are not left to the tick.
 const SMALL: usize = SLOT;
+/// Connections that have not authenticated that one turn reads. The others keep their order for the next turns.
+const UNAUTHENTICATED_PER_TURN: usize = 4;
 /// Reads of one turn that throw away what a closed connection's peer still sends.
 const DISCARDS: usize = 16;
 
@@ -78,6 +80,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// Reads the connections that are due: those that send little in batches, each of the others by itself.
     pub(super) fn read_due(&mut self, now: Now) {
+        if !self.due_unauthenticated.is_empty() {
+            self.read_unauthenticated(now);
+        }
         if self.due.is_empty() {
             return;
         }
@@ -88,6 +93,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 continue;
             };
             if conn.state != State::Open || conn.reading != Reading::Due {
+                continue;
+            }
+            if conn.unauthenticated.is_some() {
+                self.due_unauthenticated.push_back(conn.token);
                 continue;
             }
             // Until it turns out otherwise: who is asked whether it may be read may wake it at once.
@@ -111,6 +120,22 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         self.read_batch(&mut calls, now);
         self.calls = calls;
+    }
+
+    /// However many strangers there are, clients that have signed in wait for a few of them only.
+    fn read_unauthenticated(&mut self, now: Now) {
+        for _ in 0..UNAUTHENTICATED_PER_TURN {
+            let Some(token) = self.due_unauthenticated.pop_front() else {
+                return;
+            };
+            let key = token.key as usize;
+            if let Some(conn) = self.conns.get_mut(key)
+                && (conn.token, conn.state, conn.reading) == (token, State::Open, Reading::Due)
+            {
+                conn.reading = Reading::Held;
+                self.read_alone(key, true, now);
+            }
+        }
     }
 
     fn read_batch(&mut self, calls: &mut Calls, now: Now) {
@@ -209,7 +234,12 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         if matches!(read, Read::Full(_)) {
             conn.reading = Reading::Due;
             self.due.push(key);
-        } else if self.pace.ticks() && !trickles && !conn.much && conn.empty < EMPTY_TICKS {
+        } else if self.pace.ticks()
+            && conn.unauthenticated.is_none()
+            && !trickles
+            && !conn.much
+            && conn.empty < EMPTY_TICKS
+        {
             conn.reading = Reading::Ticked;
             self.ticked.push(key);
         } else {
