@@ -47,6 +47,9 @@ impl Handshakes {
         let runtime = Builder::new_multi_thread()
             .worker_threads(threads)
             .thread_name("vela-tls")
+            // The defaults are for tasks of microseconds: new connections would wait in front of the queues.
+            .global_queue_interval(1)
+            .event_interval(8)
             .on_thread_start(|| {
                 // On Linux this changes the calling thread only.
                 if let Err(error) = rustix::process::nice(NICENESS) {
