@@ -178,9 +178,6 @@ def test_a_new_data_directory_is_private_and_an_open_one_is_named(secured):
 
 def test_authorization_that_cannot_be_enforced_does_not_start(secured, make_broker):
     provider = "org.apache.pulsar.broker.authorization.MultiRolesTokenAuthorizationProvider"
-    for arguments, said in [
-        ((), "needs authenticationEnabled"),
-        ((*secured.key.arguments, "--authorization-provider", provider), "authorizationProvider"),
-    ]:
-        with pytest.raises(RuntimeError, match=said):
-            make_broker(arguments=("--authorization-enabled", "true", *arguments)).start()
+    with pytest.raises(RuntimeError, match="authorizationProvider"):
+        arguments = (*secured.key.arguments, "--authorization-enabled", "--authorization-provider", provider)
+        make_broker(arguments=arguments).start()

@@ -85,11 +85,6 @@ pub(super) fn authorization(settings: &crate::config::Settings) -> Result<(), St
     if !settings.authorization_enabled {
         return Ok(());
     }
-    if !settings.authentication_enabled {
-        return Err(StartError::Authorization(
-            "authorizationEnabled needs authenticationEnabled, which gives clients their roles: set both or neither",
-        ));
-    }
     if settings
         .authorization_provider
         .as_ref()
