@@ -28,6 +28,10 @@ CALLS_DIFFER = {
     "DELETE brokers/configuration/dispatcherMaxReadBatchSize": ([401, 401, 401, 401, 412], "no dynamic setting here"),
     "POST namespaces/sec/ns/offloadPolicies": ([403, 403, 403, 204, 204], "only stored, so no driver is asked for"),
     "POST persistent/sec/ns/t/offloadPolicies": ([403, 403, 403, 204, 204], "only stored, so no driver is asked for"),
+    **dict.fromkeys(
+        (f"POST namespaces/sec/ns/{bundle}clearBacklog/sub" for bundle in ("", f"{NAMES['BUNDLE']}/")),
+        ([403, 204, 403, 204, 204], "topics without the subscription are passed over: Pulsar says 500"),
+    ),
     "DELETE non-persistent/sec/ns/t/truncate": ([401, 401, 401, 204, 204], "Pulsar says 412 before it looks at rights"),
     "GET persistent/sec/ns/t/examinemessage": ([401, 404, 401, 404, 404], "an empty topic: Pulsar says 412"),
 }
