@@ -66,6 +66,20 @@ def test_names_and_payloads_stay_text(page, client, look):
         page.keyboard.press("Escape")
     page.get_by_role("button", name="Latest messages").click()
     expect(dialog).to_contain_text("878.9 KiB, of which the first 64.0 KiB are shown€€€")
+    dialog.get_by_role("button", name="Next").dblclick()
+    expect(dialog).to_contain_text("No message here")
+
+
+def test_topics_that_keep_nothing_or_cannot_be_addressed(page, client):
+    consumer = client.subscribe("non-persistent://public/default/ticks", "live")
+    page.goto(f"/#/topic?name={consumer.topic()}")
+    subscriptions = page.get_by_role("region", name="Subscriptions")
+    expect(subscriptions).to_contain_text("live")
+    expect(subscriptions.get_by_role("button")).to_have_count(0)
+    # The browser would drop this name from a path, and the request would be about another topic.
+    page.goto("/#/topic?name=.")
+    expect(page.locator("#problem")).to_contain_text("cannot address")
+    expect(page.get_by_role("main")).to_be_empty()
 
 
 def test_the_browser_is_told_to_refuse_markup(browser, broker):

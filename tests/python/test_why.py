@@ -1,4 +1,4 @@
-"""`vela why` and its route against a running broker. The simulation has a test for each reason."""
+"""`vela why` and its route against a running broker. The reasons themselves are tested in the simulation."""
 
 import json
 import subprocess
@@ -75,7 +75,8 @@ def test_mistakes_are_explained(why, broker):
     assert 'There is no connected consumer "c" of topic' in why("--consumer", "c", "--topic", "nowhere", status=1)
     assert "Topic name is not valid" in why("--topic", "a/b", status=1)
     assert "http://HOST:PORT" in why(url=broker.url, status=2)
-    for path in ["brokers/why?producer=p&consumer=c", "broker-stats/overview?sort=x", "broker-stats/overview?offset=-1"]:
+    overview = "broker-stats/overview"
+    for path in ["brokers/why?producer=p&consumer=c", f"{overview}?sort=x", f"{overview}?offset=-1"]:
         assert admin(broker, "GET", f"/admin/v2/{path}")[0] == 412, path
 
 

@@ -1,4 +1,4 @@
-//! Every reason to wait is found while it holds, with its limit and its beginning, and is gone afterwards.
+//! A reason to wait is found while it holds, with its limit and its beginning, and is gone afterwards.
 
 use std::sync::Arc;
 
@@ -194,6 +194,38 @@ fn a_disk_that_stands_still_fills_the_smallest_buffer() {
         world.pass(3000, 500);
         assert_eq!(causes(&mut world), []);
     }
+}
+
+#[test]
+fn only_the_connection_over_its_share_is_named() {
+    let (mut world, topic, greedy) = setup(|_| {});
+    let mut modest = Client::connect(&mut world, 0);
+    modest.producer(&mut world, &topic, 1);
+    world.disk_paused = true;
+    publish(&mut world, &modest, 1, 1);
+    publish(&mut world, &greedy, 15, 100_000);
+    assert_eq!(
+        only(&mut world, &Cause::FairShare).usage.unwrap().limit,
+        1 << 20
+    );
+}
+
+#[test]
+fn a_producer_that_does_not_read_its_receipts_is_told_so() {
+    let (mut world, _, client) = setup(|config| {
+        config.settings.pause_receiving_if_unwritable = true;
+        config.settings.write_buffer_high_water_mark = 1000;
+    });
+    world.conns[client.peer.0].stuck = true;
+    publish(&mut world, &client, 100, 1);
+    let (conn, now) = (world.conns[client.peer.0].id, world.now);
+    world.engine_mut(0).blocked(conn, now);
+    world.advance(2000);
+    let wait = only(&mut world, &Cause::OutboundFull);
+    assert_eq!(
+        (wait.since_ms, wait.usage.unwrap().limit),
+        (now.wall_ms, 1000)
+    );
 }
 
 #[test]
