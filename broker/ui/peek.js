@@ -1,6 +1,6 @@
 // Shows stored messages, one entry at a time. Nothing is consumed or acknowledged.
 
-import { request, subscriptionPath, topicPath } from "./api.js";
+import { ApiError, get, request, subscriptionPath, topicPath } from "./api.js";
 import { openDialog } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { readMessages } from "./entry.js";
@@ -26,8 +26,14 @@ export function peekBacklog(topic, subscription) {
 }
 
 export function peekLatest(topic) {
-  const path = (number) => `${topicPath(topic)}/examinemessage?initialPosition=latest&messagePosition=${number}`;
-  browse("Latest messages", "newest", path);
+  // Positions from the end would shift with every publish, so the end is fixed when the dialog opens.
+  const stats = get(`${topicPath(topic)}/internalStats`);
+  browse("Latest messages", "newest", async (number) => {
+    const { numberOfEntries, pendingAddEntriesCount } = await stats;
+    const position = numberOfEntries - pendingAddEntriesCount - number + 1;
+    if (position < 1) throw new ApiError(404, "no such entry");
+    return `${topicPath(topic)}/examinemessage?initialPosition=earliest&messagePosition=${position}`;
+  });
 }
 
 function browse(title, first, path) {
@@ -47,7 +53,7 @@ function browse(title, first, path) {
     next.ariaDisabled = null;
     render(content, empty("Loading…"));
     try {
-      const shown = await entry(await request(path(number), { signal }));
+      const shown = await entry(await request(await path(wanted), { signal }));
       if (!signal.aborted) render(content, shown);
     } catch (error) {
       if (signal.aborted) return;
