@@ -51,6 +51,7 @@ DIFFERS = {
 }
 # Calls whose status differs, and why.
 STATUS_DIFFERS = {
+    93: (200, "the page for operators is at /"),
     779: (204, "topics without the subscription are passed over; Pulsar fails"),
     918: (204, "replication_clusters null counts as not given; Pulsar fails"),
 }
