@@ -16,7 +16,7 @@ def key(tmp_path):
 
 @pytest.fixture
 def arguments(tmp_path, key):
-    (tmp_path / "users").write_text("admin:" + openssl("passwd", "-apr1", PASSWORD))
+    (tmp_path / "users").write_bytes(b"admin:" + openssl("passwd", "-apr1", PASSWORD))
     return [
         *key.arguments, "--authentication-providers", "token,basic", "--basic-auth-conf", str(tmp_path / "users"),
         "--authorization-enabled", "--super-user-roles", "admin",

@@ -82,7 +82,7 @@ def test_mistakes_are_explained(why, broker):
 
 def test_it_signs_in_by_token_password_and_certificate(why, make_broker, tmp_path):
     key, authority = SecretKey(tmp_path), Authority(tmp_path)
-    (tmp_path / "users").write_text("admin:" + openssl("passwd", "-apr1", "sesame"))
+    (tmp_path / "users").write_bytes(b"admin:" + openssl("passwd", "-apr1", "sesame"))
     (tmp_path / "token").write_text(key.token("admin") + "\r\n", encoding="utf-8-sig")
     broker = make_broker(cores=1, arguments=[
         *key.arguments, *authority.broker_arguments(), "--authentication-providers", "token,basic,tls",
