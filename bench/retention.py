@@ -88,8 +88,7 @@ def disk(args: argparse.Namespace, broker: BrokerProcess, data: Path) -> bool:
         except subprocess.TimeoutExpired:
             samples.append(within_bound(args, broker, data))
     print(f"publish p99 {publish_p99(load):.0f} us; within the bound under load: {sum(samples)} of {len(samples)}")
-    # The last ledgers are closed after a minute.
-    time.sleep(60 + 4 * CLEANING_SECONDS)
+    time.sleep(6 * CLEANING_SECONDS)
     return within_bound(args, broker, data)
 
 
@@ -99,7 +98,7 @@ def latency(args: argparse.Namespace, broker: BrokerProcess, _: Path) -> bool:
     for number, deleting in enumerate([False, True] * args.rounds):
         namespace = f"public/round-{number}"
         call(broker, "PUT", f"namespaces/{namespace}", {})
-        call(broker, "POST", f"brokers/configuration/segmentCleaningRateMb/{64 if deleting else 0}")
+        call(broker, "POST", f"brokers/configuration/segmentCleaningRateMb/{args.cleaning_mb if deleting else 0}")
         load = start_load(args, broker, namespace, args.topics)
         policies = [
             ("messageTTL?messageTTL=5", None),
@@ -132,13 +131,16 @@ def main() -> int:
         command.add_argument("--rate", type=int, default=rate, help="messages per second; 0: as many as it takes")
         command.add_argument("--seconds", type=int, default=seconds)
         command.add_argument("--segment-mb", type=int, default=64)
+        command.add_argument("--cleaning-mb", type=int, default=64, help="segmentCleaningRateMb")
     commands.choices["latency"].add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     # Hours become minutes, so that everything happens many times in a run.
     settings = [
+        f"--segment-cleaning-rate-mb={args.cleaning_mb}",
         f"--segment-size-mb={args.segment_mb}", f"--segment-cleaning-interval-seconds={CLEANING_SECONDS}",
         "--managed-ledger-max-ledger-rollover-time-minutes=1", "--retention-check-interval-in-seconds=5",
         "--message-expiry-check-interval-in-minutes=0", "--max-clients-per-connection=0",
+        "--backlog-quota-check-interval-in-seconds=1", "--broker-service-compaction-monitor-interval-in-seconds=5",
         "--broker-service-compaction-monitor-interval-in-seconds=2",
     ]
     with tempfile.TemporaryDirectory() as folder:

@@ -147,8 +147,8 @@ impl Cleaner {
         if self.aged < mark.acknowledged {
             self.plan(settings, now);
         }
-        // Copies share their segments with new traffic, which may be dead soon. A segment that is more alive than such a
-        // mixture would only become thinner by being cleaned.
+        // Copies share their segments with new traffic, which may be dead soon. A segment that is more alive than such
+        // a mixture would only become thinner by being cleaned.
         let traffic =
             (mark.traffic - before.traffic) * 1000 / now.ms.saturating_sub(before.ms).max(1);
         let rate = settings.segment_cleaning_bytes_per_second;

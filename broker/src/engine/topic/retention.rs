@@ -13,8 +13,8 @@ use crate::engine::name::TopicName;
 use crate::engine::time::Now;
 use crate::store::log::{LedgerInfo, Position, RollPolicy};
 
-/// How long a closed ledger stays in a topic without subscriptions, milliseconds: a first subscriber finds what was just
-/// published, even after a restart. Pulsar's default managedLedgerMinLedgerRolloverTimeMinutes.
+/// How long a closed ledger stays in a topic without subscriptions, milliseconds: a first subscriber finds what was
+/// just published, even after a restart. Pulsar's default managedLedgerMinLedgerRolloverTimeMinutes.
 const UNCLAIMED_MS: u64 = 10 * 60_000;
 
 /// When a core looks for ledgers that are due.

@@ -486,8 +486,8 @@ impl Ledgers {
         Ok(())
     }
 
-    /// Sets when each ledger was closed, oldest first. That is before the next one was opened, if there was an empty one
-    /// between them.
+    /// Sets when each ledger was closed, oldest first. That is before the next one was opened, if there was an empty
+    /// one between them.
     pub(super) fn restore_closed(&mut self, times: Vec<u64>) {
         for (ledger, closed_ms) in self.ledgers.iter_mut().zip(times) {
             ledger.closed_ms = closed_ms;

@@ -101,7 +101,7 @@ impl Mover {
         }
     }
 
-    /// Goes through blocks that have been read, or writes some entries. Further blocks are asked for only if `may_read`.
+    /// Goes through blocks that have been read, or writes some entries. More blocks are asked for only if `may_read`.
     pub fn step(&mut self, log: &mut ShardLog, index: &mut impl Index, may_read: bool) -> Progress {
         let all_read = self.segments.is_empty() && self.reading.is_empty();
         if !self.writing && !all_read && !self.is_full() {

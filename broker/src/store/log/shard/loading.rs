@@ -49,8 +49,8 @@ impl ShardLog {
         Read::Miss
     }
 
-    /// Numbers of blocks to read from the log, each to be answered by [`Self::loaded`]. At most [`READS_MAX`] are out at
-    /// once, the rest waits.
+    /// Numbers of blocks to read from the log, each to be answered by [`Self::loaded`]. At most [`READS_MAX`] are out
+    /// at once, the rest waits.
     pub fn take_reads(&mut self) -> Vec<u64> {
         let mut reads = Vec::new();
         while self.asked.len() < READS_MAX {
