@@ -141,7 +141,6 @@ def main() -> int:
         "--managed-ledger-max-ledger-rollover-time-minutes=1", "--retention-check-interval-in-seconds=5",
         "--message-expiry-check-interval-in-minutes=0", "--max-clients-per-connection=0",
         "--backlog-quota-check-interval-in-seconds=1", "--broker-service-compaction-monitor-interval-in-seconds=5",
-        "--broker-service-compaction-monitor-interval-in-seconds=2",
     ]
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder, "data")
