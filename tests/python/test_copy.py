@@ -7,9 +7,11 @@ import uuid
 import pulsar
 import pytest
 
-from broker_process import free_port
+from broker_process import Broker, free_port
+from certificates import Authority
 from rawpulsar import RawConnection
 from stored_directory import call
+from tokens import SecretKey
 from waiting import LIMIT_MS, LIMIT_SECONDS, eventually
 
 EARLIEST = {"ledgerId": -1, "entryId": -1}
@@ -208,3 +210,17 @@ def test_a_target_with_other_messages_is_refused_until_it_is_deleted(broker, tar
     call(target, "DELETE", f"{rest(topic)}?force=true")
     assert finish(copy(topic))[0] == 2
     assert entries(target, topic) == entries(broker, topic)
+
+
+def test_each_side_gets_its_own_credentials_over_tls(make_broker, client, topic, copy, tmp_path, monkeypatch):
+    authority, key = Authority(tmp_path), SecretKey(tmp_path)
+    rights = ["--authorization-enabled", "--super-user-roles", "admin"]
+    process = make_broker(arguments=[*SMALL, *authority.broker_arguments(), *key.arguments, *rights]).start()
+    guarded, token = Broker(process.url_tls, process.admin_tls), key.token("admin")
+    publish(client, topic, [b"1"])
+    monkeypatch.setenv("PULSAR_TOKEN", token)
+    there = [topic, "--to-tls-trust-cert-path", authority.pem]
+    assert ": 401 " in finish(copy(*there, to=guarded), code=1)[1]
+    assert finish(copy(*there, "--to-token", token, to=guarded))[0] == 1
+    assert finish(copy(topic, "--tls-trust-cert-path", authority.pem, source=guarded, state="onward"))[0] == 1
+    process.kill()

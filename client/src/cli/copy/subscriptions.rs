@@ -17,11 +17,6 @@ pub(super) const COMPACTION: &str = "__compaction";
 /// Entries in one ACK.
 const ACK_ENTRIES: usize = 1000;
 
-#[derive(Deserialize)]
-struct Stats {
-    subscriptions: BTreeMap<String, Value>,
-}
-
 /// A cursor as `internalStats` shows it.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -51,17 +46,12 @@ pub(super) fn cursor_name(subscription: &str) -> String {
         .replace('~', "%7E")
 }
 
-/// Creates the source's subscriptions at the start of the target topic, and returns their names.
+/// Creates the subscriptions of the source's `stats` at the start of the target topic, and returns their names.
 pub(super) async fn create(
-    source: &Cluster,
-    from: &TopicName,
+    mut subscriptions: BTreeMap<String, Value>,
     target: &Cluster,
     to: &TopicName,
 ) -> Result<Vec<String>> {
-    let stats: Option<Stats> = source.get(&format!("{}/stats", from.rest_path())).await?;
-    let mut subscriptions = stats
-        .ok_or_else(|| Fault::transient("source: the topic is gone"))?
-        .subscriptions;
     subscriptions.retain(|name, stats| {
         let durable = stats.get("isDurable").or_else(|| stats.get("durable"));
         name != COMPACTION && durable != Some(&Value::Bool(false))

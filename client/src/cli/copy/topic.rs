@@ -24,6 +24,14 @@ const WINDOW_BYTES: usize = 8 << 20;
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Stats {
+    subscriptions: BTreeMap<String, Value>,
+    #[serde(default)]
+    ongoing_txn_count: u64,
+}
+
+#[derive(Deserialize)]
 struct InternalStats {
     state: String,
     ledgers: Vec<Ledger>,
@@ -50,8 +58,13 @@ impl<'a> Transfer<'a> {
             self.job.warn(from, "does not exist in the source");
             return Ok(());
         };
+        let found = source.get(&format!("{}/stats", from.rest_path())).await?;
+        let Stats {
+            subscriptions,
+            ongoing_txn_count,
+        } = found.ok_or_else(|| Fault::transient("source: the topic is gone"))?;
         // Subscriptions come first: without them the target may delete entries as they arrive.
-        let names = subscriptions::create(source, from, target, to).await?;
+        let names = subscriptions::create(subscriptions, target, to).await?;
         self.entries(&stats).await?;
         if names.is_empty() && self.journal.positions.last_source().is_entry() {
             self.job.warn(
@@ -78,6 +91,11 @@ impl<'a> Transfer<'a> {
                 self.job
                     .warn(from, &format!("subscription {name:?} {warning}"));
             }
+        }
+        if ongoing_txn_count > 0 {
+            return Err(Fault::permanent(
+                "it was copied only up to its first open transaction",
+            ));
         }
         if stats.state == "Terminated" {
             target
