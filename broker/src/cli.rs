@@ -1,4 +1,5 @@
-//! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`.
+//! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`,
+//! `vela reshard`.
 
 mod web_client;
 pub mod why;
@@ -13,6 +14,8 @@ use vela_input::Unit;
 pub enum Invocation {
     /// Run the broker.
     Broker(Effective),
+    /// Give the data directory the number of shards that the settings name.
+    Reshard(Effective),
     /// Show the effective settings, as JSON if true.
     Config(Effective, bool),
 }
@@ -74,6 +77,10 @@ pub fn command() -> Command {
         .after_help("`vela tokens --help` shows how to make keys and tokens.")
         .subcommand(Command::new("broker").about("Run the broker (what plain `vela` does)"))
         .subcommand(
+            Command::new("reshard")
+                .about("Give the --data-dir of a stopped broker as many shards as --shards says"),
+        )
+        .subcommand(
             Command::new("config")
                 .about("Show every setting: its value, and where the value comes from")
                 .arg(
@@ -84,6 +91,16 @@ pub fn command() -> Command {
                 ),
         )
         .mut_subcommands(|command| command.args(&settings))
+        .mut_subcommand("reshard", |command| {
+            // It takes the broker's whole command line, but its help shows only what matters to it.
+            command.mut_args(|flag| {
+                let matters = matches!(
+                    flag.get_long(),
+                    Some("conf" | "data-dir" | "shards" | "segment-size-mb")
+                );
+                flag.hide(!matters)
+            })
+        })
         // Settings mean nothing to the subcommands below.
         .subcommand(why::command())
 }
@@ -123,6 +140,7 @@ pub fn interpret(
     let effective = config::resolve_with(&flags, &variables, conf)?;
     Ok(match name {
         "config" => Invocation::Config(effective, inner.get_flag("json")),
+        "reshard" => Invocation::Reshard(effective),
         _ => Invocation::Broker(effective),
     })
 }
@@ -208,7 +226,9 @@ mod tests {
 
     fn settings(line: &str) -> config::Settings {
         match run(line, &|_| None) {
-            Invocation::Broker(effective) | Invocation::Config(effective, _) => effective.settings,
+            Invocation::Broker(effective)
+            | Invocation::Reshard(effective)
+            | Invocation::Config(effective, _) => effective.settings,
         }
     }
 
@@ -230,7 +250,7 @@ mod tests {
                 Invocation::Broker(effective) => {
                     assert_eq!(effective.settings.broker_service_port, Some(0), "{line}");
                 }
-                Invocation::Config(..) => panic!("{line} is not config"),
+                other => panic!("{line} is not {other:?}"),
             }
         }
     }
@@ -270,8 +290,9 @@ mod tests {
             let matches = command().try_get_matches_from(&line).unwrap();
             let variables = vec![("VELA_CONF".to_owned(), variable.to_owned())];
             let conf = conf(&matches, variables).unwrap();
-            let (Invocation::Broker(effective) | Invocation::Config(effective, _)) =
-                interpret(&matches, &|_| None, &conf).unwrap();
+            let (Invocation::Broker(effective)
+            | Invocation::Reshard(effective)
+            | Invocation::Config(effective, _)) = interpret(&matches, &|_| None, &conf).unwrap();
             assert_eq!(effective.settings.cluster_name, expected, "{line:?}");
         }
     }

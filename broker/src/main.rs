@@ -54,6 +54,7 @@ fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
             }
             ExitCode::SUCCESS
         }
+        cli::Invocation::Reshard(effective) => reshard(&effective.settings),
         cli::Invocation::Broker(effective) => {
             logging::start(&effective.settings);
             logging::abort_on_panic();
@@ -80,6 +81,21 @@ fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
                     ExitCode::FAILURE
                 }
             }
+        }
+    }
+}
+
+fn reshard(settings: &config::Settings) -> ExitCode {
+    logging::start(settings);
+    logging::abort_on_panic();
+    match runtime::reshard(settings) {
+        Ok(done) => {
+            println!("{done}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("vela reshard: {error}");
+            ExitCode::FAILURE
         }
     }
 }

@@ -23,10 +23,10 @@ def scraping(web: str) -> Iterator[Ask]:
         "rule_files": [str(DEPLOY / "monitoring/alerts.yaml")],
         "scrape_configs": [{"job_name": "broker", "static_configs": [{"targets": [web.removeprefix("http://")]}]}],
     }
-    command = ["prometheus", "--config.file=config.yaml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:0"]
+    command = ["prometheus", "--config.file=conf.yaml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:0"]
     with tempfile.TemporaryDirectory() as place:
         log = Path(place, "log")
-        Path(place, "config.yaml").write_text(json.dumps(config))
+        Path(place, "conf.yaml").write_text(json.dumps(config))
         with log.open("w") as out:
             process = subprocess.Popen(command, cwd=place, stdout=out, stderr=out)
 

@@ -7,7 +7,7 @@ import uuid
 import pulsar
 import pytest
 
-from broker_process import Broker, free_port
+from broker_process import Broker, BrokerProcess, free_port
 from certificates import Authority
 from rawpulsar import RawConnection
 from stored_directory import call
@@ -139,7 +139,8 @@ def test_subscriptions_go_on_where_they_were(broker, target, make_client, topic,
 
 def test_messages_name_the_targets_number_of_their_schema(broker, target, client, make_client, topic, copy):
     def schema(*fields):
-        record = type("Order", (pulsar.schema.Record,), {f: pulsar.schema.String(required_default=True) for f in fields})
+        members = {name: pulsar.schema.String(required_default=True) for name in fields}
+        record = type("Order", (pulsar.schema.Record,), members)
         return pulsar.schema.JsonSchema(record), record(a="x")
 
     there = make_client(target.url)
@@ -157,8 +158,11 @@ def test_messages_name_the_targets_number_of_their_schema(broker, target, client
         assert json.loads(original)["data"] == json.loads(copied)["data"]
 
 
-@pytest.mark.skipif("not config.getoption('--broker')", reason="needs a source that compacts")
-def test_keys_that_only_the_compacted_view_has_are_copied(broker, target, client, make_client, topic, copy):
+def test_keys_that_only_the_compacted_view_has_are_copied(broker, target, make_broker, make_client, topic, copy):
+    if isinstance(broker, BrokerProcess):
+        # Pulsar begins a new ledger when a topic is unloaded; Vela does not.
+        broker = make_broker(arguments=[*SMALL, "--managed-ledger-max-entries-per-ledger", "3"]).start()
+    client = make_client(broker.url)
     publish(client, topic, [b"old", b"kept"])
     publish(client, topic, [b"new"])
     call(broker, "PUT", f"{rest(topic)}/compaction")
@@ -171,7 +175,7 @@ def test_keys_that_only_the_compacted_view_has_are_copied(broker, target, client
         return get(broker, topic, "internalStats")["numberOfEntries"] == 1
 
     eventually(trimmed)
-    assert finish(copy(topic))[0] == 3
+    assert finish(copy(topic, source=broker))[0] == 3
     reader = make_client(target.url).create_reader(topic, pulsar.MessageId.earliest)
     assert [reader.read_next(LIMIT_MS).data() for _ in range(3)] == [b"kept", b"new", b"newer"]
 

@@ -151,8 +151,23 @@ impl TopicName {
 
     /// The shard that holds the topic, of `shards` (at least 1): a function of the name alone, so that it is the same after every restart.
     pub fn shard(&self, shards: u32) -> u32 {
-        crc32c::crc32c(self.full.as_bytes()) % shards.max(1)
+        shard_of(&self.full, shards)
     }
+}
+
+fn shard_of(topic: &str, shards: u32) -> u32 {
+    crc32c::crc32c(topic.as_bytes()) % shards.max(1)
+}
+
+/// The log has the compacted view of a topic under the name `compacted/LEDGER/TOPIC`.
+pub(crate) const COMPANION_PREFIX: &str = "compacted/";
+
+/// The shard of what the log has under this name. A compacted view stays with its topic.
+pub(crate) fn shard_of_stored(name: &str, shards: u32) -> u32 {
+    let companion = name
+        .strip_prefix(COMPANION_PREFIX)
+        .and_then(|rest| rest.split_once('/'));
+    shard_of(companion.map_or(name, |(_, topic)| topic), shards)
 }
 
 /// Longest local name, bytes: a bound on what one name can hold in memory.

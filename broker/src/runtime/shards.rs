@@ -16,8 +16,9 @@ use crate::store::log::{
     ShardConfig, ShardLog, ShardState, recover::recover_shard, shard::READS_MAX,
 };
 use crate::store::meta::{Meta, MetaError, RedbMeta};
+use crate::store::reshard::ledger_floor;
 use crate::store::wal::{Wal, WalError};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vela_codec::FRAME_PADDING;
@@ -25,7 +26,7 @@ use vela_codec::FRAME_PADDING;
 /// Room of a block beside its records' payloads, in bytes.
 const BLOCK_OVERHEAD: usize = 64 * 1024;
 /// Every start takes a new epoch from the metadata store, so a log that knows a later one tells that the store was replaced.
-const STALE_METADATA: &str = "the metadata (meta.redb) is older than the log: it was lost, or comes from an older backup than the rest. \
+pub(super) const STALE_METADATA: &str = "the metadata (meta.redb) is older than the log: it was lost, or comes from an older backup than the rest. \
     Restore the whole data directory from one backup, or start with an empty one";
 /// A shard is never without its manifest once it was opened.
 const MISSING_LOG: &str = "holds no log, but did at an earlier start: it was removed, or is not in the backup. Restore the whole data \
@@ -45,7 +46,7 @@ pub(super) fn open_shards(
     post: &Arc<Post<Message>>,
 ) -> Result<Vec<OpenShard>, StartError> {
     let config = shard_config(settings, data.shards());
-    let segment_bytes = segment_bytes(settings, data, &config);
+    let segment_bytes = segment_bytes(settings, data.path(), data.shards(), &config);
     let config = ShardConfig {
         segment_bytes,
         ..config
@@ -102,7 +103,7 @@ pub(super) fn open_shards(
 }
 
 /// Sizes of each shard of so many.
-fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
+pub(super) fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
     ShardConfig {
         block_bytes: BLOCK_BYTES,
         max_entry: to_usize(settings.max_message_size) + FRAME_PADDING,
@@ -114,11 +115,16 @@ fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
 }
 
 /// The size of segment files: `segmentSizeMb`, or what fits a small volume.
-fn segment_bytes(settings: &Settings, data: &DataDir, config: &ShardConfig) -> usize {
+pub(super) fn segment_bytes(
+    settings: &Settings,
+    dir: &Path,
+    shards: u32,
+    config: &ShardConfig,
+) -> usize {
     let wanted = mebibytes(settings.segment_size_mb) as u64;
     // The segment's own header is less than a block's overhead.
     let largest = (config.max_entry + 2 * BLOCK_OVERHEAD) as u64;
-    let bytes = Volume::of(data.path()).segment_bytes(wanted, data.shards(), largest);
+    let bytes = Volume::of(dir).segment_bytes(wanted, shards, largest);
     if bytes < wanted {
         tracing::info!("the volume is small: log segments have {} MiB", bytes >> 20);
     }
@@ -126,7 +132,7 @@ fn segment_bytes(settings: &Settings, data: &DataDir, config: &ShardConfig) -> u
 }
 
 /// The log below a shard takes whatever the shard has on its way at once, so it never pushes back.
-fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOptions {
+pub(super) fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOptions {
     FileOptions {
         spares_bytes_max: mebibytes(settings.spare_segments_max_mb) as u64,
         unacked_bytes_max: config.in_flight_bytes_max(),
@@ -170,8 +176,7 @@ pub(super) fn reserve_ids(meta: &mut RedbMeta, shards: &mut [OpenShard]) -> Resu
         let newest = newest.map(|ledger| ledger.id + 1).max().unwrap_or(0);
         let floor = match stored {
             Some(_) => newest,
-            // Before ids were reserved they were `epoch << 24` and what follows it.
-            None => newest.max(i64::try_from(shard.epoch() << 24).unwrap_or(i64::MAX)),
+            None => newest.max(ledger_floor(meta, shard.epoch())?),
         };
         // Each topic opens a ledger with its first message after a start.
         let reserve = RESERVED_MIN.max(2 * state.topics.len() as u64);

@@ -24,6 +24,7 @@ use crate::engine::{self, Engine, EngineConfig, Message, Metadata, ServiceAddres
 use crate::store::file::FileWal;
 use crate::store::lock::DataDir;
 use crate::store::meta::{Meta, MetaError, MetaService, RedbMeta};
+use crate::store::reshard::staging;
 use crate::store::wal::Wal;
 use bytes::Bytes;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -222,7 +223,7 @@ fn is_ignored(signal: i32) -> bool {
 }
 
 /// Each connection is an open file: takes as many as the system lets us.
-fn raise_open_files() {
+pub(super) fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(
@@ -240,7 +241,12 @@ fn raise_open_files() {
 fn open_data_dir(settings: &Settings, cores: u16) -> Result<DataDir, StartError> {
     let asked = (settings.shards > 0).then_some(settings.shards);
     let dir = Path::new(&settings.data_dir);
-    Ok(DataDir::open(dir, asked, Volume::of(dir).shards(cores))?)
+    let data = DataDir::open(dir, asked, Volume::of(dir).shards(cores))?;
+    staging::discard(&data).map_err(|cause| StartError::System {
+        what: "cannot remove the copy of an unfinished `vela reshard`",
+        cause,
+    })?;
+    Ok(data)
 }
 
 /// What the metadata store had to say.

@@ -45,8 +45,8 @@ pub enum DataDirError {
     },
     /// It was made for another number of shards.
     #[error(
-        "the data directory {} was made with {found} shards, {wanted} are asked for: the number of shards is fixed when \
-         a data directory is made. Leave the setting away or set it to {found}",
+        "the data directory {} was made with {found} shards, {wanted} are asked for: leave the setting away, \
+         set it to {found}, or run `vela reshard --shards {wanted}` first",
         dir.display()
     )]
     Shards {
@@ -118,6 +118,7 @@ impl DataDir {
         fs::create_dir_all(path).map_err(io(path))?;
         make_private(path).map_err(io(path))?;
         let lock = lock(path)?;
+        super::reshard::staging::finish(path).map_err(io(path))?;
         let file = path.join(FORMAT);
         regular::check(&file).map_err(io(&file))?;
         let (version, shards) = match fs::read_to_string(&file) {
@@ -193,7 +194,7 @@ fn make_private(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn write_format(dir: &Path, shards: u32) -> Result<(), DataDirError> {
+pub(super) fn write_format(dir: &Path, shards: u32) -> Result<(), DataDirError> {
     let text = format!("version={FORMAT_VERSION}\nshards={shards}\n");
     write_atomically(dir, FORMAT, &[text.as_bytes()]).map_err(|error| DataDirError::Io {
         path: dir.join(FORMAT),

@@ -10,6 +10,7 @@ pub mod log;
 pub mod memory;
 pub mod meta;
 mod regular;
+pub mod reshard;
 pub mod segments;
 mod tail;
 pub mod wal;

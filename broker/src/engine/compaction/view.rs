@@ -8,9 +8,9 @@ use bytes::{Buf, BufMut};
 
 use super::ViewEntry;
 use crate::engine::commit::Shard;
+use crate::engine::name::COMPANION_PREFIX;
 use crate::store::log::{Position, Record, TopicId, TopicState};
 
-const PREFIX: &str = "compacted/";
 const PROPERTY: &str = "compaction";
 
 /// A compacted view.
@@ -31,11 +31,11 @@ pub(crate) struct View {
 
 /// Is this the name of a companion?
 pub(crate) fn is_companion(name: &str) -> bool {
-    name.starts_with(PREFIX)
+    name.starts_with(COMPANION_PREFIX)
 }
 
 fn companion_name(ledger: i64, topic: &TopicState) -> String {
-    format!("{PREFIX}{ledger}/{}", topic.name)
+    format!("{COMPANION_PREFIX}{ledger}/{}", topic.name)
 }
 
 /// Lets go of the entries of a view.

@@ -242,6 +242,14 @@ impl Wal for FileWal {
     }
 }
 
+impl FileWal {
+    /// Ends the helper threads without waiting for blocks that are not acknowledged, and without sealing.
+    pub(in crate::store) fn abandon(&mut self) {
+        self.closed = true;
+        self.stop(Instant::now() + self.options.close_wait);
+    }
+}
+
 impl Drop for FileWal {
     /// Writes what was submitted (waiting no longer than closing does) but does not seal: the next opening looks for the end.
     fn drop(&mut self) {

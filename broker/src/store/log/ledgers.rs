@@ -267,6 +267,17 @@ impl Ledgers {
         Ok(())
     }
 
+    /// Gives each ledger the places of its entries in another log. `None` as soon as `runs` has none for one.
+    pub(in crate::store) fn replace_runs(
+        &mut self,
+        mut runs: impl FnMut(&LedgerInfo) -> Option<Vec<Run>>,
+    ) -> Option<()> {
+        for ledger in &mut self.ledgers {
+            ledger.runs = runs(ledger)?.into();
+        }
+        Some(())
+    }
+
     /// The last entry there is; `None` without entries.
     pub fn last(&self) -> Option<Position> {
         self.ledgers

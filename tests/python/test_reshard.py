@@ -1,0 +1,122 @@
+"""`vela reshard`: what clients see is the same before and after, wherever it is killed."""
+
+import json
+import random
+import subprocess
+import time
+import uuid
+
+import pytest
+
+from rawpulsar import RawConnection
+from stored_directory import call
+from waiting import LIMIT_SECONDS, eventually
+
+pytestmark = pytest.mark.restart
+
+SMALL = ["--segment-size-mb", "8"]
+TOPICS = [f"persistent://public/default/t{number}" for number in range(6)]
+
+
+def connect(broker):
+    raw = RawConnection(broker.host, broker.port)
+    raw.connect()
+    return raw
+
+
+def rest(topic):
+    return "/admin/v2/" + topic.replace("://", "/")
+
+
+def publish(broker):
+    """Five more entries in each topic; one is acknowledged, and one in part. Gives the ledgers that they went to."""
+    ledgers = []
+    for topic in TOPICS:
+        with connect(broker) as raw:
+            raw.subscribe(topic, "s", "Shared")
+            first = (raw.producer(topic, producer_name="p")["last_sequence_id"] + 1) % 2**64
+            ids = [raw.publish(b"%d" % n * 100_000, first + n, checksum="none", partition_key="k") for n in range(4)]
+            ledger, entry = raw.publish_batch([b"a", b"b"], first + 4).position
+            raw.ack(ids[1].position, {"ledgerId": ledger, "entryId": entry, "ack_set": [2], "batch_size": 2})
+            ledgers.append(ledger)
+    return ledgers
+
+
+def seen(broker):
+    """Of each topic: what deduplication knows, the backlog with its ids, and the first entry of the compacted view."""
+    found = []
+    for topic in TOPICS:
+        backlog = json.loads(broker.http(f"{rest(topic)}/stats"))["subscriptions"]["s"]["msgBacklog"]
+        with connect(broker) as raw:
+            found.append(raw.producer(topic, producer_name="p")["last_sequence_id"])
+            raw.request("CLOSE_PRODUCER", producer_id=1)
+            raw.subscribe(topic, "s", "Shared")
+            start = {"ledgerId": 2**64 - 1, "entryId": 2**64 - 1}
+            reader = {"durable": False, "start_message_id": start, "read_compacted": True}
+            raw.subscribe(topic, uuid.uuid4().hex, consumer_id=2, **reader)
+            for consumer, permits, count in ((1, 1000, backlog), (2, 1, 1)):
+                raw.flow(permits, consumer)
+                found += [(each.position, each.get("ack_set"), hash(bytes(each.rest))) for each in raw.messages(count)]
+    return found
+
+
+@pytest.fixture
+def filled(make_broker):
+    broker = make_broker(cores=2, arguments=[*SMALL, "--broker-deduplication-enabled"]).start()
+    broker.data = broker.log_path.with_name("data")
+    broker.ledgers = publish(broker)
+    for topic in TOPICS:
+        call(broker, "PUT", f"{rest(topic)}/compaction")
+    eventually(lambda: all("SUCCESS" in broker.http(f"{rest(topic)}/compaction") for topic in TOPICS))
+    yield broker
+    broker.kill()
+
+
+def command(broker, shards, *more):
+    return [broker.command[0], "reshard", "--data-dir", broker.data, "--shards", str(shards), *SMALL, *more]
+
+
+def reshard(broker, shards, *more, code=0):
+    line = command(broker, shards, *more)
+    done = subprocess.run(line, capture_output=True, text=True, timeout=LIMIT_SECONDS, check=False)
+    assert done.returncode == code, done.stderr
+    if code == 0:
+        assert {path.name for path in broker.data.iterdir() if path.is_dir()} == {f"lane-{n}" for n in range(shards)}
+    return done.stdout + done.stderr
+
+
+def test_ids_cursors_deduplication_and_compacted_views_survive_kills(filled):
+    chance, took = random.Random(1), None
+    for shards in (5, 1, 3):
+        before = seen(filled)
+        filled.kill()
+        for _ in range(4 if took else 0):
+            with subprocess.Popen(command(filled, shards)) as running:
+                time.sleep(chance.uniform(0, took))
+                running.kill()
+        begun = time.monotonic()
+        reshard(filled, shards)
+        took = took or time.monotonic() - begun
+        assert seen(filled.start()) == before
+        ledgers = publish(filled)
+        assert max(filled.ledgers) < min(ledgers) <= max(ledgers) < 2**27
+        filled.ledgers = ledgers
+
+
+def test_a_broker_that_starts_meanwhile_keeps_the_old_shards(filled, tmp_path):
+    assert "is in use" in reshard(filled, 3, code=1)
+    assert "--shards" in reshard(filled, 0, code=1)
+    assert "--data-dir" in reshard(filled, 3, "--data-dir", tmp_path / "typo", code=1)
+    assert not (tmp_path / "typo").exists()
+    filled.stop()
+    with subprocess.Popen(command(filled, 3, "--fault-sync-hold-file", tmp_path)) as running:
+        try:
+            eventually((filled.data / "reshard/lane-2").exists)
+        finally:
+            running.kill()
+    publish(filled.start())
+    assert not (filled.data / "reshard").exists()
+    before = seen(filled)
+    filled.stop()
+    assert "3 shards instead of 2" in reshard(filled, 3)
+    assert seen(filled.start()) == before
