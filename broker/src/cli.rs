@@ -74,7 +74,6 @@ pub fn command() -> Command {
         .version(env!("CARGO_PKG_VERSION"))
         .about("A message broker that speaks the Apache Pulsar binary protocol")
         .args(&settings)
-        .after_help("`vela tokens --help` shows how to make keys and tokens.")
         .subcommand(Command::new("broker").about("Run the broker (what plain `vela` does)"))
         .subcommand(
             Command::new("reshard")
@@ -103,6 +102,7 @@ pub fn command() -> Command {
         })
         // Settings mean nothing to the subcommands below.
         .subcommand(why::command())
+        .subcommand(crate::authentication::cli::command())
 }
 
 /// Reads what Pulsar's forms of configuration say: the file that `matches` or [`CONF`] name, and `variables`.

@@ -5,12 +5,16 @@ use std::process::ExitCode;
 use vela_broker::{authentication, cli, config, logging, runtime};
 
 fn main() -> ExitCode {
-    // A command line of its own: no setting of the broker applies to it.
+    // It parses its arguments itself, for the sake of Pulsar's two-letter flags.
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|first| first == "tokens") {
         return authentication::cli::run(arguments);
     }
     let matches = cli::command().get_matches();
+    if matches.subcommand_name() == Some("tokens") {
+        eprintln!("vela tokens: it takes no settings of the broker");
+        return ExitCode::from(2);
+    }
     match matches.subcommand_matches("why") {
         Some(_) if matches.args_present() => {
             eprintln!("vela why: it takes no settings; name the broker with --admin-url");

@@ -5,7 +5,7 @@ use super::keys::{self, SigningKey, VerifyingKey};
 use super::{identity, source, wall_ms};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Command, CommandFactory, Parser, Subcommand};
 use jsonwebtoken::Algorithm;
 use serde_json::{Map, Value, json};
 use std::ffi::OsString;
@@ -100,6 +100,12 @@ struct Input {
     /// Read it from a file
     #[arg(short = 'f', long, value_name = "FILE")]
     token_file: Option<String>,
+}
+
+/// The grammar, for the help, the manual and completions.
+#[must_use]
+pub fn command() -> Command {
+    Tokens::command()
 }
 
 /// Runs `vela tokens` with the arguments that follow it.
