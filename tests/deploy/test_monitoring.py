@@ -12,6 +12,7 @@ from pulsar_boards import SIZE, TOPICS, expand, load, rows
 from support import DEPLOY, LOOPBACK, VELA, Broker, run, until
 
 MONITORING = DEPLOY / "monitoring"
+CLIENT = VELA.with_name("vela-client")
 # Rates are those of the last whole minute: VELA_LOAD_SECONDS=65 checks them too.
 SECONDS = int(os.environ.get("VELA_LOAD_SECONDS", "2"))
 # What Pulsar fills and Vela does not: the caches of a JVM, and what it does not count.
@@ -42,6 +43,9 @@ class UnderLoad(unittest.TestCase):
         cls.addClassCleanup(broker.stop)
         cls.ask = staticmethod(cls.enterClassContext(scraping(broker.web)))
         cls.report = load(broker.url, SECONDS)
+        # The load generator removes its subscriptions, and their series go with them. This one stays.
+        options = f"-s after -p earliest -n {cls.report['verification']['checked']} --hide-content --regex"
+        run(CLIENT, "--url", broker.url, "consume", *options.split(), "persistent://public/default/.*")
 
     def find(self, queries: list[str]) -> None:
         for query in queries:
