@@ -107,10 +107,36 @@ impl Process {
 
     fn window_start(&self, now: Reading) -> Reading {
         let mut readings = self.readings.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.at - readings[1].at >= WINDOW {
-            *readings = [readings[1], now];
+        let [start, next] = &mut *readings;
+        if now.at - next.at >= WINDOW {
+            *start = std::mem::replace(next, now);
         }
-        readings[0]
+        *start
+    }
+
+    fn write_standard(
+        &self,
+        out: &mut String,
+        cluster: &str,
+        now: &Reading,
+        resident: f64,
+    ) -> fmt::Result {
+        for (name, help, value) in [
+            (
+                "process_cpu_seconds_total",
+                "CPU time of the process",
+                now.cpu_seconds,
+            ),
+            ("process_resident_memory_bytes", "Resident memory", resident),
+            (
+                "process_start_time_seconds",
+                "When the broker began to serve, since 1970",
+                self.started.as_secs_f64(),
+            ),
+        ] {
+            series(out, name, help, cluster, value)?;
+        }
+        Ok(())
     }
 
     pub(super) fn write(
@@ -126,21 +152,7 @@ impl Process {
         let resident = resident_bytes().unwrap_or(f64::NAN);
         let buffers: u64 = sample.memory.holders.iter().map(|(_, bytes)| bytes).sum();
         let cluster = with("", "cluster", &settings.cluster_name);
-        for (name, help, value) in [
-            (
-                "process_cpu_seconds_total",
-                "CPU time of the process",
-                now.cpu_seconds,
-            ),
-            ("process_resident_memory_bytes", "Resident memory", resident),
-            (
-                "process_start_time_seconds",
-                "When the broker began to serve, since 1970",
-                self.started.as_secs_f64(),
-            ),
-        ] {
-            series(out, name, help, &cluster, value)?;
-        }
+        self.write_standard(out, &cluster, &now, resident)?;
         let broker = with(
             &cluster,
             "broker",
