@@ -1,5 +1,6 @@
 //! What `vela-client` can be told, named as Pulsar's own `pulsar-client` names it.
 
+use super::{Credentials, Security};
 use crate::InitialPosition;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -30,9 +31,32 @@ pub struct Connection {
         default_value = "pulsar://127.0.0.1:6650"
     )]
     pub url: String,
-    /// TLS and credentials.
+    /// A token: the text, or token:TEXT, file:///PATH, env:NAME
+    #[arg(long, global = true, env = "PULSAR_TOKEN", hide_env_values = true)]
+    pub token: Option<String>,
+    /// Trust the certificates in this file instead of the public authorities
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_trust_cert_path: Option<PathBuf>,
+    /// The client's own certificate
+    #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]
+    pub tls_certificate_file: Option<PathBuf>,
+    /// The key of the client's certificate
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        requires = "tls_certificate_file"
+    )]
+    pub tls_key_file: Option<PathBuf>,
+    /// Take any certificate (tests only)
+    #[arg(long, global = true)]
+    pub tls_allow_insecure: bool,
+    /// Take a certificate for another host's name
+    #[arg(long, global = true)]
+    pub tls_no_hostname_verification: bool,
+    /// Other credentials.
     #[command(flatten)]
-    pub security: super::Security,
+    pub credentials: Credentials,
     /// Which of the broker's addresses to use
     #[arg(long, global = true)]
     pub listener_name: Option<String>,
@@ -61,6 +85,21 @@ pub enum Command {
     Read(Read),
     /// Copy topics with their schemas and subscriptions from the cluster at --url to the one at --to-url
     Copy(Box<super::copy::args::CopyTopics>),
+}
+
+impl Connection {
+    /// The flags for TLS and credentials. Programs name them as fields of the connection, so they are not flattened.
+    pub(super) fn security(&self) -> Security {
+        Security {
+            token: self.token.clone(),
+            credentials: self.credentials.clone(),
+            tls_trust_cert_path: self.tls_trust_cert_path.clone(),
+            tls_certificate_file: self.tls_certificate_file.clone(),
+            tls_key_file: self.tls_key_file.clone(),
+            tls_allow_insecure: self.tls_allow_insecure,
+            tls_no_hostname_verification: self.tls_no_hostname_verification,
+        }
+    }
 }
 
 /// `produce`.

@@ -14,7 +14,7 @@ mod security;
 mod value;
 
 pub use args::Arguments;
-pub use security::Security;
+pub use security::{Credentials, Security};
 
 use crate::{Client, Error, Result};
 use args::{Command, Connection};
@@ -109,13 +109,13 @@ async fn connect(connection: &Connection) -> Result<Client> {
     let mut builder = Client::builder(&connection.url)
         .memory_limit(connection.memory_limit)
         .operation_timeout(connection.operation_timeout);
-    if let Some(auth) = connection.security.auth()? {
+    if let Some(auth) = connection.security().auth()? {
         builder = builder.auth(auth);
     }
     if let Some(name) = &connection.listener_name {
         builder = builder.listener_name(name);
     }
-    builder.tls(connection.security.tls()).build().await
+    builder.tls(connection.security().tls()).build().await
 }
 
 /// Says when to end: at the first interrupt. At the second the program ends at once.

@@ -11,6 +11,34 @@ pub struct Security {
     /// A token: the text, or token:TEXT, file:///PATH, env:NAME
     #[arg(long, global = true, env = "PULSAR_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
+    /// Other credentials.
+    #[command(flatten)]
+    pub credentials: Credentials,
+    /// Trust the certificates in this file instead of the public authorities
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_trust_cert_path: Option<PathBuf>,
+    /// The client's own certificate; without other credentials it signs in by it
+    #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]
+    pub tls_certificate_file: Option<PathBuf>,
+    /// The key of the client's certificate
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        requires = "tls_certificate_file"
+    )]
+    pub tls_key_file: Option<PathBuf>,
+    /// Take any certificate (tests only)
+    #[arg(long, global = true)]
+    pub tls_allow_insecure: bool,
+    /// Take a certificate for another host's name
+    #[arg(long, global = true)]
+    pub tls_no_hostname_verification: bool,
+}
+
+/// The flags of basic authentication and OAuth 2.0.
+#[derive(Debug, Clone, Args)]
+pub struct Credentials {
     /// Sign in with a name and a password, instead of a token
     #[arg(
         long,
@@ -40,26 +68,6 @@ pub struct Security {
     /// For the issuer, trust the certificates in this file instead of the public authorities
     #[arg(long, global = true, value_name = "FILE", requires = "oauth2_key_file")]
     pub oauth2_trust_cert_path: Option<PathBuf>,
-    /// Trust the certificates in this file instead of the public authorities
-    #[arg(long, global = true, value_name = "FILE")]
-    pub tls_trust_cert_path: Option<PathBuf>,
-    /// The client's own certificate; without other credentials it signs in by it
-    #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]
-    pub tls_certificate_file: Option<PathBuf>,
-    /// The key of the client's certificate
-    #[arg(
-        long,
-        global = true,
-        value_name = "FILE",
-        requires = "tls_certificate_file"
-    )]
-    pub tls_key_file: Option<PathBuf>,
-    /// Take any certificate (tests only)
-    #[arg(long, global = true)]
-    pub tls_allow_insecure: bool,
-    /// Take a certificate for another host's name
-    #[arg(long, global = true)]
-    pub tls_no_hostname_verification: bool,
 }
 
 impl Security {
@@ -83,10 +91,11 @@ impl Security {
     /// # Errors
     /// [`Error::Authentication`] if the credentials are malformed.
     pub fn auth(&self) -> Result<Option<Box<dyn AuthProvider>>> {
-        Ok(if let Some(path) = &self.oauth2_key_file {
-            let oauth2 = OAuth2::from_key_file(path, self.oauth2_issuer_url.as_deref())?;
+        Ok(if let Some(path) = &self.credentials.oauth2_key_file {
+            let oauth2 =
+                OAuth2::from_key_file(path, self.credentials.oauth2_issuer_url.as_deref())?;
             Some(Box::new(self.configure(oauth2)))
-        } else if let Some(both) = &self.basic_auth {
+        } else if let Some(both) = &self.credentials.basic_auth {
             let malformed = || Error::Authentication("--basic-auth must be NAME:PASSWORD".into());
             let (name, password) = both.split_once(':').ok_or_else(malformed)?;
             Some(Box::new(Basic::new(name, password)))
@@ -100,13 +109,13 @@ impl Security {
     }
 
     fn configure(&self, mut oauth2: OAuth2) -> OAuth2 {
-        if let Some(audience) = &self.oauth2_audience {
+        if let Some(audience) = &self.credentials.oauth2_audience {
             oauth2 = oauth2.audience(audience);
         }
-        if let Some(scope) = &self.oauth2_scope {
+        if let Some(scope) = &self.credentials.oauth2_scope {
             oauth2 = oauth2.scope(scope);
         }
-        if let Some(path) = &self.oauth2_trust_cert_path {
+        if let Some(path) = &self.credentials.oauth2_trust_cert_path {
             oauth2 = oauth2.trust_certs_file(path);
         }
         oauth2

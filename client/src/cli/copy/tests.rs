@@ -120,18 +120,11 @@ fn each_side_has_its_own_flags() {
     };
     let (source, target) = (arguments.connection, copy.target.0);
     assert_eq!(
-        (
-            source.security.token.as_deref(),
-            source.security.tls_allow_insecure
-        ),
+        (source.token.as_deref(), source.tls_allow_insecure),
         (Some("secret"), false)
     );
     assert_eq!(
-        (
-            target.url.as_str(),
-            target.security.token,
-            target.security.tls_allow_insecure
-        ),
+        (target.url.as_str(), target.token, target.tls_allow_insecure),
         ("u", None, true)
     );
 }
