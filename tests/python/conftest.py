@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import threading
 import time
 import uuid
@@ -40,6 +41,28 @@ def pytest_collection_modifyitems(config, items):
     items.sort(key=lambda item: item.get_closest_marker("last") is not None)
 
 
+# The test that runs and the fixtures that are being set up; a new broker belongs to the last.
+owners = []
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(request):
+    return (yield from owned_by(request))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+    return (yield from owned_by(item))
+
+
+def owned_by(owner):
+    owners.append(owner)
+    try:
+        return (yield)
+    finally:
+        owners.pop()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
     report = yield
@@ -62,8 +85,14 @@ def vela_binary(pytestconfig):
 
 @pytest.fixture(scope="session")
 def make_broker(pytestconfig, tmp_path_factory, vela_binary):
-    """Makes broker processes of our own, not started yet; all are killed at the end."""
+    """Makes broker processes of our own, not started yet. Each ends with the test or fixture that made it, and its data
+    goes too: the segments of all would take more than 10 GiB."""
     processes = pytestconfig.broker_processes = []
+
+    def remove(process, directory):
+        process.kill()
+        processes.remove(process)
+        shutil.rmtree(directory / "data", ignore_errors=True)
 
     def make(**options):
         directory = tmp_path_factory.mktemp("broker")
@@ -73,11 +102,10 @@ def make_broker(pytestconfig, tmp_path_factory, vela_binary):
         options.setdefault("cores", pytestconfig.getoption("--cores"))
         process = BrokerProcess(vela_binary, directory / "data", directory / "broker.log", arguments=arguments, **options)
         processes.append(process)
+        owners[-1].addfinalizer(lambda: remove(process, directory))
         return process
 
-    yield make
-    for process in processes:
-        process.kill()
+    return make
 
 
 def load_namespace_bundles(running):
