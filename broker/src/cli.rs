@@ -71,7 +71,7 @@ fn setting_flags() -> Vec<Arg> {
 pub fn command() -> Command {
     let settings = setting_flags();
     Command::new("vela")
-        .version(env!("CARGO_PKG_VERSION"))
+        .version(env!("BUILD_OF_VELA"))
         .about("A message broker that speaks the Apache Pulsar binary protocol")
         .args(&settings)
         .subcommand(Command::new("broker").about("Run the broker (what plain `vela` does)"))

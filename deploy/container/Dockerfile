@@ -5,6 +5,8 @@
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
 WORKDIR /src
 COPY . .
+# For `vela --version`: --build-arg SOURCE_COMMIT=$(git rev-parse --short HEAD)
+ARG SOURCE_COMMIT
 RUN deploy/container/build /image
 
 FROM scratch
