@@ -180,6 +180,34 @@ def test_keys_that_only_the_compacted_view_has_are_copied(broker, target, make_b
     assert [reader.read_next(LIMIT_MS).data() for _ in range(3)] == [b"kept", b"new", b"newer"]
 
 
+def compact_and_trim(broker, topic):
+    call(broker, "PUT", f"{rest(topic)}/compaction")
+    eventually(lambda: get(broker, topic, "compaction")["status"] == "SUCCESS")
+    call(broker, "POST", f"{rest(topic)}/trim")
+
+
+@pytest.mark.parametrize("moment", ["before", "during"])
+def test_a_compacted_topic_that_is_acknowledged_loses_no_key(make_broker, make_client, topic, copy, moment):
+    arguments = [*SMALL, "--managed-ledger-max-entries-per-ledger", "3"]
+    source, to = (make_broker(arguments=arguments).start() for _ in range(2))
+    call(source, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
+    publish(make_client(source.url), topic, numbered(range(100)))
+    rate = "/admin/v2/brokers/configuration/dispatchThrottlingRatePerSubscriptionInMsg"
+    if moment == "during":
+        call(source, "POST", f"{rate}/1")
+        running = copy(topic, source=source, to=to)
+        eventually(lambda: get(source, topic, "stats")["msgOutCounter"] > 0)
+    compact_and_trim(source, topic)
+    call(source, "POST", f"{rest(topic)}/subscription/s/skip_all")
+    eventually(lambda: get(source, topic, "internalStats")["numberOfEntries"] == 1)
+    call(source, "DELETE", rate)
+    assert finish(running if moment == "during" else copy(topic, source=source, to=to))[0] == 100
+    compact_and_trim(to, topic)
+    assert get(to, topic, "internalStats")["compactedLedger"]["entries"] == 100
+    source.kill()
+    to.kill()
+
+
 @pytest.mark.parametrize("victim", ["copy", "target"])
 def test_a_kill_while_receipts_are_outstanding_loses_and_repeats_nothing(
     broker, make_broker, client, topic, copy, victim
@@ -209,6 +237,7 @@ def test_a_target_with_other_messages_is_refused_until_it_is_deleted(broker, tar
     assert (copied, "no such topic" in warnings, "retention" in warnings) == (1, True, True)
     assert "is not the next one" in finish(copy(topic, state="other"), code=1)[1]
     publish(make_client(target.url), topic, [b"foreign"])
+    assert "is not the next one" in finish(copy(topic), code=1)[1]
     publish(client, topic, [b"2"])
     assert "is not the next one" in finish(copy(topic), code=1)[1]
     call(target, "DELETE", f"{rest(topic)}?force=true")

@@ -69,6 +69,14 @@ pub(super) async fn create(
     Ok(subscriptions.into_keys().collect())
 }
 
+/// Without this the target would delete the last value of a key once the other subscriptions have passed it.
+pub(super) async fn keep_until_compacted(target: &Cluster, to: &TopicName) -> Result<()> {
+    let path = format!("{}/subscription/{COMPACTION}", to.rest_path());
+    target
+        .create(&path, &json!({ "ledgerId": -1, "entryId": -1 }))
+        .await
+}
+
 /// Acknowledges in the target what the cursor has acknowledged in the source, so the target's cursor never moves back.
 /// Returns a warning if not all of it could be done.
 pub(super) async fn acknowledge(

@@ -38,6 +38,14 @@ struct InternalStats {
     cursors: BTreeMap<String, Cursor>,
 }
 
+impl InternalStats {
+    /// Of a compacted topic, the start of its log. What is before that, only the compacted view has.
+    fn compacted_before(&self) -> Option<Position> {
+        let start = Position(self.ledgers.first()?.ledger_id, -1);
+        self.cursors.contains_key(COMPACTION).then_some(start)
+    }
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Ledger {
@@ -65,8 +73,12 @@ impl<'a> Transfer<'a> {
         } = found.ok_or_else(|| Fault::transient("source: the topic is gone"))?;
         // Subscriptions come first: without them the target may delete entries as they arrive.
         let names = subscriptions::create(subscriptions, target, to).await?;
+        let compacted = stats.compacted_before().is_some();
+        if compacted {
+            subscriptions::keep_until_compacted(target, to).await?;
+        }
         self.entries(&stats).await?;
-        if names.is_empty() && self.journal.positions.last_source().is_entry() {
+        if names.is_empty() && !compacted && self.journal.positions.last_source().is_entry() {
             self.job.warn(
                 from,
                 "has no subscription: the target keeps its messages only under a retention policy",
@@ -125,12 +137,7 @@ impl<'a> Transfer<'a> {
         let mut writer = EntryWriter::open(link, schemas.newest.clone()).await?;
         // Only now can nothing else arrive, not even from an earlier attempt.
         let before = self.journal.positions.last_source();
-        if let Some(foreign) = self.reconcile().await? {
-            return Err(Fault::permanent(format!(
-                "entry {foreign} of the target is not the next one of this copy. Use the --state-dir of the earlier \
-                 run, or delete {to} in the target to copy it anew"
-            )));
-        }
+        self.reconcile().await?;
         if self.journal.positions.last_source() != before {
             return Err(Fault::transient(
                 "target: the topic changed while it was opened",
@@ -139,6 +146,7 @@ impl<'a> Transfer<'a> {
         for mut reader in readers {
             while !reader.is_done() {
                 let window = read_window(&mut reader, &schemas).await?;
+                self.check_not_overtaken(stats, &window).await?;
                 let pending: Vec<_> = window
                     .iter()
                     .map(|entry| Pending(entry.position, crc32c(&entry.data)))
@@ -151,6 +159,30 @@ impl<'a> Transfer<'a> {
         writer.close().await
     }
 
+    /// A reader silently skips ledgers that are deleted in front of it. Their keys may live on in the compacted view,
+    /// where the next attempt finds them.
+    async fn check_not_overtaken(
+        &self,
+        opened: &InternalStats,
+        window: &[StoredEntry],
+    ) -> Result<()> {
+        let copied = self.journal.positions.last_source();
+        if window
+            .last()
+            .is_some_and(|last| last.position.0 == copied.0)
+        {
+            return Ok(());
+        }
+        let now = self.internal_stats().await?;
+        if now.and_then(|now| now.compacted_before()) > opened.compacted_before().max(Some(copied))
+        {
+            return Err(Fault::transient(
+                "source: the topic was compacted meanwhile",
+            ));
+        }
+        Ok(())
+    }
+
     /// Readers of what is not copied yet: of entries that only the compacted view still has, then of the log.
     async fn readers(&self, stats: &InternalStats) -> Result<Vec<EntryReader<'a>>> {
         let (source, from) = (&self.job.source, &self.pair.from);
@@ -161,11 +193,8 @@ impl<'a> Transfer<'a> {
                 "the source ends at {last}, but was copied up to {copied}: the --state-dir is of another cluster"
             )));
         }
-        let start = stats
-            .ledgers
-            .first()
-            .map(|ledger| Position(ledger.ledger_id, -1));
-        if !stats.cursors.contains_key(COMPACTION) || Some(copied) > start {
+        let start = stats.compacted_before();
+        if Some(copied) > start {
             return Ok(vec![log]);
         }
         let mut compacted = EntryReader::open(source, from, copied, true).await?;
@@ -173,8 +202,8 @@ impl<'a> Transfer<'a> {
         Ok(vec![compacted, log])
     }
 
-    /// Brings the journal up to date with the target. Returns the first entry there that the journal does not explain.
-    async fn reconcile(&mut self) -> Result<Option<Position>> {
+    /// Brings the journal up to date with the target. An entry there that the journal does not explain is an error.
+    async fn reconcile(&mut self) -> Result<()> {
         let known = self.journal.positions.last_target();
         let mut reader = EntryReader::open(&self.job.target, &self.pair.to, known, false).await?;
         match reader.last {
@@ -209,7 +238,13 @@ impl<'a> Transfer<'a> {
             }
         };
         self.journal.confirm(arrived)?;
-        Ok(foreign)
+        foreign.map_or(Ok(()), |foreign| {
+            Err(Fault::permanent(format!(
+                "entry {foreign} of the target is not the next one of this copy. Use the --state-dir of the earlier \
+                 run. If nobody needs the target's messages, delete {} there to copy it anew",
+                self.pair.to
+            )))
+        })
     }
 }
 
