@@ -22,6 +22,7 @@ tests:
   - name: everything that can be wrong with a broker is said
     interval: 30s
     input_series:
+      - {series: 'up{job="broker", instance="b"}', values: "0x60"}
       - {series: 'up{job="vela-broker", instance="a"}', values: "0x60"}
       - {series: 'vela_core_turns_total{job="vela", instance="a", core="0"}', values: "9 9 9 1 9 9 9 1 9 9 9 1 9x48"}
       - {series: 'vela_core_stalled{job="vela", instance="a", core="0"}', values: "1x60"}
@@ -36,7 +37,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{alertname="VelaDown"}', value: 1}
+          - {labels: '{alertname="VelaDown"}', value: 2}
           - {labels: '{alertname="VelaRestarts"}', value: 1}
           - {labels: '{alertname="VelaInvariantBroken"}', value: 1}
           - {labels: '{alertname="VelaCoreStalled"}', value: 1}

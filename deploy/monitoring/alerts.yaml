@@ -3,8 +3,8 @@ groups:
   - name: vela
     rules:
       - alert: VelaDown
-        # The chart's ServiceMonitor makes the job vela-broker.
-        expr: up{job=~".*vela.*"} == 0
+        # The chart's ServiceMonitor makes the job vela-broker; some of Pulsar's boards need it to be broker.
+        expr: up{job=~"broker|.*vela.*"} == 0
         for: 1m
         labels:
           severity: critical

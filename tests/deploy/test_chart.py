@@ -18,10 +18,12 @@ VERSIONS = ["1.25", "1.37"]
 FULL: dict[str, Any] = {
     "images": {"broker": {"repository": "registry.example/vela", "tag": "7"}, "imagePullSecrets": ["pull"]},
     "broker": {
+        "configData": {"brokerServicePortTls": 6651, "webServicePortTls": "8443"},
         "volumes": {"data": {"storageClassName": "fast"}},
         "service": {"type": "LoadBalancer", "annotations": {"a": "b"}},
         "serviceMonitor": {
             "enabled": True,
+            "jobLabel": "app.kubernetes.io/component",
             "labels": {"release": "prometheus"},
             "metricRelabelings": [{"action": "labeldrop", "regex": "core"}],
         },
@@ -68,6 +70,12 @@ class Chart(unittest.TestCase):
         self.assertLessEqual(monitor["selector"]["matchLabels"].items(), service["metadata"]["labels"].items())
         self.assertIn(monitor["endpoints"][0]["port"], [port["name"] for port in service["spec"]["ports"]])
         self.assertNotIn("ServiceMonitor", render({}))
+        self.assertEqual(service["metadata"]["labels"][monitor["jobLabel"]], "broker")
+        self.assertIs(monitor["endpoints"][0]["honorLabels"], True)
+
+    def test_the_service_has_the_ports_with_tls_that_are_set(self) -> None:
+        for values, ports in (({}, {6650, 8080}), (FULL, {6650, 8080, 6651, 8443})):
+            self.assertEqual({each["port"] for each in render(values)["Service"]["spec"]["ports"]}, ports)
 
     def test_the_service_finds_the_pod(self) -> None:
         manifests = render({})

@@ -20,6 +20,7 @@ broker:
     # authentication stays open until you add authenticationEnabled: true. With false there, a new one is open too.
     authenticationBootstrap: true
 
+  # The Service also has brokerServicePortTls and webServicePortTls, if configData sets them.
   ports:
     pulsar: 6650
     http: 8080
@@ -79,6 +80,8 @@ broker:
     enabled: false
     # For a Prometheus that selects monitors by label, such as release: prometheus.
     labels: {}
+    # With app.kubernetes.io/component the job is called broker, as some of Pulsar's boards expect. Empty: as the Service.
+    jobLabel: ""
     interval: 30s
     scrapeTimeout: 10s
     metricRelabelings: []

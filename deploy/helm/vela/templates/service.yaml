@@ -18,5 +18,12 @@ spec:
     - name: http
       port: {{ .Values.broker.ports.http }}
       targetPort: http
+    {{- range $name, $setting := dict "pulsarssl" "brokerServicePortTls" "https" "webServicePortTls" }}
+    {{- $port := get ($.Values.broker.configData | default dict) $setting | int }}
+    {{- if gt $port 0 }}
+    - name: {{ $name }}
+      port: {{ $port }}
+    {{- end }}
+    {{- end }}
   selector:
     {{- include "vela.selector" . | nindent 4 }}

@@ -11,12 +11,17 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
+  {{- with .jobLabel }}
+  jobLabel: {{ . }}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "vela.selector" $ | nindent 6 }}
   endpoints:
     - port: http
       path: /metrics
+      # Else the namespace of Kubernetes replaces that of each topic, by which boards select.
+      honorLabels: true
       interval: {{ .interval }}
       scrapeTimeout: {{ .scrapeTimeout }}
       {{- with .metricRelabelings }}
