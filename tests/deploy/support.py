@@ -20,10 +20,10 @@ LOOPBACK = ["--bind-address", "127.0.0.1", "--broker-service-port", "0", "--web-
 T = TypeVar("T")
 
 
-def run(*command: str | Path, cwd: Path | None = None, env: dict[str, str] | None = None) -> str:
+def run(*command: str | Path, cwd: Path | None = None, env: dict[str, str] | None = None, seconds: float = 100) -> str:
     """Runs a program to its end and gives what it wrote on both outputs; a failure shows all of it."""
     done = subprocess.run(
-        command, check=False, cwd=cwd, env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=100
+        command, check=False, cwd=cwd, env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=seconds
     )
     if done.returncode != 0:
         raise AssertionError(f"{' '.join(map(str, command))} ended with {done.returncode}:\n{done.stdout}")
