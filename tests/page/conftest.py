@@ -37,7 +37,8 @@ def arguments() -> list[str]:
 def broker(tmp_path: Path, arguments: list[str]) -> Iterator[BrokerProcess]:
     process = BrokerProcess(
         os.environ["VELA_BIN"], tmp_path / "data", tmp_path / "broker.log", cores=2, web_port=free_port(),
-        arguments=["--sync", "never", *arguments],
+        # On a loaded machine a test outlasts the minute after which unused topics go.
+        arguments=["--sync", "never", "--broker-delete-inactive-topics-enabled=false", *arguments],
     )
     yield process.start()
     process.kill()
