@@ -26,6 +26,7 @@ class Debian(unittest.TestCase):
                 self.assertTrue(list(place.glob(pattern)))
 
     def test_the_manual_and_the_completions_know_every_setting(self) -> None:
+        self.assertEqual(list(self.made.glob("*help*")), [])
         run("bash", "-n", self.made / "vela.bash")
         texts = [(self.made / name).read_text().replace("\\-", "-") for name in ("vela.1", "vela.bash", "_vela")]
         for setting in settings().values():

@@ -32,5 +32,6 @@ fn write(directory: &Path) -> std::io::Result<()> {
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
         clap_complete::generate_to(shell, &mut command, "vela", directory)?;
     }
-    clap_mangen::generate_to(command, directory)
+    // Completions have added the subcommands of `help` to theirs, and each would get an empty page.
+    clap_mangen::generate_to(vela_broker::cli::command(), directory)
 }
