@@ -96,7 +96,7 @@ def test_it_signs_in_by_token_password_and_certificate(why, make_broker, tmp_pat
     assert {
         ask("--token", f"file://{tmp_path}/token"),
         ask(PULSAR_TOKEN=key.token("admin")),
-        ask("--basic", "env:LOGIN", LOGIN="admin:sesame"),
+        ask("--basic-auth", "env:LOGIN", LOGIN="admin:sesame"),
         ask("--tls-certificate-file", pem, "--tls-key-file", own_key),
     } == {"No producer, consumer or subscription is waiting.\n"}
     for arguments in [(), ("--basic", "admin:wrong"), ("--token", key.token("app"))]:

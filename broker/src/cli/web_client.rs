@@ -28,7 +28,7 @@ pub(super) struct Connection {
     #[arg(long, env = "PULSAR_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// Name and password instead of a token: the text, or file:///PATH, env:NAME
-    #[arg(long, value_name = "NAME:PASSWORD")]
+    #[arg(long = "basic-auth", alias = "basic", value_name = "NAME:PASSWORD")]
     basic: Option<String>,
     /// Trust the certificates in this file instead of the public authorities
     #[arg(long, value_name = "FILE")]
@@ -83,7 +83,7 @@ impl Connection {
         match (response.status(), reason) {
             (StatusCode::OK, _) => Ok(answer),
             (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => Err(format!(
-                "{url} answers {status}: sign in as a super user with --token, --basic or --tls-certificate-file"
+                "{url} answers {status}: sign in as a super user with --token, --basic-auth or --tls-certificate-file"
             )),
             (_, Some(reason)) => Err(reason.to_owned()),
             (status, None) => Err(format!("{url} answers {status}")),
@@ -96,7 +96,7 @@ impl Connection {
                 let pair = Some(secret(basic)?).filter(|pair| pair.contains(':'));
                 format!(
                     "Basic {}",
-                    BASE64_STANDARD.encode(pair.ok_or("--basic takes NAME:PASSWORD")?)
+                    BASE64_STANDARD.encode(pair.ok_or("--basic-auth takes NAME:PASSWORD")?)
                 )
             }
             (None, Some(token)) if !token.is_empty() => {
