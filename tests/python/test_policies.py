@@ -4,6 +4,7 @@ Rates are only checked from above here, which a slow machine cannot fail. The si
 
 import time
 import uuid
+from datetime import timedelta
 
 import pulsar
 import pytest
@@ -65,6 +66,16 @@ def checked_until(admin, path, condition):
         stats = admin.get(path + "/stats")
         return condition(stats) and stats
     return eventually(check, lambda: admin.get(path + "/stats"))
+
+
+def refused(attempt, error):
+    """Tries to open something until it fails with this error: Apache Pulsar applies a policy after it has answered."""
+    def fails():
+        try:
+            attempt().close()
+        except error:
+            return True
+    eventually(fails, f"no {error.__name__}")
 
 
 def series(broker, name, *labels):
@@ -150,6 +161,44 @@ class TestRates:
         admin.does("DELETE", path + "/s/dispatchRate")
         assert len(drain(limited, 15, quiet_ms=10)) == 15
 
+    @pytest.mark.vela_only
+    def test_relative_ones_come_on_top_of_what_is_published(self, admin, client, topic, path):
+        admin.does("POST", path + "/dispatchRate", rate(5, period=3600) | {"relativeToPublishRate": True})
+        publish(client, topic, 20)
+        consumer = client.subscribe(topic, "s")
+        assert len(drain(consumer, 20, quiet_ms=10)) == 20
+        consumer.redeliver_unacknowledged_messages()
+        assert len(drain(consumer, 5, quiet_ms=200)) == 5
+
+    def test_of_the_broker_are_shared_by_topics(self, admin, client, topic, path):
+        topics = [topic, topic + "2"]
+        admin.does("PUT", path + "2/subscription/s")
+        for each in topics:
+            publish(client, each, 30)
+        setting = "/admin/v2/brokers/configuration/dispatchThrottlingRateInMsg"
+        admin.does("POST", setting + "/30", status=200)
+        try:
+            runtime = "/admin/v2/brokers/configuration/runtime"
+            eventually(lambda: admin.get(runtime)["dispatchThrottlingRateInMsg"] == "30")
+            began = time.monotonic()
+            for each in topics:
+                drain(client.subscribe(each, "s"), 30, quiet_ms=10)
+            assert time.monotonic() - began > 0.8
+        finally:
+            admin.call("DELETE", setting)
+
+    @pytest.mark.vela_only
+    def test_of_a_resource_group_pace_its_namespaces(self, admin, client, namespace, topic):
+        group = uuid.uuid4().hex
+        admin.does("PUT", f"/admin/v2/resourcegroups/{group}", {"dispatchRateInMsgs": 20})
+        admin.does("POST", f"{namespace}/resourcegroup/{group}")
+        publish(client, topic, 42)
+        began = time.monotonic()
+        drain(client.subscribe(topic, "s"), 42, quiet_ms=10)
+        assert time.monotonic() - began > 0.9
+        admin.does("DELETE", namespace + "/resourcegroup")
+        admin.does("DELETE", f"/admin/v2/resourcegroups/{group}")
+
     def test_name_their_subscription_encoded_once(self, admin, path):
         admin.does("POST", path + "/a+b/dispatchRate", rate(1))
         assert [admin.get(f"{path}/{name}/dispatchRate") for name in ("a%20b", "a%2Bb")] == [rate(1), None]
@@ -172,6 +221,126 @@ def test_unacknowledged_messages_stop_deliveries(admin, client, namespace, topic
     publish(client, topic, 20)
     consumer = client.subscribe(topic, "s", SHARED, receiver_queue_size=1)
     assert len(drain(consumer, 5, quiet_ms=200)) == 5
+
+
+class TestOfNamespaceAndTopic:
+    @pytest.fixture(params=["namespace", "topic"])
+    def policy(self, request, admin, namespace, path):
+        """Sets a policy. `of_topic` is its name below a topic, where that is another."""
+        def set_one(name, value, of_topic=None, method="POST"):
+            where = f"{namespace}/{name}" if request.param == "namespace" else f"{path}/{of_topic or name}"
+            assert admin.call(method, where, value)[0] in (200, 204)
+        return set_one
+
+    def test_producers(self, policy, client, topic):
+        policy("maxProducersPerTopic", 1, "maxProducers")
+        producer = client.create_producer(topic)
+        refused(lambda: client.create_producer(topic), pulsar.ProducerBusy)
+        producer.close()
+
+    @pytest.mark.parametrize("name, of_topic, second", [
+        ("maxConsumersPerTopic", "maxConsumers", "other"), ("maxConsumersPerSubscription", None, "s"),
+    ])
+    def test_consumers(self, policy, client, topic, name, of_topic, second):
+        policy(name, 1, of_topic)
+        consumer = client.subscribe(topic, "s", SHARED)
+        refused(lambda: client.subscribe(topic, second, SHARED), pulsar.ConsumerBusy)
+        consumer.close()
+
+    @pytest.mark.parametrize("name, value", [
+        ("maxSubscriptionsPerTopic", 1), ("subscriptionTypesEnabled", ["Exclusive"]),
+    ])
+    def test_subscriptions(self, policy, client, topic, name, value):
+        policy(name, value)
+        refused(lambda: client.subscribe(topic, uuid.uuid4().hex, SHARED), pulsar.NotAllowedError)
+        client.subscribe(topic, "s")
+
+    def test_subscriptions_on_first_use(self, policy, admin, make_client, topic, path):
+        policy("autoSubscriptionCreation", {"allowAutoSubscriptionCreation": False})
+        make_client().subscribe(topic, "s")
+        # This client takes SubscriptionNotFound for a reason to try again.
+        with pytest.raises(pulsar.Timeout):
+            make_client(operation_timeout_seconds=1).subscribe(topic, "new")
+        assert admin.get(path + "/subscriptions") == ["s"]
+
+    def test_deduplication(self, policy, admin, client, topic, path):
+        policy("deduplication", True, "deduplicationEnabled")
+        eventually(lambda: admin.get(path + "/stats")["deduplicationStatus"] == "Enabled")
+        producer = client.create_producer(topic)
+        for number in (1, 1, 2):
+            producer.send(b"%d" % number, sequence_id=number)
+        assert drain(client.subscribe(topic, "s"), 2, quiet_ms=10) == [b"1", b"2"]
+
+    def test_delayed_delivery(self, policy, client, topic):
+        policy("delayedDelivery", {"active": False, "tickTime": 1000})
+        client.create_producer(topic).send(b"at once", deliver_after=timedelta(hours=1))
+        assert client.subscribe(topic, "s", SHARED).receive(LIMIT_MS).data() == b"at once"
+
+    def test_schemas(self, policy, client, topic):
+        client.create_producer(topic, schema=record("a"))
+        policy("schemaValidationEnforced", True)
+        refused(lambda: client.create_producer(topic), pulsar.IncompatibleSchema)
+        client.create_producer(topic, schema=record("b"))
+        policy("schemaCompatibilityStrategy", "ALWAYS_INCOMPATIBLE", method="PUT")
+        refused(lambda: client.create_producer(topic, schema=record(f"f{uuid.uuid4().hex}")), pulsar.IncompatibleSchema)
+
+    def test_publish_rate(self, policy, client, topic):
+        policy("publishRate", {"publishThrottlingRateInMsg": 10, "publishThrottlingRateInByte": -1})
+        producer, began = client.create_producer(topic), time.monotonic()
+        for _ in range(20):
+            producer.send(b"m")
+        assert time.monotonic() - began > 0.5
+
+
+def record(field):
+    """A schema with one optional field, so that any two are compatible."""
+    return pulsar.schema.JsonSchema(type("R", (pulsar.schema.Record,), {
+        field: pulsar.schema.String(required_default=True),
+    }))
+
+
+@pytest.mark.parametrize("method, name, value", [
+    ("POST", "isAllowAutoUpdateSchema", False), ("PUT", "schemaAutoUpdateCompatibilityStrategy", "AutoUpdateDisabled"),
+])
+def test_a_namespace_keeps_clients_from_changing_schemas(admin, client, namespace, topic, method, name, value):
+    client.create_producer(topic, schema=record("a"))
+    admin.does(method, f"{namespace}/{name}", value)
+    refused(lambda: client.create_producer(topic, schema=record(f"f{uuid.uuid4().hex}")), pulsar.IncompatibleSchema)
+
+
+def test_a_namespace_limits_its_topics(admin, client, namespace, topic):
+    admin.does("POST", namespace + "/maxTopicsPerNamespace", 1)
+    refused(lambda: client.create_producer(topic + uuid.uuid4().hex), pulsar.NotAllowedError)
+    client.create_producer(topic)
+
+
+def test_a_namespace_requires_encryption(admin, make_client, namespace, topic):
+    admin.does("POST", namespace + "/encryptionRequired", True)
+    client = make_client(operation_timeout_seconds=1)
+    # This client takes MetadataError for a reason to try again.
+    refused(lambda: client.create_producer(topic), pulsar.Timeout)
+    admin.does("POST", namespace + "/encryptionRequired", False)
+    make_client().create_producer(topic)
+
+
+@pytest.mark.restart
+def test_an_unused_topic_goes_unless_its_own_policy_keeps_it(make_broker, make_client):
+    broker = make_broker(arguments=[
+        "--broker-delete-inactive-topics-enabled", "false", "--broker-delete-inactive-topics-frequency-seconds", "1",
+    ]).start()
+    admin, client, topics = Admin(broker), make_client(broker.url), "/admin/v2/persistent/public/default"
+    for name in ("kept", "unused"):
+        client.create_producer(name).close()
+    client.close()
+    admin.does("POST", topics + "/kept/inactiveTopicPolicies", {"deleteWhileInactive": False})
+    admin.does("POST", "/admin/v2/namespaces/public/default/inactiveTopicPolicies", {"deleteWhileInactive": True})
+    eventually(lambda: admin.get(topics) == ["persistent://public/default/kept"])
+
+
+def test_the_applied_strategy_is_the_one_that_acts(admin, namespace, path):
+    admin.does("PUT", namespace + "/schemaAutoUpdateCompatibilityStrategy", "Forward")
+    admin.does("PUT", path + "/schemaCompatibilityStrategy", "UNDEFINED")
+    assert admin.get(path + "/schemaCompatibilityStrategy?applied=true") == "FORWARD"
 
 
 def test_the_namespace_says_what_a_first_use_creates(admin, client, namespace, topic):
@@ -223,6 +392,9 @@ def test_policies_without_a_meaning_are_kept_and_the_log_says_so(admin, broker, 
     admin.does("POST", path + "/offloadPolicies", {"s3ManagedLedgerOffloadCredentialSecret": "secret"})
     assert admin.get(path + "/offloadPolicies") == {}
     admin.does("POST", path + "/entryFilters", {"entryFilterNames": "jms"}, 400)
+    admin.does("PUT", namespace + "-whole", {"entryFilters": {"entryFilterNames": "jms"}, "offload_threshold": -1})
+    told = [line for line in broker.log().splitlines() if "-whole" in line and "has no effect" in line]
+    assert len(told) == 1 and "entryFilters" in told[0]
 
 
 @pytest.mark.restart
@@ -232,6 +404,10 @@ def test_the_broker_has_defaults_for_schemas(make_broker, make_client):
     client.create_producer("typed", schema=pulsar.schema.StringSchema())
     with pytest.raises(pulsar.IncompatibleSchema):
         client.create_producer("typed")
+    for owner in ("namespaces/public/default", "persistent/public/default/typed"):
+        admin, policy = Admin(broker), f"/admin/v2/{owner}/schemaValidationEnforced"
+        admin.does("POST", policy, False)
+        assert (admin.get(policy), admin.get(policy + "?applied=true")) == (False, True)
     broker.http("/admin/v2/brokers/configuration/isAllowAutoUpdateSchemaEnabled/false", "POST")
     with pytest.raises(pulsar.IncompatibleSchema):
         client.create_producer("new", schema=pulsar.schema.StringSchema())

@@ -333,13 +333,14 @@ async fn create(
 async fn store_new(shared: &Shared, name: &str, mut stored: Policies) -> Answer {
     let of_topics = super::permissions::take_of_topics(name, &mut stored);
     let key = format!("{NAMESPACE}{name}");
-    let text = Value::Object(stored).to_string();
+    let text = json!(stored).to_string();
     if !shared.put(key, text, Some(0)).await? {
         return Ok(answer::reason(
             StatusCode::CONFLICT,
             "Namespace already exists",
         ));
     }
+    super::policies::warn_of_document(name, &stored);
     for (topic, given) in of_topics {
         shared
             .change_topic_permissions(&topic, |by_role| *by_role = given)

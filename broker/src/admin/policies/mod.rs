@@ -12,11 +12,13 @@ mod topic_table;
 use self::checks::*;
 use self::clusters::*;
 use self::inert::warn_if_inert;
+pub(super) use self::inert::warn_of_document;
 use self::named::*;
 use self::quotas::*;
 
 use crate::admin::answer::{self, Refusal};
 use crate::admin::namespaces::Policies;
+use crate::admin::params::Params;
 use crate::admin::routes::{Methods, Operation, Routes, delete, get, post, put};
 use crate::admin::{Answer, Shared};
 use crate::engine::metadata::grace;
@@ -305,8 +307,11 @@ pub(super) fn routes() -> Routes {
 }
 
 fn methods(policy: &'static Policy) -> Methods {
-    let show = move |State(shared): State<Shared>, Path((tenant, name)): Name| async move {
+    let show = move |State(shared): State<Shared>, Path((tenant, name)): Name, params: Params| async move {
         let stored = shared.policies(&tenant, &name).await?;
+        if let Some(forced) = policy.forced(&shared).filter(|_| params.flag("applied")) {
+            return Ok(answer::value(&forced));
+        }
         let broker = (policy.path == "isAllowAutoUpdateSchema")
             .then(|| shared.settings().is_allow_auto_update_schema_enabled.into());
         Ok::<_, Refusal>(policy.show(policy.stored(&stored, &shared.cluster).or(broker.as_ref())))
@@ -375,6 +380,13 @@ impl Policy {
             Value::Null => Ok(None),
             body => Ok(Some((self.check)(self, body)?).filter(|value| !value.is_null())),
         }
+    }
+
+    /// Its value if the broker's setting wins over namespaces and topics.
+    fn forced(&self, shared: &Shared) -> Option<Value> {
+        let forced = self.path == "schemaValidationEnforced"
+            && shared.settings().is_schema_validation_enforced;
+        forced.then_some(Value::Bool(true))
     }
 
     /// Its value in a namespace's document.

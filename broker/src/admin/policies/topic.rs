@@ -18,6 +18,7 @@ use crate::admin::{Answer, Shared};
 use crate::engine::admin::{Answer as Reply, Ask};
 use crate::engine::authorization::permissions::DESTINATION_AUTH;
 use crate::engine::metadata::topic_policies_key;
+use crate::engine::schema::SchemaRules;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -147,11 +148,16 @@ impl Own {
         shared: &Shared,
         target: &Target,
     ) -> Result<Option<Value>, Refusal> {
-        if let Some(own) = shared
+        let own = shared
             .own_policies(target)
             .await?
             .0
-            .remove(self.policy.field)
+            .remove(self.policy.field);
+        if let Some(own) = self
+            .policy
+            .forced(shared)
+            .or(own)
+            .filter(|own| own != "UNDEFINED")
         {
             return Ok(Some(own));
         }
@@ -159,6 +165,12 @@ impl Own {
             .namespace(target.name.namespace())
             .await?
             .unwrap_or_default();
+        if self.policy.path == "schemaCompatibilityStrategy" {
+            // A namespace has two policies for it.
+            let inherited = SchemaRules::read(&namespace.into()).strategy;
+            let inherited = inherited.map(|strategy| Value::from(strategy.name()));
+            return Ok(inherited.or_else(|| Some((self.broker)(&shared.settings()))));
+        }
         let same = super::POLICIES
             .iter()
             .find(|policy| policy.field == self.namespace);
@@ -166,8 +178,9 @@ impl Own {
             Some(policy) => policy.stored(&namespace, &shared.cluster),
             None => namespace.get(self.namespace),
         };
-        let inherited = inherited.filter(|value| *value != "UNDEFINED").cloned();
-        let value = inherited.unwrap_or_else(|| (self.broker)(&shared.settings()));
+        let value = inherited
+            .cloned()
+            .unwrap_or_else(|| (self.broker)(&shared.settings()));
         Ok(Some(value).filter(|value| !value.is_null()))
     }
 
