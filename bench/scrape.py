@@ -1,0 +1,169 @@
+#!/usr/bin/env python3
+"""Measures what a scrape of many topics costs a real broker, and those who publish to it.
+
+    bench/scrape.py          100,000 topics, each with a subscription and a backlog
+    bench/scrape.py --bare   the same without subscriptions and messages
+
+Phases of steady load alternate: without scrapes, and with one scrape after the other. The broker has one core, which
+shares its CPU with HTTP, as where every CPU has a core. Load and scraper have the other CPUs.
+
+Ends with 1 if the median scrape takes 2 s or more, or if scrapes raise publish p99 by more than a tenth.
+Build `vela` and `vela-bench` with --release first.
+"""
+
+import argparse
+import os
+import re
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.parse import urlparse
+
+from retention import MIB, ROOT, call, publish_p99
+
+sys.path.insert(0, str(ROOT / "tests" / "python"))
+
+from broker_process import BrokerProcess  # noqa: E402
+from rawpulsar.connection import RawConnection  # noqa: E402
+from rawpulsar.frames import command_frame, entry_bytes, send_frame  # noqa: E402
+
+# Topics are made as partitions, so many at a time.
+PARTITIONS = 1000
+
+
+def start_load(args: argparse.Namespace, broker: BrokerProcess, prefix: str, **flags: float) -> subprocess.Popen[bytes]:
+    """Publishes to the topics `prefix`-0, `prefix`-1 and so on."""
+    command = [args.build / "vela-bench", "run", "iot", "--json", f"--url={broker.url}", "--patience=60",
+               f"--topic-prefix=persistent://public/default/{prefix}"]
+    return subprocess.Popen([*command, *(f"--{key}={value}" for key, value in flags.items())], stdout=subprocess.PIPE)
+
+
+def publish_once(broker: BrokerProcess, topics: list[str]) -> None:
+    """A message to each. The load generator opens its producers one after the other, which would take minutes."""
+    entry = entry_bytes(b"x", producer_name="p", sequence_id=0, publish_time=int(time.time() * 1000))
+    opens = [command_frame("PRODUCER", topic=topic, producer_id=at, request_id=at) for at, topic in enumerate(topics)]
+    sends = [send_frame(entry, producer_id=at, sequence_id=0) for at in range(len(topics))]
+    with RawConnection(broker.host, broker.port) as connection:
+        connection.connect()
+        for frames, answer in ((opens, "PRODUCER_SUCCESS"), (sends, "SEND_RECEIPT")):
+            connection.write(b"".join(frames))
+            for _ in frames:
+                connection.expect(answer)
+
+
+def populate(args: argparse.Namespace, broker: BrokerProcess) -> None:
+    """Makes the topics."""
+    for number, first in enumerate(range(0, args.topics, PARTITIONS)):
+        count, path = min(PARTITIONS, args.topics - first), f"persistent/public/default/t{number}"
+        call(broker, "PUT", f"{path}/partitions", count)
+        if not args.bare:
+            call(broker, "PUT", f"{path}/subscription/unread")
+            publish_once(broker, [f"persistent://public/default/t{number}-partition-{each}" for each in range(count)])
+
+
+def scrape(broker: BrokerProcess) -> tuple[float, int, str]:
+    """Seconds, bytes, and the beginning of the text. The kernel drops the rest, as if it went to another machine."""
+    began, buffer = time.monotonic(), bytearray(MIB)
+    with socket.create_connection((broker.host, urlparse(broker.admin).port), timeout=60) as stream:
+        stream.sendall(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        head = b""
+        while len(head) < 1 << 16 and (more := stream.recv(1 << 16)):
+            head += more
+        size = len(head)
+        while count := stream.recv_into(buffer, 0, socket.MSG_TRUNC):
+            size += count
+    if b"\nvela_metrics_missing_cores 0\n" not in head:
+        sys.exit(f"a scrape came without the topics: {head[:40]!r}")
+    return time.monotonic() - began, size, head.decode()
+
+
+def cpu_seconds(process: Path) -> dict[str, float]:
+    """Of the core and of HTTP."""
+    threads = [((task / "comm").read_text(), task / "schedstat") for task in (process / "task").iterdir()]
+    return {kind: sum(int(file.read_text().split()[0]) for name, file in threads if kind in name) / 1e9
+            for kind in ("core", "http")}
+
+
+def memory_mib(process: Path, field: str) -> float:
+    """A field of the process's status."""
+    return int((process / "status").read_text().split(f"{field}:")[1].split()[0]) / 1024
+
+
+def turns(head: str) -> Counter[float]:
+    """How many turns took up to so many seconds."""
+    found = re.findall(r'vela_core_turn_duration_seconds_bucket\{.*le="(.*)"\} (\d+)', head)
+    return Counter({float(bound): int(count) for bound, count in found})
+
+
+def at_rest(args: argparse.Namespace, broker: BrokerProcess) -> None:
+    """Prints what a scrape costs while nothing else happens."""
+    process = Path(f"/proc/{broker.process.pid}")
+    # The peak counts from here on.
+    (process / "clear_refs").write_text("5")
+    resident = memory_mib(process, "VmRSS")
+    print(f"first scrape: {scrape(broker)[0]:.2f} s")
+    before = cpu_seconds(process)
+    times, sizes, heads = zip(*(scrape(broker) for _ in range(args.rounds + 1)), strict=True)
+    cpu = ", ".join(f"{kind} {(now - before[kind]) / len(times):.3f} s" for kind, now in cpu_seconds(process).items())
+    print(f"at rest: {statistics.median(times):.2f} s, {sizes[-1] / MIB:.0f} MiB of text; CPU of {cpu}")
+    print(f"memory: {resident:.0f} MiB before, {memory_mib(process, 'VmHWM') - resident:.0f} MiB more at the peak")
+    made = turns(heads[-1]) - turns(heads[0])
+    total = made[float("inf")]
+    over = ", ".join(f"{total - made[micros / 1e6]} over {micros} us" for micros in (128, 256, 512, 1024))
+    print(f"turns: {total}, {over}", flush=True)
+
+
+def under_load(args: argparse.Namespace, broker: BrokerProcess) -> bool:
+    """Whether scrapes are quick enough, and leave p99 within a tenth of what it is without them."""
+    p99: dict[bool, list[float]] = {False: [], True: []}
+    times = []
+    # The scraper must not keep the load generator waiting, which would count that as the broker's latency.
+    idle = (0, os.SCHED_IDLE, os.sched_param(0))
+    with ThreadPoolExecutor(1, initializer=os.sched_setscheduler, initargs=idle) as scraper:
+        for number, scraping in enumerate([False, True] * args.rounds):
+            load = start_load(args, broker, f"load{number}", rate=args.rate, warmup=1, duration=args.seconds)
+            until = time.monotonic() + 1 + args.seconds
+            while scraping and time.monotonic() < until:
+                times.append(scraper.submit(scrape, broker).result()[0])
+                time.sleep(args.pause)
+            p99[scraping].append(publish_p99(load))
+            print(f"{'with' if scraping else 'without'}: p99 {p99[scraping][-1]:.0f} us", flush=True)
+    seconds, ratio = statistics.median(times), statistics.median(p99[True]) / statistics.median(p99[False])
+    print(f"under load: {len(times)} scrapes, median {seconds:.2f} s, longest {max(times):.2f} s")
+    print(f"p99 with / without: {ratio:.2f}")
+    return seconds < 2 and ratio <= 1.1
+
+
+def main() -> int:
+    """Measures on a broker of its own."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--build", type=Path, default=ROOT / "target/x86_64-unknown-linux-gnu/release")
+    parser.add_argument("--topics", type=int, default=100_000)
+    parser.add_argument("--bare", action="store_true", help="topics without subscriptions and messages")
+    parser.add_argument("--rate", type=int, default=20_000, help="messages per second; 0: as many as it takes")
+    parser.add_argument("--seconds", type=int, default=4, help="of a phase")
+    parser.add_argument("--pause", type=float, default=0, help="seconds between two scrapes under load")
+    parser.add_argument("--rounds", type=int, default=5)
+    args = parser.parse_args()
+    settings = ["--broker-delete-inactive-topics-enabled=false", "--metrics-servlet-timeout-ms=0"]
+    first, *others = sorted(os.sched_getaffinity(0))
+    with tempfile.TemporaryDirectory() as folder:
+        os.sched_setaffinity(0, [first])
+        broker = BrokerProcess(args.build / "vela", Path(folder, "data"), Path(folder, "log"), arguments=settings).start()
+        try:
+            os.sched_setaffinity(0, others or [first])
+            populate(args, broker)
+            at_rest(args, broker)
+            return 0 if under_load(args, broker) else 1
+        finally:
+            broker.kill()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
