@@ -15,8 +15,8 @@ MONITORING = DEPLOY / "monitoring"
 CLIENT = VELA.with_name("vela-client")
 # Rates are those of the last whole minute: VELA_LOAD_SECONDS=65 checks them too.
 SECONDS = int(os.environ.get("VELA_LOAD_SECONDS", "2"))
-# What Pulsar fills and Vela does not: the caches of a JVM, and what it does not count.
-ABSENT = re.compile("caffeine_cache_|pulsar_storage_read_rate")
+# What Pulsar fills and Vela does not: the caches of a JVM.
+ABSENT = re.compile("caffeine_cache_")
 
 
 def board_queries() -> list[str]:
@@ -83,7 +83,7 @@ class UnderLoad(unittest.TestCase):
     @unittest.skipIf(SECONDS < 65, "needs a whole minute of load")
     def test_rates_are_the_load_generators(self) -> None:
         rate = self.report["work"]["messages_per_second"]
-        for name in ("rate_in", "rate_out", "subscription_msg_rate_out", "storage_write_rate"):
+        for name in ("rate_in", "rate_out", "subscription_msg_rate_out", "storage_write_rate", "storage_read_rate"):
             self.near(f"max_over_time(pulsar_{name}[1m])", rate)
         for name in ("throughput_in", "throughput_out", "subscription_msg_throughput_out"):
             self.near(f"max_over_time(pulsar_{name}[1m])", rate * SIZE)

@@ -18,7 +18,7 @@ pulsar_topics_count pulsar_subscriptions_count pulsar_producers_count pulsar_con
 pulsar_rate_in pulsar_rate_out pulsar_throughput_in pulsar_throughput_out
 pulsar_msg_backlog pulsar_storage_size
 pulsar_subscription_back_log pulsar_subscription_msg_rate_out pulsar_subscription_msg_throughput_out
-pulsar_storage_write_rate pulsar_storage_write_latency_count
+pulsar_storage_read_rate pulsar_storage_write_rate pulsar_storage_write_latency_count
 pulsar_storage_write_latency_le_0_5 pulsar_storage_write_latency_le_1 pulsar_storage_write_latency_le_5
 pulsar_storage_write_latency_le_10 pulsar_storage_write_latency_le_20 pulsar_storage_write_latency_le_50
 pulsar_storage_write_latency_le_100 pulsar_storage_write_latency_le_200 pulsar_storage_write_latency_le_1000
@@ -54,7 +54,6 @@ MISSING = {
     "Pulsar itself has no such metric any more": """
         pulsar_instance_publish_latency pulsar_entry_size_overflow pulsar_storage_read_latency_count pulsar_txn_created_count
         pulsar_txn_committed_count pulsar_txn_aborted_count pulsar_txn_timeout_count pulsar_txn_append_log_count""",
-    "not measured": "pulsar_storage_read_rate",
 }
 
 

@@ -113,6 +113,51 @@ impl Meter {
     }
 }
 
+/// Counts bytes, and the entries that they come in.
+#[derive(Default, Debug, Clone)]
+pub(crate) struct EntryMeter {
+    window: Window,
+    /// Bytes and entries of this window, and per second in the last whole one.
+    counts: [u64; 2],
+    rates: [f64; 2],
+    /// Bytes of earlier windows.
+    before: u64,
+}
+
+impl EntryMeter {
+    /// One entry.
+    pub(crate) fn add(&mut self, bytes: u64, now_ms: u64) {
+        self.turn(now_ms);
+        self.counts[0] += bytes;
+        self.counts[1] += 1;
+    }
+
+    /// Bytes since the beginning.
+    pub(crate) fn total(&self) -> u64 {
+        self.before + self.counts[0]
+    }
+
+    /// Bytes per second in the last whole window; 0 before there was one.
+    pub(crate) fn rate(&mut self, now_ms: u64) -> f64 {
+        self.turn(now_ms);
+        self.rates[0]
+    }
+
+    /// The same of entries.
+    pub(crate) fn entry_rate(&mut self, now_ms: u64) -> f64 {
+        self.turn(now_ms);
+        self.rates[1]
+    }
+
+    fn turn(&mut self, now_ms: u64) {
+        if let Some(elapsed) = self.window.turn(now_ms) {
+            self.before = self.total();
+            let counts = std::mem::take(&mut self.counts);
+            self.rates = counts.map(|count| count as f64 * 1000.0 / elapsed as f64);
+        }
+    }
+}
+
 /// Largest entries of each size that is counted apart, bytes. What is larger is counted last. These are Apache Pulsar's, as are the times.
 const SIZES: [u32; 8] = [
     128,

@@ -5,10 +5,11 @@ use vela_broker::engine::admin::{Answer, Ask, Page, Request};
 use crate::harness::client::Client;
 use crate::harness::{World, WorldConfig};
 
-fn page(world: &mut World, core: u16) -> Page {
+pub(crate) fn page(world: &mut World, core: u16) -> Page {
     let request = Request::Figures {
         from: None,
         clients: true,
+        things: usize::MAX,
     };
     let answer = world.request(core, request);
     world.run_until_idle();
@@ -61,6 +62,7 @@ fn figures_are_those_of_the_statistics() {
     for sub in &found.subscriptions {
         let (figures, stats) = (&sub.figures, &stats.subscriptions[&sub.name]);
         assert_eq!(figures.backlog, 30);
+        assert_eq!(figures.read_rate, stats.rate_out);
         assert_eq!(
             (
                 figures.rate_out,
@@ -77,5 +79,32 @@ fn figures_are_those_of_the_statistics() {
         assert_eq!(figures.last_flow_ms, stats.last_flow_ms);
         assert_eq!(sub.consumers.len(), 1);
         assert_eq!(sub.consumers[0].figures.unacked, stats.unacked);
+    }
+}
+
+#[test]
+fn ages_of_backlogs_become_known_while_the_cache_keeps_nothing() {
+    let mut config = WorldConfig::default();
+    config.shard.cache_bytes = 8192;
+    let mut world = World::new(config);
+    let mut client = Client::connect(&mut world, 0);
+    let topics = ["a", "b", "c"].map(|name| world.topic_on(0, name));
+    for (id, topic) in (0..).zip(&topics) {
+        client.producer(&mut world, topic, id);
+        client.subscribe(&mut world, topic, "s", true, id);
+    }
+    let (home, _) = world.home(&topics[0]);
+    for (numbers, known) in [(0..10, false), (10..20, true)] {
+        for number in numbers {
+            for id in 0..3 {
+                client.send(&mut world, id, number, &"x".repeat(4000));
+                world.run_until_idle();
+            }
+        }
+        let found = page(&mut world, home).topics;
+        let ages = found
+            .iter()
+            .map(|topic| topic.subscriptions[0].figures.oldest_ms > 0);
+        assert_eq!(ages.collect::<Vec<_>>(), [known; 3]);
     }
 }

@@ -203,7 +203,14 @@ impl Shared {
             while let Some(from) = next {
                 let clients = false;
                 let page = match self
-                    .ask_core(core, Request::Figures { from, clients })
+                    .ask_core(
+                        core,
+                        Request::Figures {
+                            from,
+                            clients,
+                            things: usize::MAX,
+                        },
+                    )
                     .await?
                 {
                     Reply::Figures(page) => page,

@@ -122,6 +122,8 @@ families! {
     "broker_storage_size" BROKER, "Bytes that the topics of the broker store", count |of| of.storage_size;
     "broker_storage_logical_size" BROKER, "Bytes that the topics of the broker store; there are no replicas", count |of| of.storage_size;
     "broker_storage_write_rate" BROKER, "Entries stored per second, over the last whole minute", writes |of| Number::Rate(of.rate);
+    "broker_storage_read_rate" BROKER, "Stored entries delivered per second, over the last whole minute",
+        rate |of| of.read_rate;
     "broker_msg_backlog" BROKER, "Entries that subscriptions of the broker have not acknowledged", count |of| of.backlog;
     "broker_in_bytes_total" &[(Level::Broker, ",system_topic=\"false\"")], "Bytes published to the topics that there are, since each was loaded", count |of| of.bytes_in;
     "broker_out_bytes_total" &[(Level::Broker, ",system_subscription=\"false\"")], "Bytes delivered to the subscriptions that there are, since their topics were loaded", count |of| of.bytes_out;
@@ -145,6 +147,8 @@ families! {
     "storage_backlog_size" TOPICS, "Bytes that the slowest subscription has not acknowledged", count |of| of.backlog_size;
     "storage_backlog_age_seconds" TOPIC, "Age of the oldest message not acknowledged, seconds; -1: there is none, or its age is not known yet", other |of, now| age(of.oldest_ms, now);
     "delayed_message_index_size_bytes" TOPICS, "Memory that delayed messages take, bytes", count |of| of.delayed_memory;
+    "storage_read_rate" TOPICS, "Stored entries delivered per second, over the last whole minute",
+        rate |of| of.read_rate;
 
     "storage_write_rate" TOPICS, "Entries stored per second, over the last whole minute", writes |of| Number::Rate(of.rate);
     "storage_write_latency_le_0_5" TOPICS, "Entries that were on disk in up to half a millisecond, in the last whole minute", writes |of| Number::Count(of.times[0]);

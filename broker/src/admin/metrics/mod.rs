@@ -1,5 +1,6 @@
 //! Prometheus text: what cores, memory and topics count. Names are Apache Pulsar's where Pulsar has the metric; others begin with `vela_`.
 
+mod columns;
 mod families;
 mod handshakes;
 pub(super) mod histograms;
@@ -23,9 +24,8 @@ use axum::response::IntoResponse;
 use metrics::{counter, describe_counter, describe_gauge, gauge, with_local_recorder};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use std::fmt::Write;
-use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
-use tokio::sync::OwnedSemaphorePermit;
+use std::sync::{Arc, OnceLock};
+use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use vela_limiter::{HoldCounts, Reason};
 
 /// Answers to scrapes that are made or read at once: each holds the figures of all topics. Further ones wait, then hear 503.
@@ -55,7 +55,7 @@ pub(super) async fn scrape(State(shared): State<Shared>) -> Answer {
     };
     let sample = shared.broker.sample();
     let stalled: Vec<bool> = sample.cores.iter().map(|core| core.stalled).collect();
-    let (rows, missing) = shared.rows(exposed, &stalled).await;
+    let (columns, missing) = shared.columns(exposed, &stalled).await;
     with_local_recorder(&shared.metrics.recorder, || {
         crate::authentication::record_metrics(shared.broker.authenticator())
     });
@@ -66,9 +66,7 @@ pub(super) async fn scrape(State(shared): State<Shared>) -> Answer {
     if exposed.topics {
         write_rate_limit_times(&mut head, &shared.cluster, &sample, exposed);
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
-    let text = Text::new(head, rows, now_ms, place);
+    let text = Text::new(head, columns, place);
     let kind = "text/plain; version=0.0.4; charset=utf-8";
     Ok(([(header::CONTENT_TYPE, kind)], Body::new(text)).into_response())
 }
@@ -78,6 +76,8 @@ pub(super) struct Metrics {
     recorder: PrometheusRecorder,
     handle: PrometheusHandle,
     process: Process,
+    /// Held while a core is asked for a page: scrapes that run together do not add up in one of its turns.
+    asking: OnceLock<Vec<Mutex<()>>>,
     /// The `cluster` label of Pulsar's metrics.
     cluster: String,
 }
@@ -407,7 +407,7 @@ impl Metrics {
             );
             describe_gauge!(
                 MISSING,
-                "Cores that did not say in time what their topics count: the series of those are missing"
+                "Cores that did not say in time what their topics count: the series of those are missing, and so are sums"
             );
             describe_gauge!(VERSION, "1; the labels say which version of Vela this is");
             for gauge in MEMORY_GAUGES {
@@ -428,6 +428,7 @@ impl Metrics {
             recorder,
             handle,
             process: Process::new(),
+            asking: OnceLock::new(),
             cluster: cluster.to_owned(),
         }
     }
@@ -437,7 +438,11 @@ impl Metrics {
         with_local_recorder(&self.recorder, || {
             gauge!(MISSING).set(float(missing));
             let version = env!("CARGO_PKG_VERSION");
-            gauge!(VERSION, "cluster" => self.cluster.clone(), "version" => version).set(1.0);
+            let commit = env!("BUILD_OF_VELA")
+                .split(['(', ')'])
+                .nth(1)
+                .unwrap_or_default();
+            gauge!(VERSION, "cluster" => self.cluster.clone(), "version" => version, "commit" => commit).set(1.0);
             for each in MEMORY_GAUGES {
                 let value = float((each.value)(&sample.memory));
                 if each.name.starts_with("pulsar_") {

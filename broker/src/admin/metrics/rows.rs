@@ -1,5 +1,6 @@
 //! What there is a series of: the topics of all cores, and what belongs to them, as a scrape has found them.
 
+use super::columns::{Column, Sheet};
 use super::families::Level;
 use crate::admin::Shared;
 use crate::engine::admin::{Answer, ClientFigures, Figures, Request, TopicFigures};
@@ -7,8 +8,14 @@ use crate::engine::message::CoreId;
 use crate::engine::name::TopicName;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::task::JoinSet;
+
+/// The smallest page that a core is asked for, in things. Publishes wait while it makes one.
+const PAGE_LEAST: usize = 64;
+/// A busy core makes few and long turns, and a page in each. So a page has a thing for every so many microseconds that
+/// the last one was waited for, which is several times what a thing costs.
+const WAIT_PER_THING_US: u128 = 6;
 
 /// What the settings let metrics say.
 #[derive(Debug, Clone, Copy)]
@@ -21,27 +28,19 @@ pub(super) struct Exposed {
     pub(super) partitions: bool,
 }
 
-/// One thing: its labels as they are written, and what it counts.
-#[derive(Debug)]
-pub(super) struct Row {
-    pub(super) labels: Box<str>,
-    pub(super) figures: Figures,
-}
-
-/// All things that series are about.
-#[derive(Debug)]
-pub(super) struct Rows {
+/// The things of one core that series are about.
+struct Rows {
     cluster: Arc<str>,
     exposed: Exposed,
-    /// The last topic, while further subscriptions of it may come, and its namespace.
-    open: Option<(String, Row)>,
+    /// The last topic, while further subscriptions of it may come, and its labels.
+    open: Option<(TopicName, Figures)>,
+    labels: String,
+    /// By namespace.
     sums: BTreeMap<String, Figures>,
-    broker: Vec<Row>,
-    namespaces: Vec<Row>,
-    topics: Vec<Row>,
-    subscriptions: Vec<Row>,
-    consumers: Vec<Row>,
-    producers: Vec<Row>,
+    topics: Sheet,
+    subscriptions: Sheet,
+    consumers: Sheet,
+    producers: Sheet,
 }
 
 /// Adds a label. Its value is what users have chosen.
@@ -51,15 +50,14 @@ fn label(out: &mut String, name: &str, value: &str) {
     }
     out.push_str(name);
     out.push_str("=\"");
-    for part in value.split_inclusive(['\\', '"', '\n']) {
-        let plain = part.trim_end_matches(['\\', '"', '\n']);
-        out.push_str(plain);
-        out.push_str(match part.get(plain.len()..) {
-            Some("\\") => "\\\\",
-            Some("\"") => "\\\"",
-            Some("\n") => "\\n",
-            _ => "",
-        });
+    if value
+        .bytes()
+        .any(|byte| matches!(byte, b'\\' | b'"' | b'\n'))
+    {
+        let value = value.replace('\\', "\\\\").replace('"', "\\\"");
+        out.push_str(&value.replace('\n', "\\n"));
+    } else {
+        out.push_str(value);
     }
     out.push('"');
 }
@@ -82,29 +80,26 @@ pub(super) fn with(labels: &str, name: &str, value: &str) -> String {
     more
 }
 
-fn clients(rows: &mut Vec<Row>, clients: Vec<ClientFigures>, labels: &str, [name, id]: [&str; 2]) {
+fn clients(sheet: &mut Sheet, clients: &[ClientFigures], labels: &str, [name, id]: [&str; 2]) {
     for client in clients {
-        let labels = with(labels, name, &client.name);
-        rows.push(Row {
-            labels: with(&labels, id, &client.id.to_string()).into(),
-            figures: client.figures,
-        });
+        let mut labels = with(labels, name, &client.name);
+        label(&mut labels, id, &client.id.to_string());
+        sheet.push(&labels, &client.figures);
     }
 }
 
 impl Rows {
-    pub(super) fn new(cluster: Arc<str>, exposed: Exposed) -> Self {
+    fn new(cluster: Arc<str>, exposed: Exposed, now_ms: u64) -> Self {
         Self {
             cluster,
             exposed,
             open: None,
+            labels: String::new(),
             sums: BTreeMap::new(),
-            broker: Vec::new(),
-            namespaces: Vec::new(),
-            topics: Vec::new(),
-            subscriptions: Vec::new(),
-            consumers: Vec::new(),
-            producers: Vec::new(),
+            topics: Sheet::new(Level::Topic, now_ms),
+            subscriptions: Sheet::new(Level::Subscription, now_ms),
+            consumers: Sheet::new(Level::Consumer, now_ms),
+            producers: Sheet::new(Level::Producer, now_ms),
         }
     }
 
@@ -112,104 +107,82 @@ impl Rows {
     fn add(&mut self, topic: TopicFigures) {
         if let Some(own) = topic.own {
             self.close();
-            let namespace = topic.name.namespace();
-            let mut labels = String::with_capacity(128);
-            label(&mut labels, "cluster", &self.cluster);
-            label(&mut labels, "namespace", namespace);
-            topic_labels(&mut labels, &topic.name, self.exposed);
-            self.open = Some((
-                namespace.to_owned(),
-                Row {
-                    labels: labels.into(),
-                    figures: own,
-                },
-            ));
+            self.labels.clear();
+            label(&mut self.labels, "cluster", &self.cluster);
+            label(&mut self.labels, "namespace", topic.name.namespace());
+            topic_labels(&mut self.labels, &topic.name, self.exposed);
+            self.open = Some((topic.name, own));
         }
-        let Some((_, row)) = &mut self.open else {
+        let Some((_, figures)) = &mut self.open else {
             return;
         };
-        for subscription in topic.subscriptions {
-            row.figures.add_subscription(&subscription.figures);
+        let labels = &mut self.labels;
+        let of_topic = labels.len();
+        for subscription in &topic.subscriptions {
+            figures.add_subscription(&subscription.figures);
             if !self.exposed.topics {
                 continue;
             }
-            let labels = with(&row.labels, "subscription", &subscription.name);
+            label(labels, "subscription", &subscription.name);
             if self.exposed.consumers {
                 let names = ["consumer_name", "consumer_id"];
-                let consumers = subscription.consumers;
-                clients(&mut self.consumers, consumers, &labels, names);
+                clients(&mut self.consumers, &subscription.consumers, labels, names);
             }
-            self.subscriptions.push(Row {
-                labels: labels.into(),
-                figures: subscription.figures,
-            });
+            self.subscriptions.push(labels, &subscription.figures);
+            labels.truncate(of_topic);
         }
         if self.exposed.topics && self.exposed.producers {
             let names = ["producer_name", "producer_id"];
-            clients(&mut self.producers, topic.producers, &row.labels, names);
+            clients(&mut self.producers, &topic.producers, labels, names);
         }
     }
 
     /// The last topic is complete.
     fn close(&mut self) {
-        let Some((namespace, row)) = self.open.take() else {
+        let Some((name, figures)) = self.open.take() else {
             return;
         };
-        self.sums.entry(namespace).or_default().add(&row.figures);
+        let sum = match self.sums.get_mut(name.namespace()) {
+            Some(sum) => sum,
+            None => self.sums.entry(name.namespace().to_owned()).or_default(),
+        };
+        sum.add(&figures);
         if self.exposed.topics {
-            self.topics.push(row);
-        }
-    }
-
-    /// Takes in what another core has.
-    fn join(&mut self, other: Rows) {
-        for (namespace, figures) in other.sums {
-            self.sums.entry(namespace).or_default().add(&figures);
-        }
-        self.topics.extend(other.topics);
-        self.subscriptions.extend(other.subscriptions);
-        self.consumers.extend(other.consumers);
-        self.producers.extend(other.producers);
-    }
-
-    /// Adds everything up when all is there.
-    pub(super) fn finish(&mut self) {
-        let mut cluster = String::new();
-        label(&mut cluster, "cluster", &self.cluster);
-        let mut all = Figures::default();
-        for (namespace, figures) in std::mem::take(&mut self.sums) {
-            all.add(&figures);
-            self.namespaces.push(Row {
-                labels: with(&cluster, "namespace", &namespace).into(),
-                figures,
-            });
-        }
-        self.broker.push(Row {
-            labels: cluster.into(),
-            figures: all,
-        });
-    }
-
-    /// What there is of a level.
-    pub(super) fn of(&self, level: Level) -> &[Row] {
-        match level {
-            Level::Broker => &self.broker,
-            Level::Namespace => &self.namespaces,
-            Level::Sum if self.exposed.topics => &[],
-            Level::Sum => &self.namespaces,
-            Level::Topic => &self.topics,
-            Level::Subscription => &self.subscriptions,
-            Level::Consumer => &self.consumers,
-            Level::Producer => &self.producers,
+            self.topics.push(&self.labels, &figures);
         }
     }
 }
 
+/// The series of namespaces and of the broker.
+fn totals(
+    cluster: &str,
+    sums: &BTreeMap<String, Figures>,
+    exposed: Exposed,
+    now_ms: u64,
+) -> [Sheet; 3] {
+    let levels = [Level::Broker, Level::Namespace, Level::Sum];
+    let mut sheets = levels.map(|level| Sheet::new(level, now_ms));
+    let [broker, namespaces, for_topics] = &mut sheets;
+    let cluster = with("", "cluster", cluster);
+    let mut all = Figures::default();
+    for (namespace, figures) in sums {
+        all.add(figures);
+        let labels = with(&cluster, "namespace", namespace);
+        namespaces.push(&labels, figures);
+        if !exposed.topics {
+            for_topics.push(&labels, figures);
+        }
+    }
+    broker.push(&cluster, &all);
+    sheets
+}
+
 impl Shared {
-    /// Asks all cores what their topics count, page by page, but those that stand still. Also how many of them have not said all of it in time:
-    /// then nothing of theirs is told.
-    pub(super) async fn rows(&self, exposed: Exposed, stalled: &[bool]) -> (Rows, u64) {
-        let mut rows = Rows::new(Arc::clone(&self.cluster), exposed);
+    /// Asks all cores what their topics count, page by page, but those that stand still. Also how many of them have
+    /// not said all of it in time: then nothing of theirs is told.
+    pub(super) async fn columns(&self, exposed: Exposed, stalled: &[bool]) -> (Vec<Column>, u64) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
         let mut running = JoinSet::new();
         let mut missing = 0;
         let patience = match self.settings().metrics_servlet_timeout_ms {
@@ -223,29 +196,59 @@ impl Shared {
             }
             let shared = self.clone();
             running.spawn(async move {
-                let rows = shared.rows_of(core, exposed);
+                let rows = shared.rows_of(core, exposed, now_ms);
                 tokio::time::timeout(patience, rows).await.ok().flatten()
             });
         }
+        let (mut sheets, mut sums) = (Vec::new(), BTreeMap::<String, Figures>::new());
         while let Some(done) = running.join_next().await {
-            match done {
-                Ok(Some(more)) => rows.join(more),
-                _ => missing += 1,
+            let Ok(Some(rows)) = done else {
+                missing += 1;
+                continue;
+            };
+            for (namespace, figures) in rows.sums {
+                sums.entry(namespace).or_default().add(&figures);
             }
+            sheets.extend([
+                rows.topics,
+                rows.subscriptions,
+                rows.consumers,
+                rows.producers,
+            ]);
         }
-        rows.finish();
-        (rows, missing)
+        // A part of a sum would read as a backlog that has gone, and as a counter that has begun anew.
+        if missing == 0 {
+            sheets.extend(totals(&self.cluster, &sums, exposed, now_ms));
+        }
+        let columns = sheets.into_iter().flat_map(Sheet::into_columns);
+        (columns.collect(), missing)
     }
 
-    async fn rows_of(&self, core: CoreId, exposed: Exposed) -> Option<Rows> {
-        let mut rows = Rows::new(Arc::clone(&self.cluster), exposed);
+    async fn rows_of(&self, core: CoreId, exposed: Exposed, now_ms: u64) -> Option<Rows> {
+        let mut rows = Rows::new(Arc::clone(&self.cluster), exposed, now_ms);
         let clients = exposed.topics && (exposed.consumers || exposed.producers);
-        let mut from = None;
+        let locks = || (0..self.broker.place().cores).map(|_| ().into()).collect();
+        let asking = self
+            .metrics
+            .asking
+            .get_or_init(locks)
+            .get(usize::from(core))?;
+        let (mut from, mut things) = (None, PAGE_LEAST);
         loop {
-            let request = Request::Figures { from, clients };
+            let request = Request::Figures {
+                from,
+                clients,
+                things,
+            };
+            let (alone, asked) = (asking.lock().await, Instant::now());
             let Ok(Answer::Figures(page)) = self.ask_core(core, request).await else {
                 return None;
             };
+            drop(alone);
+            let earned = asked.elapsed().as_micros() / WAIT_PER_THING_US;
+            things = usize::try_from(earned)
+                .unwrap_or(usize::MAX)
+                .max(PAGE_LEAST);
             for topic in page.topics {
                 rows.add(topic);
             }

@@ -137,6 +137,7 @@ fn a_core_that_does_not_answer_keeps_nothing_else_back() {
     *http.fake.core.lock().unwrap() = Core::Hangs;
     let text = http.get("/metrics").body;
     has(&text, "vela_metrics_missing_cores 1");
+    assert!(!text.contains("pulsar_broker_msg_backlog"), "{text}");
     has(&text, r#"vela_core_turns_total{core="0"} 0"#);
     *http.fake.core.lock().unwrap() = Core::Answers;
     has(&http.get("/metrics").body, "vela_metrics_missing_cores 0");

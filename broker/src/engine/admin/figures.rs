@@ -85,6 +85,8 @@ pub struct Figures {
     pub rate_out: f64,
     /// Bytes delivered.
     pub throughput_out: f64,
+    /// Stored entries delivered, from memory or from disk.
+    pub read_rate: f64,
     /// Messages delivered again.
     pub redeliver_rate: f64,
     /// Messages acknowledged.
@@ -168,6 +170,7 @@ impl Figures {
             (&mut self.rate_out, other.rate_out),
             (&mut self.throughput_out, other.throughput_out),
             (&mut self.redeliver_rate, other.redeliver_rate),
+            (&mut self.read_rate, other.read_rate),
             (&mut self.ack_rate, other.ack_rate),
             (&mut self.expire_rate, other.expire_rate),
             (&mut self.drop_rate, other.drop_rate),

@@ -64,6 +64,8 @@ pub enum Request {
         from: Option<PageStart>,
         /// Producers and consumers one by one, too.
         clients: bool,
+        /// Topics, subscriptions and clients to look at, about. The core has a bound of its own.
+        things: usize,
     },
     /// The connections of this core that are held. Answered by [`Answer::Held`], which says how to go on.
     Held {

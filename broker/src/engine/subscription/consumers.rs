@@ -10,7 +10,7 @@ use std::ops::{Index, IndexMut};
 use super::permits::{Account, Permits};
 use crate::engine::keys::{ConsumerKey, Table};
 use crate::engine::message::{ClientRef, OpenConsumer};
-use crate::engine::meter::{Meter, Times};
+use crate::engine::meter::{EntryMeter, Meter, Times};
 use crate::invariant::take_off;
 
 /// Delivered bytes that a consumer's session may hold unwritten before it is sent no more.
@@ -55,7 +55,7 @@ pub(crate) struct Consumer {
     /// The sum of the permits of the MESSAGEs posted to it.
     delivered: u64,
     pub(crate) sent: Meter,
-    pub(crate) sent_bytes: Meter,
+    pub(crate) sent_bytes: EntryMeter,
     /// Parts of messages that came in several.
     pub(crate) sent_chunks: Meter,
     pub(crate) redelivered: Meter,
@@ -88,7 +88,7 @@ impl Consumer {
             window: (WINDOW / (open.siblings as usize).saturating_add(1)).max(WINDOW_MIN),
             delivered: 0,
             sent: Meter::default(),
-            sent_bytes: Meter::default(),
+            sent_bytes: EntryMeter::default(),
             sent_chunks: Meter::default(),
             redelivered: Meter::default(),
             acked: Meter::default(),

@@ -249,6 +249,7 @@ impl Topics {
             // At once: the cache may give the block up before the turn ends.
             self.clean(cx, key, now);
         }
+        self.note_ages(key, seq);
         self.wake_readers(key);
     }
 

@@ -30,6 +30,7 @@ mod quota;
 pub(super) mod rates;
 mod retention;
 mod schemas;
+mod seats;
 mod stats;
 mod terminate;
 mod throttling;
@@ -44,7 +45,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use self::access::Access;
-use self::admin::Inquiry;
+use self::admin::{AgeReads, Inquiry};
 use self::by_time::TimeSearch;
 use self::compaction::{Compaction, Compactor, view_of};
 use self::counts::Counts;
@@ -63,6 +64,7 @@ use self::rates::{Rates, SharedRates, TopicRate};
 use self::retention::Trimming;
 use self::schemas::Opening;
 pub(super) use self::schemas::post_ask;
+use self::seats::Seats;
 use self::throttling::Throttling;
 use self::volatile::Volatile;
 use self::walk::{SearchWalk, Walk};
@@ -246,7 +248,7 @@ pub(super) struct Topics {
     shards: Table<ShardKey, Shard>,
     topics: Table<TopicKey, Topic>,
     by_name: BTreeMap<Arc<str>, TopicKey>,
-    clients: FxHashMap<ClientKey, Seat>,
+    clients: Seats,
     probes: BTreeMap<u64, (ClientRef, ProbeFor)>,
     /// Openings whose schema is being looked at elsewhere, and the topic they are for.
     deciding: FxHashMap<ClientKey, (Opening, Option<TopicId>)>,
@@ -278,6 +280,7 @@ pub(super) struct Topics {
     deletions: Deletions,
     compactor: Compactor,
     counts: Counts,
+    ages: AgeReads,
 }
 
 impl Topics {
@@ -291,7 +294,7 @@ impl Topics {
             shards: Table::default(),
             topics: Table::default(),
             by_name: BTreeMap::new(),
-            clients: FxHashMap::default(),
+            clients: Seats::default(),
             probes: BTreeMap::new(),
             deciding: FxHashMap::default(),
             watched: BTreeMap::new(),
@@ -315,6 +318,7 @@ impl Topics {
             deletions: Deletions::default(),
             compactor: Compactor::default(),
             counts: Counts::default(),
+            ages: AgeReads::default(),
         };
         for (number, log, state) in shards {
             let index = topics
@@ -358,17 +362,7 @@ impl Topics {
 
     /// Producers and consumers.
     pub(super) fn clients(&self) -> (usize, usize) {
-        let producers = self
-            .clients
-            .values()
-            .filter(|seat| matches!(seat, Seat::Producer { .. }))
-            .count();
-        let consumers = self
-            .clients
-            .values()
-            .filter(|seat| matches!(seat, Seat::Consumer(_)))
-            .count();
-        (producers, consumers)
+        self.clients.open()
     }
 
     fn find_or_create(

@@ -10,6 +10,7 @@ use crate::engine::admin::{
     ClientFigures, Figures, Page, PageStart, SubscriptionFigures, TopicFigures,
 };
 use crate::engine::commit::Shard;
+use crate::engine::keys::{ShardKey, SubscriptionKey, TopicKey};
 use crate::engine::subscription::Subscription;
 use crate::engine::subscription::consumers::Consumer;
 use crate::engine::time::Now;
@@ -17,23 +18,34 @@ use crate::store::log::{Position, Read, ReadHint, TopicState};
 
 /// Things that are looked at for one page, about: a topic, a subscription, a client each count as one, an entry that has to be found as
 /// [`FINDING`]. It is what a core does in half a millisecond.
-const LOOKS: usize = 500;
+const LOOKS: usize = 300;
 /// What finding an entry costs, in things.
 const FINDING: usize = 8;
 /// Ledgers of a backlog that cost as much as one thing.
 const LEDGERS: usize = 8;
-/// Blocks that are read from the log for one page: of each the age of a backlog is known the next time.
-const READS: usize = 1;
+/// Backlogs whose age is read from the log for one scrape, and known at the next. Further ones wait for that.
+const READS: usize = 256;
+/// The same for one page: the reads of consumers queue behind these.
+const PAGE_READS: usize = 8;
+
+/// Reads for the ages of backlogs, since the first page was last asked for.
+#[derive(Default)]
+pub(in crate::engine::topic) struct AgeReads {
+    begun: usize,
+    /// Blocks under way, and for whom.
+    awaited: Vec<((ShardKey, u64), TopicKey, SubscriptionKey)>,
+}
 
 /// Who asks, and what is left of the page.
-struct Looks {
+struct Looks<'a> {
     left: usize,
     reads: usize,
+    ages: &'a mut AgeReads,
     clients: bool,
     now: Now,
 }
 
-impl Looks {
+impl Looks<'_> {
     fn take(&mut self, things: usize) {
         self.left = self.left.saturating_sub(things);
     }
@@ -41,14 +53,25 @@ impl Looks {
 
 impl Topics {
     /// The topics from `from` on, as many as there is time for.
-    pub(super) fn figures(&mut self, from: Option<&PageStart>, clients: bool, now: Now) -> Page {
+    pub(super) fn figures(
+        &mut self,
+        from: Option<&PageStart>,
+        clients: bool,
+        things: usize,
+        now: Now,
+    ) -> Page {
+        if from.is_none() {
+            self.ages = AgeReads::default();
+        }
         let mut looks = Looks {
-            left: LOOKS,
-            reads: READS,
+            left: things.clamp(1, LOOKS),
+            reads: PAGE_READS.min(READS - self.ages.begun),
+            ages: &mut self.ages,
             clients,
             now,
         };
         let mut page = Page::default();
+        page.topics.reserve(looks.left.min(self.by_name.len()));
         let start = from.map_or(Bound::Unbounded, |from| {
             Bound::Included(from.topic.as_str())
         });
@@ -77,6 +100,23 @@ impl Topics {
         }
         page
     }
+
+    /// Takes the ages of backlogs from a block that has come. A busy cache does not keep it until the next scrape.
+    pub(in crate::engine::topic) fn note_ages(&mut self, shard: ShardKey, seq: u64) {
+        let come = self
+            .ages
+            .awaited
+            .extract_if(.., |each| each.0 == (shard, seq));
+        for (_, topic, sub) in come {
+            // Either may have been deleted meanwhile.
+            if let Some(topic) = self.topics.find_mut(topic)
+                && let Some(sub) = topic.subs.find_mut(sub)
+                && let Some(first) = sub.first_of_backlog(&topic.state)
+            {
+                sub.read_oldest(first, &topic.state, &mut self.shards[topic.shard]);
+            }
+        }
+    }
 }
 
 impl Topic {
@@ -92,7 +132,7 @@ impl Topic {
             name: self.name.clone(),
             own: None,
             producers: Vec::new(),
-            subscriptions: Vec::new(),
+            subscriptions: Vec::with_capacity(self.subs.len().min(looks.left)),
         };
         if from.is_none() {
             looks.take(1);
@@ -112,13 +152,21 @@ impl Topic {
                 figures.producers = producers.collect();
             }
         }
+        let volatile = self.is_volatile();
         let start = from.map_or(Bound::Unbounded, Bound::Included);
         for (name, key) in self.sub_names.range::<str, _>((start, Bound::Unbounded)) {
             if looks.left == 0 {
                 return (figures, Some(name.clone()));
             }
             let sub = &mut self.subs[*key];
-            let each = sub.figures(&self.state, shard, self.confirmed, looks);
+            let mut each = sub.figures(&self.state, self.confirmed, looks);
+            if volatile {
+                each.figures.read_rate = 0.0;
+            }
+            if each.figures.backlog > 0 {
+                let keys = (self.shard, self.topic_key, *key);
+                each.figures.oldest_ms = sub.published_ms(keys, &self.state, shard, looks);
+            }
             figures.subscriptions.push(each);
         }
         (figures, None)
@@ -152,7 +200,6 @@ impl Subscription {
     fn figures(
         &mut self,
         state: &TopicState,
-        shard: &mut Shard,
         confirmed: Position,
         looks: &mut Looks,
     ) -> SubscriptionFigures {
@@ -173,10 +220,6 @@ impl Subscription {
             expired: self.expired.total(),
             backlog,
             backlog_size,
-            oldest_ms: match backlog {
-                0 => 0,
-                _ => self.published_ms(state, shard, looks),
-            },
             delayed: self.delayed.waiting(),
             delayed_memory: self.delayed.memory() as u64,
             in_replay: (keyed + self.replay.len() + self.delayed.due()) as u64,
@@ -215,22 +258,40 @@ impl Subscription {
 
     /// When the first entry of its backlog was published, milliseconds since the Unix epoch; 0: that is not known yet. The entry is looked at once.
     /// What is not in memory is read from the log for whoever asks next, a little for each page.
-    fn published_ms(&mut self, state: &TopicState, shard: &mut Shard, looks: &mut Looks) -> u64 {
-        let acks = self.acks(state);
-        let Some(first) = acks.next_unacked(&state.ledgers, acks.mark_delete()) else {
+    fn published_ms(
+        &mut self,
+        (home, topic, sub): (ShardKey, TopicKey, SubscriptionKey),
+        state: &TopicState,
+        shard: &mut Shard,
+        looks: &mut Looks,
+    ) -> u64 {
+        let Some(first) = self.first_of_backlog(state) else {
             return 0;
         };
         if self.oldest.0 == first {
             return self.oldest.1;
         }
-        looks.take(FINDING);
+        looks.take(1);
         let place = state.ledgers.locate(first);
-        if !place.is_some_and(|place| shard.log.has_cached(place.seq)) {
+        if let Some(place) = place.filter(|place| !shard.log.has_cached(place.seq)) {
             if looks.reads == 0 {
                 return 0;
             }
             looks.reads -= 1;
+            looks.ages.begun += 1;
+            looks.ages.awaited.push(((home, place.seq), topic, sub));
         }
+        looks.take(FINDING);
+        self.read_oldest(first, state, shard)
+    }
+
+    fn first_of_backlog(&self, state: &TopicState) -> Option<Position> {
+        let acks = self.acks(state);
+        acks.next_unacked(&state.ledgers, acks.mark_delete())
+    }
+
+    /// When `first` was published, which it remembers; 0 if its block has to be read first.
+    fn read_oldest(&mut self, first: Position, state: &TopicState, shard: &mut Shard) -> u64 {
         let hint = &mut ReadHint::default();
         let published = match shard.log.read_entry(&state.ledgers, state.id, first, hint) {
             Read::Entry(data) => Entry::parse(&data)
@@ -252,6 +313,7 @@ impl Consumer {
             bytes_out: self.sent_bytes.total(),
             rate_out: self.sent.rate(now.ms),
             throughput_out: self.sent_bytes.rate(now.ms),
+            read_rate: self.sent_bytes.entry_rate(now.ms),
             redeliver_rate: self.redelivered.rate(now.ms),
             ack_rate: self.acked.rate(now.ms),
             permits: self.account().balance(),

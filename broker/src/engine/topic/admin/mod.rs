@@ -8,6 +8,7 @@ mod stats;
 mod subscriptions;
 mod topics;
 
+pub(super) use self::figures::AgeReads;
 pub(super) use self::inquiries::Inquiry;
 pub(super) use self::stats::backlog_size;
 
@@ -27,8 +28,12 @@ impl Topics {
             Request::Topics { namespace } => {
                 reply(cx, asker, Answer::Names(self.names_of(&namespace)));
             }
-            Request::Figures { from, clients } => {
-                let page = self.figures(from.as_ref(), clients, now);
+            Request::Figures {
+                from,
+                clients,
+                things,
+            } => {
+                let page = self.figures(from.as_ref(), clients, things, now);
                 reply(cx, asker, Answer::Figures(page));
             }
             Request::CheckQuotas => {
