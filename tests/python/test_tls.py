@@ -1,5 +1,6 @@
 """TLS on both ports, without authentication."""
 
+import http.client
 import json
 import random
 import shutil
@@ -28,16 +29,19 @@ def authority(tmp_path):
 
 
 @pytest.fixture
-def start(make_broker, authority):
+def start(make_broker, authority, request):
     """Starts brokers with TLS, which must stop in good order at the end."""
-    started = []
+
+    def stop(broker):
+        assert broker.stop() == 0
 
     def start_one(*arguments, kind=EC, **options):
-        started.append(make_broker(arguments=[*authority.broker_arguments(kind), *arguments], **options).start())
-        return started[-1]
+        broker = make_broker(arguments=[*authority.broker_arguments(kind), *arguments], **options).start()
+        # Finalizers run last first, so this one comes before `make_broker` kills the process.
+        request.node.addfinalizer(lambda: stop(broker))
+        return broker
 
-    yield start_one
-    assert all(broker.stop() == 0 for broker in started)
+    return start_one
 
 
 def dial(url, context=None):
@@ -91,6 +95,36 @@ def test_a_consumer_that_reads_late_gets_everything_and_buffers_are_counted(star
         assert eventually(lambda: broker.metric(TLS_MEMORY)) <= 65 * 1024
         assert all(m.rest.endswith(bytes([n]) * 1_000_000) for n, m in enumerate(reader.messages(16)))
         eventually(lambda: broker.metric(TLS_MEMORY) == 0)
+
+
+def test_https_carries_large_bodies_and_its_buffers_are_counted(start, authority, topic):
+    broker = start("--max-message-size", "20000000")
+    payload, path = random.Random(1).randbytes(16_000_000), f"/admin/v2/{topic.replace(':/', '')}"
+    with dial(broker.url) as writer:
+        writer.connect()
+        writer.subscribe(topic)
+        writer.producer(topic)
+        writer.publish(payload, checksum="none")
+    web = http.client.HTTPSConnection("localhost", urlparse(broker.admin_tls).port, context=authority.context())
+    web.request("GET", f"{path}/examinemessage?initialPosition=earliest&messagePosition=1")
+    assert eventually(lambda: broker.metric(TLS_MEMORY)) <= 17 * 1024
+    assert web.getresponse().read() == payload
+    body = " " * 900_000 + '{"allowedClusters": ["standalone"]}'
+    web.request("PUT", "/admin/v2/tenants/large", body, {"Content-Type": "application/json"})
+    assert web.getresponse().status == 204
+    eventually(lambda: broker.metric(TLS_MEMORY) == 0)
+    web.close()
+
+
+def test_handshakes_are_bounded_in_bytes_on_both_ports(start):
+    broker = start()
+    # A ClientHello that announces 60,000 bytes, in records of 4 KiB.
+    records = [b"\x16\x03\x01\x10\x00" + head.ljust(4096, b"\0") for head in [b"\x01\x00\xea\x60", *[b""] * 5]]
+    for url in broker.url_tls, broker.admin_tls:
+        with dial(url) as raw:
+            raw.write(b"".join(records))
+            raw.expect_closed()
+    eventually(lambda: broker.metric("vela_tls_handshake_failures_total") == 2)
 
 
 def test_records_may_trickle_and_the_broker_ends_with_close_notify(start, authority, topic):

@@ -52,9 +52,9 @@ use crate::engine::EngineStats;
 use crate::engine::admin::{Asker, Request};
 use crate::engine::listeners::Listeners;
 use crate::engine::message::CoreId;
-use crate::runtime::UnauthenticatedCounts;
+use crate::runtime::{Handshaker, UnauthenticatedCounts};
 use crate::store::meta::{MetaRequest, MetaResult};
-use crate::tls::{Tls, TlsCounts};
+use crate::tls::TlsCounts;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{Extensions, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -253,8 +253,8 @@ pub struct Server {
 pub struct WebPort {
     /// Its socket.
     pub listener: TcpListener,
-    /// The certificates, if it is for HTTPS.
-    pub tls: Option<Arc<Tls>>,
+    /// Who does the handshakes, if it is for HTTPS.
+    pub tls: Option<Arc<Handshaker>>,
 }
 
 /// Serves HTTP on all of `ports` (set to non-blocking).

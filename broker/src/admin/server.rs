@@ -8,8 +8,8 @@ use super::Shared;
 use super::answer;
 use crate::config::Settings;
 use crate::engine::principal::PeerCertificate;
-use crate::runtime::{HANDSHAKE_TIMEOUT, Pending, Unauthenticated};
-use crate::tls::{Tls, peer_certificate};
+use crate::runtime::{HANDSHAKE_TIMEOUT, Handshaker, Pending, Unauthenticated};
+use crate::tls::TlsStream;
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::{ConnectInfo, Request, State};
@@ -33,7 +33,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::time::{Instant, Sleep};
-use tokio_rustls::TlsAcceptor;
 
 /// Bytes of request bodies at once. Whoever brings more waits until others are done, as long as his own body may take.
 pub(super) const BODIES_MAX: usize = 64 << 20;
@@ -82,7 +81,7 @@ impl Limits {
 /// Serves connections until `stop` is sent or dropped.
 pub(super) async fn serve(
     listener: TcpListener,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<Handshaker>>,
     app: Router,
     limits: Limits,
     stop: oneshot::Receiver<()>,
@@ -119,6 +118,7 @@ pub(super) async fn serve(
         });
         let connection = Connection {
             peer,
+            place: Arc::new(place),
             pending: PendingLogin(Arc::new(Mutex::new(pending))),
             app: app.clone(),
             limits: limits.clone(),
@@ -131,7 +131,6 @@ pub(super) async fn serve(
                 () = evicted.notified() => {}
                 () = connection.run(socket, tls) => {}
             }
-            drop(place);
         });
     }
     drop((listener, ending));
@@ -153,6 +152,7 @@ impl PendingLogin {
 /// One accepted connection.
 struct Connection {
     peer: SocketAddr,
+    place: Arc<OwnedSemaphorePermit>,
     pending: PendingLogin,
     app: Router,
     limits: Limits,
@@ -160,23 +160,25 @@ struct Connection {
 }
 
 impl Connection {
-    async fn run(self, socket: TcpStream, tls: Option<Arc<Tls>>) {
-        let socket = Patient::new(socket, self.limits.idle);
+    async fn run(self, socket: TcpStream, tls: Option<Arc<Handshaker>>) {
+        let idle = self.limits.idle;
         let Some(tls) = tls else {
-            return self.serve(socket, None).await;
+            return self.serve(Patient::new(socket, idle), None).await;
         };
-        let handshake = TlsAcceptor::from(tls.web()).accept(socket);
-        let Ok(outcome) =
-            tokio::time::timeout(HANDSHAKE_TIMEOUT.min(self.limits.idle), handshake).await
-        else {
-            return;
+        let handshake = async {
+            // An answer leaves record by record, and its last must not wait for an acknowledgement.
+            socket.set_nodelay(true).ok()?;
+            let place = Arc::clone(&self.place);
+            let (socket, session) = tls.https(socket.into_std().ok()?, self.peer, place).await?;
+            let socket = Patient::new(TcpStream::from_std(socket).ok()?, idle);
+            Some(TlsStream { socket, session })
         };
-        tls.note_handshake(self.peer, outcome.as_ref().err());
-        if let Ok(stream) = outcome {
+        if let Ok(Some(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT.min(idle), handshake).await
+        {
             if !self.limits.authentication {
                 self.pending.complete();
             }
-            let certificate = peer_certificate(stream.get_ref().1);
+            let certificate = stream.session.peer_certificate();
             self.serve(stream, certificate).await;
         }
     }

@@ -1,7 +1,7 @@
-//! TLS handshakes of the binary protocol, on threads of their own: a signature takes as long as a core needs for
-//! hundreds of messages. A core gets the socket when the handshake is over.
+//! TLS handshakes, on threads of their own: a signature takes as long as a core needs for hundreds of messages. A core,
+//! or the thread of HTTP, gets the socket when the handshake is over.
 //!
-//! [`Unauthenticated`](super::Unauthenticated) bounds their number and their time, by shutting sockets down.
+//! [`Unauthenticated`](super::Unauthenticated) bounds their number and their time.
 
 use super::post::{Accepted, Post};
 use super::raw;
@@ -9,11 +9,13 @@ use super::unauthenticated::{Pending, source_of};
 use crate::tls::{Tls, TlsSession};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::Interest;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use vela_limiter::MemoryLimiter;
 
 /// Cores for each thread of handshakes.
@@ -29,10 +31,22 @@ const RETRY: Duration = Duration::from_millis(5);
 /// The threads. Dropping this closes the connections whose handshakes are under way.
 pub(super) struct Handshakes {
     runtime: Runtime,
+    pub(super) handshaker: Arc<Handshaker>,
+}
+
+#[derive(Copy, Clone, Hash)]
+enum Protocol {
+    Binary,
+    Https,
+}
+
+/// A handle on the threads for TLS handshakes.
+pub struct Handshaker {
+    runtime: Handle,
     tls: Arc<Tls>,
     limiter: Arc<MemoryLimiter>,
     /// Each has a permit per thread, so that clients behind one address can use all threads.
-    queues: [Arc<Semaphore>; QUEUES],
+    queues: [Semaphore; QUEUES],
     hasher: RandomState,
 }
 
@@ -60,27 +74,29 @@ impl Handshakes {
             .enable_time()
             .build()?;
         runtime.spawn(refresh(Arc::clone(&tls)));
-        Ok(Self {
-            runtime,
+        let handshaker = Arc::new(Handshaker {
+            runtime: runtime.handle().clone(),
             tls,
             limiter,
-            queues: std::array::from_fn(|_| Arc::new(Semaphore::new(threads))),
+            queues: std::array::from_fn(|_| Semaphore::new(threads)),
             hasher: RandomState::new(),
+        });
+        Ok(Self {
+            runtime,
+            handshaker,
         })
     }
 
     /// Shakes hands, then gives the connection to the core that has the fewest.
     pub(super) fn begin<M: Send + 'static>(&self, mut accepted: Accepted, post: Arc<Post<M>>) {
-        let (tls, limiter) = (Arc::clone(&self.tls), Arc::clone(&self.limiter));
-        let hash = self.hasher.hash_one(source_of(accepted.peer.ip()));
-        #[allow(
-            clippy::indexing_slicing,
-            reason = "the index is a remainder of the length"
-        )]
-        let queue = Arc::clone(&self.queues[hash as usize % QUEUES]);
+        let this = Arc::clone(&self.handshaker);
         self.runtime.spawn(async move {
-            let outcome = handshake(&accepted, &queue, &tls, limiter).await;
-            tls.note_handshake(accepted.peer, outcome.as_ref().err());
+            let (socket, peer, pending) =
+                (&accepted.socket, accepted.peer, accepted.pending.as_ref());
+            let outcome = this
+                .handshake(Protocol::Binary, socket, peer, pending)
+                .await;
+            this.tls.note_handshake(peer, outcome.as_ref().err());
             let Ok(session) = outcome else {
                 return;
             };
@@ -93,30 +109,65 @@ impl Handshakes {
     }
 }
 
-async fn handshake(
-    accepted: &Accepted,
-    queue: &Semaphore,
-    tls: &Tls,
-    limiter: Arc<MemoryLimiter>,
-) -> io::Result<Box<TlsSession>> {
-    let socket = raw::register(Arc::clone(&accepted.socket))?;
-    let mut session = Box::new(TlsSession::new(tls.binary(), limiter)?);
-    loop {
-        let interest = match session.wants_write() {
-            true => Interest::WRITABLE,
-            false => Interest::READABLE,
+impl Handshaker {
+    /// Shakes hands for HTTPS; `None` if that fails. Dropping the future ends the handshake when its thread gets to it,
+    /// and `place` is kept until then, so that sockets cannot pile up there.
+    pub(crate) async fn https(
+        self: Arc<Self>,
+        socket: TcpStream,
+        peer: SocketAddr,
+        place: impl Send + 'static,
+    ) -> Option<(TcpStream, Box<TlsSession>)> {
+        let runtime = self.runtime.clone();
+        let handshake = async move {
+            let (_place, socket) = (place, Arc::new(socket));
+            let outcome = self.handshake(Protocol::Https, &socket, peer, None).await;
+            self.tls.note_handshake(peer, outcome.as_ref().err());
+            Arc::into_inner(socket).zip(outcome.ok())
         };
-        // Cleared before the attempt, so that nothing that happens during it is missed.
-        socket.ready(interest).await?.clear_ready();
-        let _turn = queue.acquire().await;
-        if accepted.pending.as_ref().is_some_and(Pending::is_evicted) {
-            return Err(io::ErrorKind::ConnectionAborted.into());
-        }
-        // With the permit held, so that the others of this address line up behind it and other addresses pass them.
-        tokio::task::yield_now().await;
-        match session.handshake(&*accepted.socket) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            outcome => return outcome.map(|()| session),
+        let mut task = JoinSet::new();
+        task.spawn_on(handshake, &runtime);
+        // The task is cancelled when the broker stops.
+        task.join_next().await?.ok()?
+    }
+
+    async fn handshake(
+        &self,
+        protocol: Protocol,
+        stream: &Arc<TcpStream>,
+        peer: SocketAddr,
+        pending: Option<&Pending>,
+    ) -> io::Result<Box<TlsSession>> {
+        // By protocol too, so that probes pass a storm of clients that come by the same address.
+        let hash = self.hasher.hash_one((protocol, source_of(peer.ip())));
+        #[allow(
+            clippy::indexing_slicing,
+            reason = "the index is a remainder of the length"
+        )]
+        let queue = &self.queues[hash as usize % QUEUES];
+        let config = match protocol {
+            Protocol::Binary => self.tls.binary(),
+            Protocol::Https => self.tls.web(),
+        };
+        let socket = raw::register(Arc::clone(stream))?;
+        let mut session = Box::new(TlsSession::new(config, Arc::clone(&self.limiter))?);
+        loop {
+            let interest = match session.wants_write() {
+                true => Interest::WRITABLE,
+                false => Interest::READABLE,
+            };
+            // Cleared before the attempt, so that nothing that happens during it is missed.
+            socket.ready(interest).await?.clear_ready();
+            let _turn = queue.acquire().await;
+            if pending.is_some_and(Pending::is_evicted) {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
+            // With the permit held, so that others of this address line up behind it and other addresses pass.
+            tokio::task::yield_now().await;
+            match session.handshake(&**stream) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                outcome => return outcome.map(|()| session),
+            }
         }
     }
 }

@@ -141,7 +141,7 @@ pub(super) struct Acceptor<M> {
     connection_limits: Arc<ConnectionLimits>,
     pub(super) unauthenticated: Arc<Unauthenticated>,
     authentication: bool,
-    handshakes: Option<Handshakes>,
+    pub(super) handshakes: Option<Handshakes>,
     complaint: Complaint,
 }
 

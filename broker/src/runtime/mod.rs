@@ -37,12 +37,15 @@ mod write_meter;
 mod writing;
 
 pub use error::StartError;
+pub use handshakes::Handshaker;
 pub(crate) use preflight::connection_descriptors;
 pub use rates::RateTable;
 pub use reshard::reshard;
 pub use start::run;
 pub use unauthenticated::UnauthenticatedCounts;
-pub(crate) use unauthenticated::{Pending, TIMEOUT as HANDSHAKE_TIMEOUT, Unauthenticated};
+pub(crate) use unauthenticated::{
+    Pending, TIMEOUT as HANDSHAKE_TIMEOUT, Unauthenticated, source_of,
+};
 
 #[cfg(test)]
 mod tests;

@@ -2,6 +2,7 @@
 
 use super::contract::CoreId;
 use super::error::StartError;
+use super::handshakes::Handshakes;
 use super::listen::{self, Door, Setting};
 use crate::admin::{Place, WebPort};
 use crate::config::{CorePorts, Settings};
@@ -176,12 +177,17 @@ impl Ports {
     }
 
     /// Listens on all: the ports of the binary protocol, and those of HTTP.
-    pub(super) fn open(self) -> Result<(Vec<Door>, Vec<WebPort>), StartError> {
+    pub(super) fn open(
+        self,
+        handshakes: Option<&Handshakes>,
+    ) -> Result<(Vec<Door>, Vec<WebPort>), StartError> {
         let (mut doors, mut web) = (Vec::new(), Vec::new());
         for port in self.ports {
             let listener = listen::open(port.socket, port.ip, port.number, port.setting)?;
             if matches!(port.scheme, HTTP | HTTPS) {
-                let tls = self.tls.clone().filter(|_| port.scheme == HTTPS);
+                let tls = handshakes
+                    .filter(|_| port.scheme == HTTPS)
+                    .map(|threads| Arc::clone(&threads.handshaker));
                 web.push(WebPort { listener, tls });
             } else {
                 let core = match port.purpose {

@@ -122,7 +122,7 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
         tls: ports.tls.clone(),
         unauthenticated: Arc::clone(&acceptor.unauthenticated),
     };
-    let opened = open_doors(ports, Arc::new(web));
+    let opened = open_doors(ports, acceptor.handshakes.as_ref(), Arc::new(web));
     let (web, doors, addresses) = match opened {
         Ok(opened) => opened,
         Err(error) => {
@@ -187,10 +187,11 @@ fn handshakes(
 /// Starts HTTP and listens on all ports.
 fn open_doors(
     ports: Ports,
+    handshakes: Option<&Handshakes>,
     web: Arc<Web>,
 ) -> Result<(admin::Server, Vec<Door>, String), StartError> {
     let addresses = ports.addresses();
-    let (doors, web_ports) = ports.open()?;
+    let (doors, web_ports) = ports.open(handshakes)?;
     let web = admin::start(web_ports, web).map_err(|cause| StartError::System {
         what: "cannot start the HTTP server",
         cause,

@@ -189,7 +189,7 @@ impl fmt::Debug for Pending {
 }
 
 /// What counts as one address. An IPv6 host can choose any address of its /64.
-pub(super) fn source_of(address: IpAddr) -> IpAddr {
+pub(crate) fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
         address => address,

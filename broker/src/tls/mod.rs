@@ -3,20 +3,21 @@
 mod config;
 pub(crate) mod pem;
 mod session;
+mod stream;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use self::session::{Scratch, TlsSession};
+pub(crate) use self::stream::TlsStream;
 
 use self::config::{Configs, Files};
 use crate::config::Settings;
-use crate::engine::principal::PeerCertificate;
 use crate::logging::Complaint;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio_rustls::rustls::{CommonState, ServerConfig};
+use tokio_rustls::rustls::ServerConfig;
 
 /// What TLS has counted since the start, over all ports.
 #[derive(Debug, Clone, Copy, Default)]
@@ -121,10 +122,4 @@ impl Tls {
             Some(_) => {}
         }
     }
-}
-
-/// The client's certificate after a completed handshake, which has verified it.
-pub(crate) fn peer_certificate(connection: &CommonState) -> Option<PeerCertificate> {
-    let leaf = connection.peer_certificates()?.first()?;
-    Some(PeerCertificate(Arc::from(leaf.as_ref())))
 }

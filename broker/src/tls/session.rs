@@ -1,4 +1,4 @@
-//! The TLS state of one connection of the binary protocol, over a socket that never blocks.
+//! The TLS state of one connection, over a socket that never blocks.
 //!
 //! It uses the unbuffered interface of rustls: ciphertext passes through the [`Scratch`] of the thread, and a
 //! connection keeps only what is left over. So an idle connection has no buffer, and the others' are counted.
@@ -15,7 +15,7 @@ use vela_limiter::{Holder, MemoryLimiter};
 /// Bytes of a record's header: type, version, length.
 const HEADER: usize = 5;
 /// Plaintext of one record, at most.
-const FRAGMENT: usize = 16 * 1024;
+pub(super) const FRAGMENT: usize = 16 * 1024;
 /// A record on the wire, at most (RFC 5246, 6.2.3). A connection is read no further beyond what its reader takes.
 const MAX_RECORD: usize = 18 * 1024 + 5;
 /// Plaintext that is encrypted at once. Nothing more is until the socket has taken it.
@@ -48,7 +48,7 @@ pub(crate) struct Progress {
 }
 
 /// See the module. Errors of the protocol have the kind `InvalidData`; after any error but `WouldBlock` and
-/// `Interrupted` the session must be dropped.
+/// `Interrupted` the session is of no more use.
 pub(crate) struct TlsSession {
     connection: UnbufferedServerConnection,
     /// The beginning of a record, or of a handshake message.
@@ -59,6 +59,8 @@ pub(crate) struct TlsSession {
     unsent: Vec<u8>,
     handshake_bytes: usize,
     peer_closed: bool,
+    /// rustls has refused a record. It may keep positions in input that is gone, and must not be called again.
+    failed: bool,
     limiter: Arc<MemoryLimiter>,
     /// Bytes of the three buffers that the limiter knows of.
     charged: usize,
@@ -73,6 +75,7 @@ impl TlsSession {
             unsent: Vec::new(),
             handshake_bytes: 0,
             peer_closed: false,
+            failed: false,
             limiter,
             charged: 0,
         })
@@ -98,8 +101,10 @@ impl TlsSession {
         }
     }
 
+    /// The client's certificate after a completed handshake, which has verified it.
     pub(crate) fn peer_certificate(&self) -> Option<PeerCertificate> {
-        super::peer_certificate(&self.connection)
+        let leaf = self.connection.peer_certificates()?.first()?;
+        Some(PeerCertificate(Arc::from(leaf.as_ref())))
     }
 
     /// Whether the next read has an outcome that the socket will not announce.
@@ -129,6 +134,7 @@ impl TlsSession {
         scratch: &mut Scratch,
         mut into: &mut [u8],
     ) -> io::Result<Progress> {
+        self.check()?;
         let mut progress = Progress {
             received: 0,
             plaintext: into.write(&self.unread)?,
@@ -158,6 +164,13 @@ impl TlsSession {
         let records = buffer.split_at_mut(kept + progress.received).0;
         progress.plaintext += self.decrypt(socket, records, into)?;
         Ok(progress)
+    }
+
+    fn check(&self) -> io::Result<()> {
+        match self.failed {
+            true => Err(invalid("an earlier record was refused")),
+            false => Ok(()),
+        }
     }
 
     fn receive(&self, mut socket: impl Read, into: &mut [u8]) -> io::Result<usize> {
@@ -199,6 +212,7 @@ impl TlsSession {
                 Err(error) => {
                     // The error counts, whether or not the peer hears of it.
                     let _ = self.send_alert(socket);
+                    self.failed = true;
                     return Err(invalid(error));
                 }
             }
@@ -226,6 +240,7 @@ impl TlsSession {
 
     /// Sends what is left of earlier writes, and returns how much that was. `WouldBlock`: some is still left.
     pub(crate) fn flush(&mut self, socket: impl Write) -> io::Result<usize> {
+        self.check()?;
         let unsent = mem::take(&mut self.unsent);
         self.send(socket, &unsent)?;
         match self.wants_write() {

@@ -280,6 +280,26 @@ fn what_precedes_close_notify_is_read_before_the_end() {
 }
 
 #[test]
+fn a_session_that_has_refused_a_record_stays_failed() {
+    let mut pair = Pair::new(true, None);
+    pair.shake_hands(1 << 20);
+    pair.wire.inbound.extend([23, 3, 3, 0, 1, 0]);
+    let parts = [io::IoSlice::new(b"answer")];
+    let errors = [
+        pair.read(16).err(),
+        pair.read(16).err(),
+        pair.server
+            .write(&mut pair.wire, &mut Scratch::default(), &parts)
+            .err(),
+        pair.server.close(&mut pair.wire).err(),
+    ];
+    assert_eq!(
+        errors.map(|error| Some(error?.kind())),
+        [Some(ErrorKind::InvalidData); 4]
+    );
+}
+
+#[test]
 fn a_handshake_is_bounded_in_bytes() {
     let mut pair = Pair::new(true, None);
     // A ClientHello that announces 65,280 bytes, in records of 256.
