@@ -2,9 +2,11 @@
 
 import base64
 import json
+import socket
 import ssl
 import subprocess
 import urllib.error
+import urllib.parse
 import urllib.request
 
 import pulsar
@@ -154,6 +156,12 @@ def test_only_probes_and_scrapes_need_no_credentials(secured):
     assert status(secured, path="/admin/v2/tenants/t", method="PUT", data=b"{}") == 401
 
 
+def test_the_body_of_a_request_without_credentials_is_not_kept(secured):
+    with socket.create_connection((secured.host, urllib.parse.urlparse(secured.admin).port), 60) as stranger:
+        stranger.sendall(b"GET /status.html HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n" + bytes(32_769))
+        assert stranger.recv(12) == b"HTTP/1.1 200"
+
+
 def test_metrics_can_be_closed_and_the_method_required(start, key):
     broker = start(*key.arguments, "--authenticate-metrics-endpoint", "--strict-auth-method")
     token = bearer(key.token("app"))
@@ -207,6 +215,18 @@ def test_bootstrap_locks_nobody_out_on_an_upgrade_and_never_reopens_by_itself(st
     assert not is_open_after_restart() and accepts(broker, first)
     (tmp_path / "auth/secret.key").unlink()
     assert not is_open_after_restart() and not accepts(broker, first) and accepts(broker, token.read_text())
+
+
+def test_another_provider_makes_nobody_a_super_user_of_a_bootstrapped_broker(start, tmp_path):
+    bootstrap = ("--data-dir", str(tmp_path), "--authentication-bootstrap")
+    start(*bootstrap).kill()
+    with Issuer() as issuer:
+        for providers, role, admin_token_gets in [("openid", "admin", 401), ("token,openid", "app", 200)]:
+            broker = start(*bootstrap, *OPENID, *issuer.arguments, "--authentication-providers", providers)
+            token = issuer.token(role)
+            assert (connect(broker, token), status(broker, bearer(token))) == ("CONNECTED", 401)
+            assert status(broker, bearer((tmp_path / "auth/admin.token").read_text())) == admin_token_gets
+            broker.kill()
 
 
 def test_expired_tokens_are_refreshed_or_end_the_connection(start, key, make_client, topic):

@@ -8,6 +8,7 @@ use crate::authentication::Authenticator;
 use crate::config::Settings;
 use crate::engine::authentication::{AuthError, Credentials};
 use crate::engine::principal::{PeerCertificate, Principal};
+use axum::body::{Body, HttpBody};
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
@@ -15,10 +16,12 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use std::future::poll_fn;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::Pin;
 use std::time::Duration;
 
-/// How much of a refused request's body is read, and for how long. Closing a socket with unread bytes resets it,
+/// How much of a stranger's body is read, and for how long. Closing a socket with unread bytes resets it,
 /// and the client would miss the answer.
 const DRAIN_BYTES: usize = 32 << 10;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
@@ -34,20 +37,34 @@ pub(super) async fn authenticate(
     };
     let settings = shared.settings();
     let (mut parts, body) = request.into_parts();
-    if !is_public(parts.uri.path(), &settings) {
-        match principal(authenticator, &settings, &parts).await {
-            Ok(principal) => parts.extensions.insert(principal),
-            Err(refusal) => {
-                let _ =
-                    tokio::time::timeout(DRAIN_TIME, axum::body::to_bytes(body, DRAIN_BYTES)).await;
-                return refusal.into_response();
-            }
-        };
-        if let Some(pending) = parts.extensions.get::<PendingLogin>() {
-            pending.complete();
+    if is_public(parts.uri.path(), &settings) {
+        // None of these takes a body, and strangers must not hold the memory that all bodies share.
+        drain(body).await;
+        return next.run(Request::from_parts(parts, Body::empty())).await;
+    }
+    match principal(authenticator, &settings, &parts).await {
+        Ok(principal) => parts.extensions.insert(principal),
+        Err(refusal) => {
+            drain(body).await;
+            return refusal.into_response();
         }
+    };
+    if let Some(pending) = parts.extensions.get::<PendingLogin>() {
+        pending.complete();
     }
     next.run(Request::from_parts(parts, body)).await
+}
+
+async fn drain(mut body: Body) {
+    let discard = async {
+        let mut read = 0;
+        while read <= DRAIN_BYTES
+            && let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
+        {
+            read += frame.data_ref().map_or(0, |data| data.len());
+        }
+    };
+    let _ = tokio::time::timeout(DRAIN_TIME, discard).await;
 }
 
 /// Probes, scrapes, and the static files of the web page.

@@ -7,6 +7,7 @@
 use super::htpasswd::Htpasswd;
 use super::{Failure, Identity, crypto, identity, lock, source};
 use crate::config::Settings;
+use crate::runtime::source_of;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use ring::hmac;
 use rustix::time::{ClockId, clock_gettime};
@@ -43,6 +44,7 @@ struct State {
 struct Check {
     user: Arc<str>,
     password: String,
+    /// Whose share of the queue it takes: all addresses of an IPv6 /64 have one.
     peer: IpAddr,
     fingerprint: Vec<u8>,
     verdict: oneshot::Sender<bool>,
@@ -96,7 +98,7 @@ impl Basic {
         self.enqueue(Check {
             user: Arc::clone(&identity.role),
             password: password.to_owned(),
-            peer,
+            peer: source_of(peer),
             fingerprint: fingerprint.as_ref().to_vec(),
             verdict,
         })?;

@@ -30,9 +30,14 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
     };
     let data = Path::new(&settings.data_dir);
     let folder = data.join(AUTH_FOLDER);
+    let protected = !matches!(folder.try_exists(), Ok(false));
     let wanted = match unset("authenticationEnabled") {
-        Some(_) => !matches!(folder.try_exists(), Ok(false)) || !DataDir::exists(data),
-        None => settings.authentication_enabled && settings.authentication_providers.0.is_empty(),
+        Some(_) => protected || !DataDir::exists(data),
+        // Adding a provider to a protected broker must not turn its authorization off.
+        None => {
+            settings.authentication_enabled
+                && (protected || settings.authentication_providers.0.is_empty())
+        }
     };
     if !settings.authentication_bootstrap || !wanted {
         return Ok(());
@@ -57,12 +62,17 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
         let key = key_and_token(&folder).map_err(fail)?;
         settings.token_secret_key = format!("file://{}", key.display()).into();
     }
-    for (name, value) in [
+    // Without the token provider, `admin` would be whoever has that name at an issuer or in a certificate.
+    let providers = &settings.authentication_providers.0;
+    let has_tokens =
+        providers.is_empty() || providers.iter().any(|name| super::is_token_provider(name));
+    let defaults = [
         ("authenticationEnabled", "true"),
         ("authenticationProviders", "token"),
         ("authorizationEnabled", "true"),
-        ("superUserRoles", ADMIN),
-    ] {
+    ];
+    let super_user = has_tokens.then_some(("superUserRoles", ADMIN));
+    for (name, value) in defaults.into_iter().chain(super_user) {
         if unset(name).is_some_and(|definition| !definition.set(settings, value)) {
             return Err(format!(
                 "authenticationBootstrap cannot set {name} to {value}"

@@ -28,6 +28,16 @@ const ROLE_MAX: usize = 1024;
 /// Seconds that one provider may take. Then the client is told to try again, before its own handshake times out.
 const VERIFY_SECONDS: u64 = 8;
 
+/// Of Pulsar's class names.
+const PACKAGE: &str = "org.apache.pulsar.broker.authentication.";
+
+fn is_token_provider(name: &str) -> bool {
+    matches!(
+        name.trim_start_matches(PACKAGE),
+        "token" | "AuthenticationProviderToken"
+    )
+}
+
 enum Provider {
     Token(token::Token),
     Tls,
@@ -38,9 +48,16 @@ enum Provider {
 impl Provider {
     /// By Pulsar's class name, or by a short one.
     fn new(name: &str, settings: &Settings) -> Result<Self, String> {
-        match name.trim_start_matches("org.apache.pulsar.broker.authentication.") {
-            "token" | "AuthenticationProviderToken" => token::Token::new(settings).map(Self::Token),
-            "tls" | "AuthenticationProviderTls" => Ok(Self::Tls),
+        match name.trim_start_matches(PACKAGE) {
+            _ if is_token_provider(name) => token::Token::new(settings).map(Self::Token),
+            "tls" | "AuthenticationProviderTls" => {
+                if settings.tls_trust_certs_file_path.is_none() {
+                    tracing::warn!(
+                        "the tls provider lets nobody in, because tlsTrustCertsFilePath is empty"
+                    );
+                }
+                Ok(Self::Tls)
+            }
             "basic" | "AuthenticationProviderBasic" => basic::Basic::new(settings).map(Self::Basic),
             "openid" | "oidc.AuthenticationProviderOpenID" => {
                 openid::OpenId::new(settings).map(Self::OpenId)

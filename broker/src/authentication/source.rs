@@ -27,7 +27,11 @@ pub(super) fn read(value: &str) -> Result<Vec<u8>, String> {
         return read_file(value);
     }
     // A path can be valid base64. A missing file must not become a key that anybody can guess.
-    let is_path = value.starts_with('/') && !value.ends_with('=');
+    // More than half of the base64 of a random key are capitals and digits.
+    let unlike_path = |c: &char| !c.is_ascii_lowercase() && *c != '/';
+    let is_relative =
+        value.contains('/') && value.chars().filter(unlike_path).count() < value.len() / 5;
+    let is_path = (value.starts_with('/') || is_relative) && !value.ends_with('=');
     decode(value).filter(|_| !is_path).ok_or_else(|| {
         "it is neither an existing file nor base64: write file:///PATH or data:;base64,DATA"
             .to_owned()

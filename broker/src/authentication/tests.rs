@@ -137,6 +137,7 @@ fn keys_are_read_in_all_of_pulsars_forms_but_not_guessed() {
         format!("data:base64,{base64}"),
         format!("{base64}!"),
         "/not/here/at/all".repeat(3),
+        "secrets/pulsar/production/tokens/signing/signkeyfile".to_owned(),
     ] {
         assert!(!source::read(&form).unwrap_err().contains(&base64));
     }
@@ -180,7 +181,8 @@ fn wrong_passwords_from_one_address_lock_nobody_else_out() {
     let (_gate, closed) = crossbeam_channel::bounded::<()>(0);
     let basic =
         Basic::start(move |_, password| password == "right" || closed.recv().is_ok()).unwrap();
-    let [here, there] = [1, 2].map(|host| IpAddr::from([127, 0, 0, host]));
+    let [here, beside, there] = ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"]
+        .map(|text| text.parse::<IpAddr>().unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
@@ -199,7 +201,7 @@ fn wrong_passwords_from_one_address_lock_nobody_else_out() {
         assert_eq!(attempt(b"ann:wrong", here), Poll::Pending);
     }
     assert_eq!(
-        attempt(b"ann:wrong", here),
+        attempt(b"ann:wrong", beside),
         Poll::Ready(Some(Failure::Overloaded))
     );
     assert_eq!(
