@@ -8,6 +8,7 @@ import json
 import sys
 import tempfile
 import time
+import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,9 +17,9 @@ from typing import Any
 from broker_process import BrokerProcess
 from certificates import Authority
 from oidc_issuer import AUDIENCE, Issuer
-from tokens import SecretKey, openssl
+from tokens import SecretKey, bearer, openssl
 
-# The only role with any rights, so that whatever works shows that the role was understood.
+# It may produce and consume in public/default and no more, so whatever works shows that an ordinary role can do it.
 ROLE, PASSWORD = "app", "open sesame"
 METHODS = ("tls", "token", "basic", "oauth2")
 
@@ -40,10 +41,15 @@ class SecureBroker(BrokerProcess):
         super().__init__(binary, directory / "data", directory / "broker.log", arguments=[
             *self.authority.broker_arguments(), *key.arguments, *issuer.arguments, "--basic-auth-conf", str(passwords),
             "--authentication-providers", "token,tls,basic,openid",
-            "--authorization-enabled", "true", "--super-user-roles", ROLE,
+            "--authorization-enabled", "true", "--super-user-roles", "super",
         ])
         certificate, private_key = self.authority.issue(ROLE)
         self.start()
+        # Over HTTPS, so that this authentication has its handshake too: see `await_refresh`.
+        grant = urllib.request.Request(
+            f"{self.admin_tls}/admin/v2/namespaces/public/default/permissions/{ROLE}", b'["produce", "consume"]',
+            bearer(key.token("super")) | {"Content-Type": "application/json"})
+        urllib.request.urlopen(grant, context=self.authority.context(), timeout=60).close()
         self.facts = {
             "url": self.url_tls.replace("127.0.0.1", "localhost"),
             "admin": self.admin_tls.replace("127.0.0.1", "localhost"),

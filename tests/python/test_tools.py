@@ -95,7 +95,7 @@ class TestPulsarAdmin:
                 code, printed = tools.run(
                     "pulsar-admin", "--admin-url", facts["admin"], "--tls-trust-cert-path", facts["ca"],
                     "--auth-plugin", facts[f"{method}.plugin"], "--auth-params", facts[f"{method}.params"],
-                    "tenants", "create", method)
+                    "topics", "list", "public/default")
                 assert code == (method == "wrong"), f"{method}: {printed}"
 
     def test_the_broker_is_healthy_and_known(self, tools):

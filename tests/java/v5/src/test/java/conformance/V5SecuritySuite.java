@@ -3,12 +3,13 @@ package conformance;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 
 import java.time.Duration;
+import org.apache.pulsar.client.api.v5.Checkpoint;
 import org.apache.pulsar.client.api.v5.PulsarClient;
 import org.apache.pulsar.client.api.v5.schema.Schema;
 import org.apache.pulsar.tls.TlsPolicy;
 import org.junit.jupiter.api.Test;
 
-/** TLS and authentication with the V5 API. */
+/** TLS, authentication and the permissions of an ordinary role with the V5 API. */
 class V5SecuritySuite {
     private static final String TOPICS = "persistent://public/default/";
 
@@ -31,9 +32,14 @@ class V5SecuritySuite {
         String topic = TOPICS + method;
         try (var client = client(broker, method);
                 var consumer = client.newQueueConsumer(Schema.string()).topic(topic).subscriptionName("s").subscribe();
+                var stream = client.newStreamConsumer(Schema.string()).topic(topic).subscriptionName("t").subscribe();
+                var reader = client.newCheckpointConsumer(Schema.string()).topic(topic)
+                        .startPosition(Checkpoint.earliest()).create();
                 var producer = client.newProducer(Schema.string()).topic(topic).create()) {
             producer.newMessage().value(method).send();
             assertEquals(method, consumer.receive(Duration.ofSeconds(40)).value());
+            assertEquals(method, stream.receive(Duration.ofSeconds(40)).value());
+            assertEquals(method, reader.receive(Duration.ofSeconds(40)).value());
         }
     }
 
