@@ -1,12 +1,15 @@
 """Topic compaction as an official client sees it: the last value of each key, and then the rest of the topic."""
 
+import struct
 import time
+import zlib
 
 import pulsar
 import pytest
 
+from rawpulsar import RawConnection, frames, wire
 from test_admin_topics import Admin
-from waiting import LIMIT_MS, eventually
+from waiting import LIMIT_MS, drain, eventually
 
 
 def path(topic):
@@ -44,6 +47,20 @@ def read(client, topic, compacted=True, start=pulsar.MessageId.earliest):
 
 def text(messages):
     return " ".join(f"{message.partition_key()}={message.data().decode()}" for message in messages)
+
+
+def batch(*pairs):
+    """The payload of a batch with these keys and values."""
+    def one(key, value):
+        metadata = wire.encode("SingleMessageMetadata", {"partition_key": key, "payload_size": len(value)})
+        return struct.pack(">I", len(metadata)) + metadata + value
+    return b"".join(one(*pair) for pair in pairs)
+
+
+def subscribe(client, topic, **options):
+    return client.subscribe(
+        topic, "s", pulsar.ConsumerType.Failover, is_read_compacted=True,
+        initial_position=pulsar.InitialPosition.Earliest, **options)
 
 
 @pytest.fixture
@@ -156,3 +173,94 @@ def test_the_view_outlives_its_ledgers_and_kill_9(make_broker, topic):
     assert sorted(text(read(client, topic)).split()) == sorted(map("=".join, table.items()))
     client.close()
     broker.kill()
+
+
+def test_a_failover_consumer_takes_over_in_the_view(admin, client, topic):
+    # On partition 0 the first consumer by name is the active one.
+    admin.does("PUT", path(topic) + "/partitions", 1)
+    topic += "-partition-0"
+    producer = client.create_producer(topic)
+    publish(producer, "a=1 b=2 a=3 c=4 c=5")
+    compact(admin, topic)
+    publish(producer, "b=6")
+    first, second = (subscribe(client, topic, consumer_name=name) for name in "12")
+    got = [first.receive(LIMIT_MS) for _ in range(4)]
+    assert text(got) == "b=2 a=3 c=5 b=6"
+    first.acknowledge_cumulative(got[0])
+    eventually(lambda: admin.get(path(topic) + "/stats")["subscriptions"]["s"]["msgBacklog"] <= 4)
+    first.close()
+    assert drain(second, 3, quiet_ms=50) == [b"3", b"5", b"6"]
+
+
+@pytest.mark.vela_only
+def test_a_backlog_of_removed_messages_does_not_hold_producers(admin, client, topic):
+    subscribe(client, topic).close()
+    publish(client.create_producer(topic), "a=1 a=")
+    compact(admin, topic)
+    admin.does("POST", path(topic) + "/backlogQuota", {"limitSize": 1, "policy": "producer_exception"})
+    consumer = subscribe(client, topic)
+    client.create_producer(topic).send(b"admitted")
+    assert consumer.receive(LIMIT_MS).data() == b"admitted"
+
+
+@pytest.mark.vela_only
+def test_malformed_batches_stay_and_the_rest_is_compacted(admin, raw, topic):
+    good = batch(("a", b"1"), ("a", b"2"))
+    bad = [(good, {"num_messages_in_batch": count}) for count in (3, 65_537)]
+    bad += [(payload, {}) for payload in (b"", good[:-1], b"\xff" * 20)]
+    bad += [
+        (zlib.compress(good), {"compression": codec, "uncompressed_size": size})
+        for codec in ("LZ4", "ZLIB", "ZSTD", "SNAPPY") for size in (0, len(good) + 1, 2**31 - 1)
+    ]
+    raw.producer(topic)
+    raw.publish(b"old", partition_key="k")
+    for payload, metadata in bad:
+        raw.publish(payload, **{"num_messages_in_batch": 2, **metadata})
+    raw.publish(b"new", partition_key="k")
+    compact(admin, topic)
+    raw.subscribe(topic, read_compacted=True)
+    raw.flow(1_000_000)
+    assert [got.payload for got in raw.messages(len(bad) + 1)] == [payload for payload, _ in bad] + [b"new"]
+
+
+@pytest.mark.vela_only
+def test_a_batch_that_fills_its_frame_does_not_fail_compaction(admin, raw, topic):
+    def frame(size):
+        payload = batch(("a", b"1"), *((str(key), b"v") for key in range(2000)), ("a", bytes(size)))
+        entry = frames.entry_bytes(payload, checksum="none", num_messages_in_batch=2002)
+        return frames.send_frame(entry, producer_id=1, sequence_id=0)
+
+    raw.producer(topic)
+    raw.write(frame(5_000_000 + (5 << 20) + 10_240 - len(frame(5_000_000))))
+    raw.expect("SEND_RECEIPT")
+    compact(admin, topic)
+
+
+@pytest.mark.restart
+def test_another_message_size_limit_neither_revives_a_key_nor_moves_the_end(make_broker, topic):
+    broker = make_broker(arguments=["--max-message-size", "LIMIT"])
+    admin = Admin(broker)
+
+    def compacted(limit, *batches):
+        """The index of the last message and the entries of the view, after a run of the broker with this limit."""
+        broker.command[broker.command.index("--max-message-size") + 1] = str(limit)
+        broker.start()
+        with RawConnection(broker.host, broker.port) as raw:
+            raw.connect()
+            raw.producer(topic)
+            for pairs in batches:
+                payload = batch(*pairs)
+                raw.publish(zlib.compress(payload), compression="ZLIB", uncompressed_size=len(payload),
+                            num_messages_in_batch=len(pairs))
+            raw.publish(b"keyless")
+            compact(admin, topic)
+            raw.subscribe(topic, read_compacted=True)
+            last = raw.request("GET_LAST_MESSAGE_ID", "GET_LAST_MESSAGE_ID_RESPONSE", consumer_id=1)
+        entries = admin.get(path(topic) + "/internalStats")["compactedLedger"]["entries"]
+        broker.kill()
+        return last["last_message_id"]["batch_index"], entries
+
+    large = bytes(5000)
+    assert compacted(2000, [("a", large)], [("a", b"")]) == (0, 2)
+    assert compacted(9000, [("b", large), (None, b"keyless")]) == (0, 3)
+    assert compacted(2000) == (0, 3)

@@ -571,3 +571,18 @@ fn cleaning_keeps_the_view_and_frees_older_views_and_all_ledgers() {
     table.crash(|_, _| Kept::Nothing);
     assert_eq!(table.read(None), view);
 }
+
+#[test]
+fn a_view_is_a_backlog_to_dispatch_rates() {
+    let mut table = Table::of("a=1 b=1 c=1 d=1");
+    table.compact();
+    let settings = &mut table.world.config.settings;
+    settings.dispatch_throttling_on_non_backlog_consumer_enabled = false;
+    settings.managed_ledger_cursor_backlogged_threshold = 3;
+    table.crash(|_, _| Kept::All);
+    let own = format!("topic-policies/{}", table.topic.replacen("://", "/", 1));
+    let policy = br#"{"dispatchRate":{"dispatchThrottlingRateInMsg":2}}"#;
+    table.world.put_metadata(&own, policy);
+    table.subscribe(false, None);
+    assert_eq!(table.texts(), ["a=1", "b=1"]);
+}

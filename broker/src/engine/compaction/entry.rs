@@ -1,11 +1,14 @@
 //! An entry of a compacted view, and how it is stored.
 //!
-//! `ledger: i64, entry: u32, unfinished: u8, words: u16, kept: [i64; words]`, little-endian, and then the entry as a
+//! `ledger: i64, entry: u32, flags: u8, words: u16, kept: [i64; words]`, little-endian, and then the entry as a
 //! consumer gets it. Without `kept` the header is shorter than the SEND that brought the entry, so the log takes it.
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::store::log::Position;
+
+const UNFINISHED: u8 = 1;
+const UNLEARNT: u8 = 2;
 
 /// What compaction has left of an entry of the topic.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -16,6 +19,8 @@ pub(crate) struct ViewEntry {
     pub(crate) kept: Vec<i64>,
     /// If it is a chunk: the last chunk of its message has not been seen.
     pub(super) unfinished: bool,
+    /// If it is a batch: it could not be opened when it was new, so the view may have its keys more than once.
+    pub(super) unlearnt: bool,
     pub(crate) data: Bytes,
 }
 
@@ -26,6 +31,7 @@ impl ViewEntry {
             position,
             kept: Vec::new(),
             unfinished: true,
+            unlearnt: false,
             data,
         }
     }
@@ -36,10 +42,15 @@ impl ViewEntry {
         self.kept.is_empty() || word.is_some_and(|word| (word >> (index % 64)) & 1 == 1)
     }
 
+    /// Bytes in front of a batch of so many messages, if some of them are removed.
+    pub(super) fn header_len(messages: usize) -> usize {
+        8 + 4 + 1 + 2 + 8 * messages.div_ceil(64)
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_i64_le(self.position.ledger);
         out.put_u32_le(self.position.entry as u32);
-        out.put_u8(self.unfinished.into());
+        out.put_u8((u8::from(self.unfinished) * UNFINISHED) | (u8::from(self.unlearnt) * UNLEARNT));
         out.put_u16_le(self.kept.len() as u16);
         for word in &self.kept {
             out.put_i64_le(*word);
@@ -51,13 +62,14 @@ impl ViewEntry {
     pub(super) fn decode(mut data: Bytes) -> Option<Self> {
         let ledger = data.try_get_i64_le().ok()?;
         let entry = data.try_get_u32_le().ok()?;
-        let unfinished = data.try_get_u8().ok()? != 0;
+        let flags = data.try_get_u8().ok()?;
         let words = data.try_get_u16_le().ok()?;
         let kept = (0..words).map(|_| data.try_get_i64_le().ok());
         Some(ViewEntry {
             position: Position::new(ledger, entry.into()),
             kept: kept.collect::<Option<_>>()?,
-            unfinished,
+            unfinished: flags & UNFINISHED != 0,
+            unlearnt: flags & UNLEARNT != 0,
             data,
         })
     }

@@ -8,9 +8,9 @@ use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
 use vela_codec::batch::{BatchMessage, BatchReader, BatchWriter};
-use vela_codec::compress;
 use vela_codec::entry::{self, Entry};
 use vela_codec::hot::MetadataView;
+use vela_codec::{FRAME_PADDING, compress};
 use vela_proto::{CompressionType, SingleMessageMetadata};
 
 use super::ViewEntry;
@@ -105,11 +105,15 @@ impl Filter {
     /// nothing stays.
     pub(super) fn apply(&mut self, entry: &mut ViewEntry) -> Option<i32> {
         let data = entry.data.clone();
+        // A larger `maxMessageSize` may open it now, but no pass will learn the deletions that are in the view already.
+        self.keeps_deletions |= entry.unlearnt;
         match self.open(&data) {
             Content::Hidden => None,
             Content::Opaque(count) => {
-                self.keeps_deletions = true;
-                Some(count.max(1) - 1)
+                (self.keeps_deletions, entry.unlearnt) = (true, true);
+                // An earlier pass may have opened it.
+                let last = (0..entry.kept.len() * 64).rfind(|index| entry.has(*index));
+                Some(last.map_or(count.max(1) - 1, |last| last as i32))
             }
             Content::Single(metadata) => {
                 let id = (entry.position, 0);
@@ -183,7 +187,7 @@ impl Filter {
             return Content::Hidden;
         };
         if let Some(count) = metadata.num_messages_in_batch {
-            return match self.unpack(&entry, &metadata, count) {
+            return match self.unpack(&entry, &metadata, count, data.len()) {
                 Some(payload) => Content::Batch(payload, count),
                 None => Content::Opaque(count),
             };
@@ -206,8 +210,11 @@ impl Filter {
         entry: &Entry<'a>,
         metadata: &MetadataView<'_>,
         count: i32,
+        stored_len: usize,
     ) -> Option<Cow<'a, [u8]>> {
-        if !(1..=BATCH_MAX).contains(&count) {
+        // The log takes no more than a frame has, and a pass that it refuses would fail again each time.
+        let room = (self.unpacked_max + FRAME_PADDING).saturating_sub(stored_len);
+        if !(1..=BATCH_MAX).contains(&count) || ViewEntry::header_len(count as usize) > room {
             return None;
         }
         if metadata.compression != CompressionType::None as i32 {

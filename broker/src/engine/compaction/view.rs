@@ -100,7 +100,10 @@ impl View {
         let appended = shard
             .log
             .append_entry(self.companion, at.ledger, at.entry, buffer);
-        let appended = appended.map_err(|error| error.to_string())?;
+        let appended = appended.map_err(|error| {
+            let position = entry.position;
+            format!("entry {position} cannot be copied, raise maxMessageSize again: {error}")
+        })?;
         let pushed = ledgers.push(at, buffer.len() as u32, appended.seq, appended.offset);
         pushed.map_err(|damage| damage.to_string())?;
         (self.entries, self.bytes) = (ledgers.entries(), ledgers.bytes());

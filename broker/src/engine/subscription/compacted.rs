@@ -1,7 +1,8 @@
 //! Consumers with `readCompacted`: they get the compacted view up to its horizon, and then the topic.
 //!
-//! The cursor stays one of the topic. Nobody acknowledges what compaction has removed, so after an acknowledgment the
-//! mark-delete position *catches up*: it moves to just before the first entry of the view that is still open.
+//! The cursor stays one of the topic. Nobody acknowledges what compaction has removed, so after an acknowledgment, and
+//! in each new view, the mark-delete position *catches up*: it moves to just before the first entry of the view that is
+//! still open.
 //!
 //! A cursor cannot note single entries of ledgers that are gone, and takes the acknowledgment of the first entry that
 //! is left for that of everything before it. Such acknowledgments are *deferred* until it has caught up.
@@ -32,6 +33,8 @@ pub(crate) struct Compacted {
     deferred: Deferred,
     /// The cursor has yet to catch up.
     lags: bool,
+    /// The ledger of the last view that it has [met](Subscription::meet_view).
+    met: Option<i64>,
 }
 
 impl Compacted {
@@ -70,6 +73,17 @@ impl Subscription {
         self.compacted
             .as_ref()
             .is_some_and(|compacted| compacted.lags)
+    }
+
+    /// Has a durable cursor catch up once in each view. If all of its backlog was removed no acknowledgment comes, and
+    /// that backlog would keep its ledgers and fill a quota for good.
+    pub(crate) fn meet_view(&mut self, state: &TopicState, view: &View) {
+        if self.cursor.is_some() && !self.resetting && self.reads_compacted() {
+            let mut compacted = self.take_compacted(state);
+            let is_new = compacted.met.replace(view.ledger) != Some(view.ledger);
+            compacted.lags |= is_new && self.mark_delete(state) < view.horizon;
+            self.compacted = Some(compacted);
+        }
     }
 
     fn take_compacted(&mut self, state: &TopicState) -> Box<Compacted> {

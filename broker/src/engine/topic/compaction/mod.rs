@@ -149,7 +149,11 @@ impl Topics {
             return;
         };
         let (mut moved, mut again) = (false, false);
-        for sub in subs.values_mut().filter(|sub| sub.lags()) {
+        for sub in subs.values_mut() {
+            sub.meet_view(log.state, view);
+            if !sub.lags() {
+                continue;
+            }
             moved = true;
             if sub.catch_up(&mut log, view) {
                 log.shard.readers.insert(key);

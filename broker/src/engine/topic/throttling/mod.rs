@@ -73,16 +73,21 @@ impl Throttling {
         log: &Log<'_>,
         now: Now,
     ) {
-        let Some(throttle) = &mut sub.throttle else {
-            return;
-        };
         let settings = &cx.settings;
         if !settings.dispatch_throttling_on_non_backlog_consumer_enabled {
             let unread = log.state.ledgers.entries_between(sub.read, log.confirmed);
+            // The ledgers that a view stands for may be gone. It counts whole until it is read.
+            let view = log
+                .view
+                .filter(|view| sub.read < view.last && sub.reads_compacted());
+            let unread = unread.max(view.map_or(0, |view| view.entries));
             if unread < settings.managed_ledger_cursor_backlogged_threshold {
                 return;
             }
         }
+        let Some(throttle) = &mut sub.throttle else {
+            return;
+        };
         let mut allowed = Rate {
             messages: u64::MAX,
             bytes: u64::MAX,
