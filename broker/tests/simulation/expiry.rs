@@ -89,6 +89,29 @@ fn old_messages_leave_every_durable_subscription_and_no_consumer_is_closed() {
     assert!(!client.kinds().contains(&Type::CloseConsumer));
 }
 
+#[test]
+fn messages_from_a_clock_that_is_ahead_expire_with_their_ledger() {
+    let mut config = config();
+    config.settings.ttl_duration_default_in_seconds = 10;
+    config.settings.managed_ledger_max_entries_per_ledger = 2;
+    let mut world = World::new(config);
+    let topic = world.topic_on(0, "t");
+    let mut client = Client::connect(&mut world, 0);
+    client.producer(&mut world, &topic, 1);
+    client.subscribe(&mut world, &topic, "s", true, 1);
+    for sequence in 0..3 {
+        // The broker reads the SEND when its own clock is right again.
+        world.now.wall_ms += 1000 * TTL;
+        client.send(&mut world, 1, sequence, "ahead");
+        world.now.wall_ms -= 1000 * TTL;
+    }
+    world.run_until_idle();
+    world.pass(TTL - EVERY, EVERY);
+    assert_eq!(backlog(&mut world, &topic), 3);
+    world.pass(3 * EVERY, EVERY);
+    assert_eq!(backlog(&mut world, &topic), 1);
+}
+
 /// A consumer that holds as much as it may goes on when that has expired.
 #[test]
 fn who_was_blocked_by_old_messages_goes_on() {

@@ -20,6 +20,16 @@ fn every(cx: &Context) -> Option<u64> {
 }
 
 impl Topic {
+    /// The end of the ledgers that were closed before that time. Their messages are older, whatever they say: one from
+    /// a producer whose clock is ahead would otherwise keep all behind it.
+    fn closed_before(&self, wall_ms: u64) -> Position {
+        let ledgers = self.state.ledgers.ledgers();
+        let old = ledgers.take_while(|ledger| (1..wall_ms).contains(&ledger.closed_ms));
+        old.last().map_or(Position::EARLIEST, |ledger| {
+            ledger.last().min(self.confirmed)
+        })
+    }
+
     /// The last entry that each durable subscription has acknowledged with all before it, if there is one behind it.
     fn first_backlog(&self) -> Option<Position> {
         if self.state.cursors.is_empty() || self.deleted || self.deletion.is_some() {
@@ -64,6 +74,7 @@ impl Topics {
             && let Some(from) = topic.first_backlog()
         {
             let oldest = now.wall_ms.saturating_sub(limit);
+            let from = from.max(topic.closed_before(oldest));
             topic.expiring = Some(Box::new(TimeSearch::behind(topic, from, oldest)));
             topic.mark_dirty(&mut self.dirty);
             self.expiry.searches(topic_key);
