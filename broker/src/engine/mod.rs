@@ -158,8 +158,7 @@ impl Engine {
 
     /// The room for a shard's log has changed.
     pub fn space_changed(&mut self, shard: u32, space: Space, now: Now) {
-        self.topics
-            .set_low_space(&mut self.cx, shard, space != Space::Ok, now);
+        self.topics.set_space(&mut self.cx, shard, space, now);
     }
 
     /// Writing a shard failed.

@@ -421,15 +421,16 @@ impl<W: Wal> ShardIo<W> {
     }
 
     fn say_space(&mut self, space: Space) {
-        if space == std::mem::replace(&mut self.space, space) {
+        let before = std::mem::replace(&mut self.space, space);
+        if space == before || (space.is_short() && before.is_short()) {
             return;
         }
         let shard = self.number;
         match space {
             Space::Ok => tracing::info!(shard, "the log goes on"),
-            Space::Low => tracing::warn!(
+            Space::Low | Space::Scarce => tracing::warn!(
                 shard,
-                "the next log segment cannot be made for now: publishes are refused when this one is full"
+                "the disk has no room for another log segment: publishes are refused until backlogs or other files go"
             ),
             Space::Full => tracing::error!(
                 shard,

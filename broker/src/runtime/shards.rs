@@ -65,6 +65,7 @@ pub(super) fn open_shards(
         let waker = Arc::clone(post);
         let options = FileOptions {
             segment_bytes,
+            headroom: Volume::of(path).headroom(segment_bytes as u64, data.shards()),
             hand_out: reactor == Kind::Uring,
             wake: Some(Arc::new(move || waker.wake(core))),
             ..wal_options(settings, &config)

@@ -1,6 +1,6 @@
 //! Fits the logs to the volume that holds the data directory.
 //!
-//! Both rules go by the volume's size and not by its free space, so that every start decides alike.
+//! The rules go by the volume's size and not by its free space, so that every start decides alike.
 
 use std::path::Path;
 
@@ -30,6 +30,15 @@ impl Volume {
     pub(super) fn shards(self, cores: u16) -> u32 {
         let fit = u32::try_from(self.0 / SHARD_MIN).unwrap_or(u32::MAX);
         fit.min(u32::from(cores)).max(1)
+    }
+
+    /// Bytes that messages leave free: each shard may have to copy most of a segment before one can go.
+    pub(super) fn headroom(self, segment_bytes: u64, shards: u32) -> u64 {
+        match self.0 {
+            // Nor does it tell what is free.
+            u64::MAX => 0,
+            size => segment_bytes.saturating_mul(shards.into()).min(size / 8),
+        }
     }
 
     /// Bytes of a segment: `wanted`, or less on a small volume, as long as a block of `largest` bytes has room in it.

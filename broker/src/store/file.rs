@@ -34,7 +34,7 @@ mod streaming;
 mod tests;
 
 use self::helpers::{Done, ReadJob, Shared, WriteJob};
-use self::housekeeper::{Chore, Housekeeper};
+use self::housekeeper::{Chore, Housekeeper, Wanted};
 use self::manifest::Seal;
 pub(super) use self::manifest::write_atomically;
 pub use self::options::{Faults, FileOptions, Operation, SyncMode};
@@ -76,6 +76,7 @@ impl From<recover::LiveSegment> for Known {
 struct Active {
     file: Arc<SegmentFile>,
     next: u64,
+    len: u64,
 }
 
 /// Bytes of a write that is left to the log's user, at most. A longer one says that the core is busy, and then a thread of the log gets a
@@ -125,6 +126,8 @@ pub struct FileWal {
     reads: usize,
     checkpointing: bool,
     space: Space,
+    /// What the housekeeper said last. It counts whenever no block waits for room.
+    outlook: Space,
     sealing: bool,
     sealed: bool,
     seal_sent: bool,
@@ -238,6 +241,7 @@ impl FileWal {
             reads: 0,
             checkpointing: false,
             space: Space::Ok,
+            outlook: Space::Ok,
             sealing: false,
             sealed: false,
             seal_sent: false,
@@ -323,12 +327,8 @@ impl FileWal {
                 return self.fail(WalError::Unavailable(format!("block {seq} was lost")));
             };
             let len = unacked.block.bytes().len() as u64;
-            let Some(active) = self
-                .active
-                .as_mut()
-                .filter(|a| a.next + len <= self.segment_len)
-            else {
-                self.roll(seq);
+            let Some(active) = self.active.as_mut().filter(|a| a.next + len <= a.len) else {
+                self.roll(seq, len);
                 return;
             };
             let bytes = unacked.block.bytes().clone();
@@ -390,8 +390,8 @@ impl FileWal {
         }
     }
 
-    /// Closes the segment at hand and asks for the next, whose first block is `seq`.
-    fn roll(&mut self, seq: u64) {
+    /// Closes the segment at hand and asks for the next, whose first block is `seq` and has `block_len` bytes.
+    fn roll(&mut self, seq: u64, block_len: u64) {
         self.active = None;
         if let Some(known) = self.segments.last_mut() {
             known.segment.open = false;
@@ -405,10 +405,11 @@ impl FileWal {
         }
         invariant!(!self.opening, "segment {} is asked for twice", self.next_id);
         self.opening = true;
-        self.chore(Chore::Open {
+        self.chore(Chore::Open(Wanted {
             id: self.next_id,
             first_seq: seq,
-        });
+            block_len,
+        }));
     }
 
     fn fail(&mut self, error: WalError) {
@@ -472,7 +473,7 @@ impl FileWal {
         }
         self.shared.acked.store(self.acked, Ordering::Release);
         if self.space == Space::Full && self.can_write() {
-            self.set_space(Space::Ok);
+            self.set_space(self.outlook);
         }
     }
 

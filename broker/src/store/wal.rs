@@ -83,11 +83,20 @@ pub enum Space {
     /// The next segment is ready or being made ready.
     #[default]
     Ok,
-    /// No further segment could be made. What is left of the current one still takes blocks: the layer above should
-    /// refuse publishes and keep the rest for acks and cursor changes, which are what frees segments.
+    /// The disk has no room for another whole segment. The log goes on in the current one and then in short ones: the
+    /// layer above refuses publishes, and keeps that room for acks, trims and copies, which are what frees segments.
     Low,
+    /// Like `Low`, and not even the copy of most of a segment would fit.
+    Scarce,
     /// Submitted blocks wait for room.
     Full,
+}
+
+impl Space {
+    /// Whether the log still takes blocks, but only those that lead to more room should be written.
+    pub fn is_short(self) -> bool {
+        matches!(self, Self::Low | Self::Scarce)
+    }
 }
 
 /// An outcome, in the order it became known.

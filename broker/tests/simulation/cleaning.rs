@@ -212,6 +212,26 @@ fn with_little_room_a_segment_goes_before_the_next_is_copied() {
 }
 
 #[test]
+fn the_last_room_is_refused_to_messages_and_frees_the_open_ledger() {
+    let mut config = config();
+    config.settings.managed_ledger_max_entries_per_ledger = 50_000;
+    let mut world = World::new(config);
+    let mut client = connect(&mut world, 2);
+    for number in 0..100 {
+        client.send(&mut world, 1, number, &"w".repeat(3000));
+    }
+    world.run_until_idle();
+    let now = world.now;
+    world.engine_mut(0).space_changed(0, Space::Scarce, now);
+    client.send(&mut world, 1, 100, "refused");
+    wait(&mut world, 3 * MINUTE);
+    assert_eq!(internal(&mut world, &topic(1)).entries, 100);
+    acknowledge_all(&mut world, &mut client);
+    wait(&mut world, 3 * MINUTE);
+    assert_eq!(assert_bound(&mut world, 2).1, 0);
+}
+
+#[test]
 fn a_damaged_segment_stays_and_the_others_go() {
     let mut world = thin_log(config());
     let damaged = world.wal(0).segments()[3].clone();

@@ -9,7 +9,7 @@ use crate::store::block::PAGE;
 use crate::store::log::mover::{Index, Mover, Progress};
 use crate::store::log::usage::{DENSE_PERCENT, Usage};
 use crate::store::log::{ShardLog, TopicId};
-use crate::store::wal::Segment;
+use crate::store::wal::{Segment, Space};
 
 /// Runs of the index that a survey counts in one turn, about; the rest in the next.
 const SURVEY_RUNS: usize = 32_768;
@@ -19,9 +19,8 @@ const TOPIC_RUNS: usize = 16;
 const WAIT_MS: u64 = 1000;
 /// Until a segment that could not be emptied is tried again, milliseconds.
 const STUCK_MS: u64 = 3_600_000;
-/// While no further segment can be made, copies must fit into the open one: a round takes one segment that is less than
-/// so many percent alive.
-const LOW_SPACE_PERCENT: u64 = 10;
+/// While room is scarce copies must fit into the reserve: only segments less than so many percent alive are cleaned.
+const SCARCE_PERCENT: u64 = 5;
 /// Unused time of the rate that may be made up for, microseconds.
 const BURST_US: u64 = 20_000;
 
@@ -70,8 +69,7 @@ pub(crate) struct Cleaner {
     percent: u64,
     /// Segments that could not be emptied, and when they are tried again.
     stuck: BTreeMap<u64, u64>,
-    /// The disk has no room for another segment.
-    low_space: bool,
+    pub(super) space: Space,
     /// The broker stops.
     stopped: bool,
 }
@@ -89,6 +87,7 @@ impl Cleaner {
     pub(crate) fn stop(&mut self) {
         *self = Self {
             stopped: true,
+            space: self.space,
             ..Self::default()
         };
     }
@@ -114,10 +113,13 @@ impl Cleaner {
     }
 
     /// When room runs short the round ends, so that the segments which it has emptied go.
-    pub(crate) fn set_low_space(&mut self, low: bool) {
-        if std::mem::replace(&mut self.low_space, low) != low {
+    pub(crate) fn set_space(&mut self, space: Space) {
+        let before = std::mem::replace(&mut self.space, space);
+        if (before == Space::Ok) != (space == Space::Ok) {
             self.end_round();
         }
+        // Other segments may be worth cleaning now.
+        self.wants_survey |= before != space;
     }
 
     fn end_round(&mut self) {
@@ -156,7 +158,8 @@ impl Cleaner {
         self.stuck.retain(|_, until| *until > now.ms);
         self.wants_survey = true;
         let unknown = self.uncovered + log.bytes_since_checkpoint() + PAGE as u64;
-        log.bytes_since_checkpoint() > 0 && unknown > log.segment_bytes().max(self.live / 25)
+        let worth = self.space.is_short() || unknown > log.segment_bytes().max(self.live / 25);
+        log.bytes_since_checkpoint() > 0 && worth
     }
 
     /// Whether [`Self::begin_survey`] is due.
@@ -195,9 +198,10 @@ impl Cleaner {
             let eligible = |segment: &Segment| {
                 segment.last_seq <= self.aged && !self.stuck.contains_key(&segment.id)
             };
-            let (percent, most) = match self.low_space {
-                true => (self.percent.min(LOW_SPACE_PERCENT), 1),
-                false => (self.percent, usize::MAX),
+            let (percent, most) = match self.space {
+                Space::Ok => (self.percent, usize::MAX),
+                Space::Low => (self.percent, 1),
+                Space::Scarce | Space::Full => (self.percent.min(SCARCE_PERCENT), 1),
             };
             let mut chosen = usage.choose(log.segment_bytes(), percent, eligible);
             chosen.truncate(most);

@@ -26,6 +26,10 @@ pub(crate) const MAX_PENDING: usize = 65_536;
 pub(crate) const TOKEN: u64 = 1 << 61;
 /// What is said when a shard has failed for good.
 pub(crate) const BROKEN: &str = "the log cannot be written; the broker's own log names the cause";
+const DISK_FULL: &str =
+    "the disk of the data directory is full; free space, or delete what is no longer needed";
+/// Log bytes between checkpoints while the disk is short of room, at least: half of a short segment.
+const SHORT_INTERVAL: u64 = 1 << 20;
 
 /// What happens once a part of the log is acknowledged. The order of the queue is the order of the log.
 #[derive(Debug)]
@@ -160,6 +164,8 @@ pub(crate) struct Checkpoint {
     /// One is being written.
     writing: bool,
     last_len: u64,
+    /// Bytes that the log had sealed when the last one was given out.
+    taken_at: u64,
     /// One is due at once, because segments go only behind one: after a start, and for segment cleaning.
     requested: bool,
     /// Log bytes that have to come on top before the next try, after one failed.
@@ -369,16 +375,20 @@ impl Shard {
         })
     }
 
-    /// Why nothing can be stored at the moment.
+    /// The disk's last room is kept for what frees more: the log takes all records but new entries.
+    pub(crate) fn is_short_of_room(&self) -> bool {
+        self.cleaner.space.is_short()
+    }
+
+    /// Why no entry can be stored at the moment.
     pub(crate) fn refusal(&self) -> Option<Refusal> {
-        let text = match self.failure.as_ref()? {
-            WalError::Full(_) => {
-                "the disk of the data directory is full; free space, or delete what is no longer needed"
-            }
-            WalError::Exhausted(_) => {
+        let text = match &self.failure {
+            None if !self.is_short_of_room() => return None,
+            None | Some(WalError::Full(_)) => DISK_FULL,
+            Some(WalError::Exhausted(_)) => {
                 "the broker is out of open files or memory; its own log names the cause. Try again later"
             }
-            _ => BROKEN,
+            Some(_) => BROKEN,
         };
         Some((ServerError::PersistenceError, text))
     }
@@ -409,7 +419,18 @@ impl Shard {
     pub(crate) fn wants_checkpoint(&self, interval: u64) -> bool {
         let due = interval.max(2 * self.checkpoint.last_len) + self.checkpoint.penalty;
         let due = self.checkpoint.requested || self.log.bytes_since_checkpoint() >= due;
-        self.checkpoint.is_idle() && due
+        self.checkpoint.is_idle() && (due || self.must_free_segments())
+    }
+
+    /// Short segments have to go as fast as they come, and go only behind a checkpoint.
+    fn must_free_segments(&self) -> bool {
+        let every = || {
+            self.checkpoint
+                .last_len
+                .min(self.log.segment_bytes() / 4)
+                .max(SHORT_INTERVAL)
+        };
+        self.is_short_of_room() && self.log.sealed_bytes() - self.checkpoint.taken_at >= every()
     }
 
     /// The checkpoint to write now, and the last block that it covers, if its part of the log is acknowledged.
@@ -418,8 +439,9 @@ impl Shard {
         let due = self
             .checkpoint
             .made
-            .take_if(|(seq, _)| *seq <= acknowledged);
-        self.checkpoint.writing |= due.is_some();
-        due
+            .take_if(|(seq, _)| *seq <= acknowledged)?;
+        self.checkpoint.writing = true;
+        self.checkpoint.taken_at = self.log.sealed_bytes();
+        Some(due)
     }
 }

@@ -9,6 +9,7 @@ use crate::engine::keys::{ShardKey, Table, TopicKey};
 use crate::engine::time::Now;
 use crate::store::log::mover::{Index, Progress};
 use crate::store::log::{Ledgers, TopicId, TopicState};
+use crate::store::wal::Space;
 
 /// The topics of one shard by their ids.
 struct ShardIndex<'a> {
@@ -48,10 +49,10 @@ impl Topics {
         }
     }
 
-    /// Whether the log of a shard has no room for another segment.
-    pub(crate) fn set_low_space(&mut self, cx: &mut Context, shard: u32, low: bool, now: Now) {
+    /// The room for the log of a shard has changed.
+    pub(crate) fn set_space(&mut self, cx: &mut Context, shard: u32, space: Space, now: Now) {
         let key = cx.shard_key(shard);
-        self.shards[key].cleaner.set_low_space(low);
+        self.shards[key].cleaner.set_space(space);
         self.clean(cx, key, now);
     }
 

@@ -327,7 +327,7 @@ impl Topics {
             by_broker: false,
         };
         match log {
-            Some(log) if self.shards[log].refusal().is_none() => {
+            Some(log) if !self.shards[log].is_stuck() => {
                 self.answer_after(cx, log, Answer::Client { client, event });
             }
             _ => cx.tell_client(client, event),

@@ -352,6 +352,12 @@ impl Topic {
         {
             return Ok(());
         }
+        self.roll(shard, now)
+    }
+
+    /// Closes the current ledger, if there is one, and opens the next.
+    #[cold]
+    pub(super) fn roll(&mut self, shard: &mut Shard, now: Now) -> Result<(), Refusal> {
         let Ok(ledger) = shard.log.ids.give() else {
             return Err((
                 ServerError::PersistenceError,

@@ -116,6 +116,14 @@ impl Topic {
         self.state.terminated.is_none() && self.state.ledgers.should_roll(&roll_policy(cx), wall_ms)
     }
 
+    /// Whether the newest ledger may be closed, and has entries that durable subscriptions have all acknowledged.
+    fn is_consumed(&self) -> bool {
+        let done = |ledger: &LedgerInfo| ledger.entries > 0 && ledger.last() <= self.passed();
+        self.state.terminated.is_none()
+            && !self.state.cursors.is_empty()
+            && self.state.ledgers.current().is_some_and(done)
+    }
+
     /// Whether the oldest ledger goes at that time or soon after, if nothing else happens.
     fn loses_messages(&self, cx: &Context, wall_ms: u64) -> bool {
         let ledgers = &self.state.ledgers;
@@ -188,9 +196,10 @@ impl Topics {
             return;
         }
         let first = topic.state.ledgers.first();
-        if topic.rolls(cx, now.wall_ms) {
+        // While publishes are refused no ledger fills up, so one that is done with would keep its room for hours.
+        if topic.rolls(cx, now.wall_ms) || (shard.is_short_of_room() && topic.is_consumed()) {
             // Without a ledger id it is closed the next time.
-            let _ = topic.roll_if_due(shard, cx, now);
+            let _ = topic.roll(shard, now);
         }
         topic.trim(shard, now);
         if topic.state.ledgers.first() != first {

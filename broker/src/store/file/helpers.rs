@@ -44,6 +44,8 @@ pub(super) enum Done {
     Opened {
         id: u64,
         file: Arc<SegmentFile>,
+        /// Size of the file.
+        len: u64,
     },
     OpenFailed {
         error: WalError,
@@ -98,6 +100,7 @@ pub(super) struct Shared {
     /// Spares, at most.
     pub(super) spares_max: usize,
     pub(super) spares_half_life: Duration,
+    pub(super) headroom: u64,
     pub(super) streaming_within: Duration,
     /// Bytes.
     pub(super) remove_step: u64,
@@ -136,6 +139,7 @@ impl Shared {
             segment_len: options.segment_len(),
             spares_max: options.spares_max(),
             spares_half_life: options.spares_half_life,
+            headroom: options.headroom,
             streaming_within: options.streaming_within,
             remove_step: options.remove_step,
             remove_pause: options.remove_pause,
@@ -171,6 +175,11 @@ impl Shared {
         })
     }
 
+    /// Whether a new file of `len` bytes would leave the headroom free.
+    pub(super) fn has_room_for(&self, len: u64) -> bool {
+        self.headroom == 0 || self.free_bytes() >= self.headroom.saturating_add(len)
+    }
+
     /// Syncs all that was acknowledged before the call.
     ///
     /// # Errors
@@ -186,7 +195,7 @@ impl Shared {
         let upto = self.acked.load(Ordering::Acquire);
         let files = std::mem::take(&mut *self.dirty.lock().unwrap_or_else(PoisonError::into_inner));
         for file in files {
-            if let Err(e) = file.sync() {
+            if let Err(e) = self.fault(Operation::Sync).and_then(|()| file.sync()) {
                 self.sync_failed.store(true, Ordering::Relaxed);
                 let text = format!("syncing a segment in {}: {e}", self.dir.display());
                 let error = WalError::Unavailable(text);
@@ -258,12 +267,10 @@ pub(super) fn writer(shared: &Shared, jobs: &Receiver<WriteJob>) {
             .fault(Operation::Write { seq: job.seq })
             .and_then(|()| job.file.write(&job.bytes, job.offset))
             .map_err(|e| wal_error("writing a block in", &shared.dir, &e));
-        if result.is_ok() && shared.sync != SyncMode::Always && job.file.soil() {
-            shared
-                .dirty
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(job.file.clone());
+        if result.is_ok() && shared.sync != SyncMode::Always {
+            // Under the lock, or the other writer's block could be acknowledged before the file is on the list.
+            let mut dirty = shared.dirty.lock().unwrap_or_else(PoisonError::into_inner);
+            dirty.extend(job.file.soil().then(|| job.file.clone()));
         }
         // The memory may go before the news does.
         let seq = job.seq;

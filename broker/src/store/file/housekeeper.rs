@@ -10,26 +10,37 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 
 use super::super::wal::{Checkpoint, Space};
 use super::helpers::{Done, Shared, is_full, wal_error};
-use super::manifest::{Hole, Manifest, Seal, store_checkpoint};
+use super::manifest::{Hole, Manifest, Seal, remove_older_checkpoints, store_checkpoint};
 use super::need::{Need, SPARES_MIN};
 use super::recover::{reserve_path, spare_path};
 use super::removal::Removals;
-use super::segment::{SegmentHeader, allocated, put_in_service, segment_path, zeroed};
+use super::segment::{
+    SEGMENT_HEADER_LEN, SegmentHeader, allocated, put_in_service, segment_path, zeroed,
+};
 use super::streaming::Streaming;
 use super::{Operation, SyncMode};
 use crate::invariant::broken;
 
 /// How often a full disk is tried again.
 const RETRY: Duration = Duration::from_secs(1);
-/// Room set aside for checkpoints and the manifest on a full disk, in bytes.
+/// Room set aside for checkpoints, the manifest and short segments on a disk that others fill, in bytes.
 const RESERVE: u64 = 8 << 20;
+/// A short segment is this part of the reserve: one can go only when the next is open and a checkpoint is written.
+const SHORT_SHARE: u64 = 4;
+
+/// The segment that the front waits for.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Wanted {
+    pub(super) id: u64,
+    pub(super) first_seq: u64,
+    /// Bytes of that block.
+    pub(super) block_len: u64,
+}
+
 /// Work of the housekeeper.
 #[derive(Debug)]
 pub(super) enum Chore {
-    Open {
-        id: u64,
-        first_seq: u64,
-    },
+    Open(Wanted),
     Drop(Hole),
     Checkpoint {
         token: u64,
@@ -57,9 +68,12 @@ pub(super) struct Housekeeper<'a> {
     removals: Removals,
     next_spare: u64,
     next_checkpoint: u64,
+    /// Never `Full`: only the front knows whether blocks wait.
     space: Space,
+    /// The last spare could not be made, which was said.
+    spare_failed: bool,
     /// A segment that could not be opened yet.
-    waiting: Option<(u64, u64)>,
+    waiting: Option<Wanted>,
     retry_at: Option<Instant>,
     /// Dropped segments that the manifest on disk does not know yet.
     to_drop: Vec<Hole>,
@@ -86,6 +100,7 @@ impl<'a> Housekeeper<'a> {
             next_spare: 0,
             next_checkpoint,
             space: Space::Ok,
+            spare_failed: false,
             waiting: None,
             retry_at: None,
             to_drop: Vec::new(),
@@ -146,9 +161,9 @@ impl<'a> Housekeeper<'a> {
 
     fn work(&mut self, chore: Chore) {
         match chore {
-            Chore::Open { id, first_seq } => {
-                self.streaming.opened(first_seq, Instant::now());
-                self.waiting = Some((id, first_seq));
+            Chore::Open(wanted) => {
+                self.streaming.opened(wanted.first_seq, Instant::now());
+                self.waiting = Some(wanted);
                 self.open_waiting();
             }
             Chore::Drop(run) => broken!("{run:?} is not dropped: it comes past `work_off`"),
@@ -157,14 +172,10 @@ impl<'a> Housekeeper<'a> {
                 let _ = self.shared.sync_dirty();
             }
             Chore::Checkpoint { token, checkpoint } => {
-                let number = self.next_checkpoint;
                 let shared = self.shared;
                 // What it covers is on disk before it is: a checkpoint that is ahead of the log tells of a loss.
                 let result = shared.sync_dirty().and_then(|()| {
-                    let stored = self.with_reserve(|_| {
-                        shared.fault(Operation::Checkpoint)?;
-                        store_checkpoint(&shared.dir, shared.shard, number, &checkpoint)
-                    });
+                    let stored = self.store_checkpoint(&checkpoint);
                     stored.map_err(|e| wal_error("writing a checkpoint in", &shared.dir, &e))
                 });
                 self.next_checkpoint += 1;
@@ -217,6 +228,19 @@ impl<'a> Housekeeper<'a> {
         }
     }
 
+    fn store_checkpoint(&mut self, checkpoint: &Checkpoint) -> io::Result<()> {
+        let (shared, number) = (self.shared, self.next_checkpoint);
+        let write = || {
+            shared.fault(Operation::Checkpoint)?;
+            store_checkpoint(&shared.dir, shared.shard, number, checkpoint)
+        };
+        match self.with_reserve(|_| write()) {
+            // The index of a large log outgrows any reserve, but is about as large as it was before.
+            Err(e) if is_full(&e) && remove_older_checkpoints(&shared.dir, shared.shard) => write(),
+            other => other,
+        }
+    }
+
     fn store_manifest(&mut self) -> io::Result<()> {
         self.with_reserve(|keeper| {
             keeper.shared.fault(Operation::Manifest)?;
@@ -227,10 +251,13 @@ impl<'a> Housekeeper<'a> {
     /// Sets the reserve aside, if there is room.
     fn make_reserve(&mut self) {
         let path = reserve_path(&self.shared.dir);
-        if path.exists() || self.shared.fault(Operation::NewSegment).is_err() {
+        let len = RESERVE.min(self.shared.segment_len);
+        if path.exists()
+            || !self.shared.has_room_for(len)
+            || self.shared.fault(Operation::NewSegment).is_err()
+        {
             return;
         }
-        let len = RESERVE.min(self.shared.segment_len);
         let unfinished = path.with_extension("tmp");
         let made = self
             .with_room(|keeper| allocated(&unfinished, len, &keeper.shared.stop))
@@ -243,31 +270,40 @@ impl<'a> Housekeeper<'a> {
 
     /// Makes one spare ready ahead of need.
     fn prepare(&mut self) {
-        if self.waiting.is_none() && !self.shared.stopping() {
-            self.make_reserve();
-            self.zero_allocated();
-        }
-        if !self.spares.is_empty() || self.waiting.is_some() || self.shared.stopping() {
+        if self.waiting.is_some() || self.shared.stopping() {
             return;
         }
-        match self.with_room(Self::make_spare) {
-            Ok(path) => {
-                self.spares.push(path);
-                self.announce(Space::Ok);
-            }
-            Err(_) if self.shared.stopping() => {}
-            Err(e) => {
-                if self.space == Space::Ok {
-                    let error = wal_error("making a spare segment in", &self.shared.dir, &e);
-                    tracing::warn!(
-                        shard = self.shared.shard,
-                        "no further log segment yet: {error}"
-                    );
-                    self.announce(Space::Low);
-                }
-                self.retry_at.get_or_insert(Instant::now() + RETRY);
+        self.make_reserve();
+        self.zero_allocated();
+        if self.spares.is_empty() {
+            match self.with_room(Self::make_spare) {
+                Ok(path) => self.spares.push(path),
+                Err(e) => return self.lacks_spare(&e),
             }
         }
+        self.spare_failed = false;
+        self.announce(Space::Ok);
+    }
+
+    /// No whole segment could be made.
+    fn lacks_spare(&mut self, cause: &io::Error) {
+        let shared = self.shared;
+        if shared.stopping() {
+            return;
+        }
+        if !std::mem::replace(&mut self.spare_failed, true) {
+            let error = wal_error("making a spare segment in", &shared.dir, cause);
+            tracing::warn!(shard = shared.shard, "no further log segment yet: {error}");
+        }
+        if is_full(cause) {
+            // If a segment seemed to fit, a quota is in the way, and nobody knows how much is left of that.
+            let copies = shared.segment_len * 7 / 8..shared.segment_len + shared.headroom;
+            self.announce(match copies.contains(&shared.free_bytes()) {
+                true => Space::Low,
+                false => Space::Scarce,
+            });
+        }
+        self.retry_at.get_or_insert(Instant::now() + RETRY);
     }
 
     /// Zeroes the spare that was only allocated, once the log has calmed down.
@@ -296,7 +332,12 @@ impl<'a> Housekeeper<'a> {
     /// Spares to keep now.
     fn spares_kept(&self) -> usize {
         if self.space != Space::Ok {
-            return SPARES_MIN;
+            // The headroom is paid back first.
+            return if self.shared.has_room_for(0) {
+                SPARES_MIN
+            } else {
+                0
+            };
         }
         let shared = self.shared;
         let free = || shared.free_bytes();
@@ -335,6 +376,13 @@ impl<'a> Housekeeper<'a> {
             }
         }
         self.shared.fault(Operation::NewSegment)?;
+        if !self.shared.has_room_for(self.shared.segment_len) {
+            let text = format!(
+                "it would leave less than {} MiB free",
+                self.shared.headroom >> 20
+            );
+            return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+        }
         let unfinished = path.with_extension("zeroing");
         let made = if self.streaming.is_on(Instant::now()) {
             self.unzeroed = Some(path.clone());
@@ -350,8 +398,49 @@ impl<'a> Housekeeper<'a> {
         Ok(path)
     }
 
+    /// A file for a short segment that takes blocks of `block_len` bytes, and its size. Segments go only when the log
+    /// has the records that let go of them, so a log that stood still on a full disk would stand for ever.
+    fn make_short(&mut self, block_len: u64) -> io::Result<(PathBuf, u64)> {
+        let shared = self.shared;
+        let blocks = RESERVE.min(shared.segment_len) / SHORT_SHARE / block_len.max(1);
+        let len = SEGMENT_HEADER_LEN as u64 + blocks.max(1) * block_len;
+        // A name that the next start removes.
+        let path = self.free_name().with_extension("zeroing");
+        self.with_reserve(|_| {
+            shared.fault(Operation::NewSegment)?;
+            allocated(&path, len, &shared.stop).inspect_err(|_| {
+                // Gives the room back.
+                let _ = fs::remove_file(&path);
+            })
+        })?;
+        Ok((path, len))
+    }
+
+    /// The file for the next segment, and its size.
+    fn next_file(&mut self, block_len: u64) -> io::Result<(PathBuf, u64)> {
+        let len = self.shared.segment_len;
+        // A spare that went missing is no reason to stop: take another.
+        while let Some(path) = self.spares.pop() {
+            if fs::metadata(&path).is_ok_and(|m| m.len() == len) {
+                return Ok((path, len));
+            }
+        }
+        match self.with_room(Self::make_spare) {
+            Err(e) if is_full(&e) => {
+                self.lacks_spare(&e);
+                self.make_short(block_len)
+            }
+            made => Ok((made?, len)),
+        }
+    }
+
     fn open_waiting(&mut self) {
-        let Some((id, first_seq)) = self.waiting else {
+        let Some(Wanted {
+            id,
+            first_seq,
+            block_len,
+        }) = self.waiting
+        else {
             return;
         };
         let dir = &self.shared.dir;
@@ -362,47 +451,33 @@ impl<'a> Housekeeper<'a> {
             first_seq,
         };
         let dsync = self.shared.sync == SyncMode::Always;
-        // A spare that went missing is no reason to stop: take another.
-        let spare = loop {
-            match self.spares.pop() {
-                Some(path)
-                    if fs::metadata(&path).is_ok_and(|m| m.len() == self.shared.segment_len) =>
-                {
-                    break Ok(path);
-                }
-                Some(_) => {}
-                None => break self.with_room(Self::make_spare),
-            }
-        };
-        let opened = spare.and_then(|path| {
+        let opened = self.next_file(block_len).and_then(|(path, len)| {
             let fault = self.shared.fault(Operation::UseSegment);
             fault
                 .and_then(|()| put_in_service(dir, &path, &header, dsync))
+                .map(|file| (file, len))
                 .inspect_err(|_| {
-                    // For the next attempt, unless it has a segment's name already.
-                    if path.exists() {
+                    if len != self.shared.segment_len {
+                        self.removals.push(path);
+                    } else if path.exists() {
+                        // For the next attempt, unless it has a segment's name already.
                         self.spares.push(path);
                     }
                 })
         });
         match opened {
-            Ok(file) => {
+            Ok((file, len)) => {
                 self.waiting = None;
                 self.need.opened(Instant::now(), self.shared.spares_max);
-                self.announce(Space::Ok);
                 self.shared.report(Done::Opened {
                     id,
+                    len,
                     file: Arc::new(file),
                 });
             }
             Err(e) => {
                 let error = wal_error("making a segment in", dir, &e);
                 if error.heals() {
-                    // Asked for so soon that there was no time to look ahead: the warning still comes first.
-                    if self.space == Space::Ok {
-                        self.announce(Space::Low);
-                    }
-                    self.space = Space::Full;
                     self.retry_at.get_or_insert(Instant::now() + RETRY);
                 } else {
                     self.waiting = None;
@@ -442,9 +517,6 @@ impl<'a> Housekeeper<'a> {
             self.removals.finish();
         }
         self.open_waiting();
-        if self.space == Space::Low && !self.spares.is_empty() {
-            self.announce(Space::Ok);
-        }
     }
 
     /// Makes a spare of a dropped segment, or has it removed when there are `kept`.

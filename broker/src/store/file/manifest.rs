@@ -295,6 +295,19 @@ pub(super) fn store_checkpoint(
     Ok(())
 }
 
+/// Removes the checkpoints before the one that a start would take. False if there was none.
+pub(super) fn remove_older_checkpoints(dir: &Path, shard: u32) -> bool {
+    let files = checkpoint_files(dir).unwrap_or_default();
+    let Ok((Some((used, _)), _)) = load_checkpoint(dir, shard) else {
+        return false;
+    };
+    let older = files.iter().skip_while(|(_, path)| *path != used).skip(1);
+    older
+        .filter(|(_, path)| fs::remove_file(path).is_ok())
+        .count()
+        > 0
+}
+
 /// The newest intact checkpoint, and the number for the next one. Damaged ones are passed over.
 ///
 /// Checkpoints cover only what is synced, so the log must reach as far: see `recover::open`.

@@ -42,6 +42,8 @@ pub enum Operation {
     Recycle,
     /// A step of removing a file.
     Remove,
+    /// Sync a segment that was written without.
+    Sync,
     /// Write a checkpoint.
     Checkpoint,
     /// Write the manifest.
@@ -72,6 +74,8 @@ pub struct FileOptions {
     pub spares_bytes_max: u64,
     /// Time after which a segment that was opened counts half as much for that.
     pub spares_half_life: Duration,
+    /// Bytes that whole segments leave free on the disk, for what has to be written before segments can go.
+    pub headroom: u64,
     /// A log that fills a segment within this time, in large blocks, gets new segments that are not zeroed.
     pub streaming_within: Duration,
     /// Bytes of a file that are removed in one step.
@@ -99,6 +103,7 @@ impl Default for FileOptions {
             spares_bytes_max: 2 << 30,
             // Ledgers are rolled, and so dropped, every ten minutes at the earliest by default.
             spares_half_life: Duration::from_secs(300),
+            headroom: 0,
             streaming_within: Duration::from_secs(2),
             remove_step: 4 << 20,
             remove_pause: Duration::from_millis(20),

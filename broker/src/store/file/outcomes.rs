@@ -23,7 +23,7 @@ impl FileWal {
                 seq,
                 result: Err(error),
             } if error.heals() => self.on_refused(seq, error),
-            Done::Opened { id, file } => self.on_opened(id, file),
+            Done::Opened { id, file, len } => self.on_opened(id, file, len),
             Done::OpenFailed { error } if error.heals() => self.stall(error),
             Done::Written {
                 result: Err(error), ..
@@ -31,11 +31,13 @@ impl FileWal {
             | Done::Sealed { result: Err(error) }
             | Done::OpenFailed { error }
             | Done::Failed { error } => self.fail(error),
-            Done::Space(space) if self.space != Space::Full || self.can_write() => {
-                self.set_space(space)
+            Done::Space(space) => {
+                self.outlook = space;
+                // A full disk is said until blocks are written again.
+                if self.space != Space::Full || self.can_write() {
+                    self.set_space(space);
+                }
             }
-            // A full disk is said until blocks are written again.
-            Done::Space(_) => {}
             Done::Retry => self.write_refused(),
             Done::Read {
                 token,
@@ -62,7 +64,7 @@ impl FileWal {
     }
 
     /// The helpers have a new segment ready.
-    fn on_opened(&mut self, id: u64, file: Arc<SegmentFile>) {
+    fn on_opened(&mut self, id: u64, file: Arc<SegmentFile>, len: u64) {
         let asked = std::mem::replace(&mut self.opening, false);
         let last = self.segments.last().map(|known| known.segment.id);
         invariant!(
@@ -74,6 +76,7 @@ impl FileWal {
         self.active = Some(Active {
             file,
             next: SEGMENT_HEADER_LEN as u64,
+            len,
         });
         let segment = Segment {
             id,
@@ -88,7 +91,7 @@ impl FileWal {
             pages: Vec::new(),
         });
         if self.refused.is_empty() {
-            self.set_space(Space::Ok);
+            self.set_space(self.outlook);
         }
     }
 

@@ -102,7 +102,7 @@ fn no_room_for_segments_is_said_early_and_ends_by_itself() {
     }
     let mut low = false;
     event(&mut wal, |e| {
-        low |= matches!(e, WalEvent::Space(Space::Low));
+        low |= matches!(e, WalEvent::Space(space) if space.is_short());
         matches!(
             e,
             WalEvent::Failed {
@@ -310,41 +310,20 @@ fn a_really_full_disk_recovers_by_itself_once_segments_are_dropped() {
     };
     let data = tempfile::tempdir_in(disk).unwrap();
     let (mut wal, _) = open(data.path(), 1, small());
-    let mut body = 0u8;
-    let mut low = None;
-    loop {
-        body = body.wrapping_add(1);
-        let block = block(&wal, &[vec![body; 5000]]);
-        wal.submit(block).unwrap();
-        let mut events = Vec::new();
-        std::thread::sleep(Duration::from_millis(1));
-        wal.poll(&mut events);
-        low = low.or(events
-            .iter()
-            .any(|e| matches!(e, WalEvent::Space(Space::Low)))
-            .then_some(wal.acknowledged()));
-        if events.iter().any(|e| {
-            matches!(
-                e,
-                WalEvent::Failed {
-                    error: WalError::Full(_)
-                }
-            )
-        }) {
-            break;
-        }
+    while !wal.space().is_short() {
+        put(&mut wal, &[vec![1; 5000]]);
     }
-    let (acked, last) = (wal.acknowledged(), wal.next_seq() - 1);
-    assert!(low.is_some_and(|l| l < acked) && acked < last);
+    removal::fill(&mut wal, 1);
+    let last = wal.acknowledged();
     assert!(read(&mut wal, 1).is_ok());
-    wal.put_checkpoint(1, acked, Bytes::from(vec![1; 30_000]))
+    wal.put_checkpoint(1, last, Bytes::from(vec![1; 20_000]))
         .unwrap();
     event(&mut wal, |e| {
         matches!(e, WalEvent::Checkpoint { result: Ok(()), .. })
     });
     let below = wal.segments()[2].first_seq;
     wal.delete(below);
-    until(&mut wal, |w| w.acknowledged() == last);
+    until(&mut wal, |w| w.space() == Space::Ok);
     drop(wal);
     let (got, torn, wal) = recover(data.path(), 2).unwrap();
     assert_eq!((got[0].0, got.last().unwrap().0, torn), (below, last, None));

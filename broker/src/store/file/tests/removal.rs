@@ -19,7 +19,7 @@ fn few_spares() -> FileOptions {
 }
 
 /// Names in the shard's directory that end so.
-fn named(data: &Path, suffix: &str) -> Vec<PathBuf> {
+pub(super) fn named(data: &Path, suffix: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(shard_dir(data, 0)).unwrap();
     let files = files.map(|e| e.unwrap().path());
     files
@@ -39,7 +39,7 @@ fn body(seq: u64) -> Vec<u8> {
 }
 
 /// Appends blocks until there are `count` segments more.
-fn fill(wal: &mut FileWal, count: usize) {
+pub(super) fn fill(wal: &mut FileWal, count: usize) {
     let wanted = wal.segments().len() + count;
     while wal.segments().len() < wanted {
         let body = body(wal.next_seq());
@@ -48,7 +48,7 @@ fn fill(wal: &mut FileWal, count: usize) {
 }
 
 /// Drops all segments but the newest one.
-fn drop_old(wal: &mut FileWal) -> u64 {
+pub(super) fn drop_old(wal: &mut FileWal) -> u64 {
     let first = wal.segments().last().unwrap().first_seq;
     wal.delete(first);
     assert_eq!(wal.segments().len(), 1);
@@ -56,7 +56,7 @@ fn drop_old(wal: &mut FileWal) -> u64 {
 }
 
 /// The blocks of a directory are those from `first` to `last`.
-fn holds(data: &Path, epoch: u64, first: u64, last: u64) -> FileWal {
+pub(super) fn holds(data: &Path, epoch: u64, first: u64, last: u64) -> FileWal {
     let (got, torn, wal) = recover(data, epoch).unwrap();
     assert_eq!(torn, None);
     let want: Contents = (first..=last).map(|seq| (seq, vec![body(seq)])).collect();
@@ -273,6 +273,39 @@ impl Faults for Killed {
             self.left.lock().unwrap().push(left);
         }
         Ok(())
+    }
+}
+
+/// The last block may hold the copies of what the dropped segments had.
+#[test]
+fn segments_go_only_when_all_that_is_acknowledged_is_synced() {
+    for sync_fails in [false, true] {
+        let data = tempfile::tempdir().unwrap();
+        let (faults, mut options) =
+            broken(|| io::ErrorKind::Other.into(), |o| o == Operation::Sync);
+        faults.on.store(false, Ordering::SeqCst);
+        options.sync = SyncMode::Interval(NEVER);
+        let (mut wal, _) = open(data.path(), 1, options);
+        fill(&mut wal, 3);
+        wal.put_checkpoint(1, wal.acknowledged(), Bytes::new())
+            .unwrap();
+        event(&mut wal, |e| matches!(e, WalEvent::Checkpoint { .. }));
+        let copies = wal.next_seq();
+        put(&mut wal, &[body(copies)]);
+        assert!(wal.synced() < copies);
+        faults.on.store(sync_fails, Ordering::SeqCst);
+        let first = drop_old(&mut wal);
+        until(&mut wal, |w| {
+            w.failed.is_some() || dropped(data.path(), w) == 0
+        });
+        assert_eq!(wal.synced() < copies, sync_fails);
+        drop(wal);
+        drop(holds(
+            data.path(),
+            2,
+            if sync_fails { 1 } else { first },
+            copies,
+        ));
     }
 }
 

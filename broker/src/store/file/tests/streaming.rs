@@ -43,3 +43,34 @@ fn a_log_of_large_blocks_is_written_once_and_one_of_small_blocks_into_zeros() {
     assert!(zeroed_for(40_000) <= 2);
     assert!(zeroed_for(5_000) >= 10);
 }
+
+#[test]
+fn the_allocated_spare_is_zeroed_when_the_log_calms_down_and_no_segment_is() {
+    let data = tempfile::tempdir().unwrap();
+    let zeroed = Arc::new(Zeroed::default());
+    let options = FileOptions {
+        streaming_within: Duration::from_millis(700),
+        faults: Some(zeroed.clone()),
+        ..small()
+    };
+    let (mut wal, _) = open(data.path(), 1, options);
+    let count = || zeroed.0.load(Ordering::SeqCst);
+    let has_spare = |_: &FileWal| !removal::named(data.path(), ".spare").is_empty();
+    let mut written = Vec::new();
+    // Each block takes the spare. Until the next one was made without zeros:
+    let before = loop {
+        until(&mut wal, has_spare);
+        let (before, records) = (count(), vec![vec![wal.next_seq() as u8; 40_000]]);
+        written.push((put(&mut wal, &records), records));
+        until(&mut wal, has_spare);
+        if count() == before {
+            break before;
+        }
+        assert!(written.len() < 100, "the log never streams");
+    };
+    until(&mut wal, |_| count() > before);
+    let records = vec![vec![7; 40_000]];
+    written.push((put(&mut wal, &records), records));
+    drop(wal);
+    assert_eq!(recover(data.path(), 2).unwrap().0, written);
+}

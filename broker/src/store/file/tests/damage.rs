@@ -1,0 +1,344 @@
+//! Files that are torn, damaged or missing at a start.
+
+use super::*;
+
+#[test]
+fn a_last_block_cut_at_any_byte_keeps_its_earlier_records_and_starts() {
+    let data = tempfile::tempdir().unwrap();
+    let (mut wal, _) = open(data.path(), 1, small());
+    put(&mut wal, &[b"first".to_vec()]);
+    put(&mut wal, &[vec![1; 700], vec![2; 700], vec![3; 300]]);
+    drop(wal);
+    let (at, header) = layout(&segment(data.path(), 1))[1];
+    let end = at + HEADER_LEN + header.payload_len as usize;
+    for cut in (end - 308..end).chain([at, at + 1, at + 63, at + 64, at + 800]) {
+        let data = copy(data.path());
+        let file = fs::OpenOptions::new()
+            .write(true)
+            .open(segment(data.path(), 1))
+            .unwrap();
+        file.set_len(cut as u64).unwrap();
+        let (got, torn, mut wal) = recover(data.path(), 2).unwrap();
+        let kept = [HEADER_LEN + 708, HEADER_LEN + 1416]
+            .iter()
+            .filter(|e| at + **e <= cut)
+            .count();
+        assert_eq!(got[0], (1, vec![b"first".to_vec()]));
+        assert_eq!(got.get(1).map_or(0, |c| c.1.len()), kept, "cut at {cut}");
+        assert_eq!(torn.is_some(), cut > at);
+        let next = put(&mut wal, &[b"more".to_vec()]);
+        assert_eq!(next, if kept > 0 { 3 } else { 2 });
+        drop(wal);
+        // The cut is made for good: the next opening does not meet it again.
+        let (got, torn, _) = recover(data.path(), 3).unwrap();
+        assert_eq!((got.len() as u64, torn), (next, None));
+        assert_eq!(got.last().unwrap().1, vec![b"more".to_vec()]);
+    }
+}
+
+#[test]
+fn a_flipped_byte_in_an_earlier_block_names_file_and_offset() {
+    let data = tempfile::tempdir().unwrap();
+    let (mut wal, _) = open(data.path(), 1, small());
+    for i in 0..20 {
+        put(&mut wal, &[vec![i; 2000], vec![i; 3000]]);
+    }
+    drop(wal);
+    let (first, second) = (
+        layout(&segment(data.path(), 1)),
+        layout(&segment(data.path(), 2)),
+    );
+    assert!(second.len() > 3);
+    let cases = [
+        (1, first[0].0 + 30),
+        (1, first[2].0 + 5000),
+        (1, first[3].0 + 8191),
+        (2, second[0].0),
+        (2, second[1].0 + 100),
+    ];
+    for (id, at) in cases {
+        let data = copy(data.path());
+        let path = segment(data.path(), id);
+        let mut raw = fs::read(&path).unwrap();
+        raw[at] ^= 0x10;
+        fs::write(&path, raw).unwrap();
+        match recover(data.path(), 2) {
+            Err(error @ WalError::Corrupt { .. }) => {
+                let text = error.to_string();
+                let WalError::Corrupt { file, offset, .. } = error else {
+                    unreachable!()
+                };
+                assert_eq!(file, path);
+                assert!(
+                    offset as usize <= at && at - (offset as usize) < 8192,
+                    "{offset} for {at}"
+                );
+                assert!(
+                    text.contains("restore a backup") && text.contains(".seg"),
+                    "{text}"
+                );
+            }
+            other => panic!(
+                "damage at {at} of segment {id} was not noticed: {:?}",
+                other.map(|r| r.1)
+            ),
+        }
+    }
+}
+
+/// After a clean end the last block is empty: losing it loses nothing. Everything before it was acknowledged.
+#[test]
+fn after_a_clean_end_only_the_empty_last_block_may_be_damaged() {
+    let data = tempfile::tempdir().unwrap();
+    let (mut wal, _) = open(data.path(), 1, small());
+    put(&mut wal, &[b"a".to_vec()]);
+    put(&mut wal, &[b"b".to_vec()]);
+    wal.put_checkpoint(1, 2, Bytes::from_static(b"state"))
+        .unwrap();
+    wal.close().unwrap();
+    let blocks = layout(&segment(data.path(), 1));
+    let (last, header) = *blocks.last().unwrap();
+    assert_eq!((blocks.len(), header.records), (3, 0));
+    let cut = |at: usize| move |path: &Path| cut(path, at as u64);
+    for (at, _) in &blocks[..2] {
+        let data = copy(data.path());
+        cut(at + 10)(&segment(data.path(), 1));
+        assert!(
+            matches!(recover(data.path(), 2), Err(WalError::Corrupt { .. })),
+            "cut at {at}"
+        );
+    }
+    let flipped = |at: usize| move |path: &Path| flip(path, at);
+    type Damage = Box<dyn Fn(&Path)>;
+    let damages: [(&str, Damage); 6] = [
+        ("gone", Box::new(cut(last))),
+        ("its header cut", Box::new(cut(last + 10))),
+        ("its padding cut", Box::new(cut(last + HEADER_LEN))),
+        ("its magic number flipped", Box::new(flipped(last))),
+        ("its header flipped", Box::new(flipped(last + 30))),
+        ("its padding flipped", Box::new(flipped(last + PAGE - 1))),
+    ];
+    for (name, damage) in damages {
+        let data = copy(data.path());
+        damage(&segment(data.path(), 1));
+        let (found, torn, mut wal) = recover(data.path(), 2).unwrap();
+        let whole = vec![(1, vec![b"a".to_vec()]), (2, vec![b"b".to_vec()])];
+        assert_eq!(found, whole, "{name}");
+        let torn = torn.unwrap();
+        assert_eq!(
+            (torn.seq, torn.offset),
+            (3, last as u64),
+            "{name}: {torn:?}"
+        );
+        // It goes on from there, and the next start finds all of it.
+        assert_eq!(put(&mut wal, &[b"c".to_vec()]), 3);
+        drop(wal);
+        let (found, torn, _) = recover(data.path(), 3).unwrap();
+        assert_eq!((found.len(), torn), (3, None), "{name}");
+        assert_eq!(found[2], (3, vec![b"c".to_vec()]));
+    }
+}
+
+/// A start and an end with nothing between them leave a segment that holds only that block.
+#[test]
+fn the_empty_last_block_may_be_gone_with_its_segment() {
+    let data = tempfile::tempdir().unwrap();
+    let (mut wal, _) = open(data.path(), 1, small());
+    put(&mut wal, &[b"a".to_vec()]);
+    wal.close().unwrap();
+    let (mut wal, _) = open(data.path(), 2, small());
+    wal.close().unwrap();
+    let dir = shard_dir(data.path(), 0);
+    for damage in [
+        (|path| fs::remove_file(path).unwrap()) as fn(&Path),
+        |path| cut(path, SEGMENT_HEADER_LEN as u64),
+    ] {
+        let data = copy(data.path());
+        damage(&last_segment(&shard_dir(data.path(), 0)));
+        let (found, torn, mut wal) = recover(data.path(), 3).unwrap();
+        assert_eq!(found.last().unwrap().0, 2, "{found:?}");
+        assert_eq!(torn.unwrap().seq, 3);
+        assert_eq!(put(&mut wal, &[b"b".to_vec()]), 3);
+        drop(wal);
+        assert_eq!(recover(data.path(), 4).unwrap().0.len(), 3);
+    }
+    assert_eq!(segments(&dir).len(), 2);
+}
+
+#[test]
+fn strange_files_and_leftovers_are_harmless() {
+    let data = tempfile::tempdir().unwrap();
+    let (mut wal, _) = open(data.path(), 1, small());
+    put(&mut wal, &[b"a".to_vec()]);
+    drop(wal);
+    let dir = shard_dir(data.path(), 0);
+    for name in [
+        ".DS_Store",
+        "notes.txt",
+        "1.seg",
+        "x.seg",
+        "00000009.spare",
+        "00000003.zeroing",
+        "manifest.tmp",
+    ] {
+        fs::write(dir.join(name), b"").unwrap();
+    }
+    fs::create_dir(dir.join("lost+found")).unwrap();
+    fs::remove_file(
+        fs::read_dir(&dir)
+            .unwrap()
+            .flatten()
+            .find(|e| {
+                e.path().extension().is_some_and(|x| x == "spare")
+                    && e.metadata().unwrap().len() > 0
+            })
+            .unwrap()
+            .path(),
+    )
+    .unwrap();
+    // Garbage behind the end, in the room that is left.
+    let path = segment(data.path(), 1);
+    let mut raw = fs::read(&path).unwrap();
+    raw[SEGMENT_HEADER_LEN + PAGE..]
+        .iter_mut()
+        .enumerate()
+        .for_each(|(i, b)| *b = (i * 31 % 251) as u8);
+    fs::write(&path, raw).unwrap();
+    let (got, torn, mut wal) = recover(data.path(), 2).unwrap();
+    assert_eq!((got.len(), torn), (1, None));
+    put(&mut wal, &[b"b".to_vec()]);
+    assert!(dir.join("notes.txt").exists() && dir.join("1.seg").exists());
+}
+
+#[test]
+fn a_missing_segment_or_manifest_is_named() {
+    let data = tempfile::tempdir().unwrap();
+    let (mut wal, _) = open(data.path(), 1, small());
+    for _ in 0..40 {
+        put(&mut wal, &[vec![1; 5000]]);
+    }
+    drop(wal);
+    for name in ["00000001.seg", "00000002.seg", "manifest"] {
+        let data = copy(data.path());
+        fs::remove_file(shard_dir(data.path(), 0).join(name)).unwrap();
+        let Err(WalError::Corrupt { file, .. }) = recover(data.path(), 2) else {
+            panic!("{name}")
+        };
+        assert!(file.ends_with(name));
+    }
+}
+
+#[test]
+fn the_newest_intact_checkpoint_is_found() {
+    let data = tempfile::tempdir().unwrap();
+    let (mut wal, _) = open(data.path(), 1, small());
+    assert_eq!(
+        wal.put_checkpoint(1, 5, Bytes::new()),
+        Err(WalError::Absent)
+    );
+    for i in 1..=4u64 {
+        put(&mut wal, &[vec![1]]);
+        wal.put_checkpoint(i, i, Bytes::from(vec![i as u8; 10_000]))
+            .unwrap();
+        assert_eq!(
+            wal.put_checkpoint(9, 1, Bytes::new()),
+            Err(WalError::Backpressure)
+        );
+        event(&mut wal, |e| {
+            matches!(e, WalEvent::Checkpoint { result: Ok(()), .. })
+        });
+    }
+    wal.close().unwrap();
+    let (wal, mut recovery) = open(data.path(), 2, small());
+    let found = recovery.checkpoint.take().unwrap();
+    assert_eq!((found.upto, &found.data[..]), (4, &[4u8; 10_000][..]));
+    assert_eq!(recovery.blocks(found.upto + 1).count(), 1);
+    drop(wal);
+    let path = shard_dir(data.path(), 0).join("00000004.checkpoint");
+    let mut raw = fs::read(&path).unwrap();
+    raw[5000] ^= 1;
+    fs::write(path, raw).unwrap();
+    assert_eq!(open(data.path(), 3, small()).1.checkpoint.unwrap().upto, 3);
+}
+
+/// A checkpoint covers only what is durable, so a log that does not reach as far has lost something.
+#[test]
+fn a_log_that_ends_before_its_checkpoint_is_refused() {
+    type Damage = fn(&Path);
+    const ONE_BLOCK: &str = "its only block is damaged";
+    let cases: [(&str, Damage, &str); 6] = [
+        (
+            "last segment gone",
+            |dir| fs::remove_file(last_segment(dir)).unwrap(),
+            ".seg",
+        ),
+        (
+            "it is cut",
+            |dir| cut(&last_segment(dir), SEGMENT_HEADER_LEN as u64),
+            ".seg",
+        ),
+        ("it is empty", |dir| cut(&last_segment(dir), 0), ".seg"),
+        (
+            ONE_BLOCK,
+            |dir| flip(&last_segment(dir), SEGMENT_HEADER_LEN + HEADER_LEN + 3),
+            ".seg",
+        ),
+        (
+            "all segments gone",
+            |dir| {
+                segments(dir)
+                    .iter()
+                    .for_each(|p| fs::remove_file(p).unwrap())
+            },
+            "00000001.seg",
+        ),
+        (
+            "and the manifest",
+            |dir| {
+                segments(dir)
+                    .iter()
+                    .for_each(|p| fs::remove_file(p).unwrap());
+                fs::remove_file(dir.join("manifest")).unwrap();
+            },
+            "manifest",
+        ),
+    ];
+    let syncs = [SyncMode::Always, SyncMode::Never, SyncMode::Interval(LIMIT)];
+    for (sync, closed) in syncs.into_iter().flat_map(|s| [(s, false), (s, true)]) {
+        for (name, damage, file) in cases {
+            if closed && name == ONE_BLOCK {
+                // Found when it is read, as any that is further back.
+                continue;
+            }
+            let data = tempfile::tempdir().unwrap();
+            let options = FileOptions { sync, ..small() };
+            let (mut wal, _) = open(data.path(), 1, options.clone());
+            let mut seq = put(&mut wal, &[vec![1; 10]]);
+            // The last one has one block, which the checkpoint covers.
+            while wal.segments().len() < 3
+                || wal.segments().last().is_none_or(|s| s.first_seq != seq)
+            {
+                seq = put(&mut wal, &[vec![1; 30_000]]);
+            }
+            wal.put_checkpoint(1, seq, Bytes::from_static(b"state"))
+                .unwrap();
+            event(&mut wal, |e| {
+                matches!(e, WalEvent::Checkpoint { result: Ok(()), .. })
+            });
+            if closed {
+                wal.close().unwrap();
+            }
+            drop(wal);
+            let dir = shard_dir(data.path(), 0);
+            damage(&dir);
+            for epoch in [2, 3] {
+                // Again and again: refusing changes nothing.
+                let error = FileWal::open(data.path(), 0, epoch, options.clone()).unwrap_err();
+                assert!(
+                    matches!(&error, WalError::Corrupt { file: at, .. } if at.to_string_lossy().ends_with(file)),
+                    "{name}: {error}"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! A log that has filled its disk.
+
+use super::removal::{drop_old, fill, holds, named};
+use super::*;
+
+const LEN: u64 = 64 << 10;
+
+/// A disk of eight segments with this data directory on it. It has room for two checkpoints.
+struct Disk(PathBuf);
+
+impl Faults for Disk {
+    fn before(&self, operation: Operation) -> io::Result<()> {
+        match operation == Operation::Checkpoint && named(&self.0, ".checkpoint").len() >= 2 {
+            true => Err(io::ErrorKind::StorageFull.into()),
+            false => Ok(()),
+        }
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        let files = named(&self.0, "");
+        let sizes = files.iter().flat_map(fs::metadata).map(|file| file.len());
+        Some((8 * LEN).saturating_sub(sizes.sum()))
+    }
+}
+
+fn open_on_disk(data: &Path, epoch: u64) -> FileWal {
+    let options = FileOptions {
+        headroom: LEN,
+        faults: Some(Arc::new(Disk(data.to_path_buf()))),
+        ..small()
+    };
+    open(data, epoch, options).0
+}
+
+#[test]
+fn the_log_goes_on_in_short_segments_and_over_a_restart_until_whole_ones_go() {
+    let data = tempfile::tempdir().unwrap();
+    let mut wal = open_on_disk(data.path(), 1);
+    fill(&mut wal, 5);
+    until(&mut wal, |w| w.space() == Space::Low);
+    fill(&mut wal, 2);
+    assert_eq!(wal.space(), Space::Low);
+    drop(wal);
+    let mut wal = open_on_disk(data.path(), 2);
+    fill(&mut wal, 3);
+    until(&mut wal, |w| w.space() == Space::Scarce);
+    assert!(fs::metadata(segment(data.path(), 10)).unwrap().len() < LEN / 2);
+    drop(holds(copy(data.path()).path(), 3, 1, wal.acknowledged()));
+    let first = drop_old(&mut wal);
+    until(&mut wal, |w| w.space() == Space::Ok);
+    fill(&mut wal, 1);
+    assert_eq!(fs::metadata(segment(data.path(), 11)).unwrap().len(), LEN);
+    let last = wal.acknowledged();
+    drop(wal);
+    drop(holds(data.path(), 3, first, last));
+}
+
+#[test]
+fn the_older_checkpoint_makes_room_for_the_next_unless_the_newer_is_damaged() {
+    let data = tempfile::tempdir().unwrap();
+    let mut wal = open_on_disk(data.path(), 1);
+    let mut stored = || {
+        wal.put_checkpoint(1, 0, Bytes::new()).unwrap();
+        let done = event(&mut wal, |e| matches!(e, WalEvent::Checkpoint { .. }));
+        matches!(done, WalEvent::Checkpoint { result: Ok(()), .. })
+    };
+    assert!((0..3).all(|_| stored()));
+    flip(named(data.path(), ".checkpoint").iter().max().unwrap(), 0);
+    assert!(!stored());
+}
