@@ -68,11 +68,18 @@ def publish_p99(load: subprocess.Popen[bytes]) -> float:
 
 def within_bound(args: argparse.Namespace, broker: BrokerProcess, data: Path) -> bool:
     """Prints one sample."""
-    stats = [call(broker, "GET", f"{topic}/internalStats") for topic in topics(broker, "public/default")]
-    live = sum(each["totalSize"] + ENTRY_OVERHEAD * each["numberOfEntries"] for each in stats) / MIB
+    # One scrape: asking topic by topic can take longer than a ledger lives.
+    lines = broker.http("/metrics").splitlines()
+
+    def total(name: str) -> float:
+        return sum(float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{")))
+
+    # Each entry of the load is one message, and all have the same size.
+    overhead = ENTRY_OVERHEAD * total("pulsar_in_messages_total") / max(total("pulsar_in_bytes_total"), 1)
+    live = total("pulsar_broker_storage_size") * (1 + overhead) / MIB
     used, spare = (len(list(data.glob(f"lane-0/*.{kind}"))) * args.segment_mb for kind in ("seg", "spare"))
     bound = 1.3 * live + 2 * args.segment_mb
-    moved = broker.metric("vela_segment_cleaning_moved_bytes_total") / MIB
+    moved = total("vela_segment_cleaning_moved_bytes_total") / MIB
     print(f"{time.strftime('%X')} MiB: segments {used}, bound {bound:.0f}, live {live:.0f}, spares {spare}, "
           f"moved {moved:.0f}", flush=True)
     return bool(used <= bound)
@@ -92,6 +99,16 @@ def disk(args: argparse.Namespace, broker: BrokerProcess, data: Path) -> bool:
     return within_bound(args, broker, data)
 
 
+def effects(stats: list[dict[str, Any]]) -> dict[str, int]:
+    """What the policies have done to the topics with these statistics."""
+    return {
+        "entries expired": sum(each["subscriptions"]["unread"]["totalMsgExpired"] for each in stats),
+        "entries evicted": sum(each.get("backlogQuotaEvictedEntries", 0) for each in stats),
+        "MiB trimmed": max(0, sum(each["bytesInCounter"] - each["storageSize"] for each in stats)) // MIB,
+        "removed by the last compactions": sum(each["compaction"]["lastCompactionRemovedEventCount"] for each in stats),
+    }
+
+
 def latency(args: argparse.Namespace, broker: BrokerProcess, _: Path) -> bool:
     """Whether the policies leave p99 within 1.5 times what it is while everything is kept."""
     p99: dict[bool, list[float]] = {False: [], True: []}
@@ -109,8 +126,10 @@ def latency(args: argparse.Namespace, broker: BrokerProcess, _: Path) -> bool:
             path, body = policies[place % len(policies)]
             call(broker, "POST", f"{topic}/{path}", body)
         p99[deleting].append(publish_p99(load))
-        stored = sum(call(broker, "GET", f"{topic}/stats")["storageSize"] for topic in topics(broker, namespace))
-        print(f"{'with' if deleting else 'without'}: p99 {p99[deleting][-1]:.0f} us, {stored / MIB:.0f} MiB stored")
+        done = effects([call(broker, "GET", f"{topic}/stats") for topic in topics(broker, namespace)])
+        print(f"{'with' if deleting else 'without'}: p99 {p99[deleting][-1]:.0f} us, {done}", flush=True)
+        if deleting and not all(done.values()):
+            sys.exit("a policy had nothing to do, so the round says nothing: raise --seconds or --rate")
         for topic in topics(broker, namespace):
             call(broker, "DELETE", f"{topic}?force=true")
         time.sleep(2 * CLEANING_SECONDS)
@@ -140,6 +159,7 @@ def main() -> int:
         f"--segment-size-mb={args.segment_mb}", f"--segment-cleaning-interval-seconds={CLEANING_SECONDS}",
         "--managed-ledger-max-ledger-rollover-time-minutes=1", "--retention-check-interval-in-seconds=5",
         "--message-expiry-check-interval-in-minutes=0", "--max-clients-per-connection=0",
+        "--expose-topic-level-metrics-in-prometheus=false", "--broker-delete-inactive-topics-enabled=false",
         "--backlog-quota-check-interval-in-seconds=1", "--broker-service-compaction-monitor-interval-in-seconds=5",
     ]
     with tempfile.TemporaryDirectory() as folder:
