@@ -171,9 +171,9 @@ pub fn pong(out: &mut BytesMut) {
 
 /// Both size fields. Room for the command is made here, once.
 fn sizes(out: &mut BytesMut, command_len: usize, rest_len: usize) {
-    out.reserve(8 + command_len);
-    out.put_u32(size(4 + command_len + rest_len));
-    out.put_u32(size(command_len));
+    out.reserve(8 + command_len + size_of::<u128>());
+    out.extend_from_slice(&size(4 + command_len + rest_len).to_be_bytes());
+    out.extend_from_slice(&size(command_len).to_be_bytes());
 }
 
 /// A frame cannot be longer than its size field can say; such a one would be refused by every peer long before.
@@ -198,8 +198,26 @@ fn body(out: &mut BytesMut, command_type: Type, len: usize, rest_len: usize) {
 
 /// Fields of these helpers have numbers below 16: their key is one byte.
 fn uint(out: &mut BytesMut, field: u8, value: u64) {
-    out.put_u8(field << 3);
-    varint(out, value);
+    keyed(out, field << 3, value);
+}
+
+/// A key and a varint, put together in registers: one store of a fixed size is cheaper than one for each byte.
+#[inline]
+fn keyed(out: &mut BytesMut, key: u8, value: u64) {
+    if value < 0x80 {
+        return out.extend_from_slice(&[key, value as u8]);
+    }
+    let len = varint_len(value);
+    // The lower 56 bits, seven to a byte, then the upper eight.
+    let low = value & 0x0fff_ffff | (value & 0x00ff_ffff_f000_0000) << 4;
+    let low = low & 0x0000_3fff_0000_3fff | (low & 0x0fff_c000_0fff_c000) << 2;
+    let low = low & 0x007f_007f_007f_007f | (low & 0x3f80_3f80_3f80_3f80) << 1;
+    let high = value >> 56 & 0x7f | (value >> 63) << 8;
+    let continued = 0x80_8080_8080_8080_8080_u128 >> (8 * (10 - len));
+    let bytes = (u128::from(high) << 64 | u128::from(low) | continued) << 8 | u128::from(key);
+    let end = out.len() + 1 + len;
+    out.extend_from_slice(&bytes.to_le_bytes());
+    out.truncate(end);
 }
 
 fn uint_len(value: u64) -> usize {
@@ -207,8 +225,7 @@ fn uint_len(value: u64) -> usize {
 }
 
 fn nested(out: &mut BytesMut, field: u8, len: usize) {
-    out.put_u8(field << 3 | 2);
-    varint(out, len as u64);
+    keyed(out, field << 3 | 2, len as u64);
 }
 
 fn nested_len(len: usize) -> usize {
@@ -222,10 +239,10 @@ fn text(out: &mut BytesMut, field: u8, text: &str) {
 
 pub(crate) fn varint(out: &mut BytesMut, mut value: u64) {
     while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
+        out.extend_from_slice(&[value as u8 | 0x80]);
         value >>= 7;
     }
-    out.put_u8(value as u8);
+    out.extend_from_slice(&[value as u8]);
 }
 
 fn varint_len(value: u64) -> usize {
