@@ -1,5 +1,6 @@
-//! PendingAcks acks: who holds which entry, and how many of its messages are open.
+//! Pending acks: who holds which entry, and how many of its messages are open.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rustc_hash::FxHashMap;
@@ -49,7 +50,7 @@ impl PendingAcks {
         batch: u32,
         slot: Slot,
     ) -> bool {
-        let std::collections::btree_map::Entry::Vacant(entry) = self.entries.entry(position) else {
+        let Entry::Vacant(entry) = self.entries.entry(position) else {
             return false;
         };
         let open = permits.get();
@@ -78,7 +79,10 @@ impl PendingAcks {
 
     /// Leaves at most `open` messages of an entry open; none = nobody holds it any more. Answers the holder and how many messages that freed.
     pub(crate) fn shrink(&mut self, position: Position, open: u32) -> Option<(Held, u32)> {
-        let held = self.entries.get_mut(&position)?;
+        let Entry::Occupied(mut entry) = self.entries.entry(position) else {
+            return None;
+        };
+        let held = entry.get_mut();
         let freed = held.open.saturating_sub(open);
         held.open -= freed;
         let held = *held;
@@ -90,7 +94,7 @@ impl PendingAcks {
             if share.entries.is_empty() {
                 self.shares.remove(&held.owner);
             }
-            self.entries.remove(&position);
+            entry.remove();
         }
         Some((held, freed))
     }

@@ -34,6 +34,8 @@ struct State {
     ready: Option<(Member, Position)>,
     /// Entries that wait.
     waiting: u32,
+    /// [`Keys::changes`] when the holder got the slot, which it owned then.
+    held_since: u32,
 }
 
 /// What becomes of an entry that was just read.
@@ -75,6 +77,8 @@ pub(crate) struct Keys {
     turn: Member,
     /// Drained slots, by who held them.
     drained: BTreeMap<Member, u64>,
+    /// Counts joins and leaves. Without one in between, a holder is still the owner, which saves looking that up.
+    changes: u32,
 }
 
 impl Keys {
@@ -90,6 +94,7 @@ impl Keys {
             woken: BTreeSet::new(),
             turn: 0,
             drained: BTreeMap::new(),
+            changes: 0,
         }
     }
 
@@ -210,8 +215,8 @@ impl Keys {
         available: impl Fn(Member) -> bool,
     ) -> Option<(Position, Slot, Member)> {
         loop {
-            let member = self.woken.range(self.turn..).next();
-            let member = *member.or_else(|| self.woken.first())?;
+            let first = self.woken.first()?;
+            let member = *self.woken.range(self.turn..).next().unwrap_or(first);
             let next = self.ready.range((member, FIRST, 0)..).next();
             match next {
                 Some((owner, position, slot)) if *owner == member && available(member) => {
@@ -255,6 +260,9 @@ impl Keys {
         if state.count > 0 && state.holder != member {
             return false;
         }
+        if state.count == 0 {
+            state.held_since = self.changes;
+        }
         state.holder = member;
         state.count += 1;
         match unfinished {
@@ -283,7 +291,7 @@ impl Keys {
         }
         state.unfinished = 0;
         state.blocked = 0;
-        if self.selector.owner(slot) != Some(member) {
+        if state.held_since != self.changes && self.selector.owner(slot) != Some(member) {
             *self.drained.entry(member).or_insert(0) += 1;
         }
         self.refresh(slot)
@@ -392,6 +400,7 @@ impl Keys {
 
     /// Slots have other owners now.
     fn moved(&mut self, moved: &[Slots]) {
+        self.changes = self.changes.wrapping_add(1);
         if self.waiting.is_empty() {
             return;
         }

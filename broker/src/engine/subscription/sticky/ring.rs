@@ -50,6 +50,12 @@ impl Ring {
             .map(|(_, _, member)| *member)
     }
 
+    /// The consumer, if there is just one: it has all slots.
+    pub(super) fn sole_member(&self) -> Option<Member> {
+        let (member, _) = self.seats.first_key_value()?;
+        (self.seats.len() == 1).then_some(*member)
+    }
+
     /// Adds a consumer. Returns the slots that are its now.
     pub(super) fn join(&mut self, member: Member, name: &str) -> Vec<Slots> {
         self.leave(member);

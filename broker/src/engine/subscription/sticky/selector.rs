@@ -101,7 +101,7 @@ impl Selector {
     /// Who a slot belongs to; logarithmic.
     pub(crate) fn owner(&self, slot: Slot) -> Option<Member> {
         match self {
-            Selector::Ring(ring) => ring.owner(slot),
+            Selector::Ring(ring) => ring.sole_member().or_else(|| ring.owner(slot)),
             Selector::Halves(halves) => halves.owner(slot),
             Selector::Fixed(fixed) => fixed.owner(slot),
         }
