@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Select, Sender};
 use rustix::io::Errno;
 
 use super::super::block::{Block, PAGE};
@@ -260,9 +260,17 @@ pub(super) fn spawn(
         .map_err(|e| WalError::Unavailable(format!("starting a helper thread: {e}")))
 }
 
+/// Sleeps until there is a job; `None` when the front is gone. `Receiver::recv` yields the CPU a few times first. Beside
+/// a busy core each yield lasts a time slice of milliseconds, during which no new job can wake the thread.
+fn next_job<T>(jobs: &Receiver<T>) -> Option<T> {
+    let mut select = Select::new();
+    select.recv(jobs);
+    select.select().recv(jobs).ok()
+}
+
 /// Writes blocks until the front is gone; what was handed in before is written first.
 pub(super) fn writer(shared: &Shared, jobs: &Receiver<WriteJob>) {
-    for job in jobs {
+    while let Some(job) = next_job(jobs) {
         let result = shared
             .fault(Operation::Write { seq: job.seq })
             .and_then(|()| job.file.write(&job.bytes, job.offset))
@@ -305,7 +313,7 @@ struct Table {
 /// Answers reads.
 pub(super) fn reader(shared: &Shared, seals: &[Seal], jobs: &Receiver<ReadJob>) {
     let mut tables: VecDeque<Table> = VecDeque::new();
-    for job in jobs {
+    while let Some(job) = next_job(jobs) {
         match job {
             ReadJob::Forget { segment } => tables.retain(|t| t.segment != segment),
             ReadJob::Block {
