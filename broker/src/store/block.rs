@@ -117,6 +117,11 @@ impl BlockBuilder {
         }
     }
 
+    /// Takes memory for about `len` bytes at once, so that a large block is not copied at each doubling.
+    pub(super) fn presize(&mut self, len: usize) {
+        self.reserve(len.next_power_of_two().min(self.max));
+    }
+
     /// Copies one record in, its body given in parts. Answers the record's offset in the block, or `None` when it does
     /// not fit any more (see [`BlockBuilder::fits`]); the block is then unchanged.
     pub fn append(&mut self, parts: &[&[u8]]) -> Option<u32> {
@@ -133,13 +138,15 @@ impl BlockBuilder {
             return None;
         };
         let len = (body as u32).to_le_bytes();
-        let mut crc = crc32c::crc32c_append(self.salt, &len);
         let mut at = offset + FRAME_LEN;
         for part in parts {
-            crc = crc32c::crc32c_append(crc, part);
             buf.put(at, part);
             at += part.len();
         }
+        // The length stands in the checksum's place for a moment, so that one pass covers it and the body.
+        buf.put(offset + 4, &len);
+        let covered = buf.bytes().get(offset + 4..end).unwrap_or_default();
+        let crc = crc32c::crc32c_append(self.salt, covered);
         buf.put(offset, &len);
         buf.put(offset + 4, &crc.to_le_bytes());
         self.len = end;

@@ -1,5 +1,6 @@
 //! Page-aligned memory for blocks, kept and used again.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -70,7 +71,7 @@ struct PoolInner {
     salts: AtomicU64,
     /// Changed only under the lock.
     idle_bytes: AtomicUsize,
-    idle: Mutex<Vec<AlignedBuf>>,
+    idle: Mutex<VecDeque<AlignedBuf>>,
 }
 
 impl fmt::Debug for BufferPool {
@@ -108,7 +109,7 @@ impl BufferPool {
         {
             let mut idle = self.idle();
             while sum < bytes
-                && let Some(buf) = idle.pop()
+                && let Some(buf) = idle.pop_front()
             {
                 sum += buf.footprint();
                 freed.push(buf);
@@ -127,7 +128,7 @@ impl BufferPool {
         );
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<AlignedBuf>> {
+    fn idle(&self) -> MutexGuard<'_, VecDeque<AlignedBuf>> {
         self.inner
             .idle
             .lock()
@@ -146,8 +147,9 @@ impl BufferPool {
         let capacity = size_class(len);
         {
             let mut idle = self.idle();
-            if let Some(at) = idle.iter().rposition(|b| b.capacity == capacity) {
-                let buf = idle.swap_remove(at);
+            if let Some(at) = idle.iter().rposition(|b| b.capacity == capacity)
+                && let Some(buf) = idle.remove(at)
+            {
                 self.taken(buf.footprint());
                 return buf;
             }
@@ -156,13 +158,20 @@ impl BufferPool {
     }
 
     pub(super) fn give(&self, buf: AlignedBuf) {
+        let Some(others_max) = self.inner.idle_bytes_max.checked_sub(buf.footprint()) else {
+            return;
+        };
         let mut idle = self.idle();
-        if self.idle_bytes() + buf.footprint() <= self.inner.idle_bytes_max {
-            self.inner
-                .idle_bytes
-                .fetch_add(buf.footprint(), Ordering::Relaxed);
-            idle.push(buf);
+        // The oldest go, or the sizes of an earlier load would fill the pool for good.
+        while self.idle_bytes() > others_max
+            && let Some(oldest) = idle.pop_front()
+        {
+            self.taken(oldest.footprint());
         }
+        self.inner
+            .idle_bytes
+            .fetch_add(buf.footprint(), Ordering::Relaxed);
+        idle.push_back(buf);
     }
 }
 

@@ -158,6 +158,18 @@ fn memory_comes_back_when_the_last_slice_drops_and_the_pool_stays_bounded() {
 }
 
 #[test]
+fn a_full_pool_makes_room_for_the_sizes_of_a_new_load() {
+    let pool = BufferPool::new(1, 20 * PAGE);
+    for _ in 0..10 {
+        pool.give(AlignedBuf::new(PAGE));
+    }
+    pool.give(AlignedBuf::new(7 * PAGE));
+    assert_eq!(pool.idle_bytes(), 20 * PAGE);
+    pool.take(7 * PAGE);
+    assert_eq!(pool.idle_bytes(), 12 * PAGE);
+}
+
+#[test]
 fn memory_comes_in_sizes_that_waste_little() {
     for (len, size) in [
         (1, PAGE),

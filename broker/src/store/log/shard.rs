@@ -284,6 +284,12 @@ impl ShardLog {
         }
         self.seal();
         let mut open = BlockBuilder::new(&self.pool, self.config.block_bytes.max(whole));
+        // Under load a block gets about as large as the one that is still being written.
+        let ahead = self.unacked.back().map_or(0, |block| block.bytes().len());
+        let expected = ahead.min(self.config.budget_bytes / 8);
+        if expected > whole {
+            open.presize(expected);
+        }
         let Some(offset) = open.append(&[head, payload]) else {
             broken!("a block made for a record of {body} bytes does not take it");
             return Err(TooLarge { bytes: body, max });
