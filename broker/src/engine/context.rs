@@ -18,6 +18,7 @@ use super::message::{
 };
 use super::metadata::{AutoCreation, ConsumerRates, Metadata, may_be_partitioned};
 use super::name::TopicName;
+use super::runs::Runs;
 use super::settings::{ServiceAddress, Settings};
 use super::time::Now;
 use super::watch::WatchIndex;
@@ -151,6 +152,7 @@ pub struct Context {
     /// Who wants to hear of partitions.
     pub(super) followers: Followers,
     pub(super) local: VecDeque<Message>,
+    pub(super) runs: Runs,
 }
 
 /// Connections of a core that have published lately: in the running second or in the one before it.
@@ -297,7 +299,7 @@ impl Context {
         {
             return run.push(publish);
         }
-        let run = vec![publish];
+        let run = self.runs.publishes.run([publish]);
         self.post(core, ToTopic::Publish { client, run });
     }
 
@@ -309,7 +311,7 @@ impl Context {
         {
             return run.push(delivery);
         }
-        let run = vec![delivery];
+        let run = self.runs.deliveries.run([delivery]);
         self.post(core, ToSession::Deliver { client, run });
     }
 

@@ -22,6 +22,7 @@ pub mod name;
 pub mod output;
 pub mod principal;
 mod reply;
+mod runs;
 pub mod schema;
 mod session;
 pub mod settings;
@@ -127,6 +128,7 @@ impl Engine {
                 watch: WatchIndex::default(),
                 followers: Followers::default(),
                 local: VecDeque::new(),
+                runs: runs::Runs::default(),
             },
         };
         engine.cx.configure(config.settings);

@@ -12,6 +12,9 @@ pub(super) const COPY_LIMIT: usize = 4096;
 const BLOCK_BITS: u32 = 20;
 /// A buffer larger than this is given back to the allocator once it has been sent.
 const KEEP_LIMIT: usize = 64 * 1024;
+/// What a MESSAGE or a SEND_RECEIPT usually takes without a payload, and what a buffer begins with, in bytes.
+const FRAME_ESTIMATE: usize = 48;
+const FIRST_CAPACITY: usize = 1024;
 
 /// An outbound queue: small frames are gathered in one buffer, large payloads stay slices of their log block.
 ///
@@ -98,6 +101,15 @@ impl OutBuf {
     /// True when everything has been consumed.
     pub fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// Makes room for frames with payloads of these sizes. A connection that has sent everything holds no buffer, so
+    /// each turn would otherwise grow one step by step.
+    pub(super) fn reserve(&mut self, payloads: impl Iterator<Item = usize>) {
+        let copied = payloads.map(|len| if len <= COPY_LIMIT { len } else { 0 });
+        let bytes: usize = copied.map(|len| FRAME_ESTIMATE + len).sum();
+        let least = if self.len == 0 { FIRST_CAPACITY } else { 0 };
+        self.tail.reserve(bytes.max(least));
     }
 
     /// Runs an encoder on the gathering buffer.

@@ -14,6 +14,7 @@ use self::cleaner::Cleaner;
 use super::admin;
 use super::keys::{ProducerKey, TopicKey};
 use super::message::{ClientEvent, ClientRef, CoreId, Receipt, Refusal, SendId, SessionRef};
+use super::runs::Pool;
 use crate::invariant::{broken, invariant, take_off};
 use crate::store::log::{AckedId, CursorId, Position, Record, ShardLog, TopicId, TopicState};
 use crate::store::wal::WalError;
@@ -282,6 +283,7 @@ impl Shard {
         topic: TopicKey,
         producer: ProducerKey,
         receipt: Receipt,
+        runs: &mut Pool<Receipt>,
         now_ms: u64,
     ) {
         let client = receipt.send.client;
@@ -302,7 +304,7 @@ impl Shard {
         {
             return run.push(receipt);
         }
-        let run = vec![receipt];
+        let run = runs.run([receipt]);
         self.last_seq = seq;
         self.pending.push_back((
             seq,

@@ -12,7 +12,10 @@ impl Sessions {
     /// A message for a session. One for a connection that is gone meanwhile is nobody's.
     pub(in crate::engine) fn message(&mut self, cx: &mut Context, message: ToSession, now: Now) {
         match message {
-            ToSession::Receipts { client, run } => self.receipts(cx, client, &run, now),
+            ToSession::Receipts { client, run } => {
+                self.receipts(cx, client, &run, now);
+                cx.runs.receipts.recycle(run);
+            }
             ToSession::SendRefused {
                 send,
                 error,

@@ -502,6 +502,7 @@ impl Session {
         if self.is_stale(client) {
             return;
         }
+        self.out.reserve(run.iter().map(|_| 0));
         self.out.encode(|buf| {
             for Receipt { send, position } in run {
                 encode::send_receipt(
@@ -528,7 +529,7 @@ impl Session {
         self.touch(cx);
     }
 
-    fn deliver(&mut self, cx: &mut Context, client: ClientRef, run: Vec<Delivery>) {
+    fn deliver(&mut self, cx: &mut Context, client: ClientRef, mut run: Vec<Delivery>) {
         let Some(consumer) = self.consumers.get_mut(&client.id) else {
             return;
         };
@@ -537,7 +538,9 @@ impl Session {
         }
         let before = self.out.len();
         let mut cost = 0;
-        for delivery in run {
+        self.out
+            .reserve(run.iter().map(|delivery| delivery.data.len()));
+        for delivery in run.drain(..) {
             let head = encode::MessageHead {
                 consumer_id: client.id,
                 ledger: delivery.position.ledger as u64,
@@ -555,6 +558,7 @@ impl Session {
             cost += bytes + ENTRY_COST;
             cx.counters.messages_out += u64::from(delivery.permits);
         }
+        cx.runs.deliveries.recycle(run);
         if self.holds.outbound.is_blocked() {
             self.out.own();
         }

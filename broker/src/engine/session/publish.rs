@@ -126,13 +126,11 @@ impl Session {
             }
             return;
         }
-        let ids = ack
-            .ids()
-            .map(|id| AckedId {
-                position: Position::new(id.ledger as i64, id.entry as i64),
-                ack_set: id.ack_set.iter().collect(),
-            })
-            .collect();
+        let ids = ack.ids().map(|id| AckedId {
+            position: Position::new(id.ledger as i64, id.entry as i64),
+            ack_set: id.ack_set.iter().collect(),
+        });
+        let ids = cx.runs.acks.run(ids);
         let cumulative = ack.ack_type == AckType::Cumulative;
         cx.post(
             core,

@@ -56,7 +56,7 @@ impl Subscription {
         cx: &Context,
         log: &mut Log<'_>,
         consumer: ConsumerKey,
-        mut ids: Vec<AckedId>,
+        ids: &mut Vec<AckedId>,
         cumulative: bool,
         now: Now,
     ) -> Acknowledged {
@@ -70,7 +70,7 @@ impl Subscription {
         let mut done = Acknowledged::default();
         let deferring = log
             .view
-            .and_then(|view| self.defer_acks(log, view, &mut ids, cumulative));
+            .and_then(|view| self.defer_acks(log, view, ids, cumulative));
         if !cumulative {
             (done.refusal, done.goes_on) = self.ack_individually(cx, log, consumer, ids, now);
         } else if let [id] = ids.as_slice()
@@ -151,11 +151,11 @@ impl Subscription {
         cx: &Context,
         log: &mut Log<'_>,
         consumer: ConsumerKey,
-        ids: Vec<AckedId>,
+        ids: &[AckedId],
         now: Now,
     ) -> (Option<Refusal>, bool) {
         let mut refusal = None;
-        let mut changed = Vec::new();
+        let mut changed = Vec::with_capacity(ids.len());
         let mut messages = 0_u64;
         let mut owners = Vec::new();
         let mut goes_on = false;
@@ -167,13 +167,13 @@ impl Subscription {
             if is_partial(cx, &id.ack_set) {
                 continue;
             }
-            let Ok(batch_size) = self.batch_size(log, &id) else {
+            let Ok(batch_size) = self.batch_size(log, id) else {
                 refusal = Some(WIDE_SET);
                 continue;
             };
             let id = log::AckedId {
                 position: id.position,
-                ack_set: id.ack_set.into(),
+                ack_set: id.ack_set.as_slice().into(),
                 batch_size,
             };
             let outcome = self.apply(log, &id);

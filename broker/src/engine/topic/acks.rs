@@ -16,7 +16,7 @@ impl Topics {
         &mut self,
         cx: &mut Context,
         client: ClientRef,
-        ids: Vec<AckedId>,
+        ids: &mut Vec<AckedId>,
         cumulative: bool,
         request_id: Option<u64>,
         now: Now,

@@ -20,6 +20,7 @@ impl Topics {
             ToTopic::Publish { client, run } => {
                 let awaits = run.iter().filter(|publish| publish.awaits).count();
                 self.publish(cx, client, &run, now);
+                cx.runs.publishes.recycle(run);
                 for _ in 0..awaits {
                     // Behind the holds of the rates that this publish has put into debt.
                     cx.release(client.session, Reason::PublishCharge);
@@ -31,10 +32,13 @@ impl Topics {
             }
             ToTopic::Ack {
                 client,
-                ids,
+                mut ids,
                 cumulative,
                 request_id,
-            } => self.ack(cx, client, ids, cumulative, request_id, now),
+            } => {
+                self.ack(cx, client, &mut ids, cumulative, request_id, now);
+                cx.runs.acks.recycle(ids);
+            }
             ToTopic::Written { client, bytes } => self.written(client, bytes),
             ToTopic::OpenProducer { client, open } => self.open_producer(cx, client, open, now),
             ToTopic::CloseProducer { client, request_id } => {

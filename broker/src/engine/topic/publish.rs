@@ -95,7 +95,8 @@ impl Topics {
             };
             match stored {
                 Ok(Stored::New { seq, position }) => {
-                    shard.push_receipt(seq, key, producer, Receipt { send, position }, now.ms);
+                    let receipt = Receipt { send, position };
+                    shard.push_receipt(seq, key, producer, receipt, &mut cx.runs.receipts, now.ms);
                     taken.add(publish);
                 }
                 Ok(Stored::Before) => {

@@ -1,0 +1,69 @@
+//! The memory of runs that have arrived, kept for the next ones: a message allocates nothing on its way.
+
+use super::message::{AckedId, Delivery, Publish, Receipt};
+
+/// Bytes that a core keeps for each kind of run.
+const POOL_BYTES: usize = 256 * 1024;
+
+/// A pool for each kind of run. A run that crosses cores ends in the pool of the core that receives it.
+#[derive(Default)]
+pub(super) struct Runs {
+    pub(super) publishes: Pool<Publish>,
+    pub(super) receipts: Pool<Receipt>,
+    pub(super) deliveries: Pool<Delivery>,
+    pub(super) acks: Pool<AckedId>,
+}
+
+/// Empty vectors. The one that came last goes first, because the processor's cache still has it.
+pub(crate) struct Pool<T> {
+    idle: Vec<Vec<T>>,
+    bytes: usize,
+}
+
+impl<T> Default for Pool<T> {
+    fn default() -> Self {
+        Self {
+            idle: Vec::new(),
+            bytes: 0,
+        }
+    }
+}
+
+impl<T> Pool<T> {
+    /// A run of these items.
+    pub(super) fn run(&mut self, items: impl IntoIterator<Item = T>) -> Vec<T> {
+        let Some(mut run) = self.idle.pop() else {
+            return items.into_iter().collect();
+        };
+        self.bytes -= run.capacity() * size_of::<T>();
+        run.extend(items);
+        run
+    }
+
+    /// Drops the items of a run, and keeps its memory if there is room.
+    pub(super) fn recycle(&mut self, mut run: Vec<T>) {
+        let bytes = run.capacity() * size_of::<T>();
+        if bytes > 0 && self.bytes + bytes <= POOL_BYTES {
+            run.clear();
+            self.bytes += bytes;
+            self.idle.push(run);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_used_again_up_to_the_bound() {
+        let mut pool = Pool::default();
+        for _ in 0..3 {
+            pool.recycle(vec![0_u8; POOL_BYTES / 2]);
+        }
+        let runs = [1, 2, 3].map(|item| pool.run([item]));
+        assert_eq!(runs, [[1], [2], [3]]);
+        let reused = runs.map(|run| run.capacity() == POOL_BYTES / 2);
+        assert_eq!(reused, [true, true, false]);
+    }
+}
