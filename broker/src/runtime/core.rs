@@ -102,6 +102,8 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) due: Vec<usize>,
     /// Those of them that have not authenticated, which are read a few at a time.
     pub(super) due_unauthenticated: VecDeque<Token>,
+    /// Held connections whose peer has left, which are closed a few at a time.
+    pub(super) leavers: VecDeque<Token>,
     /// Connections to read at the tick.
     pub(super) ticked: Vec<usize>,
     /// Connections whose output is to be tried at the next turn.
@@ -157,6 +159,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             ready: Vec::new(),
             due: Vec::new(),
             due_unauthenticated: VecDeque::new(),
+            leavers: VecDeque::new(),
             ticked: Vec::new(),
             carry: Vec::new(),
             waiting: Vec::new(),
@@ -260,6 +263,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.look_at_trickles(now);
         }
         self.watch_memory(now);
+        self.drop_leavers(now);
         self.end_lingering(now);
         self.advance_stage(now);
     }
@@ -269,6 +273,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let busy = self.more
             || !self.due.is_empty()
             || !self.due_unauthenticated.is_empty()
+            || !self.leavers.is_empty()
             || !self.carry.is_empty();
         let time = match busy || !self.post.rest(self.id) {
             true => Some(Duration::ZERO),

@@ -249,6 +249,9 @@ impl MetaEnd {
 
     /// Changes first: an answer must not find its own change missing.
     fn poll(&mut self, engine: &mut Engine, now: Now) -> bool {
+        if self.under_way == 0 && self.changes.is_empty() {
+            return false;
+        }
         // In this order: what is answered by now was announced before.
         let answers: Vec<_> = self.answers.try_iter().collect();
         let found: Vec<_> = self.found.try_iter().collect();

@@ -15,6 +15,8 @@ const EMPTY_TICKS: u8 = 8;
 const SMALL: usize = SLOT;
 /// Connections that have not authenticated that one turn reads. The others keep their order for the next turns.
 const UNAUTHENTICATED_PER_TURN: usize = 4;
+/// Held connections whose peer has left that one turn closes.
+const LEAVERS_PER_TURN: usize = 4;
 /// Reads of one turn that throw away what a closed connection's peer still sends.
 const DISCARDS: usize = 16;
 
@@ -28,7 +30,8 @@ pub(super) struct Intaken {
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// What the reactor found.
     pub(super) fn take_ready(&mut self) {
-        for ready in std::mem::take(&mut self.ready) {
+        let mut found = std::mem::take(&mut self.ready);
+        for ready in found.drain(..) {
             let token = match ready {
                 Ready::Read(token) | Ready::Write(token) => token,
                 Ready::Wrote { shard, seq, whole } => {
@@ -51,14 +54,17 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                     conn.write_blocked = false;
                     self.carry.extend(conn.id);
                 }
-                _ => {}
+                (Ready::Read(_), State::Open)
+                | (Ready::Write(_), State::Lingering)
+                | (Ready::Wrote { .. }, _) => {}
             }
         }
+        self.ready = found;
     }
 
     /// Those that wait for the tick are due.
     pub(super) fn take_ticked(&mut self) {
-        for key in std::mem::take(&mut self.ticked) {
+        for key in self.ticked.drain(..) {
             if let Some(conn) = self.conns.get_mut(key)
                 && conn.reading == Reading::Ticked
             {
@@ -88,7 +94,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         let fair = self.engine.serves_in_small_parts();
         let mut calls = std::mem::take(&mut self.calls);
-        for key in std::mem::take(&mut self.due) {
+        let mut due = std::mem::take(&mut self.due);
+        for key in due.drain(..) {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
@@ -120,6 +127,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         self.read_batch(&mut calls, now);
         self.calls = calls;
+        // Keeps the allocation; who became due meanwhile is read in the next turn.
+        due.append(&mut self.due);
+        self.due = due;
     }
 
     /// However many strangers there are, clients that have signed in wait for a few of them only.
@@ -262,10 +272,14 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Of connections that are not read now, ends those whose peer is gone: no read finds the end of the stream. One whose peer has
+    /// Of connections that are not read now, notes those whose peer is gone: no read finds the end of the stream. One whose peer has
     /// ended only its side is left alone until it is found so a second time, for the hold may be over in a moment. What
     /// they sent and nobody has processed is dropped, as it is behind a read that does find the end: nothing of it was acknowledged.
-    pub(super) fn drop_leavers(&mut self, keys: &[usize], now: Now) {
+    pub(super) fn find_leavers(&mut self, keys: &[usize]) {
+        if self.leavers.len() >= self.conns.len() {
+            // The list stays bounded, and the next pass finds these.
+            return;
+        }
         let held = keys
             .iter()
             .filter_map(|key| Some((*key, self.conns.get(*key)?.socket())));
@@ -284,6 +298,19 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             };
             let again = std::mem::replace(&mut conn.inbound.left, !end.is_empty());
             if end.intersects(PollFlags::HUP | PollFlags::ERR) || again && !end.is_empty() {
+                self.leavers.push_back(conn.token);
+            }
+        }
+    }
+
+    /// Ends a few of those. Closing a socket with unread bytes is dear, and hundreds can leave at once.
+    pub(super) fn drop_leavers(&mut self, now: Now) {
+        for _ in 0..LEAVERS_PER_TURN {
+            let Some(token) = self.leavers.pop_front() else {
+                return;
+            };
+            let key = token.key as usize;
+            if self.conns.get(key).is_some_and(|conn| conn.token == token) {
                 self.drop_conn(key, now);
             }
         }

@@ -167,7 +167,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 slow.push(key);
             }
         }
-        self.drop_leavers(&held, now);
+        self.find_leavers(&held);
         self.end_frames(&stood, &self.memory.intake.clone().stood, now, |intake| {
             format!(
                 "its frame made no progress for frameTimeout ({} s)",
