@@ -139,6 +139,8 @@ pub(crate) struct Shard {
     /// The last block that was on its way when that began: a failure that heals is over when it is acknowledged.
     failed_at: u64,
     pub(crate) next_topic: TopicId,
+    /// How many its topics have.
+    pub(crate) subscriptions: usize,
     /// Topics of the log that no client knows: they hold the compacted views of the others.
     pub(crate) companions: BTreeMap<TopicId, TopicState>,
     pub(crate) checkpoint: Checkpoint,
@@ -216,6 +218,7 @@ impl Shard {
             failure: None,
             failed_at: 0,
             next_topic,
+            subscriptions: 0,
             companions: BTreeMap::new(),
             checkpoint: Checkpoint {
                 requested: has_log,

@@ -195,6 +195,7 @@ impl Topics {
         self.unacked.forget((topic_key, sub_key), &sub);
         self.throttling.forget(topic_key, sub_key, &mut sub);
         topic.sub_names.remove(&sub.name);
+        self.shards[topic.shard].subscriptions -= 1;
         if !topic.deleted {
             let shard = &mut self.shards[topic.shard];
             sub.leave_view(shard, &mut topic.state);
@@ -401,6 +402,7 @@ impl Topic {
                 self.subs
                     .insert(Subscription::new(&open.subscription, None, mark_delete));
             self.sub_names.insert(open.subscription.clone(), topic_key);
+            shard.subscriptions += 1;
             topic_key
         }
     }
@@ -435,5 +437,6 @@ pub(crate) fn create_durable(
         .subs
         .insert(Subscription::new(name, Some(cursor), mark_delete));
     topic.sub_names.insert(name.to_owned(), topic_key);
+    shard.subscriptions += 1;
     topic_key
 }

@@ -349,6 +349,7 @@ impl Topics {
             .topics
             .insert_with(|key| Topic::new(name, state, shard, key));
         self.by_name.insert(shared, key);
+        self.shards[shard].subscriptions += self.topics[key].subs.len();
         key
     }
 
@@ -357,7 +358,7 @@ impl Topics {
     }
 
     pub(super) fn subscriptions(&self) -> usize {
-        self.topics.iter().map(|(_, topic)| topic.subs.len()).sum()
+        self.shards.values().map(|shard| shard.subscriptions).sum()
     }
 
     /// Producers and consumers.
@@ -467,6 +468,10 @@ impl Topics {
                 "{unacked} messages are out, the core has counted {}",
                 self.unacked.total()
             ));
+        }
+        let subscriptions: usize = self.topics.values().map(|topic| topic.subs.len()).sum();
+        if subscriptions != self.subscriptions() {
+            return Err(format!("{subscriptions} subscriptions are miscounted"));
         }
         Ok(books)
     }
