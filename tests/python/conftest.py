@@ -52,7 +52,13 @@ def pytest_fixture_setup(request):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
-    return (yield from owned_by(item))
+    return (yield from owned_by(item.funcargs["whole_test"]))
+
+
+@pytest.fixture(autouse=True)
+def whole_test(request):
+    """Ends after the test's other fixtures, which may want to stop a broker in good order."""
+    return request
 
 
 def owned_by(owner):
@@ -94,7 +100,8 @@ def make_broker(pytestconfig, tmp_path_factory, vela_binary):
         processes.remove(process)
         shutil.rmtree(directory / "data", ignore_errors=True)
 
-    def make(**options):
+    def make(owner=None, **options):
+        """`owner`: the `request` of a fixture that keeps the broker for later tests."""
         directory = tmp_path_factory.mktemp("broker")
         arguments = list(options.pop("arguments", ()))
         if pytestconfig.getoption("--sync"):
@@ -102,7 +109,7 @@ def make_broker(pytestconfig, tmp_path_factory, vela_binary):
         options.setdefault("cores", pytestconfig.getoption("--cores"))
         process = BrokerProcess(vela_binary, directory / "data", directory / "broker.log", arguments=arguments, **options)
         processes.append(process)
-        owners[-1].addfinalizer(lambda: remove(process, directory))
+        (owner or owners[-1]).addfinalizer(lambda: remove(process, directory))
         return process
 
     return make

@@ -54,7 +54,7 @@ def restricted(pytestconfig, request):
             made[key] = broker, namespace
         elif key not in made:
             make_broker = request.getfixturevalue("make_broker")
-            made[key] = make_broker(arguments=[setting, value]).start(), "public/default"
+            made[key] = make_broker(request, arguments=[setting, value]).start(), "public/default"
         broker, namespace = made[key]
         topic = f"persistent://{namespace}/t-{uuid.uuid4().hex[:8]}"
         with connected(broker) as raw:
