@@ -163,7 +163,7 @@ class TestDelivery:
         join(other, topic, subscription="other", permits=1_000_000)
         count, payload = 400, b"." * 100_000
         for n in range(count):
-            assert writer.publish(payload, sequence_id=n).position == (0, 0)
+            assert writer.publish(payload, sequence_id=n, checksum="none").position == (0, 0)
             other.messages(1)
         # It missed some, and gets what comes when it has caught up.
         numbers = iter(range(count, 1_000_000))
