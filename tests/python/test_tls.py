@@ -29,19 +29,16 @@ def authority(tmp_path):
 
 
 @pytest.fixture
-def start(make_broker, authority, request):
+def start(make_broker, authority):
     """Starts brokers with TLS, which must stop in good order at the end."""
-
-    def stop(broker):
-        assert broker.stop() == 0
+    started = []
 
     def start_one(*arguments, kind=EC, **options):
-        broker = make_broker(arguments=[*authority.broker_arguments(kind), *arguments], **options).start()
-        # Finalizers run last first, so this one comes before `make_broker` kills the process.
-        request.node.addfinalizer(lambda: stop(broker))
-        return broker
+        started.append(make_broker(arguments=[*authority.broker_arguments(kind), *arguments], **options).start())
+        return started[-1]
 
-    return start_one
+    yield start_one
+    assert all(broker.stop() == 0 for broker in started)
 
 
 def dial(url, context=None):
