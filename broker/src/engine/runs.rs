@@ -1,4 +1,4 @@
-//! The memory of runs that have arrived, kept for the next ones: a message allocates nothing on its way.
+//! The memory of runs that have arrived, kept for the next ones, which then need no allocation.
 
 use super::message::{AckedId, Delivery, Publish, Receipt};
 

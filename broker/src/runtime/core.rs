@@ -36,7 +36,7 @@ const SOCKETS_PER_TURN: usize = 64;
 const ROUNDS: usize = 4;
 /// The least time to what is due next, in microseconds: what was due at the last turn is done by it.
 const PAUSE_LEAST_US: u64 = 100;
-/// Figures for `/metrics` look at everything the engine has. They are taken so long after a turn, in microseconds, or so much
+/// Figures for `/metrics` are taken so long after a turn, in microseconds, or so much
 /// later that they cost at most this part of the core's time. Buffers that nobody used meanwhile are given back then.
 const TIDY_US: u64 = 25_000;
 const TIDY_PART: u64 = 200;

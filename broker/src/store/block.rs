@@ -101,7 +101,7 @@ impl fmt::Debug for BlockBuilder {
 
 impl BlockBuilder {
     /// An empty block that may grow to `len_max` bytes, header and padding included (at most [`BLOCK_LEN_MAX`], at
-    /// least one page). Memory is taken at the first record, 64 KiB first and then doubling.
+    /// least one page). Memory is taken at the first record, 64 KiB first and then doubling, unless it is presized.
     pub fn new(pool: &BufferPool, len_max: usize) -> Self {
         let max = len_max.clamp(PAGE, BLOCK_LEN_MAX) / PAGE * PAGE;
         let pool = pool.clone();
