@@ -27,15 +27,27 @@ pub(super) fn read(value: &str) -> Result<Vec<u8>, String> {
         return read_file(value);
     }
     // A path can be valid base64. A missing file must not become a key that anybody can guess.
-    // More than half of the base64 of a random key are capitals and digits.
-    let unlike_path = |c: &char| !c.is_ascii_lowercase() && *c != '/';
-    let is_relative =
-        value.contains('/') && value.chars().filter(unlike_path).count() < value.len() / 5;
-    let is_path = (value.starts_with('/') || is_relative) && !value.ends_with('=');
-    decode(value).filter(|_| !is_path).ok_or_else(|| {
-        "it is neither an existing file nor base64: write file:///PATH or data:;base64,DATA"
-            .to_owned()
-    })
+    let padded = value.ends_with('=');
+    let bytes = decode(value)
+        .filter(|_| padded || !reads_as_path(value))
+        .ok_or(
+            "no such file exists, and it does not look like base64: write file:///PATH or data:;base64,DATA",
+        )?;
+    if !padded {
+        tracing::warn!(
+            "a key or password file is read as base64, because no file has that name: write file:///PATH or \
+             data:;base64,DATA to say which is meant"
+        );
+    }
+    Ok(bytes)
+}
+
+/// More than half of the base64 of random bytes are capitals and digits, and two fifths are small letters.
+fn reads_as_path(value: &str) -> bool {
+    let count = |kind: fn(&u8) -> bool| value.bytes().filter(kind).count();
+    value.starts_with('/')
+        || count(u8::is_ascii_uppercase) + count(u8::is_ascii_digit) < value.len() / 5
+        || (count(u8::is_ascii_lowercase) == 0 && value.contains(['/', '_', '-']))
 }
 
 fn decode(text: &str) -> Option<Vec<u8>> {
