@@ -51,13 +51,17 @@ class SecretKey:
         return encode({"alg": f"HS{self.bits}"}, {"sub": role, "exp": expiry, **claims}, self.sign)
 
 
+# The curve of an algorithm, and the bytes of its numbers.
+CURVES = {"ES256": ("P-256", 32), "ES384": ("P-384", 48), "ES512": ("P-521", 66)}
+
+
 class KeyPair:
     """A private key in a PEM file, and its public key in DER, for one of RS, PS or ES with 256, 384 or 512."""
 
     def __init__(self, directory: Path, algorithm: str = "RS256") -> None:
         self.algorithm, self.id = algorithm, uuid.uuid4().hex
         self.path = directory / f"{self.id}.pem"
-        self.curve = f"P-{algorithm[2:]}" if algorithm.startswith("ES") else None
+        self.curve, self.width = CURVES.get(algorithm, (None, 0))
         kind = ["EC", "-pkeyopt", f"ec_paramgen_curve:{self.curve}"] if self.curve else ["RSA"]
         openssl("genpkey", "-out", self.path, "-algorithm", *kind)
         self.public = openssl("pkey", "-in", self.path, "-pubout", "-outform", "DER")
@@ -70,8 +74,9 @@ class KeyPair:
         if not self.curve:
             return signature
         # openssl writes SEQUENCE { r, s }; a token has both numbers at a fixed width.
-        end = 4 + signature[3]
-        return b"".join(int.from_bytes(n).to_bytes(bits // 8) for n in (signature[4:end], signature[end + 2 :]))
+        pair = signature[3 if signature[1] == 0x81 else 2 :]
+        end = 2 + pair[1]
+        return b"".join(int.from_bytes(n).to_bytes(self.width) for n in (pair[2:end], pair[end + 2 :]))
 
     def token(self, **claims: Any) -> str:
         return encode({"alg": self.algorithm, "kid": self.id}, claims, self.sign)
@@ -80,6 +85,5 @@ class KeyPair:
         """The public key as a member of a key set. Its numbers are at the end of the DER."""
         if not self.curve:
             return {"kid": self.id, "kty": "RSA", "n": base64url(self.public[-261:-5]), "e": "AQAB"}
-        size = int(self.algorithm[2:]) // 8
-        x, y = self.public[-2 * size : -size], self.public[-size:]
+        x, y = self.public[-2 * self.width : -self.width], self.public[-self.width :]
         return {"kid": self.id, "kty": "EC", "crv": self.curve, "x": base64url(x), "y": base64url(y)}

@@ -3,11 +3,11 @@
 //! The folder `auth` of the data directory holds a key and a super user's token. Its presence records that the broker
 //! is protected. A data directory that has served without it stays open, so that an upgrade locks no client out.
 
+use super::algorithm::Algorithm;
 use super::keys::{self, SigningKey};
 use super::source::write_private;
 use crate::config::{DEFINITIONS, Effective, Source};
 use crate::store::lock::{AUTH_FOLDER, DataDir};
-use jsonwebtoken::Algorithm;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;

@@ -1,12 +1,13 @@
 //! `vela tokens`: keys and tokens, with the subcommands and flags of `pulsar tokens`.
 
+use super::algorithm::Algorithm;
+use super::jws::Unverified;
 use super::jwt::Claims;
 use super::keys::{self, SigningKey, VerifyingKey};
 use super::{identity, source, wall_ms};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Command, CommandFactory, Parser, Subcommand};
-use jsonwebtoken::Algorithm;
 use serde_json::{Map, Value, json};
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
@@ -175,9 +176,10 @@ impl Action {
             }
             Self::Create(create) => create.token()?,
             Self::Show(input) => {
-                let token = jsonwebtoken::dangerous::insecure_decode::<Value>(input.read()?);
-                let token = token.map_err(|error| format!("it is no JSON Web Token: {error}"))?;
-                format!("{}\n---\n{}", json!(token.header), token.claims)
+                let text = input.read()?;
+                let token = Unverified::parse(&text)
+                    .ok_or("it is no JSON Web Token: three parts in base64url, joined by dots")?;
+                format!("{}\n---\n{}", json!(token.header), json!(token.claims))
             }
             Self::Validate(validate) => validate.claims()?.to_string(),
         };
@@ -214,7 +216,7 @@ impl Validate {
         };
         if let Some(wanted) = self.signature_algorithm {
             key.algorithms
-                .retain(|each| each.family() == wanted.family());
+                .retain(|each| each.key_type() == wanted.key_type());
         }
         let claims = Claims::verify(&self.input.read()?, &key, wall_ms(), 0);
         claims

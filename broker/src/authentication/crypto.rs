@@ -1,31 +1,12 @@
-//! `ring` as the cryptography of `jsonwebtoken`, so that TLS and tokens share one library.
+//! The signatures of tokens. `ring` makes and checks them, as it does for TLS; `p521` adds the one curve that it lacks.
 
-use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::signature::{Error, Signer, Verifier};
-use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, EncodingKey};
+use super::algorithm::Algorithm;
+use p521::ecdsa::signature::{Signer, Verifier};
+use p521::pkcs8::DecodePrivateKey;
 use ring::error::Unspecified;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{self as sig, EcdsaKeyPair, RsaKeyPair, UnparsedPublicKey};
-
-static RING: CryptoProvider = CryptoProvider {
-    signer_factory: |algorithm, key| match algorithm.family() == key.family() {
-        true => Ok(Box::new(Keyed(*algorithm, key.clone()))),
-        false => Err(ErrorKind::InvalidAlgorithm.into()),
-    },
-    verifier_factory: |algorithm, key| match algorithm.family() == key.family() {
-        true => Ok(Box::new(Keyed(*algorithm, key.clone()))),
-        false => Err(ErrorKind::InvalidAlgorithm.into()),
-    },
-    // Only needed to write JWKs.
-    key_utils: KeyUtils::new_unimplemented(),
-};
-
-/// To be called before `jsonwebtoken` signs or verifies. Later calls change nothing.
-pub(super) fn install() {
-    let _ = RING.install_default();
-}
 
 pub(super) fn random(size: usize) -> Result<Vec<u8>, String> {
     let mut bytes = vec![0; size];
@@ -35,7 +16,7 @@ pub(super) fn random(size: usize) -> Result<Vec<u8>, String> {
     }
 }
 
-/// What `ring` calls an algorithm of RFC 7518.
+/// An algorithm as the libraries know it.
 pub(super) enum Scheme {
     Hmac(hmac::Algorithm),
     Rsa(&'static sig::RsaParameters, &'static dyn sig::RsaEncoding),
@@ -43,11 +24,12 @@ pub(super) enum Scheme {
         &'static sig::EcdsaVerificationAlgorithm,
         &'static sig::EcdsaSigningAlgorithm,
     ),
+    P521,
 }
 
-pub(super) fn scheme(algorithm: Algorithm) -> Option<Scheme> {
+pub(super) fn scheme(algorithm: Algorithm) -> Scheme {
     use Scheme::{Ecdsa, Hmac, Rsa};
-    Some(match algorithm {
+    match algorithm {
         Algorithm::HS256 => Hmac(hmac::HMAC_SHA256),
         Algorithm::HS384 => Hmac(hmac::HMAC_SHA384),
         Algorithm::HS512 => Hmac(hmac::HMAC_SHA512),
@@ -65,68 +47,81 @@ pub(super) fn scheme(algorithm: Algorithm) -> Option<Scheme> {
             &sig::ECDSA_P384_SHA384_FIXED,
             &sig::ECDSA_P384_SHA384_FIXED_SIGNING,
         ),
-        _ => return None,
-    })
-}
-
-/// A key with an algorithm of its family.
-struct Keyed<K>(Algorithm, K);
-
-impl Verifier<Vec<u8>> for Keyed<DecodingKey> {
-    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), Error> {
-        use DecodingKeyKind::{RsaModulusExponent, SecretOrDer};
-        let verdict = match (scheme(self.0), self.1.kind()) {
-            (Some(Scheme::Hmac(hash)), SecretOrDer(secret)) => {
-                hmac::verify(&hmac::Key::new(hash, secret), message, signature)
-            }
-            (Some(Scheme::Rsa(parameters, _)), RsaModulusExponent { n, e }) => {
-                // DER and some issuers put a zero in front of the modulus, which ring refuses.
-                let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
-                sig::RsaPublicKeyComponents { n, e }.verify(parameters, message, signature)
-            }
-            (Some(Scheme::Ecdsa(curve, _)), SecretOrDer(point)) => {
-                UnparsedPublicKey::new(curve, point).verify(message, signature)
-            }
-            _ => Err(Unspecified),
-        };
-        verdict.map_err(|_| Error::new())
+        Algorithm::ES512 => Scheme::P521,
     }
 }
 
-impl JwtVerifier for Keyed<DecodingKey> {
-    fn algorithm(&self) -> Algorithm {
-        self.0
+/// What a signature is checked with.
+#[derive(Clone)]
+pub(super) enum KeyMaterial {
+    Secret(Vec<u8>),
+    /// Modulus and exponent, big-endian.
+    Rsa {
+        n: Vec<u8>,
+        e: Vec<u8>,
+    },
+    /// A point of an elliptic curve, as in SEC 1.
+    Point(Vec<u8>),
+}
+
+pub(super) fn verify(
+    algorithm: Algorithm,
+    key: &KeyMaterial,
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    match (scheme(algorithm), key) {
+        (Scheme::Hmac(hash), KeyMaterial::Secret(secret)) => {
+            hmac::verify(&hmac::Key::new(hash, secret), message, signature).is_ok()
+        }
+        (Scheme::Rsa(parameters, _), KeyMaterial::Rsa { n, e }) => {
+            // DER and some issuers put a zero in front of the modulus, which ring refuses.
+            let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
+            sig::RsaPublicKeyComponents { n, e }
+                .verify(parameters, message, signature)
+                .is_ok()
+        }
+        (Scheme::Ecdsa(curve, _), KeyMaterial::Point(point)) => {
+            UnparsedPublicKey::new(curve, point)
+                .verify(message, signature)
+                .is_ok()
+        }
+        (Scheme::P521, KeyMaterial::Point(point)) => {
+            p521::ecdsa::VerifyingKey::from_sec1_bytes(point)
+                .and_then(|key| {
+                    key.verify(message, &p521::ecdsa::Signature::from_slice(signature)?)
+                })
+                .is_ok()
+        }
+        _ => false,
     }
 }
 
-impl Signer<Vec<u8>> for Keyed<EncodingKey> {
-    fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        sign(self.0, self.1.as_bytes(), message).map_err(|_| Error::new())
-    }
-}
-
-impl JwtSigner for Keyed<EncodingKey> {
-    fn algorithm(&self) -> Algorithm {
-        self.0
-    }
-}
-
-/// `key` is the secret, or a private key in PKCS#8; for RSA also in PKCS#1.
-fn sign(algorithm: Algorithm, key: &[u8], message: &[u8]) -> Result<Vec<u8>, Unspecified> {
+/// `key` is the secret, or a private key in PKCS#8; for RSA also in PKCS#1. `None` if it does not fit the algorithm.
+pub(super) fn sign(algorithm: Algorithm, key: &[u8], message: &[u8]) -> Option<Vec<u8>> {
     let random = SystemRandom::new();
-    match scheme(algorithm).ok_or(Unspecified)? {
-        Scheme::Hmac(hash) => Ok(hmac::sign(&hmac::Key::new(hash, key), message)
-            .as_ref()
-            .to_vec()),
+    match scheme(algorithm) {
+        Scheme::Hmac(hash) => Some(
+            hmac::sign(&hmac::Key::new(hash, key), message)
+                .as_ref()
+                .to_vec(),
+        ),
         Scheme::Rsa(_, padding) => {
-            let pair = RsaKeyPair::from_pkcs8(key).or_else(|_| RsaKeyPair::from_der(key))?;
+            let pair = RsaKeyPair::from_pkcs8(key)
+                .or_else(|_| RsaKeyPair::from_der(key))
+                .ok()?;
             let mut signature = vec![0; pair.public().modulus_len()];
-            pair.sign(padding, &random, message, &mut signature)?;
-            Ok(signature)
+            pair.sign(padding, &random, message, &mut signature).ok()?;
+            Some(signature)
         }
         Scheme::Ecdsa(_, curve) => {
-            let pair = EcdsaKeyPair::from_pkcs8(curve, key, &random)?;
-            Ok(pair.sign(&random, message)?.as_ref().to_vec())
+            let pair = EcdsaKeyPair::from_pkcs8(curve, key, &random).ok()?;
+            Some(pair.sign(&random, message).ok()?.as_ref().to_vec())
+        }
+        Scheme::P521 => {
+            let key = p521::ecdsa::SigningKey::from_pkcs8_der(key).ok()?;
+            let signature: p521::ecdsa::Signature = key.try_sign(message).ok()?;
+            Some(signature.to_bytes().to_vec())
         }
     }
 }

@@ -1,9 +1,8 @@
 //! The claims of a JSON Web Token (RFC 7519), as the token and OpenID providers read them.
 
+use super::jws::Unverified;
 use super::keys::VerifyingKey;
 use super::{Failure, crypto};
-use jsonwebtoken::Validation;
-use jsonwebtoken::errors::ErrorKind;
 use serde_json::{Map, Value};
 
 /// The claims of a token whose signature is valid, and that is valid now.
@@ -20,20 +19,16 @@ impl Claims {
         now_ms: u64,
         leeway_ms: u64,
     ) -> Result<Self, Failure> {
-        crypto::install();
-        // Times are compared below: sessions need the very moment from which a token is refused.
-        let mut validation = Validation::default();
-        validation.algorithms.clone_from(&key.algorithms);
-        validation.required_spec_claims.clear();
-        (validation.validate_exp, validation.validate_aud) = (false, false);
-        let decoded = jsonwebtoken::decode(token, &key.key, &validation).map_err(|error| {
-            match error.kind() {
-                ErrorKind::InvalidSignature => Failure::WrongSignature,
-                ErrorKind::InvalidAlgorithm => Failure::WrongAlgorithm,
-                _ => Failure::Malformed,
-            }
-        })?;
-        let all: Map<String, Value> = decoded.claims;
+        let token = Unverified::parse(token).ok_or(Failure::Malformed)?;
+        let algorithm = token.algorithm().ok_or(Failure::Malformed)?;
+        if !key.algorithms.contains(&algorithm) {
+            return Err(Failure::WrongAlgorithm);
+        }
+        let signature = token.signature().ok_or(Failure::Malformed)?;
+        if !crypto::verify(algorithm, &key.key, token.message, &signature) {
+            return Err(Failure::WrongSignature);
+        }
+        let all = token.claims;
         let time_ms = |name| match all.get(name).map(Value::as_f64) {
             None => Ok(None),
             Some(None) => Err(Failure::Malformed),

@@ -1,8 +1,13 @@
 //! Keys that verify and sign tokens. The key decides which algorithms are allowed; a token only chooses among them.
 
-use super::crypto::{self, Scheme};
-use jsonwebtoken::Algorithm::{self, ES256, ES384, HS256, HS384, HS512, RS256};
-use jsonwebtoken::{AlgorithmFamily, DecodingKey, EncodingKey, Header};
+use super::algorithm::Algorithm::{
+    self, ES256, ES384, ES512, HS256, HS384, HS512, PS256, PS384, PS512, RS256, RS384, RS512,
+};
+use super::algorithm::KeyType;
+use super::crypto::{self, KeyMaterial, Scheme};
+use super::jws;
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use ring::rand::SystemRandom;
 use ring::signature::{EcdsaKeyPair, KeyPair};
 use serde_json::Value;
@@ -14,16 +19,19 @@ use tokio_rustls::rustls::sign::public_key_to_spki;
 
 /// A secret must be as long as the hash, in bytes (RFC 7518, section 3.2).
 const SECRET_SIZES: [(Algorithm, usize); 3] = [(HS256, 32), (HS384, 48), (HS512, 64)];
-/// Elliptic curves, by their names in X.509 and in JWKs.
-const CURVES: [(Algorithm, AlgorithmIdentifier, &str); 2] = [
-    (ES256, alg_id::ECDSA_P256, "P-256"),
-    (ES384, alg_id::ECDSA_P384, "P-384"),
+/// Elliptic curves: their names in X.509 and in JWKs, and the bytes of a coordinate.
+const CURVES: [(Algorithm, AlgorithmIdentifier, &str, usize); 3] = [
+    (ES256, alg_id::ECDSA_P256, "P-256", 32),
+    (ES384, alg_id::ECDSA_P384, "P-384", 48),
+    (ES512, alg_id::ECDSA_P521, "P-521", 66),
 ];
+/// The first byte of a point that has both coordinates (SEC 1).
+const UNCOMPRESSED: u8 = 4;
 
 /// A key that verifies tokens.
 #[derive(Clone)]
 pub(super) struct VerifyingKey {
-    pub(super) key: DecodingKey,
+    pub(super) key: KeyMaterial,
     /// From the weakest to the strongest.
     pub(super) algorithms: Vec<Algorithm>,
 }
@@ -34,9 +42,12 @@ impl VerifyingKey {
             .iter()
             .filter(|(_, size)| secret.len() >= *size);
         let algorithms: Vec<_> = fitting.map(|(algorithm, _)| *algorithm).collect();
-        match DecodingKey::from_secret(secret) {
-            Ok(key) if !algorithms.is_empty() => Ok(Self { key, algorithms }),
-            _ => Err(format!(
+        match algorithms.is_empty() {
+            false => Ok(Self {
+                key: KeyMaterial::Secret(secret.to_vec()),
+                algorithms,
+            }),
+            true => Err(format!(
                 "the key has {} bytes and needs at least 32: `vela tokens create-secret-key` makes one",
                 secret.len()
             )),
@@ -58,10 +69,12 @@ impl VerifyingKey {
             })
         })
         .map_err(malformed)?;
-        if let Some((algorithm, ..)) = CURVES.iter().find(|(_, id, _)| id.as_ref() == kind.value())
+        if let Some((algorithm, ..)) = CURVES
+            .iter()
+            .find(|(_, id, ..)| id.as_ref() == kind.value())
         {
             return Ok(Self {
-                key: DecodingKey::from_ec_der(&key),
+                key: KeyMaterial::Point(key),
                 algorithms: vec![*algorithm],
             });
         }
@@ -75,42 +88,50 @@ impl VerifyingKey {
             })
         });
         match rsa {
-            Ok((n, e)) if (257..=1025).contains(&n.len()) => {
-                Ok(Self::rsa(DecodingKey::from_rsa_raw_components(&n, &e)))
-            }
+            Ok((n, e)) if (257..=1025).contains(&n.len()) => Ok(Self::rsa(n, e)),
             _ => Err(
-                "the key must be RSA of 2048 to 8192 bits, or on the curve P-256 or P-384"
+                "the key must be RSA of 2048 to 8192 bits, or on the curve P-256, P-384 or P-521"
                     .to_owned(),
             ),
         }
     }
 
-    fn rsa(key: DecodingKey) -> Self {
-        let algorithms = AlgorithmFamily::Rsa.algorithms().to_vec();
-        Self { key, algorithms }
+    fn rsa(n: Vec<u8>, e: Vec<u8>) -> Self {
+        Self {
+            key: KeyMaterial::Rsa { n, e },
+            algorithms: vec![RS256, RS384, RS512, PS256, PS384, PS512],
+        }
     }
 
     /// From a member of a key set (RFC 7517), if it is a public key for signatures that can be verified here.
     pub(super) fn jwk(jwk: &Value) -> Option<Self> {
         let text = |name| jwk.get(name).and_then(Value::as_str);
-        let number = |name| text(name).map(|base64| base64.trim_end_matches('='));
+        let number = |name| {
+            BASE64_URL_SAFE_NO_PAD
+                .decode(text(name)?.trim_end_matches('='))
+                .ok()
+        };
         let mut key = match (text("kty")?, text("use").unwrap_or("sig")) {
-            ("RSA", "sig") => {
-                Self::rsa(DecodingKey::from_rsa_components(number("n")?, number("e")?).ok()?)
+            ("RSA", "sig") => Self::rsa(number("n")?, number("e")?),
+            ("EC", "sig") => {
+                let (algorithm, .., size) = CURVES
+                    .iter()
+                    .find(|(_, _, name, _)| text("crv") == Some(name))?;
+                let mut point = vec![UNCOMPRESSED];
+                for coordinate in [number("x")?, number("y")?] {
+                    // Some issuers leave out leading zeros, which every other coordinate of P-521 has.
+                    point.resize(point.len() + size.checked_sub(coordinate.len())?, 0);
+                    point.extend(coordinate);
+                }
+                Self {
+                    key: KeyMaterial::Point(point),
+                    algorithms: vec![*algorithm],
+                }
             }
-            ("EC", "sig") => Self {
-                key: DecodingKey::from_ec_components(number("x")?, number("y")?).ok()?,
-                algorithms: vec![
-                    CURVES
-                        .iter()
-                        .find(|(.., name)| text("crv") == Some(name))?
-                        .0,
-                ],
-            },
             _ => return None,
         };
         if let Some(only) = text("alg") {
-            let only: Algorithm = only.parse().ok()?;
+            let only = Algorithm::named(only)?;
             key.algorithms.retain(|algorithm| *algorithm == only);
         }
         Some(key)
@@ -131,18 +152,12 @@ impl SigningKey {
         algorithm: Option<Algorithm>,
         claims: &Value,
     ) -> Result<String, String> {
-        crypto::install();
-        let encode = |algorithm, key: &EncodingKey| {
-            jsonwebtoken::encode(&Header::new(algorithm), claims, key).ok()
-        };
         match self {
             Self::Secret(secret) => {
                 let mut allowed = VerifyingKey::secret(secret)?.algorithms.into_iter();
                 allowed
                     .rfind(|each| algorithm.is_none_or(|wanted| wanted == *each))
-                    .and_then(|algorithm| {
-                        encode(algorithm, &EncodingKey::from_secret(secret).ok()?)
-                    })
+                    .and_then(|algorithm| jws::sign(algorithm, secret, claims))
                     .ok_or_else(|| {
                         "a secret key signs with HS256, HS384 (48 bytes) or HS512 (64 bytes)"
                             .to_owned()
@@ -153,16 +168,15 @@ impl SigningKey {
                 let der = pem
                     .as_ref()
                     .map_or(bytes.as_slice(), PrivateKeyDer::secret_der);
-                let candidates = algorithm.map_or(vec![RS256, ES256, ES384], |wanted| vec![wanted]);
+                let candidates =
+                    algorithm.map_or(vec![RS256, ES256, ES384, ES512], |wanted| vec![wanted]);
                 let token = candidates
                     .into_iter()
-                    .find_map(|algorithm| match algorithm.family() {
-                        AlgorithmFamily::Rsa => encode(algorithm, &EncodingKey::from_rsa_der(der)),
-                        _ => encode(algorithm, &EncodingKey::from_ec_der(der)),
-                    });
+                    .filter(|algorithm| algorithm.key_type() != KeyType::Secret)
+                    .find_map(|algorithm| jws::sign(algorithm, der, claims));
                 token.ok_or_else(|| {
                     "the private key must be unencrypted PKCS#8 that fits the algorithm: RSA of 2048 to 4096 bits, \
-                     or P-256 or P-384 with the public key included"
+                     P-521, or P-256 or P-384 with the public key included"
                         .to_owned()
                 })
             }
@@ -178,9 +192,8 @@ pub(super) fn generate_secret(algorithm: Algorithm) -> Result<Vec<u8>, String> {
 /// A private key in PKCS#8 and its public key as SubjectPublicKeyInfo, both in DER.
 pub(super) fn generate_pair(algorithm: Algorithm) -> Result<(Vec<u8>, Vec<u8>), String> {
     let named = CURVES.iter().find(|(each, ..)| *each == algorithm);
-    let (Some(Scheme::Ecdsa(_, curve)), Some((_, id, _))) = (crypto::scheme(algorithm), named)
-    else {
-        return Err("key pairs are made for ES256 and ES384. For RSA use \
+    let (Scheme::Ecdsa(_, curve), Some((_, id, ..))) = (crypto::scheme(algorithm), named) else {
+        return Err("key pairs are made for ES256 and ES384. Make others with openssl, for RSA: \
                     `openssl genpkey -algorithm RSA -out PRIVATE && openssl pkey -in PRIVATE -pubout -out PUBLIC`"
             .to_owned());
     };

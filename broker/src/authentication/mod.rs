@@ -1,6 +1,7 @@
 //! Authentication providers: they turn credentials into a role. Binary connections and HTTP share them, and none of
 //! them runs on a core.
 
+mod algorithm;
 mod basic;
 pub mod bootstrap;
 mod certificate;
@@ -8,6 +9,7 @@ pub mod cli;
 mod crypto;
 mod htpasswd;
 mod issuer;
+mod jws;
 mod jwt;
 mod keys;
 mod openid;

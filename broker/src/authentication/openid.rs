@@ -1,6 +1,7 @@
 //! The OpenID Connect provider: tokens of configured issuers, verified with the keys that those publish.
 
 use super::issuer::Issuer;
+use super::jws::Unverified;
 use super::jwt::Claims;
 use super::{Failure, Identity, identity, wall_ms};
 use crate::config::Settings;
@@ -54,13 +55,19 @@ impl OpenId {
     /// The issuer and key id that an unverified token names. It only selects among the configured issuers: no URL
     /// of a token is ever fetched.
     fn signer(&self, token: &[u8]) -> Result<(&Arc<Issuer>, Option<String>), Failure> {
-        let unverified = jsonwebtoken::dangerous::insecure_decode::<Value>(token)
-            .map_err(|_| Failure::Malformed)?;
+        let unverified = Unverified::parse(token).ok_or(Failure::Malformed)?;
+        let key_id = unverified.header.get("kid").filter(|id| !id.is_null());
+        let key_id = key_id
+            .map(|id| id.as_str().ok_or(Failure::Malformed))
+            .transpose()?;
         let named = unverified.claims.get("iss").and_then(Value::as_str);
         let issuer = self
             .issuers
             .iter()
             .find(|issuer| named == Some(&issuer.url));
-        Ok((issuer.ok_or(Failure::UnknownIssuer)?, unverified.header.kid))
+        Ok((
+            issuer.ok_or(Failure::UnknownIssuer)?,
+            key_id.map(str::to_owned),
+        ))
     }
 }

@@ -2,13 +2,13 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
+use super::algorithm::Algorithm;
 use super::basic::{Basic, QUEUE_PER_ADDRESS};
 use super::htpasswd::Htpasswd;
 use super::keys::{SigningKey, VerifyingKey, generate_pair};
 use super::token::Token;
 use super::*;
 use base64::prelude::*;
-use jsonwebtoken::Algorithm;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
@@ -138,6 +138,8 @@ fn keys_are_read_in_all_of_pulsars_forms_but_not_guessed() {
         format!("{base64}!"),
         "/not/here/at/all".repeat(3),
         "secrets/pulsar/production/tokens/signing/signkeyfile".to_owned(),
+        "production-pulsar-token-signing-secret-key-v2026".to_owned(),
+        "PRODUCTION_PULSAR_TOKEN_SIGNING_SECRET_KEY_V2026".to_owned(),
     ] {
         assert!(!source::read(&form).unwrap_err().contains(&base64));
     }
