@@ -1,6 +1,7 @@
 """Authentication end to end: each provider, over the binary protocol and HTTP."""
 
 import base64
+import http.client
 import json
 import socket
 import ssl
@@ -8,6 +9,7 @@ import subprocess
 import urllib.error
 import urllib.parse
 import urllib.request
+from contextlib import closing
 
 import pulsar
 import pytest
@@ -255,6 +257,27 @@ def test_expired_tokens_are_refreshed_or_end_the_connection(start, key, make_cli
         assert issuer.requests.count("/token") >= 2
 
 
+@pytest.mark.parametrize("path, code", [("/status.html", b"200"), ("/ui/no", b"404"), ("/admin/v2/clusters", b"401")])
+def test_a_strangers_first_answer_is_the_last(secured, path, code):
+    with socket.create_connection((secured.host, urllib.parse.urlparse(secured.admin).port), timeout=20) as stream:
+        stream.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode() * 2)
+        answers = stream.makefile("rb").read().split(b"HTTP/1.1 ")[1:]
+    assert [answer[:3] for answer in answers] == [code]
+
+
+def test_only_who_signs_in_keeps_an_http_connection_beyond_ten_seconds(start, key):
+    broker = start(*key.arguments, "--http-server-idle-timeout", "600000")
+    address = broker.host, urllib.parse.urlparse(broker.admin).port
+    with closing(http.client.HTTPConnection(*address, timeout=60)) as member:
+        member.request("GET", "/admin/v2/clusters", headers=bearer(key.token("app")))
+        kept, first = member.sock, member.getresponse().read()
+        with socket.create_connection(address, timeout=60) as stranger:
+            stranger.sendall(b"GET /admin/v2/clus")
+            assert stranger.recv(1) == b""
+        member.request("GET", "/admin/v2/clusters", headers=bearer(key.token("app")))
+        assert (member.sock, member.getresponse().read()) == (kept, first)
+
+
 def test_an_issuers_keys_are_cached(secured, issuer, tmp_path):
     assert accepts(secured, issuer.token("app"))
     assert not accepts(secured, KeyPair(tmp_path, "ES256").token(iss=issuer.url))
@@ -268,7 +291,7 @@ def test_keys_rotate_and_outlast_an_outage_of_the_issuer(start):
         assert (connect(broker, old), status(broker, bearer(old))) == ("ServiceNotReady", 503)
         issuer.available = True
         eventually(lambda: connect(broker, old) == "CONNECTED", "the issuer is back")
-        issuer.rotate("ES256")
+        issuer.rotate("ES512")
         new = issuer.token("app")
         eventually(lambda: connect(broker, new) == "CONNECTED", "the new key is fetched")
         assert not accepts(broker, old)
@@ -295,7 +318,7 @@ def test_keys_come_from_a_file_or_from_a_trusted_https_issuer(start, tmp_path):
         assert accepts(start(*arguments, "--open-id-token-issuer-trust-certs-file-path", str(certificate)), token)
 
 
-@pytest.mark.parametrize("algorithms", ["RS256 RS384 RS512 PS256 PS384 PS512", "ES256", "ES384"])
+@pytest.mark.parametrize("algorithms", ["RS256 RS384 RS512 PS256 PS384 PS512", "ES256", "ES384", "ES512"])
 def test_public_keys_verify_what_openssl_and_the_tool_sign(start, tool, tmp_path, algorithms):
     pair = KeyPair(tmp_path, algorithms[:5])
     broker = start(*TOKEN_PROVIDER, "--token-public-key", data_url(pair.public))
@@ -303,6 +326,8 @@ def test_public_keys_verify_what_openssl_and_the_tool_sign(start, tool, tmp_path
     for algorithm in algorithms.split():
         pair.algorithm = algorithm
         assert accepts(broker, pair.token(sub="app")), algorithm
+        forged = pair.token(sub="super").rpartition(".")[0] + "." + pair.token(sub="app").rpartition(".")[2]
+        assert not accepts(broker, forged), algorithm
         made = tool("create", "-pk", pair.path, "-s", "app", "-a", algorithm)
         assert json.loads(tool("validate", "-pk", pem, made)) == {"sub": "app"}
 

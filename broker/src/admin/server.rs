@@ -14,6 +14,7 @@ use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::StatusCode;
+use axum::http::header::{CONNECTION, HeaderValue};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
@@ -21,6 +22,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
@@ -116,7 +118,10 @@ pub(super) async fn serve(
                 .unauthenticated
                 .admit(peer.ip(), move || evicted.notify_one())
         });
+        let requested = Arc::new(Notify::new());
+        let stranger = limits.authentication;
         let connection = Connection {
+            requested: Arc::clone(&requested),
             peer,
             place: Arc::new(place),
             pending: PendingLogin(Arc::new(Mutex::new(pending))),
@@ -129,6 +134,7 @@ pub(super) async fn serve(
             tokio::select! {
                 biased;
                 () = evicted.notified() => {}
+                Err(_) = tokio::time::timeout(HANDSHAKE_TIMEOUT, requested.notified()), if stranger => {}
                 () = connection.run(socket, tls) => {}
             }
         });
@@ -147,6 +153,13 @@ impl PendingLogin {
     pub(super) fn complete(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
+
+    fn is_complete(&self) -> bool {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_none()
+    }
 }
 
 /// One accepted connection.
@@ -154,6 +167,8 @@ struct Connection {
     peer: SocketAddr,
     place: Arc<OwnedSemaphorePermit>,
     pending: PendingLogin,
+    /// Hears of each request. A stranger's first must come in time, and either signs in or is the last.
+    requested: Arc<Notify>,
     app: Router,
     limits: Limits,
     ended: watch::Receiver<()>,
@@ -190,13 +205,24 @@ impl Connection {
     ) {
         let app = TowerToHyperService::new(self.app);
         let service = service_fn(move |mut request: Request<Incoming>| {
+            self.requested.notify_one();
             let extensions = request.extensions_mut();
             extensions.insert(ConnectInfo(self.peer));
             extensions.insert(self.pending.clone());
             if let Some(certificate) = &certificate {
                 extensions.insert(certificate.clone());
             }
-            app.call(request)
+            let (response, login) = (app.call(request), self.pending.clone());
+            async move {
+                let mut response = response.await?;
+                if !login.is_complete() {
+                    // Otherwise a stranger could keep a connection for ever by asking again.
+                    response
+                        .headers_mut()
+                        .insert(CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(response)
+            }
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
