@@ -27,12 +27,20 @@ const HARMLESS: [&str; 8] = [
 ];
 
 /// Begins the grace period, unless an earlier start has. Answers the namespaces whose retention begins to act.
-pub(super) fn begin(meta: &mut impl Meta) -> Result<BTreeSet<String>, MetaError> {
+pub(super) fn begin(
+    meta: &mut impl Meta,
+    has_messages: bool,
+) -> Result<BTreeSet<String>, MetaError> {
     let mut retaining = BTreeSet::new();
     if meta.get(GRACE)?.is_some() {
         return Ok(retaining);
     }
-    let mut state = GRACE_OVER;
+    // Earlier versions kept the last ledger of a quiet topic for ever, whatever its policies said.
+    let mut state = if has_messages {
+        GRACE_RUNNING
+    } else {
+        GRACE_OVER
+    };
     for (key, found) in meta.list(NAMESPACE)? {
         let namespace = key.strip_prefix(NAMESPACE).unwrap_or_default();
         let policies: Value = serde_json::from_slice(&found.value).unwrap_or_default();

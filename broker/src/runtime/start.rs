@@ -292,7 +292,11 @@ fn load_metadata(
 ) -> Result<Metadata, StartError> {
     let fail = |cause: MetaError| StartError::metadata(dir, &cause);
     furnish(meta, &settings.cluster_name).map_err(fail)?;
-    let retaining = grace::begin(meta).map_err(fail)?;
+    let topics = shards
+        .iter()
+        .flat_map(|(_, _, state)| state.topics.values());
+    let has_messages = topics.clone().any(|topic| topic.ledgers.entries() > 0);
+    let retaining = grace::begin(meta, has_messages).map_err(fail)?;
     let mut metadata = Metadata::default();
     for prefix in [
         engine::metadata::TENANT,
@@ -306,9 +310,6 @@ fn load_metadata(
             metadata.apply(&key, Some(&found.value));
         }
     }
-    let topics = shards
-        .iter()
-        .flat_map(|(_, _, state)| state.topics.values());
     grace::announce(&metadata, &retaining, topics, settings.policy_grace_minutes);
     Ok(metadata)
 }

@@ -1,6 +1,7 @@
 //! What a topic keeps of acknowledged messages, by time and by size.
 
 use vela_broker::engine::admin::{Answer, Ask, InternalStats};
+use vela_broker::engine::metadata::grace;
 use vela_broker::store::memory::Kept;
 use vela_proto::base_command::Type;
 
@@ -165,11 +166,12 @@ fn the_last_ledger_of_a_quiet_topic_is_closed_and_goes() {
 }
 
 #[test]
-fn what_a_start_finds_waits_unless_its_retention_is_changed() {
+fn what_an_upgrade_finds_waits_unless_its_retention_is_changed() {
     for changed in [false, true] {
         let mut world = World::new(config());
         retain_in_namespace(&mut world, (10, -1));
         pass_through(&mut world, 25, 1);
+        world.put_metadata(grace::GRACE, grace::GRACE_RUNNING);
         world.crash(|_, _| Kept::Nothing);
         world.pass(50 * MINUTE, MINUTE);
         assert_eq!(internal(&mut world, TOPIC).entries, 25);
@@ -180,4 +182,16 @@ fn what_a_start_finds_waits_unless_its_retention_is_changed() {
         world.pass(MINUTE, MINUTE);
         assert_eq!(internal(&mut world, TOPIC).entries, 5);
     }
+}
+
+#[test]
+fn restarts_do_not_put_trimming_off() {
+    let mut world = World::new(config());
+    retain_in_namespace(&mut world, (10, -1));
+    pass_through(&mut world, 25, 1);
+    for _ in 0..3 {
+        world.crash(|_, _| Kept::Nothing);
+        world.pass(5 * MINUTE, MINUTE);
+    }
+    assert_eq!(internal(&mut world, TOPIC).entries, 5);
 }

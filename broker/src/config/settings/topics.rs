@@ -86,7 +86,7 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     "subscriptionExpiryCheckIntervalInMinutes" in 0..=5256000 as "minutes", dynamic;
 
     /// How long TTLs, expiration times and backlog quotas wait that an earlier version stored without enforcing them.
-    /// They wait once; what is set while the broker runs does not wait.
+    /// So does the trimming of its quiet topics. They wait once; what is set while the broker runs does not wait.
     policy_grace_minutes: u64 = 60,
     "policyGraceMinutes" in 0..=5256000 as "minutes", dynamic;
 

@@ -101,7 +101,7 @@ pub(super) struct Topic {
     limits: Option<Limits>,
     /// What it keeps of acknowledged messages; `None` before anybody looked.
     retention: Option<Retention>,
-    /// The start found it with messages: time alone takes none of them for `policyGraceMinutes`.
+    /// The start found it with messages: time alone takes none of them while an upgrade's grace period runs.
     in_grace: bool,
     /// Producers that deduplication remembers and that are not connected.
     gone: Gone,

@@ -21,8 +21,8 @@ const UNCLAIMED_MS: u64 = 10 * 60_000;
 #[derive(Default, Debug)]
 pub(super) struct Trimming {
     walk: Walk,
-    /// When the broker started, monotonic milliseconds.
-    started_ms: Option<u64>,
+    /// The topics that the start found have been looked at.
+    started: bool,
 }
 
 impl Trimming {
@@ -142,8 +142,7 @@ impl Topic {
 impl Topics {
     /// There may be ledgers to look after from now on.
     pub(super) fn reconsider_retention(&mut self, cx: &Context, now: Now) {
-        if self.trimming.started_ms.is_none() {
-            self.trimming.started_ms = Some(now.ms);
+        if !std::mem::replace(&mut self.trimming.started, true) && cx.metadata.in_grace() {
             self.announce_trimming(cx, now);
         }
         self.trimming.walk.plan(self.trimming_interval(cx), now);
@@ -174,10 +173,7 @@ impl Topics {
         if !self.trimming.walk.is_due(now) {
             return;
         }
-        let up_ms = now
-            .ms
-            .saturating_sub(self.trimming.started_ms.unwrap_or(now.ms));
-        let waits = |topic: &Topic| topic.in_grace && up_ms < cx.settings.policy_grace_ms;
+        let waits = |topic: &Topic| topic.in_grace && cx.metadata.in_grace();
         for _ in 0..PER_TURN {
             let Some(key) = self.trimming.walk.next(self.topics.places()) else {
                 return self.trimming.walk.end(self.trimming_interval(cx), now);
