@@ -6,6 +6,9 @@ use prost::Message as _;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, ServerError};
 
+/// Bytes of the two size fields in front of a command.
+const SIZES_LEN: usize = 8;
+
 /// Writes a frame that holds just `command`.
 pub fn command(command: &BaseCommand, out: &mut BytesMut) {
     command_with_rest(command, 0, out);
@@ -16,7 +19,8 @@ pub fn command(command: &BaseCommand, out: &mut BytesMut) {
 /// The caller keeps frames within the limit the peer was told; sizes are 32 bits on the wire.
 pub fn command_with_rest(command: &BaseCommand, rest_len: usize, out: &mut BytesMut) {
     let len = command.encoded_len();
-    sizes(out, len, rest_len);
+    out.reserve(SIZES_LEN + len);
+    out.extend_from_slice(&sizes(len, rest_len));
     // BytesMut grows, so writing cannot fail.
     let _ = command.encode(out);
 }
@@ -58,22 +62,22 @@ pub fn message_head(out: &mut BytesMut, head: &MessageHead<'_>, rest_len: usize)
         .sum::<usize>();
     len += head.consumer_epoch.map_or(0, uint_len);
 
-    body(out, Type::Message, len, rest_len);
-    uint(out, 1, head.consumer_id);
-    nested(out, 2, id_len);
-    uint(out, 1, head.ledger);
-    uint(out, 2, head.entry);
-    uint(out, 3, partition);
+    let mut fields = body(out, Type::Message, len, rest_len);
+    fields.uint(1, head.consumer_id);
+    fields.nested(2, id_len);
+    fields.uint(1, head.ledger);
+    fields.uint(2, head.entry);
+    fields.uint(3, partition);
     if head.redelivery_count > 0 {
-        uint(out, 3, u64::from(head.redelivery_count));
+        fields.uint(3, u64::from(head.redelivery_count));
     }
     for &word in head.ack_set {
-        uint(out, 4, word as u64);
+        fields.uint(4, word as u64);
     }
     if let Some(epoch) = head.consumer_epoch {
-        uint(out, 5, epoch);
+        fields.uint(5, epoch);
     }
-    uint(out, 6, u64::from(head.permits));
+    fields.uint(6, u64::from(head.permits));
 }
 
 /// Writes a SEND_RECEIPT: the entry is stored at `ledger`:`entry`.
@@ -90,13 +94,13 @@ pub fn send_receipt(
         + uint_len(sequence_id)
         + nested_len(id_len)
         + uint_len(highest_sequence_id);
-    body(out, Type::SendReceipt, len, 0);
-    uint(out, 1, producer_id);
-    uint(out, 2, sequence_id);
-    nested(out, 3, id_len);
-    uint(out, 1, ledger);
-    uint(out, 2, entry);
-    uint(out, 4, highest_sequence_id);
+    let mut fields = body(out, Type::SendReceipt, len, 0);
+    fields.uint(1, producer_id);
+    fields.uint(2, sequence_id);
+    fields.nested(3, id_len);
+    fields.uint(1, ledger);
+    fields.uint(2, entry);
+    fields.uint(4, highest_sequence_id);
 }
 
 /// Writes a SEND_ERROR: the entry is not stored.
@@ -110,11 +114,11 @@ pub fn send_error(
     let code = error as u64;
     let len =
         uint_len(producer_id) + uint_len(sequence_id) + uint_len(code) + nested_len(message.len());
-    body(out, Type::SendError, len, 0);
-    uint(out, 1, producer_id);
-    uint(out, 2, sequence_id);
-    uint(out, 3, code);
-    text(out, 4, message);
+    let mut fields = body(out, Type::SendError, len, 0);
+    fields.uint(1, producer_id);
+    fields.uint(2, sequence_id);
+    fields.uint(3, code);
+    fields.text(4, message);
 }
 
 /// Writes an ACK_RESPONSE: the acknowledgement is durable, or failed with `error`.
@@ -128,35 +132,35 @@ pub fn ack_response(
     if let Some((code, message)) = error {
         len += uint_len(code as u64) + nested_len(message.len());
     }
-    body(out, Type::AckResponse, len, 0);
-    uint(out, 1, consumer_id);
+    let mut fields = body(out, Type::AckResponse, len, 0);
+    fields.uint(1, consumer_id);
     if let Some((code, message)) = error {
-        uint(out, 4, code as u64);
-        text(out, 5, message);
+        fields.uint(4, code as u64);
+        fields.text(5, message);
     }
     if let Some(request_id) = request_id {
-        uint(out, 6, request_id);
+        fields.uint(6, request_id);
     }
 }
 
 /// Writes a SUCCESS.
 pub fn success(out: &mut BytesMut, request_id: u64) {
-    body(out, Type::Success, uint_len(request_id), 0);
-    uint(out, 1, request_id);
+    let mut fields = body(out, Type::Success, uint_len(request_id), 0);
+    fields.uint(1, request_id);
 }
 
 /// Writes an ERROR.
 pub fn error(out: &mut BytesMut, request_id: u64, error: ServerError, message: &str) {
     let code = error as u64;
-    body(
+    let mut fields = body(
         out,
         Type::Error,
         uint_len(request_id) + uint_len(code) + nested_len(message.len()),
         0,
     );
-    uint(out, 1, request_id);
-    uint(out, 2, code);
-    text(out, 3, message);
+    fields.uint(1, request_id);
+    fields.uint(2, code);
+    fields.text(3, message);
 }
 
 /// Writes a PING.
@@ -169,11 +173,10 @@ pub fn pong(out: &mut BytesMut) {
     body(out, Type::Pong, 0, 0);
 }
 
-/// Both size fields. Room for the command is made here, once.
-fn sizes(out: &mut BytesMut, command_len: usize, rest_len: usize) {
-    out.reserve(8 + command_len + size_of::<u128>());
-    out.extend_from_slice(&size(4 + command_len + rest_len).to_be_bytes());
-    out.extend_from_slice(&size(command_len).to_be_bytes());
+/// Both size fields.
+fn sizes(command_len: usize, rest_len: usize) -> [u8; SIZES_LEN] {
+    let total = size(4 + command_len + rest_len);
+    (u64::from(total) << 32 | u64::from(size(command_len))).to_be_bytes()
 }
 
 /// A frame cannot be longer than its size field can say; such a one would be refused by every peer long before.
@@ -181,68 +184,66 @@ fn size(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
-/// Everything of a frame up to the fields of the command's body, which the caller writes: `len` bytes.
-fn body(out: &mut BytesMut, command_type: Type, len: usize, rest_len: usize) {
-    let number = command_type as u32;
-    let key = u64::from(number << 3 | 2);
-    // The type's field has a key of one byte, and all types are below 128.
-    sizes(
-        out,
-        2 + varint_len(key) + varint_len(len as u64) + len,
-        rest_len,
-    );
-    uint(out, 1, u64::from(number));
-    varint(out, key);
-    varint(out, len as u64);
+/// Appends a frame up to the end of its command. The caller writes the fields of the command's body: `len` bytes.
+#[inline(always)]
+fn body(out: &mut BytesMut, command_type: Type, len: usize, rest_len: usize) -> Fields<'_> {
+    let number = command_type as u64;
+    let key = number << 3 | 2;
+    let command_len = uint_len(number) + varint_len(key) + varint_len(len as u64) + len;
+    let start = out.len();
+    out.resize(start + SIZES_LEN + command_len, 0);
+    let mut fields = Fields(out.split_at_mut(start).1);
+    fields.0.put_slice(&sizes(command_len, rest_len));
+    fields.uint(1, number);
+    fields.varint(key);
+    fields.varint(len as u64);
+    fields
 }
 
-/// Fields of these helpers have numbers below 16: their key is one byte.
-fn uint(out: &mut BytesMut, field: u8, value: u64) {
-    keyed(out, field << 3, value);
-}
+/// The room that is left for a command's fields. A slice stays in registers, which the length of a `BytesMut` does not.
+///
+/// The fields have numbers below 16, so their keys are one byte.
+struct Fields<'a>(&'a mut [u8]);
 
-/// A key and a varint, put together in registers: one store of a fixed size is cheaper than one for each byte.
-#[inline]
-fn keyed(out: &mut BytesMut, key: u8, value: u64) {
-    if value < 0x80 {
-        return out.extend_from_slice(&[key, value as u8]);
+impl Fields<'_> {
+    #[inline(always)]
+    fn varint(&mut self, value: u64) {
+        varint(&mut self.0, value);
     }
-    let len = varint_len(value);
-    // The lower 56 bits, seven to a byte, then the upper eight.
-    let low = value & 0x0fff_ffff | (value & 0x00ff_ffff_f000_0000) << 4;
-    let low = low & 0x0000_3fff_0000_3fff | (low & 0x0fff_c000_0fff_c000) << 2;
-    let low = low & 0x007f_007f_007f_007f | (low & 0x3f80_3f80_3f80_3f80) << 1;
-    let high = value >> 56 & 0x7f | (value >> 63) << 8;
-    let continued = 0x80_8080_8080_8080_8080_u128 >> (8 * (10 - len));
-    let bytes = (u128::from(high) << 64 | u128::from(low) | continued) << 8 | u128::from(key);
-    let end = out.len() + 1 + len;
-    out.extend_from_slice(&bytes.to_le_bytes());
-    out.truncate(end);
+
+    #[inline(always)]
+    fn uint(&mut self, field: u8, value: u64) {
+        self.0.put_u8(field << 3);
+        self.varint(value);
+    }
+
+    #[inline(always)]
+    fn nested(&mut self, field: u8, len: usize) {
+        self.0.put_u8(field << 3 | 2);
+        self.varint(len as u64);
+    }
+
+    fn text(&mut self, field: u8, text: &str) {
+        self.nested(field, text.len());
+        self.0.put_slice(text.as_bytes());
+    }
 }
 
 fn uint_len(value: u64) -> usize {
     1 + varint_len(value)
 }
 
-fn nested(out: &mut BytesMut, field: u8, len: usize) {
-    keyed(out, field << 3 | 2, len as u64);
-}
-
 fn nested_len(len: usize) -> usize {
     uint_len(len as u64) + len
 }
 
-fn text(out: &mut BytesMut, field: u8, text: &str) {
-    nested(out, field, text.len());
-    out.put_slice(text.as_bytes());
-}
-
-pub(crate) fn varint(out: &mut BytesMut, mut value: u64) {
+#[inline(always)]
+pub(crate) fn varint(out: &mut impl BufMut, mut value: u64) {
     while value >= 0x80 {
-        out.extend_from_slice(&[value as u8 | 0x80]);
+        out.put_u8(value as u8 | 0x80);
         value >>= 7;
     }
-    out.extend_from_slice(&[value as u8]);
+    out.put_u8(value as u8);
 }
 
 fn varint_len(value: u64) -> usize {

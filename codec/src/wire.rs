@@ -93,10 +93,14 @@ impl<'a> Reader<'a> {
     /// The next field's key, or `None` at the end of the message.
     #[inline]
     pub(crate) fn key(&mut self) -> Result<Option<u32>, Malformed> {
-        if self.rest.is_empty() {
-            return Ok(None);
-        }
-        let key = u32::try_from(self.varint()?).map_err(|_| Malformed::Key)?;
+        let key = match self.rest {
+            [] => return Ok(None),
+            [byte @ 0..0x80, rest @ ..] => {
+                self.rest = rest;
+                u32::from(*byte)
+            }
+            _ => u32::try_from(self.varint()?).map_err(|_| Malformed::Key)?,
+        };
         if key >> 3 == 0 || key & 7 > FIXED32 {
             return Err(Malformed::Key);
         }
@@ -110,26 +114,23 @@ impl<'a> Reader<'a> {
                 self.rest = rest;
                 Ok(u64::from(*byte))
             }
+            [low, high @ 0..0x80, rest @ ..] => {
+                self.rest = rest;
+                Ok(u64::from(low & 0x7f) | u64::from(*high) << 7)
+            }
             _ => self.long_varint(),
         }
     }
 
     fn long_varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0;
-        let mut rest = self.rest;
-        for shift in (0..70).step_by(7) {
-            let Some((&byte, after)) = rest.split_first() else {
-                return Err(Malformed::Truncated);
-            };
-            rest = after;
+        // A fixed count, so that the compiler unrolls it.
+        for at in 0..10 {
+            let byte = *self.rest.get(at).ok_or(Malformed::Truncated)?;
+            value |= u64::from(byte & 0x7f) << (7 * at);
             // The tenth byte has room for one bit.
-            if shift == 63 && byte > 1 {
-                return Err(Malformed::Varint);
-            }
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                self.rest = rest;
-                return Ok(value);
+            if byte < if at == 9 { 2 } else { 0x80 } {
+                return self.take(at + 1).map(|_| value);
             }
         }
         Err(Malformed::Varint)
