@@ -9,7 +9,9 @@ use super::start::{mebibytes, to_usize};
 use super::volume::Volume;
 use crate::config::{Settings, Sync};
 use crate::engine::Message;
-use crate::store::file::{Faults, FileOptions, FileWal, Operation, SyncMode, shard_dir};
+use crate::store::file::{
+    Faults, FileOptions, FileWal, Neighbours, Operation, SyncMode, shard_dir,
+};
 use crate::store::lock::DataDir;
 use crate::store::log::ids::{LedgerIds, RESERVED_MIN};
 use crate::store::log::{
@@ -51,6 +53,7 @@ pub(super) fn open_shards(
         segment_bytes,
         ..config
     };
+    let neighbours = Arc::new(Neighbours::new(data.shards()));
     let open = |shard: u32, epoch: u64| {
         let path = data.path();
         let fail = |cause: String| StartError::DataDir {
@@ -67,6 +70,7 @@ pub(super) fn open_shards(
             segment_bytes,
             headroom: Volume::of(path).headroom(segment_bytes as u64, data.shards()),
             hand_out: reactor == Kind::Uring,
+            neighbours: Arc::clone(&neighbours),
             wake: Some(Arc::new(move || waker.wake(core))),
             ..wal_options(settings, &config)
         };

@@ -10,7 +10,7 @@ use super::super::wal::{Checkpoint, FileWrite, Segment, Space, Wal, WalError, Wa
 use super::helpers::ReadJob;
 use super::housekeeper::Chore;
 use super::manifest::Hole;
-use super::segment::SEGMENT_HEADER_LEN;
+use super::segment::{SEGMENT_HEADER_LEN, STEP};
 use super::{FileWal, Known, SyncMode, Unacked};
 
 impl Wal for FileWal {
@@ -67,6 +67,11 @@ impl Wal for FileWal {
         }
         if len > self.room() {
             return Err(WalError::Backpressure);
+        }
+        if len <= STEP {
+            self.options
+                .neighbours
+                .note_short_write(self.shard, Instant::now());
         }
         self.next_seq += 1;
         self.unacked_bytes += len;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Select, Sender};
@@ -22,7 +22,7 @@ use super::segment::{
     Expected, SEGMENT_HEADER_LEN, SegmentFile, read_block, read_header, segment_path,
 };
 use super::source::cut_of;
-use super::{Faults, FileOptions, Operation, SyncMode};
+use super::{Faults, FileOptions, Neighbours, Operation, SyncMode};
 
 /// Segments whose block offsets a reader remembers (64 KiB each at most, for 64 MiB segments).
 const TABLES_MAX: usize = 32;
@@ -106,6 +106,7 @@ pub(super) struct Shared {
     pub(super) remove_step: u64,
     pub(super) remove_pause: Duration,
     pub(super) faults: Option<Arc<dyn Faults>>,
+    neighbours: Arc<Neighbours>,
     pub(super) done: Sender<Done>,
     pub(super) wake: Option<Wake>,
     pub(super) stop: AtomicBool,
@@ -144,6 +145,7 @@ impl Shared {
             remove_step: options.remove_step,
             remove_pause: options.remove_pause,
             faults: options.faults.clone(),
+            neighbours: Arc::clone(&options.neighbours),
             done,
             wake: options.wake.clone(),
             stop: AtomicBool::new(false),
@@ -273,7 +275,15 @@ pub(super) fn writer(shared: &Shared, jobs: &Receiver<WriteJob>) {
     while let Some(job) = next_job(jobs) {
         let result = shared
             .fault(Operation::Write { seq: job.seq })
-            .and_then(|()| job.file.write(&job.bytes, job.offset))
+            .and_then(|()| {
+                match shared
+                    .neighbours
+                    .would_wait_for(shared.shard, Instant::now())
+                {
+                    true => job.file.write_in_pieces(&job.bytes, job.offset),
+                    false => job.file.write(&job.bytes, job.offset),
+                }
+            })
             .map_err(|e| wal_error("writing a block in", &shared.dir, &e));
         if result.is_ok() && shared.sync != SyncMode::Always {
             // Under the lock, or the other writer's block could be acknowledged before the file is on the list.

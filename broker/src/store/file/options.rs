@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::super::block::{PAGE, padded};
 use super::super::wal::Wake;
-use super::need;
+use super::{Neighbours, need};
 
 /// When a block counts as acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +88,8 @@ pub struct FileOptions {
     pub close_wait: Duration,
     /// Leave short writes to the log's user ([`Wal::take_writes`](crate::store::wal::Wal::take_writes)), where each is synced.
     pub hand_out: bool,
+    /// The shards on the same disk.
+    pub neighbours: Arc<Neighbours>,
     /// Called when there is something to poll.
     pub wake: Option<Wake>,
     /// Failures to inject, for tests.
@@ -110,6 +112,7 @@ impl Default for FileOptions {
             sync: SyncMode::Always,
             close_wait: Duration::from_secs(1),
             hand_out: false,
+            neighbours: Arc::new(Neighbours::new(0)),
             wake: None,
             faults: None,
         }

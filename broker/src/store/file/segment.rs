@@ -20,9 +20,9 @@ use super::super::wal::WalError;
 pub(super) const SEGMENT_HEADER_LEN: usize = PAGE;
 const MAGIC: u32 = u32::from_le_bytes(*b"VSEG");
 const VERSION: u32 = 1;
-/// Bytes that are written at once. A disk takes up what it is given in turn, so a small write, of another shard or of the next block,
-/// waits behind what was given in one piece before it, and its flush waits so once more.
-const STEP: usize = 256 << 10;
+/// The longest write that counts as short, in bytes. A disk takes up what it is given in turn, so a write waits behind
+/// what was given in one piece before it, and its flush waits so once more.
+pub(super) const STEP: usize = 256 << 10;
 
 /// What a segment file says of itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,11 +104,16 @@ impl AsFd for SegmentFile {
 }
 
 impl SegmentFile {
-    /// Writes `data`, aligned and whole pages, at `offset`. What is small is written and synced in one call, what is large in pieces with
-    /// one sync behind them, or with one each where there is no second descriptor.
+    /// Writes `data`, aligned and whole pages, at `offset`.
     pub(super) fn write(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        self.file.write_all_at(data, offset)
+    }
+
+    /// The same in short writes, between which others get the disk. It takes about an eighth longer. There is one sync
+    /// behind them, or one for each where there is no second descriptor.
+    pub(super) fn write_in_pieces(&self, data: &[u8], offset: u64) -> io::Result<()> {
         if data.len() <= STEP {
-            return self.file.write_all_at(data, offset);
+            return self.write(data, offset);
         }
         let file = self.plain.as_ref().unwrap_or(&self.file);
         let mut at = offset;
@@ -374,7 +379,7 @@ mod tests {
                 let mut buf = AlignedBuf::new(pages * PAGE);
                 let bytes: Vec<u8> = (0..pages * PAGE).map(|n| (n / 7 + pages) as u8).collect();
                 buf.put(0, &bytes);
-                segment.write(buf.bytes(), at as u64).unwrap();
+                segment.write_in_pieces(buf.bytes(), at as u64).unwrap();
                 wanted.splice(at..at + bytes.len(), bytes);
                 at += pages * PAGE;
             }
@@ -437,7 +442,7 @@ mod tests {
             }
             let mut buf = AlignedBuf::new(2 * STEP);
             buf.put(0, &vec![id as u8 + 1; 2 * STEP]);
-            segment.write(buf.bytes(), PAGE as u64).unwrap();
+            segment.write_in_pieces(buf.bytes(), PAGE as u64).unwrap();
             let path = segment_path(dir.path(), header.id);
             let raw = std::fs::read(&path).unwrap();
             assert_eq!(raw.get(PAGE..PAGE + 2 * STEP).unwrap(), buf.bytes());

@@ -1,0 +1,66 @@
+//! Whether a long write would keep a short one of another shard waiting for the disk.
+//!
+//! A shard's own short writes do not count: they are acknowledged behind its long one in any case.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+/// For how long after a short write the next one is expected, in seconds.
+const EXPECTED_SECONDS: u64 = 10;
+
+/// The shards that share a disk.
+#[derive(Debug)]
+pub struct Neighbours {
+    start: Instant,
+    /// By shard: until which second after the start it is expected to make short writes.
+    short_until: Box<[AtomicU64]>,
+}
+
+impl Neighbours {
+    /// So many shards, none of which has written yet. A shard with a higher number is not known to the others.
+    pub fn new(shards: u32) -> Self {
+        Self {
+            start: Instant::now(),
+            short_until: (0..shards).map(|_| AtomicU64::new(0)).collect(),
+        }
+    }
+
+    pub(super) fn note_short_write(&self, shard: u32, now: Instant) {
+        let until = self.second(now) + EXPECTED_SECONDS;
+        // Cores share this cache line, so each writes it once a second at most.
+        if let Some(noted) = self.short_until.get(shard as usize)
+            && noted.load(Ordering::Relaxed) != until
+        {
+            noted.store(until, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a shard other than `shard` has made a short write of late.
+    pub(super) fn would_wait_for(&self, shard: u32, now: Instant) -> bool {
+        let second = self.second(now);
+        (0..)
+            .zip(&self.short_until)
+            .any(|(other, until)| other != shard && second < until.load(Ordering::Relaxed))
+    }
+
+    fn second(&self, now: Instant) -> u64 {
+        now.duration_since(self.start).as_secs()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn a_short_write_concerns_the_other_shards_for_a_while() {
+        let disk = Neighbours::new(2);
+        let at = |seconds| disk.start + Duration::from_secs(seconds);
+        let waits = |seconds| [0, 1].map(|shard| disk.would_wait_for(shard, at(seconds)));
+        assert_eq!(waits(0), [false, false]);
+        disk.note_short_write(0, at(3));
+        assert_eq!(waits(12), [false, true]);
+        assert_eq!(waits(13), [false, false]);
+    }
+}
