@@ -8,6 +8,7 @@ use rustc_hash::FxHashMap;
 use super::permits::Permits;
 use super::sticky::Slot;
 use crate::engine::keys::ConsumerKey;
+use crate::invariant::take_off;
 use crate::store::log::Position;
 
 /// An entry that a consumer holds.
@@ -87,8 +88,12 @@ impl PendingAcks {
         held.open -= freed;
         let held = *held;
         let share = self.shares.entry(held.owner).or_default();
-        share.unacked -= u64::from(freed);
-        self.unacked -= u64::from(freed);
+        take_off!(
+            share.unacked,
+            u64::from(freed),
+            "pending acks of a consumer"
+        );
+        take_off!(self.unacked, u64::from(freed), "pending acks");
         if held.open == 0 {
             share.entries.remove(&position);
             if share.entries.is_empty() {
@@ -114,7 +119,7 @@ impl PendingAcks {
         let Some(share) = self.shares.remove(&owner) else {
             return Vec::new();
         };
-        self.unacked -= share.unacked;
+        take_off!(self.unacked, share.unacked, "pending acks");
         let entries = share.entries.into_iter();
         entries
             .filter_map(|position| self.entries.remove(&position).map(|held| (position, held)))

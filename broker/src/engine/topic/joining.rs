@@ -10,6 +10,7 @@ use crate::engine::subscription::dispatcher::Dispatcher;
 use crate::engine::subscription::joining::Admission;
 use crate::engine::subscription::{ORPHAN_MS, Subscription, properties};
 use crate::engine::time::Now;
+use crate::invariant::take_off;
 use crate::store::log::{Position, Record};
 use vela_proto::ServerError;
 
@@ -195,7 +196,11 @@ impl Topics {
         self.unacked.forget((topic_key, sub_key), &sub);
         self.throttling.forget(topic_key, sub_key, &mut sub);
         topic.sub_names.remove(&sub.name);
-        self.shards[topic.shard].subscriptions -= 1;
+        take_off!(
+            self.shards[topic.shard].subscriptions,
+            1,
+            "subscriptions of a shard"
+        );
         if !topic.deleted {
             let shard = &mut self.shards[topic.shard];
             sub.leave_view(shard, &mut topic.state);

@@ -4,6 +4,7 @@ use rustc_hash::FxHashMap;
 
 use super::openings::Seat;
 use crate::engine::message::ClientKey;
+use crate::invariant::take_off;
 
 #[derive(Default)]
 pub(super) struct Seats {
@@ -34,8 +35,16 @@ impl Seats {
 
     pub(super) fn remove(&mut self, key: &ClientKey) -> Option<Seat> {
         let seat = self.seats.remove(key)?;
-        self.producers -= usize::from(matches!(seat, Seat::Producer { .. }));
-        self.consumers -= usize::from(matches!(seat, Seat::Consumer(_)));
+        take_off!(
+            self.producers,
+            usize::from(matches!(seat, Seat::Producer { .. })),
+            "producers"
+        );
+        take_off!(
+            self.consumers,
+            usize::from(matches!(seat, Seat::Consumer(_))),
+            "consumers"
+        );
         Some(seat)
     }
 
