@@ -15,6 +15,12 @@ struct Labels {
     rows: Vec<Range<usize>>,
 }
 
+impl Labels {
+    fn of(&self, row: u32) -> Option<&[u8]> {
+        self.text.get(self.rows.get(row as usize)?.clone())
+    }
+}
+
 /// Things of one level, a row for each.
 pub(super) struct Sheet {
     labels: Labels,
@@ -32,9 +38,11 @@ pub(super) struct Column {
     labels: Arc<Labels>,
     /// Labels that all of its series have besides.
     more: &'static str,
-    /// The rows that have a value which is still to be written.
-    rows: VecDeque<Range<usize>>,
-    /// A line for each value, and how many bytes of that are written.
+    /// Neighbouring rows with the same value, which is the rule among quiet topics. These are still to be written.
+    runs: VecDeque<Range<u32>>,
+    /// The value of the last row.
+    last: Number,
+    /// A line for each run, and how many bytes of that are written.
     values: Vec<u8>,
     written: usize,
 }
@@ -48,7 +56,8 @@ impl Sheet {
                 order,
                 labels: Arc::default(),
                 more,
-                rows: VecDeque::new(),
+                runs: VecDeque::new(),
+                last: Number::None,
                 values: Vec::new(),
                 written: 0,
             })
@@ -62,27 +71,30 @@ impl Sheet {
 
     pub(super) fn push(&mut self, labels: &str, figures: &Figures) {
         let Labels { text, rows } = &mut self.labels;
-        let row = rows.len();
+        let row = rows.len() as u32;
         rows.push(text.len()..text.len() + labels.len());
         text.extend_from_slice(labels.as_bytes());
         for column in &mut self.columns {
             let value = (column.family.value)(figures, self.now_ms);
-            if matches!(value, Number::None) {
+            let same = std::mem::replace(&mut column.last, value) == value;
+            if value == Number::None {
                 continue;
             }
-            match column.rows.back_mut() {
-                Some(last) if last.end == row => last.end += 1,
-                _ => column.rows.push_back(row..row + 1),
+            match column.runs.back_mut() {
+                Some(run) if same => run.end += 1,
+                _ => {
+                    column.runs.push_back(row..row + 1);
+                    number(&mut column.values, value);
+                    column.values.push(b'\n');
+                }
             }
-            number(&mut column.values, value);
-            column.values.push(b'\n');
         }
     }
 
     /// The columns that have any series.
     pub(super) fn into_columns(mut self) -> Vec<Column> {
         let labels = Arc::new(self.labels);
-        self.columns.retain(|column| !column.rows.is_empty());
+        self.columns.retain(|column| !column.runs.is_empty());
         for column in &mut self.columns {
             column.labels = Arc::clone(&labels);
         }
@@ -94,35 +106,38 @@ impl Column {
     /// Writes its next series until `out` has `bytes`. True: that was all.
     pub(super) fn write(&mut self, out: &mut Vec<u8>, bytes: usize) -> bool {
         let name = self.family.name;
-        while let Some(rows) = self.rows.front_mut() {
-            for row in rows {
-                let labels = self.labels.rows.get(row);
-                let labels = labels.and_then(|at| self.labels.text.get(at.clone()));
-                let (Some(labels), Some(values)) = (labels, self.values.get(self.written..)) else {
+        // What stands between the labels of two series of a run: the end of one line and the start of the next.
+        let mut between = Vec::new();
+        let start = [name.as_bytes(), b"{"].concat();
+        out.extend_from_slice(&start);
+        while let Some(run) = self.runs.front_mut() {
+            let rest = self.values.get(self.written..);
+            let value = rest.and_then(|rest| rest.split_inclusive(|byte| *byte == b'\n').next());
+            between.clear();
+            for part in [
+                self.more.as_bytes(),
+                b"} ",
+                value.unwrap_or_default(),
+                &start,
+            ] {
+                between.extend_from_slice(part);
+            }
+            for row in run {
+                let Some(labels) = value.and(self.labels.of(row)) else {
                     broken!("{name} has no row {row}");
-                    return true;
+                    break;
                 };
-                out.extend_from_slice(name.as_bytes());
-                out.push(b'{');
                 out.extend_from_slice(labels);
-                if !self.more.is_empty() {
-                    out.extend_from_slice(self.more.as_bytes());
-                }
-                out.extend_from_slice(b"} ");
-                // Most values are too short for a call of `memcpy` to pay.
-                for byte in values {
-                    out.push(*byte);
-                    self.written += 1;
-                    if *byte == b'\n' {
-                        break;
-                    }
-                }
+                out.extend_from_slice(&between);
                 if out.len() >= bytes {
+                    out.truncate(out.len() - start.len());
                     return false;
                 }
             }
-            self.rows.pop_front();
+            self.written += value.map_or(0, <[u8]>::len);
+            self.runs.pop_front();
         }
+        out.truncate(out.len() - start.len());
         true
     }
 }
@@ -174,7 +189,7 @@ mod tests {
     fn values_keep_their_labels_over_gaps_and_pieces() {
         const NAME: &str = "pulsar_entry_size_sum";
         let mut sheet = Sheet::new(Level::Topic, 0);
-        for (row, bytes) in [0, 7, 120, 0, 0, 10, 0].into_iter().enumerate() {
+        for (row, bytes) in [0, 7, 120, 120, 0, 120, 0].into_iter().enumerate() {
             let writes = (bytes > 0).then(|| {
                 Box::new(Writes {
                     bytes,
@@ -191,7 +206,8 @@ mod tests {
         for mut column in sheet.into_columns() {
             while column.family.name == NAME && !column.write(&mut out, 1) {}
         }
-        let expected = format!("{NAME}{{x}} 7\n{NAME}{{xx}} 120\n{NAME}{{xxxxx}} 10\n");
+        let expected =
+            format!("{NAME}{{x}} 7\n{NAME}{{xx}} 120\n{NAME}{{xxx}} 120\n{NAME}{{xxxxx}} 120\n");
         assert_eq!(String::from_utf8_lossy(&out), expected);
     }
 
