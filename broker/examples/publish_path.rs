@@ -160,6 +160,7 @@ impl Driver {
             }
         }
         self.decoder.settle(self.accounting.as_ref());
+        self.engine.end_of_read(self.now);
     }
 
     /// Ends turns until nothing is left to be done: what is to be written is acknowledged at once, and what is to be sent is gone.

@@ -332,3 +332,5 @@ def test_the_hits_of_a_limit_are_counted_by_topic(broker, make_raw, setting, top
 
     eventually(lambda: hits(topic) == [1], lambda: f"{hits(topic)} hits")
     assert hits(topic + "-free") == []
+    broker.http(f"/admin/v2/{topic.replace(':/', '')}?force=true", "DELETE")
+    assert hits(topic) == []

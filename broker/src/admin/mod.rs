@@ -91,8 +91,6 @@ pub struct CoreSample {
     pub connections: u64,
     /// What its engine holds and has counted since the start.
     pub engine: EngineStats,
-    /// Topics whose publish rate has held a connection since the start, by full name, and how often.
-    pub rate_limited_topics: Arc<[(String, u64)]>,
 }
 
 /// Buffer memory and its limiter, as metrics show them.
@@ -288,6 +286,7 @@ fn start_with(ports: Vec<WebPort>, broker: Arc<dyn Broker>, limit: Duration) -> 
     let thread = std::thread::Builder::new()
         .name("vela-http".to_owned())
         .spawn(move || {
+            crate::runtime::give_way_to_cores(crate::runtime::Niceness::Http);
             runtime.block_on(async {
                 tokio::spawn(finish(shared.clone()));
                 tokio::spawn(inactive::watch(shared));

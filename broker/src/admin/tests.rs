@@ -439,7 +439,6 @@ fn metrics_of_cores_memory_and_throttles() {
         sample.cores[0] = CoreSample {
             turns: 5,
             engine: counted(first),
-            rate_limited_topics: vec![("persistent://t/n/a\"b/c".to_owned(), 6)].into(),
             ..CoreSample::default()
         };
         sample.cores[1] = CoreSample {
@@ -481,8 +480,6 @@ fn metrics_of_cores_memory_and_throttles() {
             "pulsar_broker_connection_rate_limit_count_total{cluster=\"standalone\",pulsar_connection_rate_limit_operation_name=\"resumed\"} 19",
             "pulsar_broker_connection_rate_limit_count_total{cluster=\"standalone\",pulsar_connection_rate_limit_operation_name=\"throttled\"} 2",
             "pulsar_broker_connection_rate_limit_count_total{cluster=\"standalone\",pulsar_connection_rate_limit_operation_name=\"unthrottled\"} 2",
-            "# TYPE pulsar_publish_rate_limit_times gauge",
-            "pulsar_publish_rate_limit_times{cluster=\"standalone\",namespace=\"t/n/a\\\"b\",topic=\"persistent://t/n/a\\\"b/c\"} 6",
             "vela_memory_throttles_total 3",
             "vela_memory_clears_total 0",
             "vela_buffer_memory_bytes{holder=\"inbound\"} 77",

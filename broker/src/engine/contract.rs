@@ -141,6 +141,9 @@ pub trait CoreEngine: 'static {
     }
     /// One frame of a connection whose frames are wanted.
     fn frame(&mut self, conn: ConnId, frame: Frame, now: Now);
+    /// The frames of one read are handed over. An engine that is done with them now finds their bytes in the processor's
+    /// cache, and leaves the receive buffer free for the next read, which otherwise has to allocate and zero another.
+    fn end_of_read(&mut self, _now: Now) {}
     /// The connection is gone.
     fn closed(&mut self, conn: ConnId, now: Now);
     /// What waits to be sent; none for a connection that is gone.
@@ -176,8 +179,4 @@ pub trait CoreEngine: 'static {
     fn shrink_cache(&mut self, _bytes: u64) {}
     /// What it holds and has counted, for `/metrics`.
     fn stats(&self) -> EngineStats;
-    /// Topics whose publish rate has held a connection, and how often. Asked when the sum of it has changed.
-    fn rate_limited_topics(&self) -> Vec<(String, u64)> {
-        Vec::new()
-    }
 }

@@ -376,6 +376,10 @@ impl CoreEngine for Engine {
         }
     }
 
+    fn end_of_read(&mut self, now: Now) {
+        self.run_messages(now);
+    }
+
     fn closed(&mut self, conn: ConnId, _now: Now) {
         self.sessions.closed(&mut self.cx, conn);
     }
@@ -477,9 +481,5 @@ impl CoreEngine for Engine {
             consumers: consumers as u64,
             counters: self.cx.counters.clone(),
         }
-    }
-
-    fn rate_limited_topics(&self) -> Vec<(String, u64)> {
-        self.topics.rate_limited()
     }
 }

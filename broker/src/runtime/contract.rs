@@ -4,15 +4,12 @@ use crate::admin::{TurnSample, WriteSample};
 pub(super) use crate::engine::contract::{Buffers, CoreEngine, NetworkEffects, Output};
 pub(super) use crate::engine::{ConnId, CoreId, EngineStats, Now, ReadRule};
 pub(super) use crate::store::wal::FileWrite;
-use std::sync::Arc;
 
 /// What `/metrics` shows of one core's engine.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Figures {
     /// What the engine holds and has counted.
     pub(super) stats: EngineStats,
-    /// Topics whose publish rate has held a connection, and how often.
-    pub(super) rate_limited_topics: Arc<[(String, u64)]>,
     /// Time and size of its turns.
     pub(super) turn_sample: TurnSample,
     /// The writes of each of its shards.

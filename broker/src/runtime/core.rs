@@ -211,7 +211,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         worked |= self.take_sockets(now);
         worked |= self.follow_limiter();
         worked |= self.take_mail(now);
-        worked |= self.storage.poll(&mut self.engine, now);
+        worked |= self.take_outcomes(now);
         if self.engine.next_wakeup().is_some_and(|due| due <= now.ms) {
             self.engine.run_timers(now);
             worked = true;
@@ -253,6 +253,18 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.tidy_us = Some(self.tidy_from_us.max(us + TIDY_US));
         }
         self.stage != Stage::Ended
+    }
+
+    /// Takes in what the disk has done. Receipts do not wait for a flood to be read first.
+    fn take_outcomes(&mut self, now: Now) -> bool {
+        let any = self.storage.poll(&mut self.engine, now);
+        let floods = |key: &usize| self.conns.get(*key).is_some_and(|conn| conn.much);
+        if any && self.due.iter().any(floods) {
+            // Whatever these leave undone is found again at the end of the turn.
+            self.engine.end_of_turn(now);
+            self.carry_out(now);
+        }
+        any
     }
 
     /// What is due by the clock alone.
@@ -536,9 +548,6 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.cumulation.release_idle();
         let stats = self.engine.stats();
         if let Ok(mut shown) = self.figures.lock() {
-            if stats.counters.topic_rate_holds != shown.stats.counters.topic_rate_holds {
-                shown.rate_limited_topics = self.engine.rate_limited_topics().into();
-            }
             shown.stats = stats;
             shown.turn_sample = self.turns;
             shown.writes = self.storage.write_samples();

@@ -20,8 +20,6 @@ use vela_limiter::MemoryLimiter;
 
 /// Cores for each thread of handshakes.
 const CORES_PER_THREAD: u16 = 2;
-/// How much nicer than the cores these threads are: on a CPU that both want, handshakes get about a tenth.
-const NICENESS: i32 = 10;
 /// Addresses are hashed to so many queues, which take turns: a client waits for a few handshakes of each address that
 /// floods the broker, not for all of them.
 const QUEUES: usize = 256;
@@ -64,12 +62,7 @@ impl Handshakes {
             // The defaults are for tasks of microseconds: new connections would wait in front of the queues.
             .global_queue_interval(1)
             .event_interval(8)
-            .on_thread_start(|| {
-                // On Linux this changes the calling thread only.
-                if let Err(error) = rustix::process::nice(NICENESS) {
-                    tracing::debug!("handshakes keep the priority of the cores: {error}");
-                }
-            })
+            .on_thread_start(|| super::give_way_to_cores(super::Niceness::Strangers))
             .enable_io()
             .enable_time()
             .build()?;

@@ -37,6 +37,7 @@ mod write_meter;
 mod writing;
 
 pub use error::StartError;
+pub(crate) use executor::{Niceness, give_way_to_cores};
 pub use handshakes::Handshaker;
 pub(crate) use preflight::connection_descriptors;
 pub use rates::RateTable;

@@ -268,6 +268,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         if conn.feed(&mut self.engine, accounting, frames, now) == Fed::Broken {
             self.drop_conn(key, now);
         } else {
+            self.engine.end_of_read(now);
             self.note_inbound(key, now);
         }
     }

@@ -56,7 +56,10 @@ impl Verifier {
         };
         std::thread::Builder::new()
             .name("vela-auth".to_owned())
-            .spawn(move || runtime.block_on(std::future::pending::<()>()))
+            .spawn(move || {
+                super::give_way_to_cores(super::Niceness::Strangers);
+                runtime.block_on(std::future::pending::<()>());
+            })
             .map_err(fail)?;
         Ok(Some(verifier))
     }

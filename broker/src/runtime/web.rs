@@ -55,7 +55,6 @@ impl Broker for Web {
                         turn_sample: figures.turn_sample,
                         writes: figures.writes,
                         engine: figures.stats,
-                        rate_limited_topics: figures.rate_limited_topics,
                     }
                 })
                 .collect(),

@@ -203,6 +203,9 @@ impl World {
             core.engine.frame(conn.id, frame, now);
             core.awake = true;
         }
+        if core.awake {
+            core.engine.end_of_read(now);
+        }
         conn.left_over = !conn.frames.is_empty();
         for frame in &mut conn.frames {
             if frame.pins_much() {

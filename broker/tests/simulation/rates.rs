@@ -80,11 +80,8 @@ fn a_topic_rate_lets_a_burst_through_and_then_its_rate() {
     assert_eq!(holds, releases + 1);
     assert!((20..=81).contains(&releases), "{releases} releases");
     assert_eq!((counts.paused, counts.resumed), (holds, releases));
-    let name = "persistent://public/default/t".to_owned();
-    let hits: Vec<_> = (0..2)
-        .flat_map(|core| world.engine(core).rate_limited_topics())
-        .collect();
-    assert_eq!(hits, [(name, holds)]);
+    let hits = (0..2).map(|core| world.engine(core).stats().counters.topic_rate_holds);
+    assert_eq!(hits.sum::<u64>(), holds);
     // What ends with the connection counts as let go.
     world.cut(client.peer);
     world.run_until_idle();

@@ -142,6 +142,8 @@ families! {
     "out_messages_total" DELIVERED, "Messages delivered since the topic was loaded", count |of| of.messages_out;
     "out_bytes_total" DELIVERED, "Bytes delivered since the topic was loaded", count |of| of.bytes_out;
     "msg_backlog" &[(Level::Topic, ""), (Level::Sum, ",remote_cluster=\"local\"")], "Entries not acknowledged, of all subscriptions together", count |of| of.backlog;
+    "publish_rate_limit_times" TOPIC, "Times the publish rate of the topic held a connection, since the topic was loaded",
+        other |of, _| if of.rate_limited > 0 { Number::Count(of.rate_limited) } else { Number::None };
     "storage_size" TOPICS, "Bytes stored", count |of| of.storage_size;
     "storage_logical_size" TOPICS, "Bytes stored; there are no replicas", count |of| of.storage_size;
     "storage_backlog_size" TOPICS, "Bytes that the slowest subscription has not acknowledged", count |of| of.backlog_size;

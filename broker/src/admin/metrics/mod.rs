@@ -11,11 +11,10 @@ mod tests;
 mod text;
 
 use self::process::Process;
-use self::rows::{Exposed, topic_labels, with};
+use self::rows::Exposed;
 use self::text::Text;
 use super::answer;
 use super::{Answer, CoreSample, MemorySample, Sample, Shared};
-use crate::engine::name::TopicName;
 use crate::invariant;
 use axum::body::Body;
 use axum::extract::State;
@@ -23,7 +22,6 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use metrics::{counter, describe_counter, describe_gauge, gauge, with_local_recorder};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
-use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use vela_limiter::{HoldCounts, Reason};
@@ -63,9 +61,6 @@ pub(super) async fn scrape(State(shared): State<Shared>) -> Answer {
     // Writing to a String does not fail.
     let _ = histograms::write(&mut head, &sample.cores);
     let _ = shared.metrics.process.write(&mut head, &sample, &settings);
-    if exposed.topics {
-        write_rate_limit_times(&mut head, &shared.cluster, &sample, exposed);
-    }
     let text = Text::new(head, columns, place);
     let kind = "text/plain; version=0.0.4; charset=utf-8";
     Ok(([(header::CONTENT_TYPE, kind)], Body::new(text)).into_response())
@@ -301,7 +296,6 @@ const RELEASES: &str = "vela_throttle_releases_total";
 /// Apache Pulsar's `pulsar.broker.connection.rate_limit.count` (PIP-264) as OpenTelemetry's Prometheus exporter writes it.
 const OPERATIONS: &str = "pulsar_broker_connection_rate_limit_count_total";
 const OPERATION: &str = "pulsar_connection_rate_limit_operation_name";
-const RATE_LIMIT_TIMES: &str = "pulsar_publish_rate_limit_times";
 const BROKEN: &str = "vela_invariant_broken_total";
 const MISSING: &str = "vela_metrics_missing_cores";
 const VERSION: &str = "pulsar_version_info";
@@ -347,36 +341,6 @@ fn operations(sample: &Sample) -> [(&'static str, u64); 4] {
         ("throttled", throttled),
         ("unthrottled", unthrottled),
     ]
-}
-
-/// Writes Pulsar's per-topic count of rate limits. Not in the recorder, which would keep a topic for ever.
-fn write_rate_limit_times(out: &mut String, cluster: &str, sample: &Sample, exposed: Exposed) {
-    let topics = || {
-        let cores = sample.cores.iter();
-        cores.flat_map(|core| core.rate_limited_topics.iter())
-    };
-    if topics().next().is_none() {
-        return;
-    }
-    let cluster = with("", "cluster", cluster);
-    // Writing to a String does not fail.
-    let _ = writeln!(
-        out,
-        "# HELP {RATE_LIMIT_TIMES} Times the publish rate of the topic held a connection, since the topic was loaded"
-    );
-    let _ = writeln!(out, "# TYPE {RATE_LIMIT_TIMES} gauge");
-    for (topic, times) in topics() {
-        let path = topic.split_once("://").map_or(&**topic, |(_, path)| path);
-        let namespace = path
-            .rsplit_once('/')
-            .map_or(path, |(namespace, _)| namespace);
-        let mut labels = with(&cluster, "namespace", namespace);
-        match TopicName::parse(topic) {
-            Ok(name) => topic_labels(&mut labels, &name, exposed),
-            Err(_) => labels = with(&labels, "topic", topic),
-        }
-        let _ = writeln!(out, "{RATE_LIMIT_TIMES}{{{labels}}} {times}");
-    }
 }
 
 impl Metrics {

@@ -63,7 +63,7 @@ fn label(out: &mut String, name: &str, value: &str) {
 }
 
 /// Adds the labels that name a topic.
-pub(super) fn topic_labels(out: &mut String, name: &TopicName, exposed: Exposed) {
+fn topic_labels(out: &mut String, name: &TopicName, exposed: Exposed) {
     if exposed.partitions {
         label(out, "topic", name.base());
         label(out, "partition", &name.partition().to_string());

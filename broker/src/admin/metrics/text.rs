@@ -61,7 +61,7 @@ impl Text {
         (!out.is_empty()).then_some(out)
     }
 
-    /// A core that wakes on this thread's CPU would wait for the end of a time slice, which is milliseconds. It gets
+    /// A core that wakes on this thread's CPU may, despite its priority, wait for the end of a time slice. It gets
     /// half of the time at most in this way, so that a broker without idle time is still scraped.
     fn give_way(&mut self) {
         let now = Instant::now();

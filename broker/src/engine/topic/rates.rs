@@ -54,8 +54,6 @@ pub(super) struct Rates {
     group_index: BTreeMap<String, GroupKey>,
     /// When to look again at who waits, monotonic milliseconds.
     due: BTreeSet<(u64, Key)>,
-    /// Topics whose rate has held a connection.
-    limited: BTreeSet<TopicKey>,
 }
 
 impl Rates {
@@ -66,7 +64,6 @@ impl Rates {
             groups: Table::default(),
             group_index: BTreeMap::new(),
             due: BTreeSet::new(),
-            limited: BTreeSet::new(),
         }
     }
 
@@ -115,9 +112,6 @@ impl Topics {
             self.rates
                 .due
                 .insert((due_at(now, wait), Key::Topic(topic_key)));
-            if topic.rate_limited == 0 {
-                self.rates.limited.insert(topic_key);
-            }
             topic.rate_limited += 1;
             cx.counters.topic_rate_holds += 1;
             cx.hold(session, Reason::TopicRate);
@@ -137,15 +131,6 @@ impl Topics {
             self.rates.due.insert((due_at(now, wait), Key::Broker));
             cx.hold(session, Reason::BrokerRate);
         }
-    }
-
-    /// Topics whose own rate has held a connection, and how often.
-    pub(in crate::engine) fn rate_limited(&self) -> Vec<(String, u64)> {
-        let topics = self.rates.limited.iter().filter_map(|topic_key| {
-            let topic = self.topics.find(*topic_key)?;
-            (topic.rate_limited > 0).then(|| (topic.name.to_string(), topic.rate_limited))
-        });
-        topics.collect()
     }
 
     /// Lets go on whoever a balance suffices for.
@@ -264,7 +249,6 @@ impl Topics {
             rate.set(nanos(now), 0, 0);
             self.release_rate(cx, Key::Topic(topic_key), usize::MAX, now);
         }
-        self.rates.limited.remove(&topic_key);
         self.throttling.forget_topic(topic_key);
     }
 
