@@ -196,7 +196,7 @@ impl Pace for PublishRate {
                 .as_mut()
                 .is_some_and(|bucket| bucket.consume(now, tokens))
         };
-        // Both are charged, whatever the first says.
+        // Messages and bytes are charged, whatever the first says.
         let by_messages = consume(&mut self.messages, messages);
         let by_bytes = consume(&mut self.bytes, bytes);
         by_messages || by_bytes

@@ -58,7 +58,7 @@ fn growing_goes_first_and_never_locks_up() {
     assert_eq!(budget.admit(3, 20), Admission::Waits);
     assert_eq!(budget.grow(1, 30), Admission::Waits, "2 may still end");
     assert_eq!(budget.grow(2, 40), Admission::Waits);
-    // Both wait for each other: the first passes, and it alone.
+    // The two holders wait for each other: the first passes, and it alone.
     assert_eq!(granted(&mut budget), [1]);
     assert_eq!(budget.used(), 130);
     assert_eq!(

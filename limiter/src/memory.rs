@@ -9,7 +9,7 @@ pub enum Holder {
     Inbound,
     /// Blocks of the log on their way to disk.
     Log,
-    /// What is kept only to be quicker: durable log blocks for reads, idle ones for the next chunks. It gives way when memory is
+    /// What is kept only to be quicker: acknowledged log blocks for reads, idle ones for the next chunks. It gives way when memory is
     /// short. (A slice of a receive root would be `Inbound`: it must not count twice.)
     Cache,
     /// Bytes queued to sockets, as far as they are copies of their own.
@@ -107,9 +107,9 @@ impl BufferMemory {
     pub fn in_use(&self) -> u64 {
         // Receive roots, by capacity, from their allocation to the drop of their last slice.
         let inbound = self.inbound.get();
-        // Log blocks, from their first byte until they are durable and nobody reads them.
+        // Log blocks, from their first byte until they are acknowledged and nobody reads them.
         let log = self.log.get();
-        // Durable log blocks kept for reads, and idle ones.
+        // Acknowledged log blocks kept for reads, and idle ones.
         let cache = self.cache.get();
         // Copies queued to sockets; slices of log blocks or roots are in the terms above.
         let outbound = self.outbound.get();

@@ -55,7 +55,7 @@ impl Pending {
         self.state.swap(0, Ordering::AcqRel) & RAISED != 0
     }
 
-    /// The same for a receiver that calls [`rest`](Self::rest) before it sleeps: nobody wakes it until then.
+    /// Like [`begin`](Self::begin), for a receiver that calls [`rest`](Self::rest) before it sleeps: nobody wakes it until then.
     pub fn begin_awake(&self) -> bool {
         self.state.swap(AWAKE, Ordering::AcqRel) & RAISED != 0
     }
@@ -156,7 +156,7 @@ mod loom_tests {
         });
     }
 
-    /// The same for a receiver that looks at the flag before it sleeps, and sleeps only if it may.
+    /// No wake is lost for a receiver that looks at the flag before it sleeps, and sleeps only if it may.
     #[test]
     fn nothing_is_left_behind_by_one_that_is_awake() {
         loom::model(|| {

@@ -110,7 +110,7 @@ mod plain {
         assert!(limiter.state().active && limiter.is_throttled());
         assert_eq!(limiter.transitions().activated, 1);
 
-        // The same L and L/2 marks while active.
+        // The L and L/2 marks also hold while `auto` is active.
         limiter.released(101);
         assert!(limiter.is_throttled(), "51");
         limiter.released(1);

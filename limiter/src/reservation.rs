@@ -237,7 +237,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Its size.
+    /// The reservation's size.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes

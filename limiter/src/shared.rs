@@ -113,7 +113,7 @@ impl SharedRate {
 
     /// Charges a publish in full. True: a dimension is at zero or less, so the publisher has to wait.
     pub fn consume(&self, now: u64, messages: u64, bytes: u64) -> bool {
-        // Both are charged, whatever the first says.
+        // Messages and bytes are charged, whatever the first says.
         let by_messages = self.messages.consume(now, messages);
         let by_bytes = self.bytes.consume(now, bytes);
         by_messages || by_bytes

@@ -56,7 +56,7 @@ fn a_delayed_release_of_an_old_burst_leaves_the_connection_held_while_it_is_in_d
     assert_eq!(limiter.wait(now), None);
 }
 
-/// The same with the two orders reversed: the newer release arrives first.
+/// Releases may overtake each other: here the newer release arrives first.
 #[test]
 fn the_order_in_which_releases_arrive_does_not_matter() {
     let mut limiter = limiter(10);

@@ -53,7 +53,7 @@ pub struct Identity {
 pub enum AuthError {
     /// The credentials are not valid.
     Refused,
-    /// They cannot be verified at the moment; the client may try again.
+    /// The credentials cannot be verified at the moment; the client may try again.
     Unavailable,
 }
 

@@ -8,7 +8,7 @@ pub type CoreId = u16;
 pub struct SessionRef {
     /// Where the session lives.
     pub core: CoreId,
-    /// Its slot there.
+    /// The session's slot on its core.
     pub slot: u32,
     /// Which tenant of the slot it is.
     pub generation: u32,
@@ -19,7 +19,7 @@ pub struct SessionRef {
 /// The incarnation is the session's own running number, so an id that was closed and opened again is somebody else.
 #[derive(Copy, Clone, Debug)]
 pub struct ClientRef {
-    /// Its session.
+    /// The client's session.
     pub session: SessionRef,
     /// The session's running number.
     pub incarnation: u32,
@@ -31,7 +31,7 @@ pub struct ClientRef {
 pub type ClientKey = (SessionRef, u32);
 
 impl ClientRef {
-    /// Its identity.
+    /// The client's identity.
     pub fn key(&self) -> ClientKey {
         (self.session, self.incarnation)
     }

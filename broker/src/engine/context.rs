@@ -127,7 +127,7 @@ pub struct Context {
     pub pending_bytes_limit: u64,
     /// Bytes of SENDs of this core's connections that are not answered.
     pub pending_bytes: u64,
-    /// They hold every connection of the core.
+    /// The bytes of unanswered SENDs hold every connection of the core.
     pub bytes_held: bool,
     /// How many of its connections publish.
     pub(super) publishers: Publishers,

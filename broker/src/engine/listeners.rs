@@ -3,11 +3,11 @@
 
 /// The binary protocol.
 pub const PULSAR: &str = "pulsar";
-/// The same with TLS.
+/// The scheme of the binary protocol with TLS.
 pub const PULSAR_TLS: &str = "pulsar+ssl";
 /// HTTP.
 pub const HTTP: &str = "http";
-/// The same with TLS.
+/// The scheme of HTTP with TLS.
 pub const HTTPS: &str = "https";
 
 /// `HOST:PORT`, with the brackets that an IPv6 address needs there.
@@ -84,7 +84,7 @@ impl Endpoint {
         })
     }
 
-    /// Its URL.
+    /// The endpoint's URL.
     #[must_use]
     pub fn url(&self) -> String {
         format!("{}://{}:{}", self.scheme, self.host, self.port)

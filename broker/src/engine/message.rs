@@ -25,7 +25,7 @@ use crate::store::log::Position;
 /// One SEND, as its answer names it.
 #[derive(Copy, Clone, Debug)]
 pub struct SendId {
-    /// Its producer.
+    /// The SEND's producer.
     pub client: ClientRef,
     /// The (lowest) sequence id.
     pub sequence_id: u64,
@@ -35,7 +35,7 @@ pub struct SendId {
     pub bytes: u32,
     /// What it says that it is.
     pub kind: SendKind,
-    /// It counts among its connection's unanswered SENDs to non-persistent topics.
+    /// The SEND counts among its connection's unanswered SENDs to non-persistent topics.
     pub volatile: bool,
 }
 
@@ -81,7 +81,7 @@ pub enum TerminateError {
     /// There is no such topic.
     #[error("the topic does not exist")]
     NotFound,
-    /// It has no log, so no end of it could be kept.
+    /// The topic has no log, so no end of it could be kept.
     #[error("the topic is not persistent")]
     NotPersistent,
     /// The log cannot be written, now and until the broker is restarted.
@@ -126,7 +126,7 @@ pub struct Publish {
     pub num_messages: u32,
     /// The session holds itself for [`Reason::PublishCharge`] until the publish is charged: to be released once.
     pub awaits: bool,
-    /// Its topic is non-persistent, and too many such SENDs of the connection are unanswered: it is dropped, with a receipt.
+    /// The SEND's topic is non-persistent, and too many such SENDs of the connection are unanswered: it is dropped, with a receipt.
     pub surplus: bool,
     /// The session found it wrong; the error takes its turn among the receipts.
     pub refused: Option<Refusal>,
@@ -301,9 +301,9 @@ pub struct TopicExists {
     pub question: Question,
     /// The topic.
     pub topic: TopicName,
-    /// It is there.
+    /// The topic is there.
     pub exists: bool,
-    /// Its namespace has no room for the partitions that a first use would make.
+    /// The topic's namespace has no room for the partitions that a first use would make.
     pub full: bool,
 }
 
@@ -446,7 +446,7 @@ pub enum ToTopics {
         from: CoreId,
         /// The namespace.
         namespace: String,
-        /// Its persistent topics there.
+        /// The namespace's persistent topics on that core.
         count: u32,
     },
     /// One watcher more, or less, of the persistent topics of a namespace: a core wants a [`ToCore::TopicChanged`] for each change.

@@ -89,9 +89,9 @@ impl GroupRates {
 /// Which topics go that nobody uses, and when.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct InactivePolicy {
-    /// They go at all.
+    /// Whether unused topics are deleted at all.
     pub delete: bool,
-    /// Those too whose subscriptions have no backlog; else only those without subscriptions.
+    /// Topics whose subscriptions have no backlog go too; else only those without subscriptions.
     pub caught_up: bool,
     /// After how long, milliseconds.
     pub after_ms: u64,
@@ -104,7 +104,7 @@ pub struct NamespacePolicy {
     pub publish_rate: Option<Rate>,
     /// The resource group that the namespace belongs to.
     pub resource_group: Option<String>,
-    /// It is being deleted.
+    /// The namespace is being deleted.
     pub deleted: bool,
     /// Deduplication; `None` = the broker's default. So for the limits below.
     pub deduplication: Option<bool>,

@@ -143,7 +143,7 @@ impl EntryMeter {
         self.rates[0]
     }
 
-    /// The same of entries.
+    /// Entries per second in the last whole window.
     pub(crate) fn entry_rate(&mut self, now_ms: u64) -> f64 {
         self.turn(now_ms);
         self.rates[1]
@@ -177,11 +177,11 @@ const TIMES: [u64; 9] = [0, 1, 5, 10, 20, 50, 100, 200, 1000];
 pub struct Writes {
     /// Entries by size: up to 128 B, 512 B, 1, 2, 4, 16, 100 KiB, 1 MiB, and larger.
     pub sizes: [u64; SIZES.len() + 1],
-    /// Their bytes.
+    /// The stored entries' bytes.
     pub bytes: u64,
     /// Entries by time, from their coming until the log had them: up to 0.5, 1, 5, 10, 20, 50, 100, 200, 1000 ms, and longer.
     pub times: [u64; TIMES.len() + 1],
-    /// Those times together, milliseconds.
+    /// The time that storing took, summed over the entries, in milliseconds.
     pub ms: u64,
     /// Entries per second.
     pub rate: f64,

@@ -41,7 +41,7 @@ struct Lent {
 #[derive(Debug)]
 struct Part {
     bytes: Bytes,
-    /// It lies in memory that it keeps alive as a whole: a log block, or what a connection was read into.
+    /// The part lies in memory that it keeps alive as a whole: a log block, or what a connection was read into.
     lent: bool,
 }
 
@@ -149,7 +149,7 @@ impl OutBuf {
             self.lent = lent;
             return;
         }
-        // Those in front of them were owned before.
+        // The parts in front of the lent ones were owned before.
         let parts = self.queue.iter_mut().rev().filter(|part| part.lent);
         for part in parts.take(lent.parts) {
             part.bytes = Bytes::copy_from_slice(&part.bytes);

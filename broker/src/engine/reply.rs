@@ -63,7 +63,7 @@ pub(crate) fn producer_success(
     }
 }
 
-/// The same answer with the name as the producer sent it, where that is no text.
+/// Returns `answer` with the name as the producer sent it, where that is no text.
 pub(crate) fn with_sent_name(mut answer: BaseCommand, sent: Option<&Bytes>) -> BaseCommand {
     if let (Some(success), Some(sent)) = (&mut answer.producer_success, sent) {
         success.exact = Some(proto::Exact::ToSend(Box::new(proto::Strings {

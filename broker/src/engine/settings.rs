@@ -21,9 +21,9 @@ pub enum AutoTopicType {
 /// What a throttle does with frames that have been read.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum PublishPacing {
-    /// They wait in order; the throttle is asked again after each.
+    /// The frames wait in order; the throttle is asked again after each.
     Frame,
-    /// They all reach their topics; the throttle acts on the next read. What one read brought may exceed a rate or a bound, and is paid
+    /// The frames all reach their topics; the throttle acts on the next read. What one read brought may exceed a rate or a bound, and is paid
     /// back as debt.
     Read,
 }
@@ -75,7 +75,7 @@ settings! {
     /// A connection whose socket takes no more reads no requests above the high mark (PIP-434).
     pause_receiving_if_unwritable: bool =
         settings.pulsar_channel_pause_receiving_requests_if_unwritable,
-    /// That mark, bytes.
+    /// The high mark of a connection's output, in bytes.
     write_buffer_high_water_mark: u32 =
         to_u32(settings.pulsar_channel_write_buffer_high_water_mark),
     /// Output at which it goes on, bytes.
@@ -96,12 +96,12 @@ settings! {
     publish_pacing: PublishPacing = PublishPacing::Frame,
     /// Publish rate of each topic, messages per second; 0 = no limit. A namespace's own rate wins.
     max_publish_rate_per_topic_in_messages: u64 = settings.max_publish_rate_per_topic_in_messages,
-    /// The same in bytes per second.
+    /// Publish rate of each topic in bytes per second.
     max_publish_rate_per_topic_in_bytes: u64 = settings.max_publish_rate_per_topic_in_bytes,
     /// Publish rate of the whole broker, messages per second; 0 = no limit.
     broker_publisher_throttling_max_message_rate: u64 =
         settings.broker_publisher_throttling_max_message_rate,
-    /// The same in bytes per second.
+    /// Publish rate of the whole broker in bytes per second.
     broker_publisher_throttling_max_byte_rate: u64 =
         settings.broker_publisher_throttling_max_byte_rate,
     /// Persistent topics are served.
@@ -161,7 +161,7 @@ settings! {
     },
     /// Dispatch rates count a batch as one message.
     dispatch_throttling_on_batch_message_enabled: bool = settings.dispatch_throttling_on_batch_message_enabled,
-    /// They also limit subscriptions that have caught up.
+    /// Dispatch rates also limit subscriptions that have caught up.
     dispatch_throttling_on_non_backlog_consumer_enabled: bool =
         settings.dispatch_throttling_on_non_backlog_consumer_enabled,
     /// A subscription with fewer unread entries has caught up.
@@ -185,10 +185,10 @@ settings! {
     allow_auto_subscription_creation: bool = settings.allow_auto_subscription_creation,
     /// Unacknowledged messages of a Shared consumer at which delivery to it stops; 0 = off.
     max_unacked_messages_per_consumer: u32 = to_u32(settings.max_unacked_messages_per_consumer),
-    /// The same for a whole Shared subscription; 0 = off.
+    /// The limit of unacknowledged messages for a whole Shared subscription; 0 = off.
     max_unacked_messages_per_subscription: u32 =
         to_u32(settings.max_unacked_messages_per_subscription),
-    /// The same for the whole broker, each core having its part; 0 = off.
+    /// The limit of unacknowledged messages for the whole broker, each core having its part; 0 = off.
     max_unacked_messages_per_broker: u32 = to_u32(settings.max_unacked_messages_per_broker),
     /// The part of that limit up to which a subscription reads on while the broker is at it.
     max_unacked_messages_per_subscription_on_broker_blocked: f64 =
@@ -219,12 +219,12 @@ settings! {
     max_clients_per_connection: u32 = to_u32(settings.max_clients_per_connection),
     /// Producers of a topic at once; 0 = no limit. Policies win.
     max_producers_per_topic: u32 = to_u32(settings.max_producers_per_topic),
-    /// The same from one address; 0 = no limit.
+    /// Producers of a topic at once from one address; 0 = no limit.
     max_same_address_producers_per_topic: u32 =
         to_u32(settings.max_same_address_producers_per_topic),
     /// Consumers of a topic at once; 0 = no limit. Policies win.
     max_consumers_per_topic: u32 = to_u32(settings.max_consumers_per_topic),
-    /// The same from one address; 0 = no limit.
+    /// Consumers of a topic at once from one address; 0 = no limit.
     max_same_address_consumers_per_topic: u32 =
         to_u32(settings.max_same_address_consumers_per_topic),
     /// Which schemas may follow one another. Policies win.
@@ -278,7 +278,7 @@ settings! {
         settings.active_consumer_failover_consistent_hashing,
     /// Key_Shared subscriptions are served.
     subscription_key_shared_enable: bool = settings.subscription_key_shared_enable,
-    /// Their keys are shared out by consistent hashing, not by halving ranges.
+    /// The keys of Key_Shared subscriptions are shared out by consistent hashing, not by halving ranges.
     subscription_key_shared_use_consistent_hashing: bool =
         settings.subscription_key_shared_use_consistent_hashing,
     /// Points of a consumer on the ring of hashes.
@@ -287,7 +287,7 @@ settings! {
     /// Entries that may wait for their consumers on a Key_Shared subscription while reading goes on, for each of them; 0 = no limit.
     key_shared_look_ahead_msg_in_replay_threshold_per_consumer: u32 =
         to_u32(settings.key_shared_look_ahead_msg_in_replay_threshold_per_consumer),
-    /// The same for the subscription.
+    /// Entries that may wait on a whole Key_Shared subscription while reading goes on.
     key_shared_look_ahead_msg_in_replay_threshold_per_subscription: u32 =
         to_u32(settings.key_shared_look_ahead_msg_in_replay_threshold_per_subscription),
     /// Log bytes between two index checkpoints of a shard.

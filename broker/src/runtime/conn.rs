@@ -39,7 +39,7 @@ pub(super) enum Reading {
     Armed,
     /// The tick.
     Ticked,
-    /// It is on the list of those that are read next.
+    /// The connection is on the list of those that are read next.
     Due,
     /// Whoever holds it back, when the reason is gone.
     Held,
@@ -65,7 +65,7 @@ pub(super) struct Conn {
     pub(super) queue: VecDeque<Frame>,
     /// Memory that they keep alive, in bytes.
     pub(super) queued_roots: usize,
-    /// Its part in the bounds of inbound memory.
+    /// The connection's part in the bounds of inbound memory.
     pub(super) inbound: Inbound,
     /// Whether its unfinished frame comes by a few bytes at a time.
     pub(super) trickle: Trickle,
@@ -73,9 +73,9 @@ pub(super) struct Conn {
     pub(super) write_blocked: bool,
     /// All its output is in the batch that is being filled.
     pub(super) sending: bool,
-    /// Its last read took more than belongs into a batch.
+    /// The connection's last read took more than belongs into a batch.
     pub(super) much: bool,
-    /// Its place among the broker's connections.
+    /// The connection's place among the broker's connections.
     _ticket: Ticket,
 }
 

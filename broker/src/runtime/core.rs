@@ -47,7 +47,7 @@ const END_MS: u64 = 6_000;
 const END_LOOK_US: u64 = 10_000;
 /// How long a closed connection's peer may take to close its side, in milliseconds.
 const LINGER_MS: u64 = 2000;
-/// The same at the end.
+/// How long a peer may take to close its side when the broker stops, in milliseconds.
 const GOODBYE_MS: u64 = 300;
 
 /// How far a core is on its way from start to end.
@@ -100,7 +100,7 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) ready: Vec<Ready>,
     /// Connections to read next. A list may name one whose state says otherwise: it is passed over.
     pub(super) due: Vec<usize>,
-    /// Those of them that have not authenticated, which are read a few at a time.
+    /// The due connections that have not authenticated, which are read a few at a time.
     pub(super) due_unauthenticated: VecDeque<Token>,
     /// Held connections whose peer has left, which are closed a few at a time.
     pub(super) leavers: VecDeque<Token>,

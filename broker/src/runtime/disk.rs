@@ -366,7 +366,7 @@ impl<W: Wal> ShardIo<W> {
     fn drop_segments(&mut self, segments: Vec<u64>) {
         for id in segments {
             if let Err(error) = self.wal.drop_segment(id) {
-                // It is named again after the next checkpoint.
+                // The segment is named again after the next checkpoint.
                 tracing::debug!(
                     shard = self.number,
                     segment = id,

@@ -17,7 +17,7 @@ use vela_limiter::MemoryLimiter;
 /// Parts of the broker that are not in an engine and follow settings. Called on the metadata thread, one change after
 /// the other; must not block.
 pub(super) trait DynamicTargets: Send + Sync {
-    /// These settings count now.
+    /// Applies the settings that count from now on.
     fn configure(&self, settings: &Settings);
 }
 
@@ -285,7 +285,7 @@ mod tests {
         rate(100);
         dynamic.changed("partitioned/persistent/public/default/t", Some(b"9"));
         rate(100);
-        // It cannot be that: shown, and without effect.
+        // The value is no rate: shown, and without effect.
         dynamic.changed(RATE, Some(b"many"));
         rate(100);
         let overrides = dynamic.configuration().overrides;

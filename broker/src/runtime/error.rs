@@ -50,7 +50,7 @@ pub enum StartError {
         port: u16,
         /// Name and flag of one setting.
         first: (&'static str, &'static str),
-        /// Those of the other.
+        /// Name and flag of the other setting.
         second: (&'static str, &'static str),
     },
     /// The settings of ports contradict each other.
@@ -113,7 +113,7 @@ pub enum StartError {
     Listener {
         /// The address in the setting.
         endpoint: String,
-        /// Its listener.
+        /// The address's listener.
         listener: String,
     },
     /// Core ports would go beyond the last port.

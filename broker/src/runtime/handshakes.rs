@@ -169,7 +169,7 @@ async fn refresh(tls: Arc<Tls>) {
     while let Some(interval) = tls.refresh_interval() {
         tokio::time::sleep(interval).await;
         let tls = Arc::clone(&tls);
-        // It fails only when the broker stops.
+        // The task fails only when the broker stops.
         let _ = tokio::task::spawn_blocking(move || tls.refresh()).await;
     }
 }

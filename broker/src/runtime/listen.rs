@@ -287,7 +287,7 @@ impl<M: Send + 'static> Acceptor<M> {
         let socket = Arc::downgrade(socket);
         self.unauthenticated.admit(peer.ip(), move || {
             if let Some(socket) = socket.upgrade() {
-                // It fails only if the peer has left already.
+                // The shutdown fails only if the peer has left already.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         })

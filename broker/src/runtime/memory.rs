@@ -89,7 +89,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// The same, but no more through the buffer than `bytes`.
+    /// The source, taking no more through the buffer than `bytes`.
     pub(super) fn at_most(self, bytes: usize) -> Self {
         match self {
             Self::Frame => Self::Frame,

@@ -224,7 +224,7 @@ mod tests {
             pace.turn(400, 60_000, n * 100);
             assert!(!pace.ticks());
         }
-        // It ends, and others go on.
+        // The flood ends, and others go on.
         for n in 0..100 {
             pace.turn(1, 150, 10_000 + n * 200);
         }

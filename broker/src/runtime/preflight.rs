@@ -9,7 +9,7 @@ use rustix::process::{Resource, getrlimit};
 
 /// Open files that are kept for the broker itself beyond those of its start.
 const FILES: u64 = 32;
-/// The same for each shard: segments that are written and read, the next ones, checkpoint and manifest.
+/// Open files that are kept for each shard: segments that are written and read, the next ones, checkpoint and manifest.
 const FILES_OF_SHARD: u64 = 16;
 
 /// The descriptor from which on no connection is kept: what is above stays for the log, which has to go on whoever connects.

@@ -62,7 +62,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.ready = found;
     }
 
-    /// Those that wait for the tick are due.
+    /// The connections that wait for the tick are due.
     pub(super) fn take_ticked(&mut self) {
         for key in self.ticked.drain(..) {
             if let Some(conn) = self.conns.get_mut(key)

@@ -40,7 +40,7 @@ use vela_limiter::{BufferMemory, MemoryLimiter};
 
 /// Namespaces that are there from the start, as in a Pulsar standalone.
 const NAMESPACES: [&str; 3] = ["public/default", "public/functions", "pulsar/system"];
-/// Their tenants.
+/// The tenants of the namespaces that are there from the start.
 const TENANTS: [&str; 2] = ["public", "pulsar"];
 /// Key of the metadata store that says that these were made.
 const FURNISHED: &str = "furnished";

@@ -17,7 +17,7 @@ const SOME: u8 = 2;
 const ENOUGH: usize = 4096;
 /// How often a trickling frame is looked at, in milliseconds; more often where `frameTimeout` is short.
 const LOOK_MS: u64 = 1000;
-/// Such looks of one turn.
+/// The most looks at trickling frames in one turn.
 const LOOKS_PER_TURN: usize = 64;
 
 /// What a connection has to do with this.

@@ -89,7 +89,7 @@ fn send_plain(stream: &TcpStream, output: &mut impl Output, total: &mut usize) -
     Ok(Sent::More)
 }
 
-/// The same through TLS. Output counts as sent once it is encrypted.
+/// Sends output through TLS. Output counts as sent once it is encrypted.
 fn send_tls(
     tls: &mut TlsSession,
     stream: &TcpStream,

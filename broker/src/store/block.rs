@@ -258,7 +258,7 @@ pub struct BlockHeader {
     pub shard: u32,
     /// Epoch it was written in.
     pub epoch: u64,
-    /// Its number in the shard, from 1, contiguous over all epochs.
+    /// The block's number in the shard, from 1, contiguous over all epochs.
     pub seq: u64,
     /// All blocks of the shard up to this one were synced when it was submitted.
     pub synced: u64,
@@ -467,7 +467,7 @@ impl Block {
         self.retained
     }
 
-    /// The same records in memory of their own, without padding, if the block is small and that takes less than half: one that only has
+    /// The block's records in memory of their own, without padding, if the block is small and that takes less than half: one that only has
     /// to be read needs neither the alignment nor the whole pages of one that is to be written.
     pub fn compact(&self) -> Option<Self> {
         let len = HEADER_LEN + self.header.payload_len as usize;

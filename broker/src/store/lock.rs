@@ -31,7 +31,7 @@ pub enum DataDirError {
         /// The other process, as far as it is known.
         pid: String,
     },
-    /// It was made by another version.
+    /// The directory was made by another version.
     #[error(
         "the data directory {} has format version {found}, this build reads versions 1 to {FORMAT_VERSION}: \
          use the build that made it, or another directory",
@@ -40,10 +40,10 @@ pub enum DataDirError {
     Version {
         /// The directory.
         dir: PathBuf,
-        /// Its version.
+        /// The directory's version.
         found: u32,
     },
-    /// It was made for another number of shards.
+    /// The directory was made for another number of shards.
     #[error(
         "the data directory {} was made with {found} shards, {wanted} are asked for: leave the setting away, \
          set it to {found}, or run `vela reshard --shards {wanted}` first",
@@ -52,7 +52,7 @@ pub enum DataDirError {
     Shards {
         /// The directory.
         dir: PathBuf,
-        /// Its number of shards.
+        /// The directory's number of shards.
         found: u32,
         /// The number asked for.
         wanted: u32,
@@ -65,7 +65,7 @@ pub enum DataDirError {
         /// What is wrong.
         what: String,
     },
-    /// It is something else.
+    /// The path is not a directory.
     #[error(
         "the data directory {} cannot be used: it is not a directory. Name another one, or remove what is there",
         dir.display()

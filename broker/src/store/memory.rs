@@ -215,7 +215,7 @@ impl MemoryDisk {
     }
 }
 
-/// The same block with exactly the records it was cut to.
+/// Rebuilds a block with exactly the records it was cut to.
 fn rebuild(block: &Block) -> Bytes {
     let header = block.header();
     // What is left of the write need not be whole pages; the block that takes its records must.

@@ -26,7 +26,7 @@ pub const VALUE_LEN_MAX: usize = 4 << 20;
 pub struct Versioned {
     /// The value.
     pub value: Bytes,
-    /// Its version, at least 1.
+    /// The value's version, at least 1.
     pub version: u64,
 }
 
@@ -51,7 +51,7 @@ pub enum MetaError {
     TooLarge {
         /// The key (its beginning).
         key: String,
-        /// Its size, or its value's.
+        /// The key's size, or its value's.
         bytes: usize,
         /// The limit.
         max: usize,

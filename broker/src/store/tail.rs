@@ -10,7 +10,7 @@
 pub(super) struct Seen {
     /// Number of the block.
     pub(super) seq: u64,
-    /// Durable prefix it states.
+    /// The synced prefix that the header states.
     pub(super) synced: u64,
     /// Bytes of intact records.
     pub(super) payload_len: u32,

@@ -13,7 +13,7 @@ use crate::store::log::Position;
 /// The answer to a [`super::Request`].
 #[derive(Debug)]
 pub enum Answer {
-    /// It was done, and the log has it.
+    /// The request was done, and the log has it.
     Done,
     /// There is no such topic.
     NoTopic,
@@ -45,15 +45,15 @@ pub enum Answer {
         /// The subscription.
         subscription: String,
     },
-    /// It cannot be done, and why.
+    /// The request cannot be done, and why.
     Failed(String),
     /// What was asked is not for topics of this kind, and why.
     NotAllowed(String),
-    /// It would be more than is allowed, and why.
+    /// The request would be more than is allowed, and why.
     TooLarge(String),
     /// Too much else is under way: it may be asked again.
     Crowded(String),
-    /// It cannot be done now, because of something else that is being done, and why.
+    /// The request cannot be done now, because of something else that is being done, and why.
     Conflict(String),
     /// Bytes.
     Size(u64),
@@ -74,7 +74,7 @@ pub enum Answer {
     Entry {
         /// Where it is.
         position: Position,
-        /// Its bytes as published.
+        /// The entry's bytes as published.
         data: Bytes,
     },
     /// How the last compaction has gone.
@@ -100,7 +100,7 @@ pub struct BacklogAnalysis {
     pub entries: u64,
     /// Messages in them.
     pub messages: u64,
-    /// Those of the entries that are markers.
+    /// The scanned entries that are markers.
     pub markers: u64,
     /// The first and the last of the entries.
     pub range: Option<(Position, Position)>,
@@ -134,7 +134,7 @@ pub struct TopicStats {
     pub storage_size: u64,
     /// Times the publish rate held a connection.
     pub rate_limited: u64,
-    /// Its backlog quotas.
+    /// The topic's backlog quotas.
     pub quota: QuotaStats,
     /// Wall clock when it was created, milliseconds.
     pub created_ms: u64,
@@ -159,11 +159,11 @@ pub struct TopicStats {
 /// One producer.
 #[derive(Debug, Clone)]
 pub struct ProducerStats {
-    /// Its connection.
+    /// The producer's connection.
     pub session: SessionRef,
     /// The id that the client gave it.
     pub id: u64,
-    /// Its name.
+    /// The producer's name.
     pub name: String,
     /// The name is its client's choice, not ours.
     pub user_named: bool,
@@ -188,7 +188,7 @@ pub struct ProducerStats {
 pub struct SubscriptionStats {
     /// As Pulsar names it; `None` until a consumer was connected.
     pub kind: &'static str,
-    /// Its cursor outlives consumers.
+    /// The subscription's cursor outlives consumers.
     pub durable: bool,
     /// Messages per second that none of its consumers could take, on a non-persistent topic.
     pub drop_rate: f64,
@@ -208,7 +208,7 @@ pub struct SubscriptionStats {
     pub chunk_rate: f64,
     /// Entries not acknowledged.
     pub backlog: u64,
-    /// Their bytes, about.
+    /// The backlog's approximate size in bytes.
     pub backlog_size: u64,
     /// Wall clock when the first of them was published, milliseconds; -1: there is none, 0: that was not asked.
     pub oldest_ms: i64,
@@ -230,7 +230,7 @@ pub struct SubscriptionStats {
     pub unacked: u64,
     /// Nothing is delivered because of that.
     pub blocked: bool,
-    /// Its dispatch rates.
+    /// The subscription's dispatch rates.
     pub throttle: ThrottleStats,
     /// Ranges of acknowledged entries behind the mark-delete position.
     pub ack_ranges: u64,
@@ -248,7 +248,7 @@ pub struct SubscriptionStats {
     pub allow_out_of_order: bool,
     /// `AUTO_SPLIT` or `STICKY` for Key_Shared.
     pub key_shared_mode: Option<&'static str>,
-    /// Its properties.
+    /// The subscription's properties.
     pub properties: Vec<(String, String)>,
     /// Connected consumers.
     pub consumers: Vec<ConsumerStats>,
@@ -257,9 +257,9 @@ pub struct SubscriptionStats {
 /// One consumer.
 #[derive(Debug, Clone)]
 pub struct ConsumerStats {
-    /// Its connection.
+    /// The consumer's connection.
     pub session: SessionRef,
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
     /// What its client says of it.
     pub metadata: Vec<(String, String)>,
@@ -277,13 +277,13 @@ pub struct ConsumerStats {
     pub ack_rate: f64,
     /// Parts per second of messages that came in several.
     pub chunk_rate: f64,
-    /// Its balance.
+    /// The consumer's balance of permits.
     pub permits: i64,
     /// Messages delivered and not acknowledged.
     pub unacked: u64,
     /// Messages per entry on average.
     pub messages_per_entry: u64,
-    /// It gets nothing because of what it has not acknowledged.
+    /// The consumer gets nothing because of what it has not acknowledged.
     pub blocked: bool,
     /// Wall clock when it was opened, milliseconds.
     pub connected_ms: u64,
@@ -320,7 +320,7 @@ pub struct InternalStats {
     pub pending: u64,
     /// The last acknowledged entry.
     pub last_confirmed: Option<Position>,
-    /// It takes no more entries.
+    /// The topic takes no more entries.
     pub terminated: bool,
     /// Oldest first; the last one is open.
     pub ledgers: Vec<LedgerStats>,
@@ -335,11 +335,11 @@ pub struct InternalStats {
 /// One ledger.
 #[derive(Debug, Clone, Default)]
 pub struct LedgerStats {
-    /// Its id.
+    /// The ledger's id.
     pub id: i64,
     /// Entries in it.
     pub entries: i64,
-    /// Their bytes.
+    /// The bytes of the ledger's entries.
     pub bytes: u64,
     /// Wall clock when it was opened, milliseconds.
     pub opened_ms: u64,

@@ -8,11 +8,11 @@ pub enum CompactionStatus {
     /// There was none.
     #[default]
     NotRun,
-    /// It runs, or waits for those of other topics.
+    /// The compaction runs, or waits for those of other topics.
     Running,
     /// The log has its view.
     Succeeded,
-    /// It was given up, and why.
+    /// The compaction was given up, and why.
     Failed(String),
 }
 
@@ -21,7 +21,7 @@ pub enum CompactionStatus {
 pub struct CompactionStats {
     /// Entries of the view.
     pub entries: u64,
-    /// Their bytes.
+    /// The bytes of the view's entries.
     pub bytes: u64,
     /// Compactions that succeeded.
     pub succeeded: u64,

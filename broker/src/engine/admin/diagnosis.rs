@@ -64,7 +64,7 @@ pub struct HeldConnection {
 /// The held connections among a part of a core's connections.
 #[derive(Debug, Default)]
 pub struct HeldPage {
-    /// Those that are held.
+    /// The connections that are held.
     pub held: Vec<(SessionRef, HeldConnection)>,
     /// The slot at which the next page begins; `None`: this was the last one.
     pub next: Option<usize>,
@@ -108,9 +108,9 @@ pub struct Subject {
 pub enum Severity {
     /// Nothing moves.
     Stopped,
-    /// It moves, but slower than it could.
+    /// Traffic moves, but slower than it could.
     Slowed,
-    /// It waits for something that is part of normal operation.
+    /// Traffic waits for something that is part of normal operation.
     Waiting,
     /// Nothing holds it.
     Ok,
@@ -226,7 +226,7 @@ pub enum Cause {
     Memory,
     /// The connection has too many unanswered publishes.
     PendingRequests,
-    /// It has more than its share of unanswered bytes while others publish.
+    /// The connection has more than its share of unanswered bytes while others publish.
     FairShare,
     /// All connections of its core together have too many.
     PublishBuffer,
@@ -246,7 +246,7 @@ pub enum Cause {
     SharedConnection(Option<TopicName>),
     /// The client does not read its connection.
     OutboundFull,
-    /// It did not until a moment ago (PIP-434).
+    /// The client did not read its connection until a moment ago (PIP-434).
     OutboundCooldown,
     /// The producer waits for exclusive access; the name of one that is connected.
     ExclusiveAccess(Option<String>),

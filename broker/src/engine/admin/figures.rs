@@ -10,7 +10,7 @@ use crate::engine::name::TopicName;
 pub struct PageStart {
     /// The topic, or the first behind it if it is gone.
     pub topic: String,
-    /// Its first subscription, if earlier ones stood on the page before.
+    /// The page's first subscription, if earlier ones stood on the page before.
     pub subscription: Option<String>,
 }
 
@@ -26,11 +26,11 @@ pub struct Page {
 /// A topic, or a further part of its subscriptions.
 #[derive(Debug)]
 pub struct TopicFigures {
-    /// Its name.
+    /// The topic's name.
     pub name: TopicName,
     /// What it has besides subscriptions; `None`: the page before has said it.
     pub own: Option<Figures>,
-    /// Its producers, if they were asked for.
+    /// The topic's producers, if they were asked for.
     pub producers: Vec<ClientFigures>,
     /// Subscriptions in the order of their names.
     pub subscriptions: Vec<SubscriptionFigures>,
@@ -39,18 +39,18 @@ pub struct TopicFigures {
 /// One subscription.
 #[derive(Debug)]
 pub struct SubscriptionFigures {
-    /// Its name.
+    /// The subscription's name.
     pub name: String,
     /// What it counts, its consumers included.
     pub figures: Figures,
-    /// Its consumers, if they were asked for.
+    /// The subscription's consumers, if they were asked for.
     pub consumers: Vec<ClientFigures>,
 }
 
 /// One producer or consumer.
 #[derive(Debug)]
 pub struct ClientFigures {
-    /// Its name.
+    /// The client's name.
     pub name: String,
     /// The id that its client gave it.
     pub id: u64,
@@ -71,7 +71,7 @@ pub struct Figures {
     pub consumers: u64,
     /// Messages published since the topic was loaded.
     pub messages_in: u64,
-    /// Their bytes.
+    /// The published messages' bytes.
     pub bytes_in: u64,
     /// Messages published.
     pub rate_in: f64,
@@ -79,7 +79,7 @@ pub struct Figures {
     pub throughput_in: f64,
     /// Messages delivered since the topic was loaded.
     pub messages_out: u64,
-    /// Their bytes.
+    /// The delivered messages' bytes.
     pub bytes_out: u64,
     /// Messages delivered.
     pub rate_out: f64,
@@ -101,7 +101,7 @@ pub struct Figures {
     pub storage_size: u64,
     /// Entries not acknowledged.
     pub backlog: u64,
-    /// Their bytes, about.
+    /// The backlog's approximate size in bytes.
     pub backlog_size: u64,
     /// Wall clock when the first of them was published, milliseconds; 0: there is none, or it is not known.
     pub oldest_ms: u64,

@@ -1,7 +1,7 @@
 //! Administration: what HTTP asks of the topics of a core, and what they answer.
 //!
 //! A request comes by mailbox like any other message, so it takes its place in the order of events, and its answer is
-//! handed to the runtime as an effect. What changes something is answered once it is durable.
+//! handed to the runtime as an effect. What changes something is answered once it is acknowledged.
 
 mod answer;
 mod compaction;
@@ -85,7 +85,7 @@ pub enum Request {
     CheckQuotas,
     /// Makes topics. Answered by [`Answer::Created`].
     Create {
-        /// Their names; all fall to the same shard, one of this core.
+        /// The topics' names; all fall to the same shard, one of this core.
         names: Vec<TopicName>,
         /// Properties of each.
         properties: Vec<(String, String)>,
@@ -120,7 +120,7 @@ pub enum Ask {
     LastMessageId,
     /// Closes producers and consumers, which come back, and begins to count anew.
     Unload,
-    /// It takes no message any more. Answered with its last one: [`Answer::Id`]; again the same.
+    /// The topic takes no message any more. Answered with its last one: [`Answer::Id`]; again the same.
     Terminate,
     /// Starts a compaction: [`Answer::Conflict`] if one is under way.
     Compact,
@@ -158,7 +158,7 @@ pub enum Ask {
     },
     /// About one of its subscriptions.
     Subscription {
-        /// Its name.
+        /// The subscription's name.
         name: String,
         /// What about it.
         ask: SubscriptionAsk,
@@ -185,7 +185,7 @@ pub enum SubscriptionAsk {
     Create {
         /// Where it starts.
         at: CursorTarget,
-        /// Its properties.
+        /// The subscription's properties.
         properties: Vec<(String, String)>,
         /// A missing topic may be made.
         create_topic: bool,

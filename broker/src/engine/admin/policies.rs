@@ -17,7 +17,7 @@ impl QuotaKind {
     /// In the order in which they are checked.
     pub const ALL: [QuotaKind; 2] = [QuotaKind::Size, QuotaKind::Age];
 
-    /// Its name in the admin API.
+    /// The quota kind's name in the admin API.
     pub fn name(self) -> &'static str {
         match self {
             QuotaKind::Size => "destination_storage",
@@ -96,13 +96,13 @@ impl QuotaStats {
 /// Whose dispatch rate.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum RateLevel {
-    /// That of one subscription.
+    /// The rate of one subscription.
     Subscription,
-    /// That of all subscriptions of a topic.
+    /// The rate of all subscriptions of a topic.
     Topic,
-    /// That of all namespaces of a resource group.
+    /// The rate of all namespaces of a resource group.
     ResourceGroup,
-    /// That of the whole broker.
+    /// The rate of the whole broker.
     Broker,
 }
 
@@ -155,7 +155,7 @@ pub struct ThrottleStats {
 }
 
 impl ThrottleStats {
-    /// It begins to wait.
+    /// Counts a wait for a dispatch rate as it begins.
     pub(crate) fn count(&mut self, held: &Throttled) {
         let [messages, bytes] = match held.level {
             RateLevel::Subscription => &mut self.events[0],

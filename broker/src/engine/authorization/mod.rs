@@ -58,7 +58,7 @@ impl<'a> Resource<'a> {
 /// Why a role is refused.
 #[derive(Copy, Clone, Debug)]
 enum Denial {
-    /// It lacks what the operation needs.
+    /// The role lacks what the operation needs.
     Missing,
     /// The subscription is reserved for other roles.
     Reserved,

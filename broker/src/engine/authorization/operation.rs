@@ -13,9 +13,9 @@ pub enum Need {
     Produce,
     /// The permission `consume`, and the use of the subscription if one is named.
     Consume,
-    /// The same, but naming no subscription means all of them.
+    /// Like `Consume`, but naming no subscription means all of them.
     ConsumeAll,
-    /// Both permissions, and the use of the subscription.
+    /// The permissions `produce` and `consume`, and the use of the subscription.
     ProduceAndConsume,
     /// A place in the tenant's `adminRoles`.
     TenantAdmin,
@@ -24,7 +24,7 @@ pub enum Need {
 }
 
 impl Need {
-    /// Its name in refusals and in the list of routes.
+    /// The need's name in refusals and in the list of routes.
     pub fn name(self) -> &'static str {
         match self {
             Need::Nothing => "nothing",

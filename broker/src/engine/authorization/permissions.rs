@@ -21,7 +21,7 @@ pub const DESTINATION_AUTH: &str = "destination_auth";
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct Holders {
     roles: BTreeSet<String>,
-    /// Those of them that begin or end with `*`.
+    /// The roles that begin or end with `*`.
     wildcards: Vec<String>,
 }
 

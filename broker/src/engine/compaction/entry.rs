@@ -13,7 +13,7 @@ const UNLEARNT: u8 = 2;
 /// What compaction has left of an entry of the topic.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct ViewEntry {
-    /// Its position in the topic: message ids do not change.
+    /// The entry's position in the topic: message ids do not change.
     pub(crate) position: Position,
     /// The messages of a batch that are left, as an ack set (bit 1); empty = all.
     pub(crate) kept: Vec<i64>,

@@ -27,13 +27,13 @@ pub(crate) struct Meters {
 
 /// Why a pass does not go on.
 pub(crate) enum Pause {
-    /// It has done what it may for now.
+    /// The pass has done what it may for now.
     Budget,
     /// A block is being read.
     Read,
     /// The log has yet to acknowledge what it wrote.
     Write,
-    /// It never will, and why.
+    /// The pass will never go on, and why.
     Failed(String),
 }
 

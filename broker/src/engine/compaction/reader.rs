@@ -11,7 +11,7 @@ use crate::store::log::{Position, Read, ReadHint};
 /// Why an entry is not at hand.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub(crate) enum Unread {
-    /// Its block is being read from disk.
+    /// The entry's block is being read from disk.
     Miss,
     /// The log does not have what the index says at this position.
     Damaged(Position),

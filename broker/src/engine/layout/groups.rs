@@ -27,7 +27,7 @@ struct Place {
 }
 
 impl Place {
-    /// It is somebody else's, or nobody's. Who has asked for it and not heard yet hears that he reads nothing.
+    /// The place is somebody else's, or nobody's. Who has asked for it and not heard yet hears that he reads nothing.
     fn end(self, cx: &mut Context) {
         if self.request_id.is_some() {
             let message = ToSession::Shared {
@@ -44,7 +44,7 @@ impl Place {
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Groups {
     groups: BTreeMap<GroupName, BTreeMap<String, Place>>,
-    /// Those to share out anew at the end of the turn.
+    /// The groups to share out anew at the end of the turn.
     changed: BTreeSet<GroupName>,
 }
 

@@ -151,9 +151,9 @@ impl Layout {
 pub struct GroupName {
     /// Full name of the topic.
     pub topic: Arc<str>,
-    /// Its subscription, or the name that consumers without one chose.
+    /// The group's subscription, or the name that consumers without one chose.
     pub subscription: String,
-    /// Its consumers keep their positions themselves.
+    /// The group's consumers keep their positions themselves.
     pub checkpoint: bool,
 }
 
@@ -175,7 +175,7 @@ pub struct Member {
     pub group: GroupName,
     /// The topic.
     pub topic: TopicName,
-    /// Its name, by which the group knows it.
+    /// The consumer's name, by which the group knows it.
     pub name: String,
 }
 
@@ -249,7 +249,7 @@ impl Followers {
         }
     }
 
-    /// Those of a topic.
+    /// The followers of a topic.
     pub(super) fn of(&self, topic: &str) -> Vec<(SessionRef, u64)> {
         let of_topic = self.by_topic.get(topic);
         of_topic.into_iter().flatten().copied().collect()

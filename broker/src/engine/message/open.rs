@@ -20,7 +20,7 @@ pub struct OpenProducer {
     pub access: AccessMode,
     /// The topic's epoch when it had the topic for itself before.
     pub topic_epoch: Option<u64>,
-    /// It promises to encrypt its messages.
+    /// The producer promises to encrypt its messages.
     pub encrypted: bool,
     /// The client's user chose the name.
     pub user_named: bool,
@@ -34,7 +34,7 @@ pub struct OpenProducer {
     pub create: bool,
     /// A subscription to create from the earliest message, if it is missing.
     pub initial_subscription: Option<String>,
-    /// Its schema.
+    /// The producer's schema.
     pub schema: OpenSchema,
 }
 
@@ -45,14 +45,14 @@ pub enum OpenSchema {
     Absent,
     /// To be looked at by the core that answers for the topic's schema.
     Given(Schema),
-    /// It was: its version, if it is kept under one.
+    /// The schema was looked at: its version, if it is kept under one.
     Decided(Option<u64>),
 }
 
 /// How a Key_Shared consumer wants keys to be shared out, or which keys an Exclusive one wants at all.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct KeySharedMeta {
-    /// It names its own ranges; otherwise the broker divides the hashes.
+    /// The consumer names its own ranges; otherwise the broker divides the hashes.
     pub sticky: bool,
     /// Messages of a key may be delivered out of order while its consumer changes.
     pub allow_out_of_order: bool,
@@ -101,10 +101,10 @@ pub struct OpenConsumer {
     pub siblings: u32,
     /// Protocol version of the client.
     pub version: i32,
-    /// Its schema.
+    /// The consumer's schema.
     pub schema: OpenSchema,
-    /// It takes messages of any schema (AUTO_CONSUME).
+    /// The consumer takes messages of any schema (AUTO_CONSUME).
     pub any_schema: bool,
-    /// It reads the compacted view of the topic.
+    /// The consumer reads the compacted view of the topic.
     pub read_compacted: bool,
 }

@@ -12,7 +12,7 @@ const MAX_PARTITIONS: u32 = 100_000;
 pub struct AutoCreation {
     /// Topics appear on first use.
     pub allowed: bool,
-    /// Their partitions; 0 = they are not partitioned.
+    /// The partitions of new topics; 0 = they are not partitioned.
     pub partitions: u32,
 }
 

@@ -144,7 +144,7 @@ impl ConsumerRates {
         }
     }
 
-    /// These, and the inherited ones where these have none.
+    /// The rates of `self`, and the inherited ones where these have none.
     pub fn or(self, inherited: ConsumerRates) -> ConsumerRates {
         ConsumerRates {
             topic: self.topic.or(inherited.topic),

@@ -12,9 +12,9 @@ use crate::engine::name::TopicName;
 
 /// Key of the metadata store; absent until a version that enforces all policies has opened the data directory.
 pub const GRACE: &str = "policy-grace";
-/// Its value while policies are suspended.
+/// The grace key's value while policies are suspended.
 pub const GRACE_RUNNING: &[u8] = b"running";
-/// Its value ever after.
+/// The grace key's value once the suspension is over.
 pub const GRACE_OVER: &[u8] = b"over";
 
 /// Field of a namespace's document that clients do not see: the names of its suspended policies.
@@ -51,7 +51,7 @@ pub fn resume(policies: &mut Map<String, Value>, name: &str) {
 }
 
 impl NamespacePolicy {
-    /// Its policies that delete or refuse something on a topic with these of its own: their names, and what they do.
+    /// The namespace's policies that delete or refuse something on a topic with these of its own: their names, and what they do.
     fn effects(&self, own: &TopicPolicy) -> Vec<(&'static str, String)> {
         let mut effects = Vec::new();
         if let (Some(seconds @ 1..), None) = (self.ttl_seconds, own.ttl_seconds) {

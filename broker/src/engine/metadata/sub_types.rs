@@ -44,7 +44,7 @@ impl SubTypes {
         self.0 == 0 || self.0 & SubTypes::bit(kind) != 0
     }
 
-    /// These, or if none are named, others.
+    /// The types of `self`, or `others` if it names none.
     pub fn or(self, others: SubTypes) -> SubTypes {
         if self.0 == 0 { others } else { self }
     }

@@ -19,7 +19,7 @@ pub enum Asker {
     Session {
         /// The session.
         session: SessionRef,
-        /// Its request.
+        /// The session's request.
         request_id: u64,
     },
 }

@@ -117,7 +117,7 @@ impl<'a> Compared<'a> {
         Avro::parse(&old.data).is_ok_and(|old| old.canonical() == *canonical)
     }
 
-    /// Its meaning in Avro's words, if it has one.
+    /// The schema's meaning in Avro's words, if it has one.
     fn canonical(&self) -> Option<&String> {
         let avro = self.avro()?.as_ref().ok()?;
         Some(self.canonical.get_or_init(|| avro.canonical()))

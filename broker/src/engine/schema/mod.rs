@@ -47,7 +47,7 @@ impl SchemaId {
         &self.0
     }
 
-    /// Its key in the metadata store.
+    /// The schema's key in the metadata store.
     pub fn key(&self) -> String {
         format!("{SCHEMA}{}", self.0)
     }
@@ -153,9 +153,9 @@ impl SchemaType {
 /// A schema as a client or a REST call gives it.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct Schema {
-    /// Its type.
+    /// The schema's type.
     pub kind: SchemaType,
-    /// Its definition; empty for primitive types.
+    /// The schema's definition; empty for primitive types.
     pub data: Bytes,
     /// What the client keeps with it.
     pub properties: Vec<(String, String)>,
@@ -231,10 +231,10 @@ impl Schema {
 /// Why a schema is refused. The protocol has one code for all, `IncompatibleSchema`; REST tells them apart.
 #[derive(Debug, Clone, Eq, PartialEq, thiserror::Error)]
 pub enum SchemaError {
-    /// It is none of its type (REST: 422).
+    /// The schema is none of its type (REST: 422).
     #[error("{0}")]
     Invalid(String),
-    /// It does not fit those before it (REST: 409).
+    /// The schema does not fit those before it (REST: 409).
     #[error("{0}")]
     Incompatible(String),
     /// The topic's schema has too many versions, or too large ones.

@@ -13,14 +13,14 @@ pub enum Strategy {
     Backward,
     /// The last schema reads what the new one writes.
     Forward,
-    /// Both.
+    /// The new schema and the last one each read what the other writes.
     #[default]
     Full,
     /// The new schema reads what any one before wrote.
     BackwardTransitive,
     /// Every schema before reads what the new one writes.
     ForwardTransitive,
-    /// Both.
+    /// The new schema and every earlier one each read what the other writes.
     FullTransitive,
 }
 
@@ -42,7 +42,7 @@ impl Strategy {
         all.find(|(_, own)| *own == name).map(|(found, _)| *found)
     }
 
-    /// Its name.
+    /// The strategy's name.
     pub fn name(self) -> &'static str {
         let mut all = Self::NAMES.iter();
         all.find(|(own, _)| *own == self)

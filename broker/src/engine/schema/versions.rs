@@ -10,7 +10,7 @@ use super::{
 /// One version.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct StoredSchema {
-    /// Its number, from 0.
+    /// The version's number, from 0.
     pub version: u64,
     /// What it is.
     pub schema: Schema,
@@ -23,9 +23,9 @@ pub struct StoredSchema {
 /// What became of a schema that was put.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum Put {
-    /// It was there: its version.
+    /// The schema was there: its version.
     Exists(u64),
-    /// It is new: its version. [`Versions::write`] is to be stored.
+    /// The schema is new: its version. [`Versions::write`] is to be stored.
     Added(u64),
 }
 

@@ -37,13 +37,13 @@ enum State {
         original: Option<Original>,
         claims_proxy: bool,
     },
-    /// Those that a proxy has forwarded are.
+    /// The credentials that a proxy has forwarded are being verified.
     VerifyingOriginal { proxy: Identity },
     /// Authenticated.
     Valid,
     /// AUTH_RESPONSE must come.
     Challenged,
-    /// It is being verified.
+    /// The AUTH_RESPONSE is being verified.
     Refreshing,
 }
 
@@ -51,7 +51,7 @@ enum State {
 enum Original {
     /// The proxy's word is taken for its role.
     Named(Arc<str>),
-    /// Its credentials decide.
+    /// The client's credentials decide.
     Forwarded(Credentials),
 }
 

@@ -51,13 +51,13 @@ fn asked(kind: Type, command: &BaseCommand) -> Option<(Operation, Named<'_>, u64
         Type::ScalableTopicSubscribe => command.scalable_topic_subscribe.as_ref()
             .map(|c| (UseSubscription, Subscription(&c.topic, &c.subscription), c.request_id)),
 
-        // These name what this connection has opened with permission, and what is closed when that is revoked.
+        // The commands below name what this connection has opened with permission, and what is closed when that is revoked.
         Type::Send | Type::Flow | Type::Ack | Type::RedeliverUnacknowledgedMessages | Type::Seek | Type::Unsubscribe
         | Type::GetLastMessageId | Type::ConsumerStats | Type::CloseProducer | Type::CloseConsumer
         | Type::WatchTopicListClose | Type::ScalableTopicClose | Type::ScalableTopicUnsubscribe
         | Type::WatchScalableTopicsClose => None,
 
-        // These concern only the connection.
+        // The commands below concern only the connection.
         Type::Connect | Type::AuthResponse | Type::Ping | Type::Pong => None,
 
         // Transactions are refused to every role.

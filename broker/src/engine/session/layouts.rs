@@ -27,7 +27,7 @@ const SEGMENTS_PER_UNIT: u32 = 256;
 #[derive(Debug, Default)]
 pub(super) struct Layouts {
     followed: BTreeMap<u64, TopicName>,
-    /// Its consumers in groups.
+    /// The connection's consumers in groups.
     members: BTreeMap<u64, (ClientRef, Arc<Member>)>,
     /// Layouts that have changed and were not told.
     changed: BTreeSet<u64>,
@@ -336,7 +336,7 @@ impl Sessions {
                 let assignment = share.assignment(&member.topic);
                 session.answer_member(cx, request_id, Ok(assignment));
             }
-            // It has left meanwhile.
+            // The member has left meanwhile.
             (Some(request_id), Ok(_), None) => {
                 session.answer_member(cx, request_id, Ok(Default::default()));
             }

@@ -25,7 +25,7 @@ pub(super) struct Listing {
     missing: CoreId,
     /// Names so far; once all are here: those that are to be looked at.
     names: Vec<Arc<str>>,
-    /// Those that the pattern means.
+    /// The topics that the pattern means.
     meant: Vec<Arc<str>>,
     /// The client's hash.
     hash: Option<String>,

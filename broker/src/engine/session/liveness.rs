@@ -89,7 +89,7 @@ impl Session {
         }
     }
 
-    /// It does not read its output, and is not read therefore.
+    /// The peer does not read its output, and is not read therefore.
     fn is_choked(&self) -> bool {
         self.holds.throttle.is_held(Reason::OutboundFull)
     }
@@ -99,7 +99,7 @@ impl Session {
         self.read_rule() == ReadRule::Stop && !self.is_choked()
     }
 
-    /// Its silence is not its own.
+    /// The peer's silence is not its own.
     fn excuse(&mut self, cx: &Context, now: Now) {
         let interval = match u64::from(cx.settings.keep_alive_interval_seconds) * 1000 {
             0 => NO_INTERVAL_MS,
@@ -187,7 +187,7 @@ impl Sessions {
             return answer(cx, &probe, false);
         };
         if session.stage == Stage::Closing {
-            // Its end is the answer.
+            // The session's end is the answer.
             return session.liveness.probes.push(probe);
         }
         if session.stage != Stage::Connected || session.version < 1 || timeout == 0 {

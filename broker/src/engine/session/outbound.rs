@@ -95,7 +95,7 @@ impl Session {
         }
     }
 
-    /// The same where an answer was written outside of its frame: above the high mark the session takes nothing more.
+    /// Looks at waiting output where an answer was written outside of its frame: above the high mark the session takes nothing more.
     pub(super) fn watch_answers(&mut self, cx: &mut Context, now: Now) {
         if self.out.len() > HIGH {
             self.watch_output(cx, now);

@@ -47,7 +47,7 @@ pub(super) struct Recheck {
     slot: usize,
     /// Slots that there were at the last change. Later ones have known no earlier permissions.
     span: usize,
-    /// Those of them that were not visited since.
+    /// The slots that were not visited since the last change.
     pub(super) left: usize,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Recheck {
 struct Revoked {
     client: ClientRef,
     core: CoreId,
-    /// Its PRODUCER or SUBSCRIBE, if that has no answer yet.
+    /// The client's PRODUCER or SUBSCRIBE, if that has no answer yet.
     unanswered: Option<u64>,
     reason: String,
 }

@@ -46,7 +46,7 @@ pub(super) struct Holds {
 #[derive(Copy, Clone, Default, Debug)]
 pub(super) struct Answered {
     pub(super) sends: u32,
-    /// Those of them that went to non-persistent topics.
+    /// The answered SENDs that went to non-persistent topics.
     pub(super) volatile: u32,
     /// What they weighed.
     pub(super) bytes: u64,
@@ -293,7 +293,7 @@ impl Sessions {
         }
     }
 
-    /// The same for the number of each connection's unanswered SENDs, when its limit has changed.
+    /// Looks at the number of each connection's unanswered SENDs, when its limit has changed.
     pub(in crate::engine) fn reconsider_requests(&mut self, cx: &mut Context, now: Now) {
         for slot in &mut self.slots {
             if let Some(session) = slot.session.as_deref_mut()

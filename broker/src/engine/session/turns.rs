@@ -42,13 +42,13 @@ pub(super) fn cost(kind: Type) -> u32 {
 /// Who waits for a turn. Each session is in a list once: a command that waits is the only one of its connection.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    /// Those with a command that waits.
+    /// The sessions with a command that waits.
     pub(super) commands: VecDeque<SessionRef>,
-    /// Those whose list of topics is being looked at.
+    /// The sessions whose list of topics is being looked at.
     pub(super) lists: VecDeque<SessionRef>,
-    /// Those that have something to tell of layouts.
+    /// The sessions that have something to tell of layouts.
     pub(super) layouts: VecDeque<SessionRef>,
-    /// Those that are to be authorized again.
+    /// The sessions that are to be authorized again.
     pub(super) recheck: super::revocation::Recheck,
 }
 

@@ -43,7 +43,7 @@ impl Chunk {
         })
     }
 
-    /// It completes its message.
+    /// The chunk completes its message.
     pub(crate) fn is_last(self) -> bool {
         self.last
     }

@@ -212,7 +212,7 @@ impl Subscription {
         if to <= self.mark_delete(log.state) {
             return;
         }
-        // Both fail only for a position that is behind.
+        // Moving the cursor fails only for a position that is behind.
         if let Some(cursor) = self.cursor {
             let (topic, ack_set) = (log.state.id, Vec::new().into());
             log.shard.append(&Record::MarkDeleted {

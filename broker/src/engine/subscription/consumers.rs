@@ -34,19 +34,19 @@ pub(crate) struct Consumer {
     /// Rises with every consumer of the subscription.
     arrival: u64,
     pub(crate) epoch: Option<u64>,
-    /// It takes messages of any schema (AUTO_CONSUME).
+    /// The consumer takes messages of any schema (AUTO_CONSUME).
     pub(crate) any_schema: bool,
-    /// It reads the compacted view of the topic.
+    /// The consumer reads the compacted view of the topic.
     pub(crate) read_compacted: bool,
     pub(crate) connected_ms: u64,
     account: Account,
-    /// Its SUBSCRIBE was answered: what it is sent comes behind the answer.
+    /// The consumer's SUBSCRIBE was answered: what it is sent comes behind the answer.
     opened: bool,
     /// Too many unacknowledged messages.
     blocked: bool,
-    /// Its connection is being closed: it is sent nothing more.
+    /// The consumer's connection is being closed: it is sent nothing more.
     barred: bool,
-    /// It is in the list of those that can be sent another entry, and in that of the blocked ones.
+    /// The consumer is in the list of those that can be sent another entry, and in that of the blocked ones.
     in_ready: bool,
     in_blocked: bool,
     /// Bytes on their way through its session, and how many there may be.
@@ -160,16 +160,16 @@ pub(crate) struct Consumers {
     arrivals: u64,
     /// The sum of the balances.
     total: i64,
-    /// Those that can be sent another entry, in the order of service.
+    /// The consumers that can be sent another entry, in the order of service.
     ready: BTreeSet<Ready>,
-    /// Those that are blocked.
+    /// The consumers that are blocked.
     blocked: BTreeSet<ConsumerKey>,
     /// Whose turn it is, and how many entries of the turn are left.
     turn: (i32, u64),
     turn_left: u32,
-    /// Those that were sent something since the last [`Consumers::settle`].
+    /// The consumers that were sent something since the last [`Consumers::settle`].
     served: Vec<ConsumerKey>,
-    /// Those that came to be ready since then.
+    /// The consumers that became ready since the last [`Consumers::settle`].
     risen: Vec<ConsumerKey>,
 }
 
@@ -271,7 +271,7 @@ impl Consumers {
         }
     }
 
-    /// Its SUBSCRIBE is answered.
+    /// The consumer's SUBSCRIBE is answered.
     pub(crate) fn open(&mut self, index: ConsumerKey) {
         self.change(index, |consumer| {
             consumer.opened = true;
@@ -279,7 +279,7 @@ impl Consumers {
         });
     }
 
-    /// Its connection is being closed.
+    /// The consumer's connection is being closed.
     pub(crate) fn bar(&mut self, index: ConsumerKey) {
         self.change(index, |consumer| {
             consumer.barred = true;
@@ -294,7 +294,7 @@ impl Consumers {
         });
     }
 
-    /// It holds too many unacknowledged messages: its credit waits.
+    /// The consumer holds too many unacknowledged messages: its credit waits.
     pub(crate) fn block(&mut self, index: ConsumerKey) {
         self.change(index, |consumer| {
             consumer.blocked = true;
@@ -302,7 +302,7 @@ impl Consumers {
         });
     }
 
-    /// It may go on, with the credit that came meanwhile. False if it was not blocked.
+    /// The consumer may go on, with the credit that came meanwhile. False if it was not blocked.
     pub(crate) fn unblock(&mut self, index: ConsumerKey) -> bool {
         let blocked = self.blocked.contains(&index);
         if blocked {
@@ -341,7 +341,7 @@ impl Consumers {
         self.consumers[index].delivered += u64::from(permits);
     }
 
-    /// Its session has written delivered bytes. True if that was what kept it from being sent more.
+    /// The consumer's session has written delivered bytes. True if that was what kept it from being sent more.
     pub(crate) fn written(&mut self, index: ConsumerKey, bytes: usize) -> bool {
         let consumer = &self.consumers[index];
         let was_full = consumer.unwritten >= consumer.window;

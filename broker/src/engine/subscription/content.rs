@@ -20,7 +20,7 @@ pub(crate) enum Content {
 pub(crate) struct Messages {
     /// How many there are, at least one.
     pub(crate) count: u32,
-    /// It is a batch, be it of one.
+    /// The entry is a batch, be it of one.
     pub(crate) batch: bool,
     /// The part of a message that it is.
     pub(crate) chunk: Option<Chunk>,
@@ -33,9 +33,9 @@ pub(crate) struct Messages {
 /// Why an entry is no message.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum NoMessage {
-    /// It is between brokers, by the protocol.
+    /// The entry is between brokers, by the protocol.
     Marker,
-    /// Its metadata is not what the protocol has there. Such a SEND is refused, so this is in logs of before, or damaged.
+    /// The entry's metadata is not what the protocol has there. Such a SEND is refused, so this is in logs of before, or damaged.
     Unreadable,
 }
 

@@ -1,7 +1,7 @@
 //! Acknowledgments that a cursor cannot take yet, see [`super::compacted`].
 //!
 //! Those that come in order are taken at once and never stored. Each of the others is a named value of the topic,
-//! `ack/CURSOR/LEDGER:ENTRY`, with the words of its ack set, so that it is as durable as any acknowledgment.
+//! `ack/CURSOR/LEDGER:ENTRY`, with the words of its ack set, so that it is kept as safely as any acknowledgment.
 
 use std::collections::BTreeMap;
 

@@ -78,7 +78,7 @@ impl Subscription {
         if self.resetting {
             return Some(Wait::new(Cause::Seeking, Severity::Waiting, 0));
         }
-        // That of compaction never has a consumer, and who deleted it for that would lose the compacted view.
+        // The subscription of compaction never has a consumer, and who deleted it for that would lose the compacted view.
         if backlog.entries == 0 || self.is_compaction() {
             return None;
         }

@@ -34,13 +34,13 @@ const BATCH_VERSION: i32 = 4;
 enum Source {
     /// The dispatcher had put it aside.
     Aside,
-    /// It came back.
+    /// The entry came back.
     Replay,
-    /// Its time has come.
+    /// The entry's time has come.
     Due,
-    /// It was never read.
+    /// The entry was never read.
     New,
-    /// The same, of the compacted view.
+    /// The entry is of the compacted view and was never read.
     Compacted,
 }
 
@@ -65,11 +65,11 @@ fn acknowledge_hidden(log: &mut Log<'_>, sub: &mut Subscription, hidden: &[Posit
 
 /// What a look at an entry has shown.
 enum Look {
-    /// It is to be delivered, if somebody can take it.
+    /// The entry is to be delivered, if somebody can take it.
     Open(Candidate, Chosen),
-    /// It is not, and the next one has its turn.
+    /// The entry is not to be delivered, and the next one has its turn.
     Passed,
-    /// It cannot be looked at now: the subscription waits.
+    /// The entry cannot be looked at now: the subscription waits.
     Waits,
 }
 
@@ -253,7 +253,7 @@ impl Run<'_, '_> {
             && self.rule.delays(at, now.wall_ms)
             && self.sub.dispatcher.tracks_pending()
         {
-            // It costs nothing, and what lies behind it goes on.
+            // The entry costs nothing, and what lies behind it goes on.
             self.taken(position, source);
             self.sub.delayed.put_aside(position, at, self.rule.limit);
             return Look::Passed;
@@ -264,7 +264,7 @@ impl Run<'_, '_> {
         };
         let ack_set = ack_set.map(<[i64]>::to_vec).unwrap_or_default();
         let Some(permits) = Permits::finalize(content.count, &ack_set) else {
-            // Its consumers have acknowledged each of its messages.
+            // The entry's consumers have acknowledged each of its messages.
             return self.hide(position, source);
         };
         let candidate = Candidate {
@@ -437,7 +437,7 @@ impl Run<'_, '_> {
         let sub = &mut *self.sub;
         let slot = sub.dispatcher.slot(candidate);
         if !sub.can_read(cx, index, batch) {
-            // It goes to whoever stays.
+            // The entry goes to whoever stays.
             if tracks {
                 sub.put_back(position, slot);
             }

@@ -27,9 +27,9 @@ pub(crate) struct Candidate {
 /// What becomes of an entry.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Choice {
-    /// It goes to this consumer.
+    /// The entry goes to this consumer.
     Send(ConsumerKey),
-    /// It waits for a consumer that cannot take it now; the dispatcher keeps it and offers it again. What lies behind it goes on.
+    /// The entry waits for a consumer that cannot take it now; the dispatcher keeps it and offers it again. What lies behind it goes on.
     Aside,
     /// Nobody can take it: the subscription waits.
     Nobody,

@@ -28,7 +28,7 @@ impl Subscription {
             to,
             ack_set: (&[][..]).into(),
         });
-        // It is not behind: that was asked above.
+        // `to` is not behind the cursor: that was asked above.
         let _ = log.state.ack_cumulative(cursor, to, &[]);
         self.let_go(log, now);
         self.unblock(cx, None);

@@ -17,13 +17,13 @@ const MAX_WAITING: usize = 4096;
 
 /// What becomes of a consumer that wants to join.
 pub(crate) enum Admission {
-    /// It joins.
+    /// The consumer joins.
     Granted,
     /// The cursor is being moved: it is asked again then.
     Later,
-    /// It does not.
+    /// The consumer is refused.
     Refused(ServerError, String),
-    /// It does not while this session lives, which has what it wants.
+    /// The consumer is refused while this session lives, which has what it wants.
     Unless(SessionRef, ServerError, String),
 }
 
@@ -60,7 +60,7 @@ impl Subscription {
         }
     }
 
-    /// The same where there are consumers already.
+    /// Decides whether a consumer may join where there are consumers already.
     fn admission_beside(
         &self,
         client: ClientRef,

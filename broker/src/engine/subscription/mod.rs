@@ -49,7 +49,7 @@ pub(crate) struct Log<'a> {
     pub(crate) confirmed: Position,
     /// Index of the topic in its partitioned topic, or -1.
     pub(crate) partition: i32,
-    /// Its compacted view, if it has one.
+    /// The topic's compacted view, if it has one.
     pub(crate) view: Option<&'a View>,
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Subscription {
     compacted: Option<Box<Compacted>>,
     /// The entry that stops it, because it cannot be read; the log has named it.
     pub(crate) unreadable: Option<Position>,
-    /// Its part in dispatch rates.
+    /// The subscription's part in dispatch rates.
     pub(crate) throttle: Option<Box<Throttle>>,
     /// What policies say about unacknowledged messages.
     pub(crate) max_unacked: MaxUnacked,
@@ -213,7 +213,7 @@ impl Subscription {
         self.max_unacked.consumer.unwrap_or(broker).into()
     }
 
-    /// The same for all of them together.
+    /// The limit of unacknowledged messages for all consumers together.
     fn max_unacked_per_subscription(&self, cx: &Context) -> u64 {
         let broker = cx.settings.max_unacked_messages_per_subscription;
         self.max_unacked.subscription.unwrap_or(broker).into()

@@ -27,7 +27,7 @@ impl Subscription {
         replaced.unwrap_or_else(|| cursor.properties.clone())
     }
 
-    /// Replaces them. False if it is not durable.
+    /// Replaces the subscription's properties. False if the subscription is not durable.
     pub(crate) fn set_properties(
         &self,
         shard: &mut Shard,

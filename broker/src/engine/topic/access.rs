@@ -1,6 +1,6 @@
 //! Who may produce to a topic: access modes and the topic's epoch (PIP-68).
 //!
-//! Each time a producer gets a topic for itself the topic's epoch rises, and is durable before the producer hears of it. A producer that comes
+//! Each time a producer gets a topic for itself the topic's epoch rises, and is acknowledged before the producer hears of it. A producer that comes
 //! back names the epoch it had: one that was overtaken is fenced for good.
 
 use std::collections::VecDeque;
@@ -33,11 +33,11 @@ pub(super) struct Access {
 /// What becomes of a producer.
 #[derive(Debug, PartialEq)]
 pub(super) enum Verdict {
-    /// It may produce, together with others.
+    /// The producer may produce, together with others.
     Share,
-    /// It gets the topic for itself, with this epoch; whoever is there has to go first.
+    /// The producer gets the topic for itself, with this epoch; whoever is there has to go first.
     Own(u64),
-    /// It waits for its turn.
+    /// The producer waits for its turn.
     Queue,
 }
 
@@ -170,7 +170,7 @@ impl Topics {
         while let Some(topic) = self.topics.find_mut(topic_key)
             && let Some((client, open)) = topic.access.queue.pop_front()
         {
-            // It may have had an epoch before that is over by now.
+            // The producer may have had an epoch before that is over by now.
             let verdict =
                 topic
                     .access

@@ -22,7 +22,7 @@ pub(super) struct TimeSearch {
     timeless: u64,
     /// The earliest time that was read.
     oldest: u64,
-    /// The same in the compacted view, which may begin before the first ledger that is left.
+    /// The search in the compacted view, which may begin before the first ledger that is left.
     compacted: Search,
 }
 
@@ -33,7 +33,7 @@ const TIMELESS_MAX: u64 = 64;
 enum Published {
     At(u64),
     Unknown,
-    /// It has to be read from disk first.
+    /// The entry has to be read from disk first.
     Miss,
 }
 
@@ -68,7 +68,7 @@ impl TimeSearch {
         }
     }
 
-    /// The same among the entries behind `from`, of which the first is likely to be the one.
+    /// Searches by time among the entries behind `from`, of which the first is likely to be the one.
     pub(super) fn behind(topic: &Topic, from: Position, time: u64) -> Self {
         let ledgers = &topic.state.ledgers;
         TimeSearch {

@@ -2,7 +2,7 @@
 //!
 //! Producers are known by name. The highest sequence id of each is part of the log: the record of an entry carries it, so what recovery finds is
 //! exact, whenever the broker died. A repeat is answered as Pulsar answers it (receipt with position -1:-1), in its turn among the receipts: when
-//! that leaves, the original is durable. So there is no state in which the broker could not tell.
+//! that leaves, the original is acknowledged. So there is no state in which the broker could not tell.
 //!
 //! A batch is compared by its lowest id and remembered by its highest. Of one that begins at or below what is known and ends above it, the new messages
 //! are stored ([`super::overlap`]); one that cannot be taken apart is refused as a whole. Of a chunked message only the last chunk counts.
@@ -239,7 +239,7 @@ impl Topics {
             topic.producers[index].sequence = sequence;
         }
         self.sweep.watch(topic_key, now);
-        // Those that nothing can be remembered of come back, and are refused.
+        // The producers that nothing can be remembered of come back, and are refused.
         self.close_producers(cx, topic_key, true, |producer| producer.sequence.is_none());
     }
 

@@ -61,7 +61,7 @@ impl Topic {
 }
 
 impl Topics {
-    /// The same for a topic by its name.
+    /// Why nobody may join or change the topic of this name, if it is on its way out.
     pub(super) fn fence_of(&self, name: &TopicName) -> Option<String> {
         let topic_key = self.by_name.get(name.as_str())?;
         self.topics.find(*topic_key)?.fence()
@@ -119,7 +119,7 @@ impl Topics {
         let Some(deletion) = &mut topic.deletion else {
             return;
         };
-        // That there was nothing is as good.
+        // Finding nothing to delete is as good as deleting it.
         if let Err(text) = result {
             deletion.failed = Some(text);
         }
@@ -136,7 +136,7 @@ impl Topics {
         };
         take_off!(self.deletions.fenced, 1, "fenced topics");
         if let Some(text) = deletion.failed {
-            // It stays, and is tried again when nobody has used it for a while longer.
+            // The topic stays, and is tried again when nobody has used it for a while longer.
             topic.unused_since = None;
             tracing::warn!(topic = %topic.name, %text, "the metadata of a topic could not be deleted: the topic stays");
             let text = format!(

@@ -15,7 +15,7 @@ impl Topics {
         self.dispatch_some(cx, key, |_| true, now);
     }
 
-    /// The same for some of its subscriptions.
+    /// Hands out entries for some of a topic's subscriptions.
     pub(super) fn dispatch_some(
         &mut self,
         cx: &mut Context,

@@ -41,7 +41,7 @@ pub(super) enum Seat {
     Queued {
         topic: TopicKey,
     },
-    /// Its opening is being decided; what it sends meanwhile waits in order.
+    /// The client's opening is being decided; what it sends meanwhile waits in order.
     Waiting {
         probe: u64,
         later: VecDeque<ToTopic>,
@@ -147,7 +147,7 @@ impl Topics {
         *waiting = waiting.saturating_add(message.weight());
         if *waiting > MAX_WAITING {
             if let ToTopic::Publish { run, .. } = &message {
-                // They are not among what waits, so nobody else takes their weight back.
+                // The SENDs are not among what waits, so nobody else takes their weight back.
                 tell_no_producer(cx, run);
             }
             cx.tell(
@@ -251,7 +251,7 @@ impl Topics {
         cx.tell_client(client, refused);
     }
 
-    /// The same for SUBSCRIBE.
+    /// Tells a client that its SUBSCRIBE was refused.
     pub(super) fn refuse_consumer(
         &mut self,
         cx: &mut Context,

@@ -30,9 +30,9 @@ pub(super) struct Producer {
     pub(super) dropped: Meter,
     /// A message of it could not be stored: nothing behind that is, or it would stand before what the client sends again.
     pub(super) failed: bool,
-    /// Its number in the topic's sequences, with deduplication.
+    /// The producer's number in the topic's sequences, with deduplication.
     pub(super) sequence: Option<SequenceId>,
-    /// It promised to encrypt.
+    /// The producer promised to encrypt.
     pub(super) encrypted: bool,
     /// How it came, for statistics: address, metadata, access mode, whether the client chose the name.
     pub(super) open: Box<OpenProducer>,
@@ -70,7 +70,7 @@ impl Topics {
         let verdict = match topic.verdict(&open, holder.is_some()) {
             Ok(verdict) => verdict,
             Err(refusal) => {
-                // It may be the newcomer's own former connection: whose peer is gone makes room.
+                // The holder may be the newcomer's own former connection: whose peer is gone makes room.
                 if let Some(holder) = holder.filter(|holder| *holder != client.session) {
                     self.probe(cx, client, holder, ProbeFor::Producer(open, refusal));
                     return Ok(());

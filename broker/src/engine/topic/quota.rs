@@ -279,7 +279,7 @@ impl Topics {
         if let Some((error, text)) = self.topics[key].quota_refusal(now) {
             // First those that wait for exclusive access: the next would take the place of the one that is closed.
             self.refuse_queued(cx, key, error, |_| text.clone());
-            // Their clients open them again, and are told why not.
+            // The producers' clients open them again, and are told why not.
             self.close_producers(cx, key, true, |_| true);
         }
     }

@@ -111,7 +111,7 @@ impl Topics {
             && open.topic.domain() == Domain::Persistent
             && found.is_none_or(|topic| !topic.sub_names.contains_key(&open.subscription))
         {
-            // It will be refused, and its schema is not to stay behind.
+            // The consumer will be refused, and its schema is not to stay behind.
             return Some(open);
         }
         let idle = found.is_some_and(Topic::is_idle);
@@ -138,7 +138,7 @@ impl Topics {
             return;
         };
         if !matches!(self.clients.get(&client.key()), Some(Seat::Waiting { .. })) {
-            // It was closed in the meantime.
+            // The client was closed in the meantime.
             return;
         }
         let topic = match &opening {

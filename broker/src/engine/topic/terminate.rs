@@ -1,6 +1,6 @@
 //! Termination: a topic takes no message any more, and whoever has read it to its end is told so.
 //!
-//! The last position is fixed at once and durable before anybody hears of it. Messages appended before are answered first: the end stands behind
+//! The last position is fixed at once and acknowledged before anybody hears of it. Messages appended before are answered first: the end stands behind
 //! them in the log. Producers are then closed from this side (their clients come back and are refused), and consumers with nothing left get
 //! REACHED_END_OF_TOPIC: at the termination, on each FLOW, and when the last message is acknowledged.
 
@@ -69,7 +69,7 @@ impl Topics {
             return;
         }
         topic.mark_dirty(&mut self.dirty);
-        // Those who wait first: nobody is to take the place of one that goes.
+        // Waiting producers go first: nobody is to take the place of one that goes.
         self.refuse_queued(cx, key, ServerError::TopicTerminatedError, |topic| {
             format!("Topic {topic} was terminated")
         });

@@ -38,7 +38,7 @@ const NO_LAST_ID: &str = "Failed to recover Transaction Buffer.";
 /// What one core knows of its non-persistent topics as a whole.
 #[derive(Default, Debug)]
 pub(super) struct Volatile {
-    /// Their slots.
+    /// The non-persistent topics' slots.
     topics: BTreeSet<TopicKey>,
     /// Topics made since the start.
     made: TopicId,

@@ -20,7 +20,7 @@ pub enum PatternError {
     /// No pattern at all.
     #[error("Invalid topics pattern: {0}")]
     Broken(String),
-    /// It looks around or back, which needs unbounded time; the client has to apply it.
+    /// The pattern looks around or back, which needs unbounded time; the client has to apply it.
     #[error(
         "Invalid topics pattern: look-around and back-references are not applied by this broker; the client can filter the whole list instead"
     )]

@@ -50,7 +50,7 @@ impl Watcher {
         self.pattern.bytes()
     }
 
-    /// Its pattern.
+    /// The watcher's pattern.
     pub(in crate::engine) fn pattern(&self) -> &TopicPattern {
         &self.pattern
     }

@@ -18,11 +18,11 @@ impl Bell {
 
     /// Ends the sleep, or the next one if the core is awake.
     pub(super) fn ring(&self) {
-        // It fails only when it was rung 2^64 times and nobody looked.
+        // The write fails only when the bell was rung 2^64 times and nobody looked.
         let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
     }
 
-    /// It was heard.
+    /// Resets the bell once it was heard.
     pub(super) fn hush(&self) {
         // Nothing to read: somebody rang and another look was faster.
         let _ = rustix::io::read(&self.0, &mut [0_u8; 8]);

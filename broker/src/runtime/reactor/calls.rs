@@ -42,7 +42,7 @@ pub(in crate::runtime) struct Outcome<'a> {
     pub(in crate::runtime) asked: usize,
     /// How many were.
     pub(in crate::runtime) result: Result<usize, Errno>,
-    /// These.
+    /// The bytes that were read or sent.
     pub(in crate::runtime) bytes: &'a [u8],
 }
 

@@ -121,7 +121,7 @@ impl Epoll {
             }
         }
         let mut events = std::mem::take(&mut self.events);
-        // It fails only if a signal came, and the next look finds the same.
+        // The wait fails only if a signal came, and the next look finds the same.
         let _ = epoll::wait(
             &self.epoll,
             spare_capacity(&mut events),

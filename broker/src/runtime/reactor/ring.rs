@@ -194,7 +194,7 @@ impl Ring {
         }
         let mut left = calls.len();
         while left > 0 {
-            // They do not wait for their peers, so all are done when they are submitted.
+            // The calls do not wait for their peers, so all are done when they are submitted.
             self.enter(left, None);
             left -= self.reap(calls);
         }

@@ -21,7 +21,7 @@ fn frames_of_every_size_come_back_whole() {
             let rest: Vec<u8> = (0..size).map(|n| n as u8).collect();
             client.call(ECHO, &rest);
         }
-        // The same over byte-sized pieces.
+        // A frame also comes back whole when sent in byte-sized pieces.
         for byte in encode(&[ECHO, 0], b"slow") {
             client.0.write_all(&[byte]).unwrap();
             std::thread::sleep(Duration::from_micros(300));

@@ -123,7 +123,7 @@ fn caches_give_way_and_never_keep_auto_active() {
     server.cluster.post.wake(0);
     eventually("they gave way", || settled(650));
 
-    // The same for what inbound frames take, which stays: `auto` stands down all the same.
+    // Caches also give way to what inbound frames take, which stays: `auto` stands down all the same.
     caches[1].store(600, Ordering::SeqCst);
     server.cluster.post.wake(1);
     eventually("all is reported", || memory.in_use() == held());

@@ -98,7 +98,7 @@ impl Manifest {
         dir.join(MANIFEST)
     }
 
-    /// Makes this the shard's manifest, durably.
+    /// Makes this the shard's manifest, and syncs it.
     pub(super) fn store(&self, dir: &Path) -> io::Result<()> {
         write_atomically(dir, MANIFEST, &[&self.encode()])
     }

@@ -42,7 +42,7 @@ pub(super) struct Opened {
 /// What the newest checkpoint says of the log. Only synced blocks are covered.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Covered<'a> {
-    /// Its file.
+    /// The checkpoint's file.
     pub(super) by: &'a Path,
     /// The last block it covers.
     pub(super) upto: u64,

@@ -91,7 +91,7 @@ pub(super) fn numbered(name: &str, suffix: &str) -> Option<u64> {
 pub(super) struct SegmentFile {
     /// With O_DSYNC if writes are to be synced when they return.
     file: File,
-    /// The same file without O_DSYNC, for large writes that are to be synced. Only with direct IO: else a sync would write, and answer for,
+    /// The segment file without O_DSYNC, for large writes that are to be synced. Only with direct IO: else a sync would write, and answer for,
     /// what the other writer has in the page cache.
     plain: Option<File>,
     dirty: AtomicBool,
@@ -109,7 +109,7 @@ impl SegmentFile {
         self.file.write_all_at(data, offset)
     }
 
-    /// The same in short writes, between which others get the disk. It takes about an eighth longer. There is one sync
+    /// Writes `data` in short writes, between which others get the disk. It takes about an eighth longer. There is one sync
     /// behind them, or one for each where there is no second descriptor.
     pub(super) fn write_in_pieces(&self, data: &[u8], offset: u64) -> io::Result<()> {
         if data.len() <= STEP {

@@ -386,7 +386,7 @@ proptest! {
             want.push((put(&mut wal, &bodies(lens)), bodies(lens)));
         }
         let acked = wal.acknowledged();
-        // Sent side by side: none of them states another one durable.
+        // Sent side by side: no block states another one synced.
         let durable = wal.synced();
         let mut sent = Vec::new();
         for (lens, _, _) in &tail {

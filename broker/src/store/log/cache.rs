@@ -14,7 +14,7 @@ use crate::invariant::{broken, invariant, take_off};
 
 /// Records a read steps over before it asks the block's index instead.
 const SCAN_MAX: usize = 64;
-/// The same when the index is there already.
+/// Records a read steps over when the index is there already.
 const SCAN_INDEXED: usize = 4;
 
 /// What a block in the cache takes beside its own memory, in bytes: its place in the table, of which up to half is free, and in the queue; the
@@ -119,7 +119,7 @@ pub struct BlockCache {
     /// Evictable blocks, the next to go in front.
     queue: VecDeque<u64>,
     bytes: usize,
-    /// Those of `bytes` that are of pinned blocks; they do not count against `bytes_max`.
+    /// The bytes, among `bytes`, of pinned blocks; they do not count against `bytes_max`.
     pinned_bytes: usize,
     bytes_max: usize,
 }
@@ -194,7 +194,7 @@ impl BlockCache {
         self.bytes
     }
 
-    /// Those of [`Self::bytes`] that are of acknowledged blocks.
+    /// The part of [`Self::bytes`] that acknowledged blocks take.
     pub fn acknowledged_bytes(&self) -> usize {
         invariant!(
             self.pinned_bytes <= self.bytes,

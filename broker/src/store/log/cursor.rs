@@ -114,7 +114,7 @@ impl AckState {
             None => {
                 let open = clip(ack_set.iter().copied(), batch_size);
                 let all = batch_size.map_or_else(|| bit_len(&open), u64::from);
-                // It was cut to so many bits.
+                // The ack set was cut to so many bits.
                 let cleared = all - count(&open);
                 (open, cleared)
             }

@@ -32,18 +32,18 @@ pub trait Index {
 struct Gathered {
     topic: TopicId,
     at: Position,
-    /// Its bytes in [`Mover::data`].
+    /// The entry's bytes in [`Mover::data`].
     data: Range<usize>,
 }
 
 /// What a step did.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum Progress {
-    /// It went through blocks of so many bytes.
+    /// The step went through blocks of so many bytes.
     Read(u64),
-    /// It appended entries.
+    /// The step appended entries.
     Wrote {
-        /// Their size in the log.
+        /// The appended entries' size in the log.
         bytes: u64,
         /// The last block that they are in.
         seq: u64,
@@ -206,7 +206,7 @@ impl Mover {
         {
             let ledgers = index.ledgers(topic).filter(|ledgers| ledgers.contains(at));
             let (Some(ledgers), Some(data)) = (ledgers, self.data.get(data)) else {
-                // It was trimmed since it was read.
+                // The entry was trimmed since it was read.
                 continue;
             };
             let moved = log

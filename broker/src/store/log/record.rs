@@ -29,7 +29,7 @@ pub enum Record<'a> {
     TopicCreated {
         /// The new topic.
         topic: TopicId,
-        /// Its full name.
+        /// The topic's full name.
         name: &'a str,
         /// Wall clock, milliseconds since 1970.
         created_ms: u64,
@@ -69,7 +69,7 @@ pub enum Record<'a> {
         entry: i64,
         /// Who stored it.
         producer: SequenceId,
-        /// Its highest sequence id.
+        /// The entry's highest sequence id.
         highest: i64,
         /// The entry as published.
         data: &'a [u8],
@@ -96,7 +96,7 @@ pub enum Record<'a> {
     SequenceClosed {
         /// The topic.
         topic: TopicId,
-        /// Its number.
+        /// The producer's number.
         producer: SequenceId,
     },
     /// A durable cursor exists from here on.
@@ -161,16 +161,16 @@ pub enum Record<'a> {
     Terminated {
         /// The topic.
         topic: TopicId,
-        /// Its last position.
+        /// The topic's last position.
         at: Position,
     },
     /// A small named value of the topic. An empty value removes it.
     TopicProperty {
         /// The topic.
         topic: TopicId,
-        /// Its name.
+        /// The property's name.
         key: &'a str,
-        /// Its value.
+        /// The property's value.
         value: &'a [u8],
     },
 }

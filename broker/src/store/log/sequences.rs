@@ -18,7 +18,7 @@ pub type SequenceId = u32;
 pub struct Sequence {
     /// The producer's name.
     pub name: String,
-    /// Its highest sequence id; -1 before the first. Signed, as Java has it.
+    /// The producer's highest sequence id; -1 before the first. Signed, as Java has it.
     pub highest: i64,
 }
 

@@ -92,7 +92,7 @@ pub struct Appended {
     "a log record of {bytes} bytes is larger than the limit of {max} bytes: raise maxMessageSize or send less at once"
 )]
 pub struct TooLarge {
-    /// Its size.
+    /// The record's size.
     pub bytes: usize,
     /// The limit.
     pub max: usize,

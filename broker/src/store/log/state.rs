@@ -87,7 +87,7 @@ impl std::fmt::Display for Expected {
 pub struct CursorState {
     /// The subscription's name.
     pub name: String,
-    /// Its properties, as they were given.
+    /// The subscription's properties, as they were given.
     pub properties: Vec<(String, String)>,
     /// What it has acknowledged.
     pub acks: AckState,
@@ -96,15 +96,15 @@ pub struct CursorState {
 /// A topic's state.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct TopicState {
-    /// Its number.
+    /// The topic's number.
     pub id: TopicId,
-    /// Its full name.
+    /// The topic's full name.
     pub name: String,
     /// Wall clock when it was created, milliseconds since 1970.
     pub created_ms: u64,
-    /// Its entries.
+    /// The topic's entries.
     pub ledgers: Ledgers,
-    /// Its durable cursors.
+    /// The topic's durable cursors.
     pub cursors: BTreeMap<CursorId, CursorState>,
     /// The number the next cursor gets.
     pub next_cursor: CursorId,
@@ -348,7 +348,7 @@ impl TopicState {
 /// The topics of one shard.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ShardState {
-    /// Those that exist.
+    /// The topics that exist.
     pub topics: BTreeMap<TopicId, TopicState>,
     /// The number the next topic gets.
     pub next_topic: TopicId,

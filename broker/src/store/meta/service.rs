@@ -51,7 +51,7 @@ pub enum MetaReply {
     List(Vec<(String, Versioned)>),
     /// The version that was set.
     Version(u64),
-    /// It is gone.
+    /// The key is gone.
     Deleted,
     /// A new epoch.
     Epoch(u64),

@@ -60,7 +60,7 @@ pub enum ReshardError {
 pub struct Summary {
     /// Entries in all.
     pub entries: u64,
-    /// Those that this run has copied; an earlier one has copied the others.
+    /// The entries that this run has copied; an earlier one has copied the others.
     pub copied: u64,
 }
 

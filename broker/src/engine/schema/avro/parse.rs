@@ -20,7 +20,7 @@ const TYPE_WORDS: [&str; 11] = [
     "values",
     "default",
 ];
-/// The same for a field.
+/// Attributes of a field that have a meaning of their own.
 const FIELD_WORDS: [&str; 6] = ["name", "type", "doc", "aliases", "default", "order"];
 
 struct Parser {

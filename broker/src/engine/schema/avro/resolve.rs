@@ -35,10 +35,10 @@ pub fn can_read(writer: &Avro, reader: &Avro) -> Result<(), AvroError> {
     can_read_within(writer, reader, &mut MAX_PAIRS.clone())
 }
 
-/// The same; `left` = the pairs that may be looked at, and what is left of them.
+/// Like [`can_read`]; `left` = the pairs that may be looked at, and what is left of them.
 ///
 /// # Errors
-/// Likewise.
+/// Why `reader` cannot read what `writer` wrote.
 pub fn can_read_within(writer: &Avro, reader: &Avro, left: &mut usize) -> Result<(), AvroError> {
     let renamed;
     let writer = match Aliases::of(reader) {
@@ -106,7 +106,7 @@ impl Resolver<'_> {
         let (writer, reader) = (self.writer, self.reader);
         let (wk, rk) = (writer.kind(w), reader.kind(r));
         match (wk, rk) {
-            // The same union, in other namespaces perhaps: branch goes to branch.
+            // The unions are equal, in other namespaces perhaps: branch goes to branch.
             (Kind::Union(_), Kind::Union(_)) if self.equivalent(w, r, 0) => true,
             (Kind::Union(branches), _) => {
                 open.extend(branches.iter().map(|branch| (*branch, r)));

@@ -27,9 +27,9 @@ use crate::store::log::{Position, ReadHint};
 const LEAD_MS: u64 = 10_000;
 /// What an entry takes that is kept with its time, bytes: a time and a position in a tree that is half full.
 const BYTES_PER_TIME: usize = 56;
-/// The same of one that is due.
+/// What an entry takes that is due, in bytes.
 const BYTES_PER_DUE: usize = 40;
-/// The same of a stretch.
+/// What a stretch takes, in bytes.
 const BYTES_PER_STRETCH: usize = 80;
 
 /// When messages are delayed, and how exactly.
@@ -87,7 +87,7 @@ impl Search {
 pub(crate) struct Delayed {
     /// Entries by their times, all before the horizon.
     soon: BTreeSet<(u64, Position)>,
-    /// Their time has come.
+    /// The entries whose time has come.
     due: BTreeSet<Position>,
     /// Entries due from here on are in `far`; `u64::MAX` = there are none.
     horizon: u64,
@@ -179,7 +179,7 @@ impl Delayed {
         let (Some((first, _)), Some((middle, _))) = (self.soon.first(), middle) else {
             return;
         };
-        // Those of one time stay or go together.
+        // The entries of one time stay or go together.
         let next = match middle > first {
             true => Some(*middle),
             false => {

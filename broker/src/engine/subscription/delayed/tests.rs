@@ -36,7 +36,7 @@ fn a_million_delays_take_a_bounded_memory() {
     assert!(size_of::<Position>() * 2 <= BYTES_PER_DUE);
     assert!(size_of::<(Position, Stretch)>() * 2 <= BYTES_PER_STRETCH);
     delayed.audit(|_| false).unwrap();
-    // Those that are kept are the ones that are due first.
+    // The entries that are kept are the ones that are due first.
     let horizon = delayed.horizon;
     let before = (0..1_000_000_u64)
         .filter(|n| 1_000_000 + n.wrapping_mul(2_654_435_761) % 2_592_000_000 < horizon);

@@ -79,7 +79,7 @@ impl Halves {
             self.sizes.remove(&(Reverse(heir_end - end), heir_end));
             self.sizes.insert((Reverse(heir_end - start), heir_end));
         } else if let Some((before, heir)) = self.ends.pop_last() {
-            // It was the last one: the range before it goes on to the end.
+            // The freed range was the last one: the range before it goes on to the end.
             let first = self.start(before);
             self.sizes.remove(&(Reverse(before - first), before));
             self.insert(first, end, heir);

@@ -30,7 +30,7 @@ struct State {
     unfinished: u16,
     /// Entries that had to wait because the slot was draining.
     blocked: u32,
-    /// Its entry in `ready`.
+    /// The slot's entry in `ready`.
     ready: Option<(Member, Position)>,
     /// Entries that wait.
     waiting: u32,
@@ -41,9 +41,9 @@ struct State {
 /// What becomes of an entry that was just read.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Route {
-    /// It may go to this consumer.
+    /// The entry may go to this consumer.
     To(Member),
-    /// It has to wait in its line.
+    /// The entry has to wait in its line.
     Wait,
 }
 

@@ -215,7 +215,7 @@ impl<'a> Diagnosis<'a> {
         for wait in &mut waits {
             self.topics.rates.explain(self.cx, topic, wait, self.now);
             if wait.cause == Cause::LogBuffer {
-                // It may be another shard that is full.
+                // The full shard may be another than this topic's.
                 wait.usage = Some(shard.usage()).filter(|usage| usage.value > usage.limit / 2);
             }
         }

@@ -25,7 +25,7 @@ const FINDING: usize = 8;
 const LEDGERS: usize = 8;
 /// Backlogs whose age is read from the log for one scrape, and known at the next. Further ones wait for that.
 const READS: usize = 256;
-/// The same for one page: the reads of consumers queue behind these.
+/// Backlogs whose age is read from the log for one page: the reads of consumers queue behind these.
 const PAGE_READS: usize = 8;
 
 /// Reads for the ages of backlogs, since the first page was last asked for.
@@ -120,7 +120,7 @@ impl Topics {
 }
 
 impl Topic {
-    /// Its figures, with the subscriptions from `from` on. Also the first one for which there was no time.
+    /// The topic's figures, with the subscriptions from `from` on. Also the first one for which there was no time.
     fn figures(
         &mut self,
         shard: &mut Shard,

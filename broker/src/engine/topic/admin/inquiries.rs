@@ -65,7 +65,7 @@ pub(super) struct Oldest {
 /// How far a question got.
 enum Step {
     Answer(Answer),
-    /// Answered elsewhere, or to be once something is durable.
+    /// Answered elsewhere, or to be once something is acknowledged.
     Move {
         to: Position,
         then: Then,
@@ -318,7 +318,7 @@ impl Topics {
         self.reply_after(cx, asker, shard, answer);
     }
 
-    /// Consumers are closed, the cursor moves, and the change is durable: then the answer.
+    /// Consumers are closed, the cursor moves, and the change is acknowledged: then the answer.
     #[allow(clippy::too_many_arguments)]
     fn reset_by_admin(
         &mut self,

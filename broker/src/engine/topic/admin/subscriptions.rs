@@ -270,7 +270,7 @@ impl Topics {
                     to,
                     ack_set: (&[][..]).into(),
                 });
-                // It is not behind: that was asked above.
+                // `to` is not behind the cursor: that was asked above.
                 let _ = topic.state.ack_cumulative(cursor, to, &[]);
             }
             None => {

@@ -87,7 +87,7 @@ impl Topics {
         coming_back: bool,
         now: Now,
     ) {
-        // Those who wait first: nobody is to take the place of one that goes.
+        // Waiting producers go first: nobody is to take the place of one that goes.
         self.refuse_queued(cx, topic_key, ServerError::ServiceNotReady, |topic| {
             format!("Topic {topic} was unloaded or deleted: come again")
         });
@@ -315,7 +315,7 @@ pub(super) fn properties_of(state: &TopicState) -> BTreeMap<String, String> {
 }
 
 impl super::super::Topic {
-    /// Closes the current ledger and removes all closed ones whose entries are durable.
+    /// Closes the current ledger and removes all closed ones whose entries are acknowledged.
     fn empty(&mut self, shard: &mut Shard, now: Now) {
         let current = self.state.ledgers.current();
         let Some(entries) = current.map(|ledger| ledger.entries) else {

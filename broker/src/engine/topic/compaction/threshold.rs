@@ -30,7 +30,7 @@ impl Topics {
                 return self.compactor.walk.end(every(cx), now);
             };
             if self.is_over_threshold(key) == Some(true) {
-                // It is refused only if it runs already.
+                // A compaction is refused only if it runs already.
                 self.compact(key);
             }
         }

@@ -127,7 +127,7 @@ impl Topics {
             })
         });
         throttle.limiters = limiters;
-        // Its next run finds out whether it still has to wait, and its ticket keeps its place.
+        // The subscription's next run finds out whether it still has to wait, and its ticket keeps its place.
         throttling.dequeue(throttle);
         topic.mark_dirty(&mut self.dirty);
     }

@@ -38,7 +38,7 @@ pub(super) struct Limiter {
     pub(super) queue: BTreeMap<u64, (TopicKey, SubscriptionKey)>,
     /// When the queue is served, monotonic milliseconds.
     pub(super) due_ms: Option<u64>,
-    /// It was bytes that ran out last, not messages.
+    /// Bytes ran out last, not messages.
     pub(super) out_of_bytes: bool,
 }
 

@@ -130,7 +130,7 @@ fn after_a_clean_end_only_the_empty_last_block_may_be_damaged() {
             (3, last as u64),
             "{name}: {torn:?}"
         );
-        // It goes on from there, and the next start finds all of it.
+        // The log goes on from there, and the next start finds all of it.
         assert_eq!(put(&mut wal, &[b"c".to_vec()]), 3);
         drop(wal);
         let (found, torn, _) = recover(data.path(), 3).unwrap();
@@ -261,7 +261,7 @@ fn the_newest_intact_checkpoint_is_found() {
     assert_eq!(open(data.path(), 3, small()).1.checkpoint.unwrap().upto, 3);
 }
 
-/// A checkpoint covers only what is durable, so a log that does not reach as far has lost something.
+/// A checkpoint covers only what is synced, so a log that does not reach as far has lost something.
 #[test]
 fn a_log_that_ends_before_its_checkpoint_is_refused() {
     type Damage = fn(&Path);

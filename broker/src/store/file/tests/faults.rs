@@ -187,7 +187,7 @@ fn a_spare_that_could_not_be_opened_is_not_lost() {
     }
     until(&mut wal, |w| w.space() == Space::Full);
     let hits = faults.count.load(Ordering::SeqCst);
-    // It tries again and again.
+    // The log tries again and again.
     until(&mut wal, |_| faults.count.load(Ordering::SeqCst) > hits + 1);
     assert_eq!(spares(), 1);
     faults.on.store(false, Ordering::SeqCst);
@@ -264,7 +264,7 @@ fn the_reserve_lets_a_full_disk_drop_segments() {
     event(&mut wal, |e| {
         matches!(e, WalEvent::Checkpoint { result: Ok(()), .. })
     });
-    // It comes back as soon as there is room again.
+    // The reserve comes back as soon as there is room again.
     until(&mut wal, |_| reserve.exists());
     let first = wal.segments()[0].id;
     wal.drop_segment(first).unwrap();

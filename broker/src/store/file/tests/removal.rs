@@ -203,7 +203,7 @@ fn a_full_disk_gets_everything_at_once() {
     let (mut wal, _) = open(data.path(), 1, options);
     fill(&mut wal, 12);
     let first = drop_old(&mut wal);
-    // It has begun, and would wait for ever.
+    // The removal has begun, and would wait for ever.
     until(&mut wal, |_| !named(data.path(), ".removing").is_empty());
     assert!(dropped(data.path(), &wal) > 0);
     faults.on.store(true, Ordering::SeqCst);
