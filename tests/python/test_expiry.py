@@ -1,19 +1,21 @@
 """Messages, subscriptions and topics that are older than they may become.
 
-Pulsar needs `messageExpiryCheckIntervalInMinutes=1`, `subscriptionExpiryCheckIntervalInMinutes=1`,
-`brokerDeleteInactiveTopicsEnabled=true` and `brokerDeleteInactiveTopicsFrequencySeconds=5` for these."""
+tests/README.md lists the settings that Pulsar needs for these."""
 
 import json
 import time
 import urllib.request
+import uuid
 
 import pulsar
 import pytest
 
+from stored_directory import call, connect
 from waiting import eventually
 
 # Pulsar looks once a minute at most, and a subscription expires after a minute at the least.
 PATIENCE_SECONDS = 200
+LEDGER = 10
 
 
 @pytest.fixture(scope="module")
@@ -24,6 +26,7 @@ def broker(broker, request):
     return request.getfixturevalue("make_broker")(arguments=[
         "--message-expiry-check-interval-in-minutes", "0", "--subscription-expiry-check-interval-in-minutes", "0",
         "--broker-delete-inactive-topics-enabled", "false", "--broker-delete-inactive-topics-frequency-seconds", "1",
+        "--managed-ledger-max-entries-per-ledger", str(LEDGER),
     ]).start()
 
 
@@ -62,6 +65,37 @@ def test_old_messages_expire_and_consumers_go_on(broker, client, topic, pytestco
     assert len(stats()["held"]["consumers"]) == 1
 
 
+def oldest_after_trimming(broker, client, topic):
+    call(broker, "POST", "/admin/v2/" + topic.replace("://", "/") + "/trim")
+    reader = client.create_reader(topic, pulsar.MessageId.earliest)
+    oldest = reader.read_next(60_000).data()
+    reader.close()
+    return oldest
+
+
+@pytest.fixture(scope="module")
+def retained(broker):
+    """Topics by their minutes of retention. Each has a closed ledger and an open one, both acknowledged."""
+    topics = {minutes: f"persistent://public/default/retained-{uuid.uuid4().hex[:8]}" for minutes in (60, 1)}
+    client = connect(broker)
+    for minutes, topic in topics.items():
+        path = "/admin/v2/" + topic.replace("://", "/")
+        client.subscribe(topic, "s").close()
+        call(broker, "POST", path + "/retention", {"retentionTimeInMinutes": minutes, "retentionSizeInMB": -1})
+        producer = client.create_producer(topic)
+        for _ in range(LEDGER):
+            producer.send(b"closed")
+        producer.close()
+        # Pulsar closes a ledger when its topic is unloaded.
+        call(broker, "PUT", path + "/unload")
+        client.create_producer(topic).send(b"open")
+        post(broker, path + "/subscription/s/skip_all")
+    client.close()
+    return topics
+
+
+# The next test's minute passes during this one's.
+@pytest.mark.usefixtures("retained")
 def test_a_subscription_without_consumers_expires_with_its_backlog(broker, client, topic):
     path = "/admin/v2/" + topic.replace("://", "/")
     staying = client.subscribe(topic, "staying")
@@ -82,15 +116,26 @@ def test_a_subscription_without_consumers_expires_with_its_backlog(broker, clien
     assert [each.receive(60_000).data() for each in (staying, back)] == [b"old", b"new"]
 
 
-def test_a_topic_is_deleted_when_its_last_client_has_left(broker, client, topic):
+def test_acknowledged_messages_go_when_their_retention_time_is_over(broker, client, retained):
+    def gone():
+        time.sleep(0.2)
+        return oldest_after_trimming(broker, client, retained[1]) == b"open"
+
+    eventually(gone, seconds=PATIENCE_SECONDS)
+    assert oldest_after_trimming(broker, client, retained[60]) == b"closed"
+
+
+@pytest.mark.parametrize("mode", ["delete_when_no_subscriptions", "delete_when_subscriptions_caught_up"])
+def test_a_topic_is_deleted_when_its_last_client_has_left(broker, client, topic, mode):
     def listed():
         time.sleep(0.2)
         return topic in json.loads(broker.http("/admin/v2/persistent/public/default"))
 
     producer = client.create_producer(topic)
     producer.send(b"old")
-    policy = {"inactiveTopicDeleteMode": "delete_when_no_subscriptions", "maxInactiveDurationSeconds": 1,
-              "deleteWhileInactive": True}
+    if mode == "delete_when_subscriptions_caught_up":
+        client.subscribe(topic, "at-the-end").close()
+    policy = {"inactiveTopicDeleteMode": mode, "maxInactiveDurationSeconds": 1, "deleteWhileInactive": True}
     post(broker, "/admin/v2/" + topic.replace("://", "/") + "/inactiveTopicPolicies", json.dumps(policy))
     assert listed()
     producer.close()

@@ -2,14 +2,17 @@
 
 Rates are only checked from above here, which a slow machine cannot fail. The simulator checks how exact they are."""
 
+import os
 import time
 import uuid
 from datetime import timedelta
+from pathlib import Path
 
 import pulsar
 import pytest
 
 from test_admin_topics import Admin
+from tokens import SecretKey
 from waiting import LIMIT_MS, drain, eventually
 
 SHARED = pulsar.ConsumerType.Shared
@@ -47,6 +50,36 @@ def path(admin, namespace):
 @pytest.fixture
 def topic(path):
     return path.replace("/admin/v2/persistent/", "persistent://")
+
+
+@pytest.fixture
+def configure(admin):
+    """Changes a setting of the broker until the test ends."""
+    settings, before = "/admin/v2/brokers/configuration/", {}
+
+    def change(name, value):
+        before.setdefault(name, admin.get(settings + "runtime")[name])
+        admin.does("POST", f"{settings}{name}/{value}", status=200)
+        eventually(lambda: admin.get(settings + "runtime")[name] == value)
+
+    yield change
+    for name, value in before.items():
+        change(name, value)
+        admin.call("DELETE", settings + name)
+
+
+@pytest.fixture
+def join_group(admin, namespace):
+    """Puts the namespace into a new resource group with these rates until the test ends."""
+    group = uuid.uuid4().hex
+
+    def join(**rates):
+        admin.does("PUT", f"/admin/v2/resourcegroups/{group}", rates)
+        admin.does("POST", f"{namespace}/resourcegroup/{group}")
+
+    yield join
+    admin.does("DELETE", namespace + "/resourcegroup")
+    admin.does("DELETE", f"/admin/v2/resourcegroups/{group}")
 
 
 def publish(client, topic, count):
@@ -161,6 +194,21 @@ class TestRates:
         admin.does("DELETE", path + "/s/dispatchRate")
         assert len(drain(limited, 15, quiet_ms=10)) == 15
 
+    def test_relative_ones_rise_with_the_publish_rate(self, admin, client, topic, path):
+        producer = publish(client, topic, 3)
+        admin.does("POST", path + "/dispatchRate", rate(2) | {"relativeToPublishRate": True})
+        began = time.monotonic()
+        consumer = client.subscribe(topic, "s")
+        drain(consumer, 3, quiet_ms=10)
+        assert time.monotonic() - began > 0.4
+        for _ in range(2000):
+            producer.send_async(b"m", None)
+        producer.flush()
+        # The limit alone allows 300 in this time. Pulsar measures the publish rate once a minute.
+        for _ in range(400):
+            consumer.receive(LIMIT_MS)
+            assert time.monotonic() - began < 150
+
     @pytest.mark.vela_only
     def test_relative_ones_come_on_top_of_what_is_published(self, admin, client, topic, path):
         admin.does("POST", path + "/dispatchRate", rate(5, period=3600) | {"relativeToPublishRate": True})
@@ -170,34 +218,40 @@ class TestRates:
         consumer.redeliver_unacknowledged_messages()
         assert len(drain(consumer, 5, quiet_ms=200)) == 5
 
-    def test_of_the_broker_are_shared_by_topics(self, admin, client, topic, path):
+    def test_of_the_broker_are_shared_by_topics(self, admin, configure, client, topic, path):
         topics = [topic, topic + "2"]
         admin.does("PUT", path + "2/subscription/s")
         for each in topics:
             publish(client, each, 30)
-        setting = "/admin/v2/brokers/configuration/dispatchThrottlingRateInMsg"
-        admin.does("POST", setting + "/30", status=200)
-        try:
-            runtime = "/admin/v2/brokers/configuration/runtime"
-            eventually(lambda: admin.get(runtime)["dispatchThrottlingRateInMsg"] == "30")
-            began = time.monotonic()
-            for each in topics:
-                drain(client.subscribe(each, "s"), 30, quiet_ms=10)
-            assert time.monotonic() - began > 0.8
-        finally:
-            admin.call("DELETE", setting)
+        configure("dispatchThrottlingRateInMsg", "30")
+        began = time.monotonic()
+        for each in topics:
+            drain(client.subscribe(each, "s"), 30, quiet_ms=10)
+        assert time.monotonic() - began > 0.8
+
+    def test_may_spare_a_consumer_that_keeps_up(self, admin, configure, client, topic, path):
+        configure("dispatchThrottlingOnNonBacklogConsumerEnabled", "false")
+        admin.does("POST", path + "/dispatchRate", rate(5, period=3600))
+        consumer = client.subscribe(topic, "s")
+        publish(client, topic, 20)
+        assert len(drain(consumer, 20, quiet_ms=10)) == 20
 
     @pytest.mark.vela_only
-    def test_of_a_resource_group_pace_its_namespaces(self, admin, client, namespace, topic):
-        group = uuid.uuid4().hex
-        admin.does("PUT", f"/admin/v2/resourcegroups/{group}", {"dispatchRateInMsgs": 20})
-        admin.does("POST", f"{namespace}/resourcegroup/{group}")
+    def test_of_a_resource_group_pace_its_namespaces(self, join_group, client, topic):
+        """Pulsar stores a group's dispatch rates and does not enforce them."""
+        join_group(dispatchRateInMsgs=20)
         publish(client, topic, 42)
         began = time.monotonic()
         drain(client.subscribe(topic, "s"), 42, quiet_ms=10)
         assert time.monotonic() - began > 0.9
-        admin.does("DELETE", namespace + "/resourcegroup")
-        admin.does("DELETE", f"/admin/v2/resourcegroups/{group}")
+
+    def test_of_a_resource_group_are_shared_by_producers(self, join_group, client, topic):
+        join_group(publishRateInMsgs=10)
+        producers = [client.create_producer(topic + suffix) for suffix in "ab"]
+        began = time.monotonic()
+        for producer in producers * 10:
+            producer.send(b"m")
+        assert time.monotonic() - began > 0.5
 
     def test_name_their_subscription_encoded_once(self, admin, path):
         admin.does("POST", path + "/a+b/dispatchRate", rate(1))
@@ -284,11 +338,12 @@ class TestOfNamespaceAndTopic:
         policy("schemaCompatibilityStrategy", "ALWAYS_INCOMPATIBLE", method="PUT")
         refused(lambda: client.create_producer(topic, schema=record(f"f{uuid.uuid4().hex}")), pulsar.IncompatibleSchema)
 
-    def test_publish_rate(self, policy, client, topic):
-        policy("publishRate", {"publishThrottlingRateInMsg": 10, "publishThrottlingRateInByte": -1})
+    @pytest.mark.parametrize("messages, size", [(10, -1), (-1, 10_000)])
+    def test_publish_rate(self, policy, client, topic, messages, size):
+        policy("publishRate", {"publishThrottlingRateInMsg": messages, "publishThrottlingRateInByte": size})
         producer, began = client.create_producer(topic), time.monotonic()
         for _ in range(20):
-            producer.send(b"m")
+            producer.send(b"m" * 1000)
         assert time.monotonic() - began > 0.5
 
 
@@ -321,6 +376,33 @@ def test_a_namespace_requires_encryption(admin, make_client, namespace, topic):
     refused(lambda: client.create_producer(topic), pulsar.Timeout)
     admin.does("POST", namespace + "/encryptionRequired", False)
     make_client().create_producer(topic)
+
+
+class TestWithAuthorization:
+    @pytest.fixture
+    def key(self, tmp_path):
+        return SecretKey(tmp_path)
+
+    @pytest.fixture
+    def broker(self, broker, key, request):
+        """A broker that accepts the tokens of `key`, and takes a client without one for its super user."""
+        if not request.config.getoption("--broker"):
+            return request.getfixturevalue("make_broker")(arguments=[
+                *key.arguments, "--authorization-enabled", "true",
+                "--anonymous-user-role", "super", "--super-user-roles", "super",
+            ]).start()
+        if "PULSAR_TOKEN_KEY" not in os.environ:
+            pytest.skip("needs a broker with authorization, and PULSAR_TOKEN_KEY: see tests/README.md")
+        key.secret = Path(os.environ["PULSAR_TOKEN_KEY"]).read_bytes()
+        return broker
+
+    def test_a_subscription_must_begin_with_the_role(self, admin, key, make_client, namespace, topic):
+        admin.does("POST", namespace + "/permissions/shop", ["consume"])
+        client = make_client(authentication=pulsar.AuthenticationToken(key.token("shop")))
+        client.subscribe(topic, "s").close()
+        admin.does("POST", namespace + "/subscriptionAuthMode", "Prefix")
+        refused(lambda: client.subscribe(topic, "s"), pulsar.AuthorizationError)
+        client.subscribe(topic, "shop-s")
 
 
 @pytest.mark.restart

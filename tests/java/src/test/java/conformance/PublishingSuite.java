@@ -14,6 +14,7 @@ import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
@@ -27,6 +28,7 @@ import org.apache.pulsar.client.api.MessageIdAdv;
 import org.apache.pulsar.client.api.Producer;
 import org.apache.pulsar.client.api.ProducerAccessMode;
 import org.apache.pulsar.client.api.PulsarClientException;
+import org.apache.pulsar.client.api.SubscriptionInitialPosition;
 import org.apache.pulsar.client.api.SubscriptionType;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
@@ -136,6 +138,50 @@ class PublishingSuite extends Scenario {
             producer.send(noise(size));
             assertTrue(Arrays.equals(noise(size), receive(consumer).getData()), "a message of " + size + " bytes");
         }
+    }
+
+    @Test
+    void topicLimitsTheSize() throws Exception {
+        Producer<byte[]> producer = producer();
+        producer.send(noise(2048));
+        admin("POST", path("/maxMessageSize"), "1024");
+        untilRefused(() -> producer.send(noise(2048)));
+        Consumer<byte[]> consumer = consumerOfNewMessages();
+        assertThrows(PulsarClientException.NotAllowedException.class, () -> producer.send(noise(1025)));
+        producer.send(noise(900));
+        assertArrayEquals(noise(900), receive(consumer).getData());
+    }
+
+    @Test
+    void topicLimitsTheDelay() throws Exception {
+        Producer<byte[]> producer = producer();
+        Callable<MessageId> late =
+                () -> producer.newMessage().value(bytes("late")).deliverAfter(2, TimeUnit.HOURS).send();
+        late.call();
+        admin("POST", path("/delayedDelivery"), """
+                {"active": true, "tickTime": 1000, "maxDeliveryDelayInMillis": 3600000}""");
+        untilRefused(late);
+        // Exclusive, so it gets whatever is stored at once.
+        Consumer<byte[]> consumer = consumerOfNewMessages();
+        assertThrows(PulsarClientException.NotAllowedException.class, late::call);
+        producer.newMessage().value(bytes("soon")).deliverAfter(30, TimeUnit.MINUTES).send();
+        assertEquals("soon", text(receive(consumer)));
+    }
+
+    private Consumer<byte[]> consumerOfNewMessages() throws Exception {
+        return consumer(builder -> builder.subscriptionInitialPosition(SubscriptionInitialPosition.Latest));
+    }
+
+    /** Apache Pulsar applies a policy after it has answered. */
+    private void untilRefused(Callable<MessageId> send) throws Exception {
+        until("a send is refused", () -> {
+            try {
+                send.call();
+                return false;
+            } catch (PulsarClientException.NotAllowedException refused) {
+                return true;
+            }
+        });
     }
 
     @ParameterizedTest
