@@ -61,7 +61,7 @@ class KeyPair:
     def __init__(self, directory: Path, algorithm: str = "RS256") -> None:
         self.algorithm, self.id = algorithm, uuid.uuid4().hex
         self.path = directory / f"{self.id}.pem"
-        self.curve, self.width = CURVES.get(algorithm, (None, 0))
+        self.curve, self.width = CURVES.get(algorithm, ("", 0))
         kind = ["EC", "-pkeyopt", f"ec_paramgen_curve:{self.curve}"] if self.curve else ["RSA"]
         openssl("genpkey", "-out", self.path, "-algorithm", *kind)
         self.public = openssl("pkey", "-in", self.path, "-pubout", "-outform", "DER")
