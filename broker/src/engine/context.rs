@@ -10,7 +10,7 @@ use vela_proto::BaseCommand;
 
 use super::admin::{Answer, Asker};
 use super::authentication::AuthRequest;
-use super::keys::{Key, ShardKey};
+use super::keys::{Key, SessionKey, ShardKey};
 use super::layout::Followers;
 use super::message::{
     ClientEvent, ClientRef, CoreId, Delivery, Message, Publish, Refusal, SendId, SessionRef,
@@ -33,6 +33,23 @@ pub struct ConnId {
     pub slot: u32,
     /// Which connection of the slot.
     pub generation: u32,
+}
+
+impl ConnId {
+    /// Where the connection's session is, or was.
+    pub(super) fn key(self) -> SessionKey {
+        SessionKey::new(self.slot)
+    }
+}
+
+impl From<SessionRef> for ConnId {
+    fn from(
+        SessionRef {
+            slot, generation, ..
+        }: SessionRef,
+    ) -> Self {
+        Self { slot, generation }
+    }
 }
 
 /// A change of the metadata store that the engine asks for.

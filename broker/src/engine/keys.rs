@@ -14,7 +14,7 @@ use slab::Slab;
 pub(crate) trait Key: Copy + Eq + Ord + Debug {
     /// The key of a place.
     fn new(place: u32) -> Self;
-    /// Its place.
+    /// The key's place.
     fn place(self) -> usize;
 }
 
@@ -39,6 +39,8 @@ macro_rules! keys {
 keys! {
     /// A shard among those of a core.
     ShardKey;
+    /// A session of a core.
+    SessionKey;
     /// A topic of a core.
     TopicKey;
     /// A subscription of a topic.
@@ -89,7 +91,7 @@ impl<K: Key, T> Table<K, T> {
         self.things.get(key.place())
     }
 
-    /// The same, to be changed.
+    /// [`find`](Self::find), to change the thing.
     pub(crate) fn find_mut(&mut self, key: K) -> Option<&mut T> {
         self.things.get_mut(key.place())
     }

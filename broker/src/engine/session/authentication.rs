@@ -310,7 +310,7 @@ fn challenge(protocol_version: i32) -> BaseCommand {
 impl Sessions {
     /// Makes a session that was just accepted authenticate.
     pub(in crate::engine) fn require_authentication(&mut self, conn: ConnId, now: Now) {
-        let Some(session) = self.get(conn.slot, conn.generation) else {
+        let Some(session) = self.get(conn) else {
             return broken!("{conn:?} was just accepted and has no session");
         };
         let deadline = now.ms + HANDSHAKE_MS;
@@ -325,12 +325,12 @@ impl Sessions {
             refreshable: None,
             proxy_expires_ms: None,
         }));
-        self.timers.set(deadline, conn.slot, conn.generation);
+        self.timers.set(deadline, conn);
     }
 
     /// Keeps the peer's certificate until CONNECT. Where authentication is off nobody needs it.
     pub(in crate::engine) fn peer_certificate(&mut self, conn: ConnId, shown: PeerCertificate) {
-        if let Some(session) = self.get(conn.slot, conn.generation)
+        if let Some(session) = self.get(conn)
             && let Some(auth) = &mut session.authentication
             && let State::Accepted { certificate, .. } = &mut auth.state
         {
@@ -339,7 +339,7 @@ impl Sessions {
     }
 
     pub(in crate::engine) fn is_authenticated(&mut self, conn: ConnId) -> bool {
-        self.get(conn.slot, conn.generation).is_some_and(|session| {
+        self.get(conn).is_some_and(|session| {
             session.authentication.is_none() || session.principal().is_some()
         })
     }
@@ -373,7 +373,7 @@ impl Sessions {
             }
         }
         if let Some(due) = session.authentication.as_ref().and_then(|auth| auth.due) {
-            self.timers.set(due, target.slot, target.generation);
+            self.timers.set(due, target.into());
         }
     }
 }

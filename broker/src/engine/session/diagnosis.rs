@@ -8,6 +8,7 @@ use vela_limiter::Reason;
 use super::{Session, Sessions};
 use crate::engine::admin::diagnosis::{Cause, HeldConnection, HeldPage, Usage, Wait};
 use crate::engine::context::{ConnId, Context};
+use crate::engine::keys::{Key, SessionKey};
 use crate::engine::time::Now;
 
 /// A gap of this length ends an episode, milliseconds.
@@ -149,7 +150,7 @@ impl Session {
 impl Sessions {
     /// The runtime stops reading a connection for lack of memory, or reads it again.
     pub(in crate::engine) fn held_by_memory(&mut self, conn: ConnId, held: bool, now: Now) {
-        if let Some(session) = self.get(conn.slot, conn.generation) {
+        if let Some(session) = self.get(conn) {
             session.holds.memory = held;
             session.record_holds(now);
         }
@@ -157,10 +158,9 @@ impl Sessions {
 
     /// The held connections from slot `from` on, as many as there is time for.
     pub(in crate::engine) fn held(&mut self, cx: &Context, from: usize, now: Now) -> HeldPage {
-        let next = Some(from + LOOKS).filter(|next| *next < self.slots.len());
-        let slots = self.slots.iter_mut().skip(from).take(LOOKS);
-        let held = slots.filter_map(|slot| {
-            let session = slot.session.as_deref_mut()?;
+        let next = Some(from + LOOKS).filter(|next| *next < self.sessions.places());
+        let held = (from..from + LOOKS).filter_map(|slot| {
+            let session = self.sessions.find_mut(SessionKey::new(slot as u32))?;
             let waits = Some(session.waits(cx, now)).filter(|waits| !waits.is_empty())?;
             let connection = HeldConnection {
                 peer: session.peer,

@@ -425,7 +425,7 @@ impl Sessions {
             };
             session.untold = false;
             if let Some(due) = session.tell_watchers(cx, now) {
-                self.timers.set(due, target.slot, target.generation);
+                self.timers.set(due, target.into());
             }
         }
     }

@@ -196,7 +196,7 @@ impl Sessions {
         session.liveness.probes.push(probe);
         session.out.encode(encode::ping);
         session.touch(cx);
-        self.timers.set(deadline, target.slot, target.generation);
+        self.timers.set(deadline, target.into());
     }
 
     pub(in crate::engine) fn next_wakeup(&self) -> Option<u64> {
@@ -206,8 +206,8 @@ impl Sessions {
     /// What sessions have set times for: probes, the keep-alive, pauses, watchers, authentication.
     pub(in crate::engine) fn run_timers(&mut self, cx: &mut Context, now: Now) {
         let interval = u64::from(cx.settings.keep_alive_interval_seconds) * 1000;
-        while let Some((slot, generation)) = self.timers.pop(now.ms) {
-            let Some(session) = self.get(slot, generation) else {
+        while let Some(conn) = self.timers.pop(now.ms) {
+            let Some(session) = self.get(conn) else {
                 continue;
             };
             if session.end_pause(cx, now) {
@@ -221,7 +221,7 @@ impl Sessions {
                 interval => session.keep_alive(cx, interval, now),
             };
             for due in watchers.into_iter().chain(next).chain(credentials) {
-                self.timers.set(due, slot, generation);
+                self.timers.set(due, conn);
             }
         }
     }
@@ -229,7 +229,7 @@ impl Sessions {
     /// Silence of this peer is not its own: its socket is not read, or not so far that its PONG would be seen. While that is so, to be called
     /// every quarter of a second; for how long it counts, the module says.
     pub(in crate::engine) fn excused(&mut self, cx: &Context, conn: ConnId, now: Now) {
-        if let Some(session) = self.get(conn.slot, conn.generation) {
+        if let Some(session) = self.get(conn) {
             session.excuse(cx, now);
         }
     }

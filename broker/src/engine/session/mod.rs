@@ -41,6 +41,7 @@ use self::timers::Timers;
 use self::turns::Turns;
 use super::context::{ConnId, Context};
 use super::contract::ReadRule;
+use super::keys::{Key, SessionKey, Table};
 use super::message::{
     ClientRef, CoreId, Delivery, Question, Receipt, Refusal, SessionRef, ToTopic,
 };
@@ -98,7 +99,7 @@ impl ClientState {
 struct Client {
     incarnation: u32,
     core: CoreId,
-    /// Its topic is non-persistent.
+    /// The client's topic is non-persistent.
     volatile: bool,
     /// Bytes delivered to it and not yet written to the socket.
     unwritten: u32,
@@ -150,7 +151,7 @@ pub(super) struct Session {
     version: i32,
     /// What the client says it is, for statistics.
     client_version: String,
-    /// It gives up the whole connection over some commands that concern one topic.
+    /// The peer gives up the whole connection over some commands that concern one topic.
     brittle: bool,
     producers: BTreeMap<u64, Client>,
     consumers: BTreeMap<u64, Client>,
@@ -158,7 +159,7 @@ pub(super) struct Session {
     closed_by_broker: BTreeMap<u64, ClosedByBroker>,
     next_incarnation: u32,
     pending_publishes: u32,
-    /// Those of them that go to non-persistent topics.
+    /// Unanswered SENDs that go to non-persistent topics.
     pending_volatile: u32,
     holds: Holds,
     reading: bool,
@@ -175,7 +176,7 @@ pub(super) struct Session {
     asks_schema: bool,
     /// What it follows of topics' layouts.
     layouts: Layouts,
-    /// Its watchers of topic lists.
+    /// Watchers of topic lists.
     watchers: Watchers,
     /// Some have something to tell, and the session is among those to look at.
     untold: bool,
@@ -183,10 +184,7 @@ pub(super) struct Session {
 
 impl Session {
     fn conn(&self) -> ConnId {
-        ConnId {
-            slot: self.me.slot,
-            generation: self.me.generation,
-        }
+        self.me.into()
     }
 
     fn touch(&mut self, cx: &mut Context) {
@@ -243,51 +241,42 @@ impl Session {
     }
 }
 
-/// A slot of the session table.
-#[derive(Default)]
-struct Slot {
-    generation: u32,
-    session: Option<Box<Session>>,
-}
-
 /// The sessions of one core.
 #[derive(Default)]
 pub(super) struct Sessions {
-    slots: Vec<Slot>,
-    free: Vec<u32>,
+    sessions: Table<SessionKey, Box<Session>>,
+    /// The generation of the newest session.
+    generation: u32,
     /// Keep-alive, probes, pauses, watchers. A time that no longer fits is skipped when it comes up.
     timers: Timers,
     /// Metadata requests under way: whose they are.
     creations: BTreeMap<u64, (SessionRef, Question, String, u32)>,
     next_token: u64,
-    connected: usize,
     turns: Turns,
 }
 
 impl Sessions {
     pub(super) fn len(&self) -> usize {
-        self.connected
+        self.sessions.len()
     }
 
     /// Checks what this keeps for its sessions.
     pub(super) fn audit(&self) -> Result<(), String> {
-        self.timers.audit(|slot, generation| {
-            let slot = self.slots.get(slot as usize);
-            slot.is_some_and(|slot| slot.generation == generation && slot.session.is_some())
+        self.timers.audit(|conn| {
+            self.sessions
+                .find(conn.key())
+                .is_some_and(|session| session.conn() == conn)
         })
     }
 
-    fn get(&mut self, slot: u32, generation: u32) -> Option<&mut Session> {
-        let slot = self.slots.get_mut(slot as usize)?;
-        if slot.generation == generation {
-            slot.session.as_deref_mut()
-        } else {
-            None
-        }
+    /// `None` if the connection has ended.
+    fn get(&mut self, conn: ConnId) -> Option<&mut Session> {
+        let session = self.sessions.find_mut(conn.key())?;
+        (session.me.generation == conn.generation).then_some(session)
     }
 
     fn find(&mut self, session: SessionRef) -> Option<&mut Session> {
-        self.get(session.slot, session.generation)
+        self.get(session.into())
     }
 
     pub(super) fn accept(
@@ -297,72 +286,56 @@ impl Sessions {
         local: SocketAddr,
         now: Now,
     ) -> ConnId {
-        let index = match self.free.pop() {
-            Some(index) => index,
-            None => {
-                self.slots.push(Slot::default());
-                (self.slots.len() - 1) as u32
-            }
-        };
         let interval = u64::from(cx.settings.keep_alive_interval_seconds) * 1000;
-        let Some(slot) = self.slots.get_mut(index as usize) else {
-            return ConnId {
-                slot: index,
-                generation: 0,
-            };
-        };
-        slot.generation = slot.generation.wrapping_add(1);
-        let me = SessionRef {
-            core: cx.core,
-            slot: index,
-            generation: slot.generation,
-        };
-        slot.session = Some(Box::new(Session {
-            me,
-            peer,
-            local,
-            stage: Stage::Start,
-            authentication: None,
-            version: 0,
-            client_version: String::new(),
-            brittle: false,
-            producers: BTreeMap::new(),
-            consumers: BTreeMap::new(),
-            closed_by_broker: BTreeMap::new(),
-            next_incarnation: 0,
-            pending_publishes: 0,
-            pending_volatile: 0,
-            holds: Holds::default(),
-            reading: true,
-            out: OutBuf::default(),
-            dirty: false,
-            unwritten: Vec::new(),
-            liveness: Liveness::new(now, now.ms + interval),
-            inquiries: BTreeMap::new(),
-            listing: None,
-            asks_schema: false,
-            layouts: Layouts::default(),
-            watchers: Watchers::new(),
-            untold: false,
-        }));
+        self.generation = self.generation.wrapping_add(1);
+        let key = self.sessions.insert_with(|key| {
+            Box::new(Session {
+                me: SessionRef {
+                    core: cx.core,
+                    slot: key.place() as u32,
+                    generation: self.generation,
+                },
+                peer,
+                local,
+                stage: Stage::Start,
+                authentication: None,
+                version: 0,
+                client_version: String::new(),
+                brittle: false,
+                producers: BTreeMap::new(),
+                consumers: BTreeMap::new(),
+                closed_by_broker: BTreeMap::new(),
+                next_incarnation: 0,
+                pending_publishes: 0,
+                pending_volatile: 0,
+                holds: Holds::default(),
+                reading: true,
+                out: OutBuf::default(),
+                dirty: false,
+                unwritten: Vec::new(),
+                liveness: Liveness::new(now, now.ms + interval),
+                inquiries: BTreeMap::new(),
+                listing: None,
+                asks_schema: false,
+                layouts: Layouts::default(),
+                watchers: Watchers::new(),
+                untold: false,
+            })
+        });
+        let conn = self.sessions[key].conn();
         if interval > 0 {
-            self.timers.set(now.ms + interval, index, me.generation);
+            self.timers.set(now.ms + interval, conn);
         }
-        self.connected += 1;
-        ConnId {
-            slot: index,
-            generation: me.generation,
-        }
+        conn
     }
 
     pub(super) fn output(&mut self, conn: ConnId) -> Option<&mut OutBuf> {
-        self.get(conn.slot, conn.generation)
-            .map(|session| &mut session.out)
+        self.get(conn).map(|session| &mut session.out)
     }
 
     /// One frame of a connection.
     pub(super) fn frame(&mut self, cx: &mut Context, conn: ConnId, frame: Frame, now: Now) {
-        let Some(session) = self.get(conn.slot, conn.generation) else {
+        let Some(session) = self.get(conn) else {
             return;
         };
         session.heard(cx, now);
@@ -407,23 +380,17 @@ impl Sessions {
 
     /// The socket is gone: the session's producers and consumers leave their topics.
     pub(super) fn closed(&mut self, cx: &mut Context, conn: ConnId) {
-        let Some(slot) = self.slots.get_mut(conn.slot as usize) else {
+        let open = self.get(conn).map(|_| conn.key());
+        let Some(mut session) = open.and_then(|key| self.sessions.remove(key)) else {
+            // The connection has ended before.
             return;
         };
-        if slot.generation != conn.generation {
-            return;
-        }
-        let Some(mut session) = slot.session.take() else {
-            return;
-        };
-        self.free.push(conn.slot);
-        self.timers.end(conn.slot, conn.generation);
-        self.connected -= 1;
+        self.timers.end(conn);
         session.stage = Stage::Closing;
         session.end_holds(cx);
         session.forget_watchers(cx);
         session.forget_layouts(cx);
-        // Those whose close waits for the disk as well: nobody is left to hear of it, and their names are to be free.
+        // Producers whose close waits for the disk as well: nobody is left to hear of it, and their names are to be free.
         for (id, client) in std::mem::take(&mut session.producers) {
             let client_ref = session.client_ref(&client, id);
             cx.post(
@@ -451,7 +418,7 @@ impl Sessions {
 
     /// Output was written: deliveries count as written, and a peer that reads again is served again.
     pub(super) fn sent(&mut self, cx: &mut Context, conn: ConnId, now: Now) {
-        let Some(session) = self.get(conn.slot, conn.generation) else {
+        let Some(session) = self.get(conn) else {
             return;
         };
         session.dirty = false;
@@ -481,17 +448,13 @@ impl Sessions {
         session.watch_output(cx, now);
         Self::settle(session, cx, now);
         if let Some(due) = due {
-            self.timers.set(due, conn.slot, conn.generation);
+            self.timers.set(due, conn);
         }
     }
 
     /// Asks every session to end.
     pub(super) fn close_all(&mut self, cx: &mut Context) {
-        for session in self
-            .slots
-            .iter_mut()
-            .filter_map(|slot| slot.session.as_deref_mut())
-        {
+        for session in self.sessions.values_mut() {
             session.close(cx);
         }
     }

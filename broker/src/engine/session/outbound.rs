@@ -160,7 +160,7 @@ impl Session {
 impl Sessions {
     /// The socket takes no more for now.
     pub(in crate::engine) fn blocked(&mut self, cx: &mut Context, conn: ConnId, now: Now) {
-        if let Some(session) = self.get(conn.slot, conn.generation) {
+        if let Some(session) = self.get(conn) {
             session.holds.outbound.blocked = true;
             session.out.own();
             session.watch_output(cx, now);
@@ -175,12 +175,12 @@ impl Sessions {
         kind: Option<Type>,
         now: Now,
     ) {
-        if let Some(session) = self.get(conn.slot, conn.generation)
+        if let Some(session) = self.get(conn)
             && session.holds.outbound.cooldown.is_some()
             && let Some(at) = session.count_request(cx, kind, now)
         {
             session.record_holds(now);
-            self.timers.set(at, conn.slot, conn.generation);
+            self.timers.set(at, conn);
         }
     }
 }

@@ -8,6 +8,7 @@ use vela_proto::ServerError;
 use super::{Client, ClientState, Session, Sessions};
 use crate::engine::authorization::{Operation, Resource};
 use crate::engine::context::Context;
+use crate::engine::keys::{Key, SessionKey};
 use crate::engine::message::{ClientRef, CoreId, ToTopic};
 use crate::engine::name::TopicName;
 use crate::engine::time::Now;
@@ -64,8 +65,8 @@ impl Sessions {
     /// Permissions or super users have changed.
     pub(in crate::engine) fn permissions_changed(&mut self, cx: &Context) {
         if cx.settings.authorizer.is_some() {
-            self.turns.recheck.span = self.slots.len();
-            self.turns.recheck.left = self.slots.len();
+            self.turns.recheck.span = self.sessions.places();
+            self.turns.recheck.left = self.sessions.places();
         }
     }
 
@@ -76,8 +77,7 @@ impl Sessions {
         while pass.left > 0 && checks < CHECKS_PER_TURN {
             pass.left -= 1;
             pass.slot = (pass.slot + 1) % pass.span;
-            let slot = self.slots.get_mut(pass.slot);
-            let session = slot.and_then(|slot| slot.session.as_deref_mut());
+            let session = self.sessions.find_mut(SessionKey::new(pass.slot as u32));
             checks += 1 + session.map_or(0, |session| session.recheck(cx, now));
         }
     }

@@ -235,7 +235,7 @@ impl Session {
 
 impl Sessions {
     pub(in crate::engine) fn wants_frames(&mut self, cx: &Context, conn: ConnId) -> bool {
-        self.get(conn.slot, conn.generation)
+        self.get(conn)
             .is_some_and(|session| session.wants_frames(cx.settings.publish_pacing))
     }
 
@@ -244,11 +244,11 @@ impl Sessions {
         conn: ConnId,
         frames: &VecDeque<Frame>,
     ) -> Option<usize> {
-        self.get(conn.slot, conn.generation)?.passing(frames)
+        self.get(conn)?.passing(frames)
     }
 
     pub(in crate::engine) fn read_rule(&mut self, conn: ConnId) -> ReadRule {
-        self.get(conn.slot, conn.generation)
+        self.get(conn)
             .map_or(ReadRule::Stop, |session| session.read_rule())
     }
 
@@ -283,10 +283,8 @@ impl Sessions {
         let limit = cx.pending_bytes_limit;
         if cx.bytes_held && (limit == 0 || cx.pending_bytes <= limit / 2) {
             self.hold_bytes(cx, false, now);
-            for slot in &mut self.slots {
-                if let Some(session) = slot.session.as_deref_mut() {
-                    Self::settle(session, cx, now);
-                }
+            for session in self.sessions.values_mut() {
+                Self::settle(session, cx, now);
             }
         } else if !cx.bytes_held && limit > 0 && cx.pending_bytes > limit {
             self.hold_bytes(cx, true, now);
@@ -295,10 +293,8 @@ impl Sessions {
 
     /// Looks at the number of each connection's unanswered SENDs, when its limit has changed.
     pub(in crate::engine) fn reconsider_requests(&mut self, cx: &mut Context, now: Now) {
-        for slot in &mut self.slots {
-            if let Some(session) = slot.session.as_deref_mut()
-                && session.release_requests(cx)
-            {
+        for session in self.sessions.values_mut() {
+            if session.release_requests(cx) {
                 Self::settle(session, cx, now);
             }
         }
@@ -306,11 +302,9 @@ impl Sessions {
 
     fn hold_bytes(&mut self, cx: &mut Context, held: bool, now: Now) {
         cx.bytes_held = held;
-        for slot in &mut self.slots {
+        for session in self.sessions.values_mut() {
             // The handshake is done in any case; CONNECT takes the hold over.
-            if let Some(session) = slot.session.as_deref_mut()
-                && !matches!(session.stage, Stage::Start | Stage::Authenticating)
-            {
+            if !matches!(session.stage, Stage::Start | Stage::Authenticating) {
                 session.follow_pending_bytes(cx, held);
                 session.record_holds(now);
             }

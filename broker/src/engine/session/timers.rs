@@ -3,62 +3,50 @@
 
 use std::collections::BTreeSet;
 
+use crate::engine::context::ConnId;
+
 /// Times of one core's sessions, in milliseconds of the monotonic clock.
 #[derive(Default)]
 pub(super) struct Timers {
-    /// (time, slot, generation).
-    due: BTreeSet<(u64, u32, u32)>,
-    /// The times of the session in each slot: a few.
-    of: Vec<Vec<u64>>,
+    by_time: BTreeSet<(u64, ConnId)>,
+    by_session: BTreeSet<(ConnId, u64)>,
 }
 
 impl Timers {
     /// Sets a time for a session that is there.
-    pub(super) fn set(&mut self, at: u64, slot: u32, generation: u32) {
-        let index = slot as usize;
-        if self.of.len() <= index {
-            self.of.resize_with(index + 1, Vec::new);
-        }
-        if let Some(times) = self.of.get_mut(index)
-            && self.due.insert((at, slot, generation))
-        {
-            times.push(at);
-        }
+    pub(super) fn set(&mut self, at: u64, conn: ConnId) {
+        self.by_time.insert((at, conn));
+        self.by_session.insert((conn, at));
     }
 
     /// The next time.
     pub(super) fn first(&self) -> Option<u64> {
-        self.due.first().map(|(at, _, _)| *at)
+        self.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Takes out one that has come: the session's slot and generation.
-    pub(super) fn pop(&mut self, now_ms: u64) -> Option<(u32, u32)> {
-        let &(at, slot, generation) = self.due.first().filter(|(at, _, _)| *at <= now_ms)?;
-        self.due.pop_first();
-        if let Some(times) = self.of.get_mut(slot as usize) {
-            times.retain(|time| *time != at);
-        }
-        Some((slot, generation))
+    /// Takes out a time that has come, and says whose it is.
+    pub(super) fn pop(&mut self, now_ms: u64) -> Option<ConnId> {
+        let &(at, conn) = self.by_time.first().filter(|(at, _)| *at <= now_ms)?;
+        self.by_time.pop_first();
+        self.by_session.remove(&(conn, at));
+        Some(conn)
     }
 
     /// The session has ended.
-    pub(super) fn end(&mut self, slot: u32, generation: u32) {
-        let times = self.of.get_mut(slot as usize).map(std::mem::take);
-        for at in times.unwrap_or_default() {
-            self.due.remove(&(at, slot, generation));
+    pub(super) fn end(&mut self, conn: ConnId) {
+        while let Some(&(_, at)) = self.by_session.range((conn, 0)..=(conn, u64::MAX)).next() {
+            self.by_session.remove(&(conn, at));
+            self.by_time.remove(&(at, conn));
         }
     }
 
     /// Whether the books agree, and every time belongs to a session.
-    pub(super) fn audit(&self, lives: impl Fn(u32, u32) -> bool) -> Result<(), String> {
-        let listed: usize = self.of.iter().map(Vec::len).sum();
-        if listed != self.due.len() {
-            return Err(format!(
-                "{} times are set, {listed} are listed",
-                self.due.len()
-            ));
+    pub(super) fn audit(&self, lives: impl Fn(ConnId) -> bool) -> Result<(), String> {
+        let (set, listed) = (self.by_time.len(), self.by_session.len());
+        if set != listed {
+            return Err(format!("{set} times are set, {listed} are listed"));
         }
-        match self.due.iter().find(|(_, slot, at)| !lives(*slot, *at)) {
+        match self.by_time.iter().find(|(_, conn)| !lives(*conn)) {
             Some(of) => Err(format!("a time is set for a session that is gone: {of:?}")),
             None => Ok(()),
         }
@@ -71,32 +59,29 @@ mod tests {
 
     #[test]
     fn times_come_in_order_and_go_with_their_session() {
+        let [first, other, next] =
+            [(0, 7), (1, 7), (0, 8)].map(|(slot, generation)| ConnId { slot, generation });
         let mut timers = Timers::default();
-        for (at, slot) in [(30, 0), (10, 1), (20, 0), (20, 0), (20, 1)] {
-            timers.set(at, slot, 7);
+        for (at, conn) in [
+            (30, first),
+            (10, other),
+            (20, first),
+            (20, first),
+            (20, other),
+        ] {
+            timers.set(at, conn);
         }
         assert_eq!((timers.first(), timers.pop(9)), (Some(10), None));
-        assert_eq!(timers.pop(10), Some((1, 7)));
-        assert_eq!(timers.audit(|_, generation| generation == 7), Ok(()));
-        assert!(timers.audit(|slot, _| slot == 0).is_err());
-        timers.end(0, 7);
-        assert_eq!(timers.audit(|slot, _| slot == 1), Ok(()));
+        assert_eq!(timers.pop(10), Some(other));
+        assert!(timers.audit(|conn| conn == other).is_err());
+        timers.end(first);
+        assert_eq!(timers.audit(|conn| conn == other), Ok(()));
         // The next session in the slot has times of its own.
-        timers.set(15, 0, 8);
+        timers.set(15, next);
         assert_eq!(
             [timers.pop(99), timers.pop(99), timers.pop(99)],
-            [Some((0, 8)), Some((1, 7)), None]
+            [Some(next), Some(other), None]
         );
-        assert!(timers.of.iter().all(Vec::is_empty));
-    }
-
-    #[test]
-    fn sessions_that_come_and_go_leave_nothing() {
-        let mut timers = Timers::default();
-        for generation in 0..10_000 {
-            timers.set(30_000 + u64::from(generation), 0, generation);
-            timers.end(0, generation);
-        }
-        assert_eq!((timers.due.len(), timers.of.len()), (0, 1));
+        assert!(timers.by_session.is_empty());
     }
 }
