@@ -32,14 +32,15 @@ pub(super) struct Accepted {
     pub(super) peer: SocketAddr,
     pub(super) local: SocketAddr,
     pub(super) ticket: Ticket,
-    /// Its place among the unauthenticated, where there is TLS or authentication.
+    /// The socket's place among the unauthenticated, where there is TLS or authentication.
     pub(super) pending: Option<unauthenticated::Pending>,
     /// Set by a completed handshake.
     pub(super) tls: Option<Box<TlsSession>>,
 }
 
-/// One core as the others see it.
+/// One core as the others see it. Each turn writes here, so no two of these share a cache line.
 #[derive(Debug)]
+#[repr(align(128))]
 struct Place<M> {
     mail: Sender<(CoreId, Vec<M>)>,
     sockets: Sender<Accepted>,
@@ -53,13 +54,13 @@ struct Place<M> {
     connections: AtomicU64,
     /// Turns of the core's loop.
     turns: AtomicU64,
-    /// It sleeps until something happens or is due.
+    /// The core sleeps until something happens or is due.
     asleep: AtomicBool,
-    /// Its thread, as the kernel numbers it; 0 before it runs.
+    /// The core's thread, as the kernel numbers it; 0 before it runs.
     thread: AtomicI32,
     /// Times the watchdog saw it stand still.
     stalls: AtomicU64,
-    /// It stands still now.
+    /// The core stands still now.
     stalled: AtomicBool,
     /// The core has nothing left to do (at shutdown).
     quiet: AtomicBool,
