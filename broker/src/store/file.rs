@@ -126,6 +126,7 @@ pub struct FileWal {
     next_id: u64,
     opening: bool,
     reads: usize,
+    /// The log's own bound on the housekeeper's queue: a second checkpoint is refused while one is written.
     checkpointing: bool,
     space: Space,
     /// What the housekeeper said last. It counts whenever no block waits for room.

@@ -197,7 +197,7 @@ impl Checkpoint {
         self.requested = false;
     }
 
-    /// It was written, or could not be: then the next is tried when so many bytes more were logged.
+    /// The checkpoint was written, or could not be: then the next is tried when so many bytes more were logged.
     pub(crate) fn end(&mut self, penalty: Option<u64>) {
         self.writing = false;
         self.penalty = penalty.map_or(0, |more| self.penalty + more.max(1));
@@ -234,7 +234,7 @@ impl Shard {
     /// that it is there.
     pub(crate) fn append(&mut self, record: &Record<'_>) {
         if self.is_broken() {
-            // It would only take memory, and at its bound hold whoever acknowledges, for good.
+            // The record would only take memory, and at its bound hold whoever acknowledges, for good.
             return;
         }
         match self.log.append(record) {

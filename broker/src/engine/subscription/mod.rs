@@ -16,6 +16,7 @@ pub(crate) mod key_shared;
 pub(crate) mod pending_acks;
 pub(crate) mod permits;
 pub(crate) mod properties;
+mod seek;
 pub(crate) mod single;
 pub(crate) mod sticky;
 pub(crate) mod throttle;

@@ -21,6 +21,7 @@ use crate::engine::context::Context;
 use crate::engine::keys::{ProducerKey, TopicKey};
 use crate::engine::message::{SendId, SendKind};
 use crate::engine::time::Now;
+use crate::invariant::broken;
 use crate::store::log::{Position, Record, SequenceId};
 
 /// The position in the receipt of a duplicate.
@@ -177,7 +178,7 @@ impl Topic {
             name,
         });
         if let Err(damage) = self.state.sequences.open(topic, producer, name, -1) {
-            tracing::error!(topic = %self.name, %damage, "a producer cannot be remembered");
+            broken!("a producer of {} cannot be remembered: {damage}", self.name);
             return None;
         }
         Some(producer)

@@ -65,7 +65,7 @@ impl Topics {
             let Some(sub) = topic.subs.find_mut(sub_key) else {
                 continue;
             };
-            // The subscription may be another one in the topic_key, or may have been left by everybody meanwhile.
+            // The subscription may be another one in the key, or may have been left by everybody meanwhile.
             let Some(single) = sub
                 .dispatcher
                 .failover()

@@ -10,7 +10,7 @@ use crate::engine::subscription::dispatcher::Dispatcher;
 use crate::engine::subscription::joining::Admission;
 use crate::engine::subscription::{ORPHAN_MS, Subscription, properties};
 use crate::engine::time::Now;
-use crate::invariant::take_off;
+use crate::invariant::{broken, take_off};
 use crate::store::log::{Position, Record};
 use vela_proto::ServerError;
 
@@ -54,10 +54,12 @@ impl Topics {
         };
         let topic = &mut self.topics[key];
         let shard = &mut self.shards[topic.shard];
-        let sub_key = topic.subscription_for(shard, &open).map_err(refuse)?;
+        let (sub_key, admission) = topic
+            .subscribe(shard, client, &open, &dispatcher)
+            .map_err(refuse)?;
         let volatile = topic.is_volatile();
         let sub = &mut topic.subs[sub_key];
-        match sub.admission(client, &open, &dispatcher, volatile) {
+        match admission {
             Admission::Granted => {}
             Admission::Refused(error, text) => return Err(refuse((error, text))),
             Admission::Later => {
@@ -362,23 +364,30 @@ fn new_dispatcher(cx: &Context, open: &OpenConsumer) -> Result<Dispatcher, (Serv
 }
 
 impl Topic {
-    /// The subscription that a consumer names, made if it may be.
-    fn subscription_for(
+    /// Finds the subscription that a consumer names, or makes it, and asks it whether the consumer may join.
+    fn subscribe(
         &mut self,
         shard: &mut Shard,
+        client: ClientRef,
         open: &OpenConsumer,
-    ) -> Result<SubscriptionKey, (ServerError, String)> {
-        if let Some(sub) = self.sub_names.get(&open.subscription) {
-            return Ok(*sub);
-        }
-        if open.durable && !open.create_subscription && !self.is_volatile() {
-            let text = format!(
-                "Subscription '{}' of {} does not exist and allowAutoSubscriptionCreation is false",
-                open.subscription, self.name
-            );
-            return Err((ServerError::SubscriptionNotFound, text));
-        }
-        Ok(self.create_subscription(shard, open))
+        dispatcher: &Dispatcher,
+    ) -> Result<(SubscriptionKey, Admission), (ServerError, String)> {
+        let volatile = self.is_volatile();
+        let key = match self.sub_names.get(&open.subscription) {
+            Some(key) => *key,
+            None if open.durable && !open.create_subscription && !volatile => {
+                let text = format!(
+                    "Subscription '{}' of {} does not exist and allowAutoSubscriptionCreation is false",
+                    open.subscription, self.name
+                );
+                return Err((ServerError::SubscriptionNotFound, text));
+            }
+            None => self.create_subscription(shard, open),
+        };
+        Ok((
+            key,
+            self.subs[key].admission(client, open, dispatcher, volatile),
+        ))
     }
 
     fn create_subscription(&mut self, shard: &mut Shard, open: &OpenConsumer) -> SubscriptionKey {
@@ -403,12 +412,12 @@ impl Topic {
                 .collect();
             create_durable(self, shard, &open.subscription, mark_delete, &properties)
         } else {
-            let topic_key =
-                self.subs
-                    .insert(Subscription::new(&open.subscription, None, mark_delete));
-            self.sub_names.insert(open.subscription.clone(), topic_key);
+            let key = self
+                .subs
+                .insert(Subscription::new(&open.subscription, None, mark_delete));
+            self.sub_names.insert(open.subscription.clone(), key);
             shard.subscriptions += 1;
-            topic_key
+            key
         }
     }
 }
@@ -436,12 +445,12 @@ pub(crate) fn create_durable(
         .create_cursor(cursor, name, mark_delete, properties)
         .is_err()
     {
-        tracing::error!(topic = %topic.name, subscription = name, "the cursor number was used before");
+        broken!("cursor {cursor} of {} was given before", topic.name);
     }
-    let topic_key = topic
+    let key = topic
         .subs
         .insert(Subscription::new(name, Some(cursor), mark_delete));
-    topic.sub_names.insert(name.to_owned(), topic_key);
+    topic.sub_names.insert(name.to_owned(), key);
     shard.subscriptions += 1;
-    topic_key
+    key
 }

@@ -14,6 +14,8 @@ mod deletion;
 mod dispatch;
 mod expiry;
 mod failover;
+#[cfg(test)]
+mod faults;
 mod grace;
 mod idle;
 mod inactive;
@@ -121,11 +123,11 @@ pub(super) struct Topic {
     /// Questions of administration that need entries which are not in memory.
     inquiries: Vec<Inquiry>,
     compaction: Option<Box<Compaction>>,
-    /// It was deleted; its topic_key stays taken until nothing in the log's queue names it.
+    /// The topic was deleted; its key stays taken until nothing in the log's queue names it.
     deleted: bool,
-    /// It is on its way out: nobody joins it.
+    /// The topic is on its way out: nobody joins it.
     deletion: Option<Box<Deletion>>,
-    /// It was terminated, and the log has that.
+    /// The topic was terminated, and the log has that.
     ended: bool,
     /// Subscriptions whose consumers know that nothing more comes.
     end_told: BTreeSet<SubscriptionKey>,
@@ -133,9 +135,9 @@ pub(super) struct Topic {
     unused_since: Option<u64>,
     /// Looks for the first message that has not expired.
     expiring: Option<Box<TimeSearch>>,
-    /// Its publish rate, if it has one or had one.
+    /// The topic's publish rate, if it has one or had one.
     rate: Option<Box<TopicRate>>,
-    /// Its resource group among the core's.
+    /// The topic's resource group among the core's.
     group: Option<GroupKey>,
     /// Times its rate held a connection.
     rate_limited: u64,
@@ -183,17 +185,17 @@ impl Topic {
             state,
         };
         for (id, cursor) in &topic.state.cursors {
-            let topic_key = topic.subs.insert(Subscription::new(
+            let key = topic.subs.insert(Subscription::new(
                 &cursor.name,
                 Some(*id),
                 cursor.acks.mark_delete(),
             ));
-            topic.sub_names.insert(cursor.name.clone(), topic_key);
+            topic.sub_names.insert(cursor.name.clone(), key);
         }
         topic
     }
 
-    /// Its subscriptions, and its log as they see it.
+    /// The topic's subscriptions, and its log as they see it.
     fn subscriptions<'a>(
         &'a mut self,
         shards: &'a mut Table<ShardKey, Shard>,

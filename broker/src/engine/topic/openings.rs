@@ -91,7 +91,7 @@ impl Topics {
         }
     }
 
-    /// The subscription of a consumer: the topic_key of its topic, the consumer's index, and the subscription.
+    /// The subscription of a consumer: the key of its topic, the consumer's index, and the subscription.
     pub(super) fn subscription_of(
         &mut self,
         client: ClientRef,

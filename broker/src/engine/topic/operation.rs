@@ -10,12 +10,12 @@ use super::openings::tell_refused;
 use super::{Topic, Topics};
 use crate::engine::commit::{Answer, Shard};
 use crate::engine::context::Context;
-use crate::engine::keys::{SubscriptionKey, TopicKey};
+use crate::engine::keys::{ShardKey, SubscriptionKey, Table, TopicKey};
 use crate::engine::message::{ClientEvent, ClientRef, SeekTarget};
 use crate::engine::reply;
 use crate::engine::subscription::ack::MAX_WORDS;
 use crate::engine::time::Now;
-use crate::store::log::{Position, Read, ReadHint, Record};
+use crate::store::log::{Position, Read, ReadHint};
 
 /// Operations of one topic that wait for reads; more are refused.
 const MAX_OPERATIONS: usize = 1000;
@@ -96,17 +96,11 @@ impl Topics {
                 "The subscription is being reset already",
             );
         }
-        sub.resetting = true;
-        sub.reset_for = Some(client.key());
+        sub.begin_seek(client);
         self.expel(cx, topic_key, sub_key, None, Expel::Seek, now);
         match target {
             SeekTarget::Position(position, ack_set) => {
-                let topic = &mut self.topics[topic_key];
-                let to = topic.seek_position(position);
-                // Where another entry comes next, because the one that was meant is gone or not there, all of that one comes.
-                let meant = topic.state.ledgers.next(to) == Some(position);
-                let ack_set = if meant { ack_set } else { Vec::new() };
-                self.reset(topic_key, sub_key, to, &ack_set);
+                self.topics[topic_key].seek(&mut self.shards, sub_key, position, &ack_set);
                 self.finish_reset(cx, topic_key, sub_key, now);
                 self.seek_answer(cx, topic_key, client, request_id);
             }
@@ -124,14 +118,7 @@ impl Topics {
         request_id: u64,
         time: u64,
     ) {
-        if let Some(sub) = self
-            .topics
-            .find_mut(topic_key)
-            .and_then(|topic| topic.subs.find_mut(sub_key))
-        {
-            sub.resetting = true;
-            sub.reset_for = Some(client.key());
-        }
+        self.topics[topic_key].subs[sub_key].begin_seek(client);
         self.find(topic_key, sub_key, client, request_id, time, Then::Rollback);
     }
 
@@ -175,26 +162,8 @@ impl Topics {
         to: Position,
         ack_set: &[i64],
     ) {
-        let topic = &mut self.topics[topic_key];
-        let shard = &mut self.shards[topic.shard];
-        let sub = &mut topic.subs[sub_key];
-        sub.leave_view(shard, &mut topic.state);
-        match sub.cursor {
-            Some(cursor) => {
-                shard.append(&Record::CursorReset {
-                    topic: topic.state.id,
-                    cursor,
-                    to,
-                    ack_set_of_next: ack_set.into(),
-                });
-                topic.state.reset_cursor(cursor, to, ack_set);
-            }
-            None => {
-                let next = topic.state.ledgers.next(to).map(|next| (next, ack_set));
-                sub.own.reset(to, next);
-            }
-        }
-        sub.rewind(to);
+        let (subs, mut log) = self.topics[topic_key].subscriptions(&mut self.shards);
+        subs[sub_key].seek(&mut log, to, ack_set);
     }
 
     /// Lets consumers in again that waited for a reset.
@@ -206,10 +175,7 @@ impl Topics {
         now: Now,
     ) {
         let topic = &mut self.topics[topic_key];
-        let sub = &mut topic.subs[sub_key];
-        sub.resetting = false;
-        sub.reset_for = None;
-        let waiting = std::mem::take(&mut sub.waiting);
+        let waiting = topic.subs[sub_key].end_seek();
         topic.mark_dirty(&mut self.dirty);
         self.reopen_waiting(cx, waiting, now);
     }
@@ -364,7 +330,7 @@ impl Topics {
             .find(*sub)
             .is_some_and(|sub| sub.reset_for == Some(client.key()));
         if !same {
-            // The subscription went meanwhile; its topic_key may be somebody else's.
+            // The subscription went meanwhile; its key may be somebody else's.
             let (client, request_id, then) = (*client, *request_id, *then);
             self.refuse_find(cx, client, request_id, then);
             return Step::Done;
@@ -392,6 +358,21 @@ impl Topics {
 }
 
 impl Topic {
+    /// Makes `target` the next entry of a subscription; of a batch, the messages in `ack_set`.
+    fn seek(
+        &mut self,
+        shards: &mut Table<ShardKey, Shard>,
+        sub: SubscriptionKey,
+        target: Position,
+        ack_set: &[i64],
+    ) {
+        let to = self.seek_position(target);
+        // Where another entry comes next, because the one that was meant is gone or not there, all of that one comes.
+        let meant = self.state.ledgers.next(to) == Some(target);
+        let (subs, mut log) = self.subscriptions(shards);
+        subs[sub].seek(&mut log, to, if meant { ack_set } else { &[] });
+    }
+
     /// The mark-delete position that makes `target` the next entry: the next existing one if it is gone, behind everything if it is beyond.
     pub(super) fn seek_position(&self, target: Position) -> Position {
         if target < Position::new(0, 0) {

@@ -17,7 +17,7 @@ use crate::engine::message::{ClientRef, Publish, Receipt, Refusal, SendId, SendK
 use crate::engine::meter::Sizes;
 use crate::engine::time::Now;
 use crate::invariant::{broken, invariant};
-use crate::store::log::{Position, Record};
+use crate::store::log::{Position, Record, SequenceId};
 
 /// What a producer is told behind a message of it that could not be stored. Clients come back on this error, and send again in order.
 const BEHIND_LOST: Refusal = (
@@ -66,7 +66,7 @@ impl Limits {
 }
 
 impl Topics {
-    /// Stores SENDs of one producer, and remembers whom to tell when the log has them.
+    /// Takes SENDs of one producer to their topic, and charges the rates for them.
     pub(super) fn publish(
         &mut self,
         cx: &mut Context,
@@ -84,30 +84,8 @@ impl Topics {
             }
             return;
         }
-        let mut taken = Taken::default();
-        for publish in run {
-            let topic = &mut self.topics[key];
-            let shard = &mut self.shards[topic.shard];
-            let send = publish.send;
-            let stored = match topic.refusal(shard, producer, publish) {
-                Some(refusal) => Err(refusal),
-                None => topic.store(shard, cx, producer, publish, now),
-            };
-            match stored {
-                Ok(Stored::New { seq, position }) => {
-                    let receipt = Receipt { send, position };
-                    shard.push_receipt(seq, key, producer, receipt, &mut cx.runs.receipts, now.ms);
-                    taken.add(publish);
-                }
-                Ok(Stored::Before) => {
-                    self.answer_duplicate(cx, key, producer, send, now);
-                    taken.again(publish);
-                }
-                Err(refusal) => self.refuse_publish(cx, key, producer, send, refusal),
-            }
-        }
         let topic = &mut self.topics[key];
-        topic.count(cx, producer, &taken, now);
+        let taken = topic.publish(&mut self.shards[topic.shard], cx, producer, run, now);
         if self.shards[topic.shard].holds(client.session) {
             cx.hold(client.session, Reason::PendingBytes);
         }
@@ -115,59 +93,6 @@ impl Topics {
         if messages > 0 {
             self.charge(cx, key, client.session, messages, bytes, now);
         }
-    }
-
-    /// A SEND that was stored before gets its receipt behind that of the original.
-    fn answer_duplicate(
-        &mut self,
-        cx: &mut Context,
-        key: TopicKey,
-        producer: ProducerKey,
-        send: SendId,
-        now: Now,
-    ) {
-        let topic = &mut self.topics[key];
-        let shard = &mut self.shards[topic.shard];
-        let client = send.client;
-        let position = DUPLICATE;
-        let run = vec![Receipt { send, position }];
-        if shard.everything_acknowledged() {
-            return cx.tell(client.session, ToSession::Receipts { client, run });
-        }
-        topic.producers[producer].pending += 1;
-        shard.push_behind(Pending::Receipts {
-            topic: key,
-            producer,
-            client,
-            run,
-            came_ms: now.ms,
-        });
-    }
-
-    /// The error takes its turn among the receipts, unless nothing is acknowledged for now.
-    fn refuse_publish(
-        &mut self,
-        cx: &mut Context,
-        key: TopicKey,
-        producer: ProducerKey,
-        send: SendId,
-        refusal: Refusal,
-    ) {
-        cx.counters.publish_errors += 1;
-        let topic = &mut self.topics[key];
-        let shard = &mut self.shards[topic.shard];
-        let entry = &mut topic.producers[producer];
-        entry.failed |= refusal.0 == ServerError::PersistenceError;
-        if shard.everything_acknowledged() || shard.is_stuck() {
-            return cx.refuse_send(send, refusal);
-        }
-        entry.pending += 1;
-        shard.push_behind(Pending::Refused {
-            send,
-            topic: key,
-            producer,
-            refusal,
-        });
     }
 
     /// The log has SENDs of a producer: the topic's confirmed position moves, the session gets their receipts.
@@ -224,7 +149,7 @@ impl Taken {
         self.again(publish);
     }
 
-    /// It was stored before.
+    /// Counts an entry that was stored before.
     fn again(&mut self, publish: &Publish) {
         self.charged.0 += u64::from(publish.num_messages);
         self.charged.1 += u64::from(publish.send.bytes);
@@ -232,14 +157,96 @@ impl Taken {
 }
 
 /// What became of an entry that nothing speaks against.
-enum Stored {
-    /// It is in block `seq` of the log.
+pub(super) enum Stored {
+    /// The entry is in block `seq` of the log.
     New { seq: u64, position: Position },
     /// The log has had it already.
     Before,
 }
 
 impl Topic {
+    /// Stores SENDs of one producer, and remembers whom to tell when the log has them.
+    fn publish(
+        &mut self,
+        shard: &mut Shard,
+        cx: &mut Context,
+        producer: ProducerKey,
+        run: &[Publish],
+        now: Now,
+    ) -> Taken {
+        let (key, mut taken) = (self.topic_key, Taken::default());
+        for publish in run {
+            let send = publish.send;
+            let stored = match self.refusal(shard, producer, publish) {
+                Some(refusal) => Err(refusal),
+                None => self.store(shard, cx, producer, publish, now),
+            };
+            match stored {
+                Ok(Stored::New { seq, position }) => {
+                    let receipt = Receipt { send, position };
+                    shard.push_receipt(seq, key, producer, receipt, &mut cx.runs.receipts, now.ms);
+                    taken.add(publish);
+                }
+                Ok(Stored::Before) => {
+                    self.answer_duplicate(shard, cx, producer, send, now);
+                    taken.again(publish);
+                }
+                Err(refusal) => self.refuse_publish(shard, cx, producer, send, refusal),
+            }
+        }
+        self.count(cx, producer, &taken, now);
+        taken
+    }
+
+    /// A SEND that was stored before gets its receipt behind that of the original.
+    fn answer_duplicate(
+        &mut self,
+        shard: &mut Shard,
+        cx: &mut Context,
+        producer: ProducerKey,
+        send: SendId,
+        now: Now,
+    ) {
+        let client = send.client;
+        let position = DUPLICATE;
+        let run = vec![Receipt { send, position }];
+        if shard.everything_acknowledged() {
+            return cx.tell(client.session, ToSession::Receipts { client, run });
+        }
+        self.producers[producer].pending += 1;
+        shard.push_behind(Pending::Receipts {
+            topic: self.topic_key,
+            producer,
+            client,
+            run,
+            came_ms: now.ms,
+        });
+    }
+
+    /// The error takes its turn among the receipts, unless nothing is acknowledged for now.
+    fn refuse_publish(
+        &mut self,
+        shard: &mut Shard,
+        cx: &mut Context,
+        producer: ProducerKey,
+        send: SendId,
+        refusal: Refusal,
+    ) {
+        cx.counters.publish_errors += 1;
+        let entry = &mut self.producers[producer];
+        entry.failed |= refusal.0 == ServerError::PersistenceError;
+        if shard.everything_acknowledged() || shard.is_stuck() {
+            return cx.refuse_send(send, refusal);
+        }
+        entry.pending += 1;
+        shard.push_behind(Pending::Refused {
+            send,
+            topic: self.topic_key,
+            producer,
+            refusal,
+        });
+    }
+
     /// What speaks against storing an entry, if anything.
     fn refusal(&self, shard: &Shard, producer: ProducerKey, publish: &Publish) -> Option<Refusal> {
         let data = publish.frame.rest();
@@ -255,7 +262,7 @@ impl Topic {
             .or_else(|| shard.refusal())
     }
 
-    /// Appends an entry to the log and to the topic's index, unless deduplication knows it.
+    /// Stores an entry, unless deduplication knows it.
     fn store(
         &mut self,
         shard: &mut Shard,
@@ -279,6 +286,17 @@ impl Topic {
                 Some((id, highest))
             }
         };
+        self.append(shard, data, sequence)
+    }
+
+    /// Appends an entry to the log and to the topic's index. `sequence` is what deduplication is to remember of it.
+    #[inline]
+    pub(super) fn append(
+        &mut self,
+        shard: &mut Shard,
+        data: &[u8],
+        sequence: Option<(SequenceId, i64)>,
+    ) -> Result<Stored, Refusal> {
         let id = self.state.id;
         let ledgers = &mut self.state.ledgers;
         let Some(ledger) = ledgers.current() else {
@@ -334,9 +352,7 @@ impl Topic {
         producer.inbound.add(taken.messages, taken.bytes, now);
         producer.inbound.chunks.add(taken.chunks, now.ms);
     }
-}
 
-impl Topic {
     /// Opens a ledger where there is none, or a new one where the current one is full, large or old.
     pub(super) fn roll_if_due(
         &mut self,

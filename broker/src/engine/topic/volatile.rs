@@ -148,7 +148,7 @@ impl Topics {
         self.reply_error(cx, client, request_id, error, NO_LAST_ID);
     }
 
-    /// A topic was retired. If it is non-persistent, nothing in the log names its topic_key: that is free.
+    /// A topic was retired. If it is non-persistent, nothing in the log names its key: that is free.
     pub(super) fn volatile_gone(&mut self, topic_key: TopicKey) {
         if self.volatile.topics.remove(&topic_key) {
             self.vacate(topic_key);

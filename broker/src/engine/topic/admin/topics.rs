@@ -129,7 +129,7 @@ impl Topics {
         self.delete(cx, Some(asker), topic_key, now);
     }
 
-    /// Takes a topic out of the table of names, closes its clients, and refuses what is under way. Its topic_key stays taken.
+    /// Takes a topic out of the table of names, closes its clients, and refuses what is under way. Its key stays taken.
     pub(in crate::engine::topic) fn retire(
         &mut self,
         cx: &mut Context,
@@ -191,7 +191,7 @@ impl Topics {
         }
     }
 
-    /// Gives the topic_key of a deleted topic away.
+    /// Gives the key of a deleted topic away.
     pub(in crate::engine::topic) fn vacate(&mut self, topic_key: TopicKey) {
         if self
             .topics
