@@ -1,4 +1,4 @@
-//! Many connections that do nothing: what each costs the broker in memory.
+//! Many connections that do nothing: what they cost the broker.
 
 use serde::Serialize;
 use vela_codec::{decode_command, encode};
@@ -29,6 +29,8 @@ struct IdleReport {
     /// Connections that ended while held.
     closed: usize,
     pings: u64,
+    /// The broker's CPU time while they were held, in percent of a core.
+    core_percent: Option<f64>,
     rss: Option<IdleRss>,
 }
 
@@ -51,6 +53,9 @@ impl Report for IdleReport {
             "held",
             format!("{} s, {} PINGs answered", self.hold_seconds, self.pings),
         );
+        if let Some(percent) = self.core_percent {
+            table.row("broker CPU held", format!("{percent:.3} % of a core"));
+        }
         if let Some(rss) = &self.rss {
             table.row("broker RSS before", mebibytes(rss.before));
             table.row("broker RSS connected", mebibytes(rss.connected));
@@ -118,7 +123,10 @@ pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
     let connect_seconds = (monotonic_ns() - start) as f64 / 1e9;
     let connected = rss()?;
 
+    let cpu = || pid.map(measure::cpu_seconds).transpose();
+    let cpu_before = cpu()?;
     let pings = hold(&mut net, monotonic_ns() + ns(args.hold))?;
+    let used = cpu_before.zip(cpu()?).filter(|_| args.hold > 0.0);
     let held = rss()?;
     let closed = net.closed.len();
     let fault = net
@@ -134,6 +142,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
         hold_seconds: args.hold,
         closed,
         pings,
+        core_percent: used.map(|((before, _), (after, _))| (after - before) / args.hold * 100.0),
         rss: match (before, connected, held) {
             (Some(before), Some(connected), Some(held)) => Some(IdleRss {
                 before,
