@@ -1,6 +1,7 @@
 """What is kept of acknowledged messages, and that the rest leaves the disk."""
 
 import json
+import tarfile
 import uuid
 from pathlib import Path
 
@@ -85,9 +86,11 @@ def test_a_topic_that_nobody_reads_does_not_keep_the_segments_of_others(make_bro
 
 
 @pytest.mark.restart
-def test_a_start_names_the_topics_that_will_lose_messages(make_broker):
-    broker = make_broker(arguments=["--managed-ledger-max-ledger-rollover-time-minutes", "30"]).start()
-    client = connect(broker)
+def test_an_upgrade_names_the_topics_that_will_lose_messages(make_broker):
+    broker = make_broker(arguments=["--managed-ledger-max-ledger-rollover-time-minutes", "30"])
+    with tarfile.open(Path(__file__).parents[1] / "data/format-1/data.tar.gz") as archive:
+        archive.extractall(Path(broker.log_path).parent, filter="data")
+    client = connect(broker.start())
     client.subscribe("backlog", "s").close()
     for name in ("backlog", "retained", "unclaimed"):
         client.create_producer(name).send(b"m")
