@@ -15,6 +15,9 @@ use std::thread::JoinHandle;
 
 /// Entries of glommio's rings.
 const RING_DEPTH: usize = 128;
+/// A core's time slice, in nanoseconds. A thread that wakes with a shorter slice than the running one preempts it.
+/// Otherwise a core may wait for the scheduler's next tick, milliseconds, even behind a thread of lower priority.
+const TIME_SLICE_NS: u64 = 300_000;
 
 /// How a core's thread is made.
 #[derive(Debug, Clone, Copy)]
@@ -51,6 +54,9 @@ where
             {
                 // Slower, not wrong.
                 tracing::warn!(core = id, cpu, "core is not pinned: {error}");
+            }
+            if let Err(error) = super::raw::set_time_slice(TIME_SLICE_NS) {
+                tracing::debug!(core = id, "core keeps the usual time slice: {error}");
             }
             let reactor = match Reactor::new(placing.reactor) {
                 Ok(reactor) => reactor,
@@ -103,7 +109,7 @@ pub(crate) enum Niceness {
     Strangers = 10,
 }
 
-/// Lowers the priority of the calling thread, so that a core that wakes on the same CPU runs at once.
+/// Lowers the priority of the calling thread, so that a core on the same CPU gets most of it.
 pub(crate) fn give_way_to_cores(niceness: Niceness) {
     // On Linux this changes the calling thread only.
     if let Err(error) = rustix::process::nice(niceness as i32) {

@@ -24,6 +24,26 @@ pub(super) fn set_low_water(stream: &TcpStream, bytes: usize) -> bool {
     answer == 0
 }
 
+/// Asks the scheduler for time slices of so many nanoseconds for the calling thread, whose policy and share stay as they
+/// are. Linux before 6.12 takes no notice.
+pub(super) fn set_time_slice(nanoseconds: u64) -> io::Result<()> {
+    let attributes = libc::sched_attr {
+        size: size_of::<libc::sched_attr>() as u32,
+        sched_policy: 0,
+        sched_flags: libc::SCHED_FLAG_KEEP_POLICY as u64,
+        sched_nice: rustix::process::getpriority_process(None)?,
+        sched_priority: 0,
+        sched_runtime: nanoseconds,
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+    // SAFETY: the kernel reads `size` bytes of the attributes, which outlive the call.
+    match unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Lets the calling task wait for a shared socket, without spending a second descriptor on it.
 pub(super) fn register(socket: Arc<TcpStream>) -> io::Result<AsyncFd<Arc<TcpStream>>> {
     // SAFETY: the result owns a reference to the stream, so the descriptor stays open and the same while it lives.
