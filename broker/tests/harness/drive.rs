@@ -247,6 +247,9 @@ impl World {
                 .next_frame()
                 .expect("the broker's framing is right")
             {
+                if !(self.config.keeps)(&frame) {
+                    continue;
+                }
                 let command =
                     decode_command(frame.command()).expect("the broker's commands are whole");
                 conn.received.push_back(Incoming {
@@ -269,7 +272,9 @@ impl World {
         }
         let core = &mut self.cores[usize::from(index)];
         core.awake = core.engine.end_of_turn(now);
-        if let Err(error) = core.engine.audit() {
+        if self.config.audits
+            && let Err(error) = core.engine.audit()
+        {
             panic!("the books of core {index} do not add up: {error}");
         }
         let effects = std::mem::take(core.engine.effects());

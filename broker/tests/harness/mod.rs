@@ -118,6 +118,10 @@ pub struct WorldConfig {
     pub sizes: Sizes,
     pub namespaces: Vec<String>,
     pub fault: Fault,
+    /// Whether the books are audited after every turn, which takes as long as there are topics.
+    pub audits: bool,
+    /// Which frames clients decode and keep.
+    pub keeps: fn(&Frame) -> bool,
     /// Both clocks at the start.
     pub now: Now,
 }
@@ -138,6 +142,8 @@ impl Default for WorldConfig {
             sizes: Sizes::default(),
             namespaces: vec!["public/default".into()],
             fault: Fault::None,
+            audits: true,
+            keeps: |_| true,
             now: Now {
                 ms: 1_000,
                 wall_ms: 1_700_000_000_000,

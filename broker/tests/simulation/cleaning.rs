@@ -253,6 +253,7 @@ fn the_disk_stays_within_its_bound_for_two_days() {
         config = WorldConfig {
             cores: 1,
             shards: 1,
+            audits: false,
             ..WorldConfig::default()
         };
         config.settings.keep_alive_interval_seconds = 0;
@@ -263,15 +264,13 @@ fn the_disk_stays_within_its_bound_for_two_days() {
     config.settings.managed_ledger_max_ledger_rollover_time_ms = HOUR;
     let mut world = World::new(config);
     let mut client = connect(&mut world, topics);
-    let text = "m".repeat(100);
+    // Only the last message of each topic and round is needed, to acknowledge them all.
+    world.config.keeps = |frame| frame.rest().ends_with(b"!");
     for round in 0..ROUNDS {
-        for number in 0..topics * each {
-            client.send(
-                &mut world,
-                number / each,
-                round * each + number % each,
-                &text,
-            );
+        for number in 0..topics {
+            let frame = say::send(number, round, None, world.now.wall_ms, &[b'm'; 100]);
+            world.feed(client.peer, &frame.repeat(each as usize - 1));
+            client.send(&mut world, number, round, &"!".repeat(100));
         }
         acknowledge_all(&mut world, &mut client);
         wait(&mut world, 9 * MINUTE + MINUTE / 2);
@@ -284,7 +283,9 @@ fn the_disk_stays_within_its_bound_for_two_days() {
             );
         }
         wait(&mut world, MINUTE / 2);
+        world.engine(0).audit().unwrap();
     }
+    world.config.keeps = |_| true;
     let published = world.totals().counters.messages_in;
     assert_eq!(published, ROUNDS * topics * each);
     assert!(disk(&world) < published * 100 / 4);
