@@ -271,13 +271,13 @@ fn the_disk_stays_within_its_bound_for_two_days() {
             let frame = say::send(number, round, None, world.now.wall_ms, &[b'm'; 100]);
             world.feed(client.peer, &frame.repeat(each as usize - 1));
             client.send(&mut world, number, round, &"!".repeat(100));
-            if number % 100 == 99 {
+            if round == 0 || number % 100 == 99 {
                 // The world reserves few ledger ids at a time, and this client does not retry a refused SEND.
                 world.run_until_idle();
             }
         }
         acknowledge_all(&mut world, &mut client);
-        assert_eq!(world.totals().counters.publish_errors, 0);
+        assert_eq!(world.engine(0).stats().counters.publish_errors, 0);
         wait(&mut world, 9 * MINUTE + MINUTE / 2);
         if topics < 100 || round % 13 == 0 {
             let (disk, live) = assert_bound(&mut world, topics);
