@@ -332,5 +332,6 @@ def test_the_hits_of_a_limit_are_counted_by_topic(broker, make_raw, setting, top
 
     eventually(lambda: hits(topic) == [1], lambda: f"{hits(topic)} hits")
     assert hits(topic + "-free") == []
+    assert "# TYPE pulsar_publish_rate_limit_times gauge" in broker.http("/metrics").splitlines()
     broker.http(f"/admin/v2/{topic.replace(':/', '')}?force=true", "DELETE")
     assert hits(topic) == []
