@@ -22,9 +22,11 @@ import tempfile
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import urlparse
 
+from idle_load import idle_load
 from retention import MIB, ROOT, call, publish_p99
 
 sys.path.insert(0, str(ROOT / "tests" / "python"))
@@ -124,8 +126,8 @@ def under_load(args: argparse.Namespace, broker: BrokerProcess) -> bool:
     p99: dict[bool, list[float]] = {False: [], True: []}
     times = []
     # The scraper must not keep the load generator waiting, which would count that as the broker's latency.
-    idle = (0, os.SCHED_IDLE, os.sched_param(0))
-    with ThreadPoolExecutor(1, initializer=os.sched_setscheduler, initargs=idle) as scraper:
+    with ThreadPoolExecutor(1) as scraper, ExitStack() as stack:
+        scraper.submit(stack.enter_context, idle_load()).result()
         for number, scraping in enumerate([False, True] * args.rounds):
             load = start_load(args, broker, f"load{number}", rate=args.rate, warmup=1, duration=args.seconds)
             until = time.monotonic() + 1 + args.seconds
