@@ -432,7 +432,7 @@ impl CoreEngine for Engine {
         }
         self.sessions.tell_watchers(&mut self.cx, now);
         let waits = self.sessions.next_turn(&mut self.cx, now);
-        self.topics.end_of_turn(&mut self.cx);
+        self.topics.flush_shards(&mut self.cx, now);
         more || waits || !self.cx.local.is_empty()
     }
 

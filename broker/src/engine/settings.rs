@@ -292,6 +292,8 @@ settings! {
         to_u32(settings.key_shared_look_ahead_msg_in_replay_threshold_per_subscription),
     /// Log bytes between two index checkpoints of a shard.
     checkpoint_interval_bytes: u64 = 128 << 20,
+    /// Bytes of a checkpoint that a core encodes in a millisecond, in about a seventh of it.
+    checkpoint_bytes_per_ms: usize = 64 << 10,
 }
 
 impl Settings {

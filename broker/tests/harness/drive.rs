@@ -314,16 +314,22 @@ impl World {
             asker.answer(answer);
         }
         for (shard, block) in effects.writes {
-            self.shards[shard as usize].queue.push_back(block);
+            let log = &mut self.shards[shard as usize];
+            log.replay
+                .blocks
+                .extend(self.config.audits.then(|| block.clone()));
+            log.queue.push_back(block);
             self.submit(shard);
         }
         for (shard, seq) in effects.reads {
             self.shards[shard as usize].reads.push_back(seq);
         }
         for (shard, seq, bytes) in effects.checkpoints {
-            self.shards[shard as usize]
-                .checkpoints
-                .push_back((seq, bytes));
+            let log = &mut self.shards[shard as usize];
+            if self.config.audits {
+                log.replay.check(&bytes);
+            }
+            log.checkpoints.push_back((seq, bytes));
         }
         for (shard, segments) in effects.drop_segments {
             for id in segments {

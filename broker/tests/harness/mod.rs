@@ -16,6 +16,7 @@
 mod authentication;
 pub mod client;
 mod drive;
+mod replay;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{Receiver, channel};
@@ -118,7 +119,8 @@ pub struct WorldConfig {
     pub sizes: Sizes,
     pub namespaces: Vec<String>,
     pub fault: Fault,
-    /// Whether the books are audited after every turn, which takes as long as there are topics.
+    /// Whether the books are audited after every turn, which takes as long as there are topics, and each checkpoint
+    /// is compared with a replay of the log.
     pub audits: bool,
     /// Which frames clients decode and keep.
     pub keeps: fn(&Frame) -> bool,
@@ -206,6 +208,20 @@ struct Shard {
     queue: VecDeque<Block>,
     reads: VecDeque<u64>,
     checkpoints: VecDeque<(u64, Bytes)>,
+    replay: replay::Replay,
+}
+
+impl Shard {
+    fn new(wal: MemoryWal) -> Shard {
+        Shard {
+            wal,
+            broken: false,
+            queue: VecDeque::new(),
+            reads: VecDeque::new(),
+            checkpoints: VecDeque::new(),
+            replay: replay::Replay::default(),
+        }
+    }
 }
 
 /// What a core asked the metadata store.
@@ -296,13 +312,7 @@ impl World {
             conns: Vec::new(),
             cores: Vec::new(),
             shards: (0..config.shards)
-                .map(|shard| Shard {
-                    wal: MemoryWal::new(shard, 1, config.wal, None),
-                    broken: false,
-                    queue: VecDeque::new(),
-                    reads: VecDeque::new(),
-                    checkpoints: VecDeque::new(),
-                })
+                .map(|shard| Shard::new(MemoryWal::new(shard, 1, config.wal, None)))
                 .collect(),
             epoch: 1,
             retained,
@@ -662,13 +672,8 @@ impl World {
                 wal.next_seq(),
                 "recovery ends where the log goes on"
             );
-            *shard = Shard {
-                wal,
-                broken: false,
-                queue: VecDeque::new(),
-                reads: VecDeque::new(),
-                checkpoints: VecDeque::new(),
-            };
+            *shard = Shard::new(wal);
+            shard.replay.state = state.clone();
             states.push(state);
         }
         self.start(states);

@@ -275,6 +275,7 @@ fn the_view_equals_the_model_across_crashes() {
         config.settings.topic_compaction_retain_null_key = keyless;
         config.settings.compaction_key_memory = rng.pick(&[300, 1000, 1 << 20]).unwrap();
         config.shard.cache_bytes = rng.pick(&[8 << 10, 1 << 20]).unwrap();
+        config.settings.checkpoint_bytes_per_ms = 1 << rng.range(4, 12);
         let mut table = Table::new(config);
         let mut compacted = 0;
         for _ in 0..8 {

@@ -17,6 +17,7 @@ mod authentication;
 mod authorization;
 mod bounds;
 mod brittle;
+mod checkpoints;
 mod cleaning;
 mod compaction;
 mod consume;

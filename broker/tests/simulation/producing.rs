@@ -131,6 +131,7 @@ fn config(rng: &mut Rng) -> WorldConfig {
     config.settings.broker_deduplication_enabled = true;
     config.settings.managed_ledger_max_entries_per_ledger = rng.range(1, 20) as u32;
     config.settings.checkpoint_interval_bytes = rng.range(4 << 10, 64 << 10);
+    config.settings.checkpoint_bytes_per_ms = 1 << rng.below(12);
     config.settings.keep_alive_interval_seconds = 0;
     config.shard.block_bytes = 4096 << rng.below(3);
     config.wal.segment_bytes = 256 << 10;

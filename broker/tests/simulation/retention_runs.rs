@@ -50,6 +50,7 @@ impl Run {
         settings.managed_ledger_max_ledger_rollover_time_ms = rng.range(1, 10) * MINUTE;
         settings.segment_cleaning_interval_ms = rng.range(100, 5000);
         settings.message_expiry_check_interval_ms = MINUTE;
+        settings.checkpoint_bytes_per_ms = 1 << rng.range(6, 14);
         let mut world = World::new(config);
         set_policies(&mut world, &topic(TTL), r#"{"messageTTLInSeconds": 300}"#);
         retain(&mut world, &topic(BY_TIME), (5, -1));

@@ -87,6 +87,7 @@ pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
         65_536
     };
     settings.checkpoint_interval_bytes = rng.range(4 << 10, 64 << 10);
+    settings.checkpoint_bytes_per_ms = 1 << rng.below(12);
     // Their names are new each time, so nothing is a repeat; but the log has records of another kind.
     settings.broker_deduplication_enabled = rng.one_in(4);
     config.shard.block_bytes = 4096 << rng.below(4);

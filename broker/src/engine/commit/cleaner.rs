@@ -1,8 +1,8 @@
 //! When a shard looks for dead segments and cleans thinly alive ones, and how fast.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use crate::engine::keys::TopicKey;
 use crate::engine::settings::Settings;
 use crate::engine::time::Now;
 use crate::store::block::PAGE;
@@ -14,7 +14,7 @@ use crate::store::wal::{Segment, Space};
 /// Runs of the index that a survey counts in one turn, about; the rest in the next.
 const SURVEY_RUNS: usize = 32_768;
 /// What a topic counts as beside its runs.
-const TOPIC_RUNS: usize = 16;
+const TOPIC_RUNS: usize = 64;
 /// Until a round that waits looks again by itself, milliseconds.
 const WAIT_MS: u64 = 1000;
 /// Until a segment that could not be emptied is tried again, milliseconds.
@@ -28,8 +28,8 @@ const BURST_US: u64 = 20_000;
 #[derive(Debug)]
 struct Survey {
     usage: Usage,
-    /// Topics still to count, the next one last, and the ledger with which that one goes on.
-    topics: Vec<TopicId>,
+    /// Ids of the topics still to count, and the ledger with which the first one goes on.
+    topics: Range<TopicId>,
     ledger: i64,
 }
 
@@ -51,8 +51,6 @@ pub(crate) struct Cleaner {
     uncovered: u64,
     /// Bytes alive at the last survey.
     live: u64,
-    /// The shard's topics when the last survey began, by rising id.
-    pub(crate) keys: Vec<(TopicId, TopicKey)>,
     survey: Option<Survey>,
     wants_survey: bool,
     mover: Option<Mover>,
@@ -163,31 +161,41 @@ impl Cleaner {
     }
 
     /// Whether [`Self::begin_survey`] is due.
-    pub(crate) fn wants_survey(&self) -> bool {
+    fn wants_survey(&self) -> bool {
         self.wants_survey && self.survey.is_none() && !self.segments.is_empty()
     }
 
-    /// `topics` are all that the shard has. Later ones have no entry in the segments that are counted.
-    pub(crate) fn begin_survey(&mut self, topics: Vec<TopicId>) {
+    /// Begins a survey if one is due. Topics from `next_topic` on have no entry in the segments that are counted.
+    pub(crate) fn begin_survey(&mut self, next_topic: TopicId) {
+        if !self.wants_survey() {
+            return;
+        }
         self.wants_survey = false;
         self.survey = Some(Survey {
             usage: Usage::new(&self.segments),
-            topics,
+            topics: 0..next_topic,
             ledger: 0,
         });
     }
 
     /// Goes on counting. At the end it answers the dead segments, and begins a round of cleaning if one is needed.
-    pub(crate) fn survey(&mut self, log: &ShardLog, index: &mut impl Index) -> Option<Vec<u64>> {
+    pub(crate) fn survey(&mut self, log: &ShardLog, index: &impl Index) -> Option<Vec<u64>> {
         let survey = self.survey.as_mut()?;
         let mut budget = SURVEY_RUNS;
-        while let Some(topic) = survey.topics.last() {
+        while let Some(topic) = index.first_topic(survey.topics.start)
+            && topic < survey.topics.end
+        {
             budget = budget.checked_sub(TOPIC_RUNS)?;
-            let ledgers = index.ledgers(*topic);
-            let rest =
-                ledgers.and_then(|ledgers| survey.usage.count(ledgers, survey.ledger, &mut budget));
+            // The topic that was counted in part may have been deleted since.
+            let from = if topic == survey.topics.start {
+                survey.ledger
+            } else {
+                0
+            };
+            let ledgers = index.ledgers(topic);
+            let rest = ledgers.and_then(|ledgers| survey.usage.count(ledgers, from, &mut budget));
             survey.ledger = rest.unwrap_or(0);
-            survey.topics.pop_if(|_| rest.is_none());
+            survey.topics.start = topic + TopicId::from(rest.is_none());
         }
         let mut usage = self.survey.take()?.usage;
         let dead = usage.take_dead();

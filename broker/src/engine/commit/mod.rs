@@ -2,6 +2,7 @@
 //!
 //! The order of the queue is the order of the log, so receipts are in order and nothing is answered early, by construction.
 
+mod checkpoint;
 mod cleaner;
 mod diagnosis;
 
@@ -10,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use vela_proto::ServerError;
 
+pub(crate) use self::checkpoint::{Checkpoint, Checkpointed};
 use self::cleaner::Cleaner;
 use super::admin;
 use super::keys::{ProducerKey, TopicKey};
@@ -141,8 +143,10 @@ pub(crate) struct Shard {
     pub(crate) next_topic: TopicId,
     /// How many its topics have.
     pub(crate) subscriptions: usize,
+    /// The topics of the log that clients know.
+    pub(crate) topics: BTreeMap<TopicId, TopicKey>,
     /// Topics of the log that no client knows: they hold the compacted views of the others.
-    pub(crate) companions: BTreeMap<TopicId, TopicState>,
+    pub(crate) companions: BTreeMap<TopicId, Checkpointed>,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) cleaner: Cleaner,
     /// Topics that wait for a block to be read back.
@@ -159,54 +163,23 @@ pub(crate) struct Given {
     pub(crate) held: BTreeSet<SessionRef>,
 }
 
-/// The index checkpoints of a shard.
-#[derive(Debug, Default)]
-pub(crate) struct Checkpoint {
-    /// One that waits for its part of the log.
-    made: Option<(u64, Bytes)>,
-    /// One is being written.
-    writing: bool,
-    last_len: u64,
-    /// Bytes that the log had sealed when the last one was given out.
-    taken_at: u64,
-    /// One is due at once, because segments go only behind one: after a start, and for segment cleaning.
-    requested: bool,
-    /// Log bytes that have to come on top before the next try, after one failed.
-    penalty: u64,
-}
-
-impl Checkpoint {
-    /// Neither made nor being written.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.made.is_none() && !self.writing
-    }
-
-    /// Has one made, unless one is under way.
-    pub(crate) fn request(&mut self) {
-        self.requested |= self.is_idle();
-    }
-
-    pub(crate) fn is_being_written(&self) -> bool {
-        self.writing
-    }
-
-    /// One that covers the log up to block `seq`. It is written when that is acknowledged.
-    pub(crate) fn make(&mut self, seq: u64, bytes: Vec<u8>) {
-        self.last_len = bytes.len() as u64;
-        self.made = Some((seq, Bytes::from(bytes)));
-        self.requested = false;
-    }
-
-    /// The checkpoint was written, or could not be: then the next is tried when so many bytes more were logged.
-    pub(crate) fn end(&mut self, penalty: Option<u64>) {
-        self.writing = false;
-        self.penalty = penalty.map_or(0, |more| self.penalty + more.max(1));
-    }
+/// The lowest id from `from` on among the topics and the companions of a shard.
+pub(crate) fn first_topic(
+    topics: &BTreeMap<TopicId, TopicKey>,
+    companions: &BTreeMap<TopicId, Checkpointed>,
+    from: TopicId,
+) -> Option<TopicId> {
+    let topic = topics.range(from..).next().map(|(id, _)| *id);
+    let companion = companions.range(from..).next().map(|(id, _)| *id);
+    topic.into_iter().chain(companion).min()
 }
 
 impl Shard {
     pub(crate) fn new(number: u32, log: ShardLog, next_topic: TopicId, budget: usize) -> Self {
-        let has_log = log.acknowledged() > 0;
+        let mut checkpoint = Checkpoint::default();
+        if log.acknowledged() > 0 {
+            checkpoint.request();
+        }
         Shard {
             number,
             last_seq: log.acknowledged(),
@@ -219,11 +192,9 @@ impl Shard {
             failed_at: 0,
             next_topic,
             subscriptions: 0,
+            topics: BTreeMap::new(),
             companions: BTreeMap::new(),
-            checkpoint: Checkpoint {
-                requested: has_log,
-                ..Checkpoint::default()
-            },
+            checkpoint,
             readers: BTreeSet::new(),
             reread_at: None,
             cleaner: Cleaner::default(),
@@ -417,7 +388,9 @@ impl Shard {
     /// Everything appended is acknowledged and answered, or never will be.
     pub(crate) fn is_quiet(&self) -> bool {
         self.is_stuck()
-            || (self.log.is_idle() && self.pending.is_empty() && !self.checkpoint.writing)
+            || (self.log.is_idle()
+                && self.pending.is_empty()
+                && !self.checkpoint.is_being_written())
     }
 
     /// Whether enough was logged for a new index checkpoint.
@@ -438,14 +411,24 @@ impl Shard {
         self.is_short_of_room() && self.log.sealed_bytes() - self.checkpoint.taken_at >= every()
     }
 
+    /// Cuts the log, and begins a checkpoint of the state that it has now.
+    pub(crate) fn begin_checkpoint(&mut self, now_ms: u64) {
+        // The index holds what the open block holds, so the block ends here: the checkpoint covers it whole.
+        let seq = self.log.cut();
+        let topics = self.topics.len() + self.companions.len();
+        self.checkpoint.begin(seq, self.next_topic, topics, now_ms);
+    }
+
+    /// When a checkpoint, the cleaner or a block that could not be read wants a turn, monotonic milliseconds.
+    pub(crate) fn next_wakeup(&self) -> Option<u64> {
+        let checkpoint = self.checkpoint.next_wakeup();
+        let times = [checkpoint, self.cleaner.next_wakeup(), self.reread_at];
+        times.into_iter().flatten().min()
+    }
+
     /// The checkpoint to write now, and the last block that it covers, if its part of the log is acknowledged.
     pub(crate) fn take_checkpoint(&mut self) -> Option<(u64, Bytes)> {
-        let acknowledged = self.log.acknowledged();
-        let due = self
-            .checkpoint
-            .made
-            .take_if(|(seq, _)| *seq <= acknowledged)?;
-        self.checkpoint.writing = true;
+        let due = self.checkpoint.take(self.log.acknowledged())?;
         self.checkpoint.taken_at = self.log.sealed_bytes();
         Some(due)
     }

@@ -7,7 +7,7 @@
 use bytes::{Buf, BufMut};
 
 use super::ViewEntry;
-use crate::engine::commit::Shard;
+use crate::engine::commit::{Checkpointed, Shard};
 use crate::engine::name::COMPANION_PREFIX;
 use crate::store::log::{Position, Record, TopicId, TopicState};
 
@@ -40,7 +40,9 @@ fn companion_name(ledger: i64, topic: &TopicState) -> String {
 
 /// Lets go of the entries of a view.
 pub(crate) fn delete_companion(shard: &mut Shard, companion: TopicId) {
-    shard.companions.remove(&companion);
+    if let Some(mut state) = shard.companions.remove(&companion) {
+        state.delete(&mut shard.checkpoint);
+    }
     shard.append(&Record::TopicDeleted { topic: companion });
 }
 
@@ -70,7 +72,7 @@ impl View {
             ledger,
             opened_ms: wall_ms,
         });
-        shard.companions.insert(companion, state);
+        shard.companions.insert(companion, Checkpointed::new(state));
         Ok(View {
             companion,
             ledger,
@@ -96,7 +98,8 @@ impl View {
         entry.encode(buffer);
         let at = Position::new(self.ledger, self.entries as i64);
         let state = shard.companions.get_mut(&self.companion);
-        let ledgers = &mut state.ok_or("the new view is gone")?.ledgers;
+        let state = state.ok_or("the new view is gone")?;
+        let ledgers = &mut state.change(&mut shard.checkpoint).ledgers;
         let appended = shard
             .log
             .append_entry(self.companion, at.ledger, at.entry, buffer);

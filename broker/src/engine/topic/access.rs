@@ -12,7 +12,7 @@ use crate::engine::commit::Shard;
 use crate::engine::context::Context;
 use crate::engine::keys::TopicKey;
 use crate::engine::message::{AccessMode, ClientEvent, ClientRef, OpenProducer};
-use crate::store::log::{Record, TopicState};
+use crate::store::log::TopicState;
 
 /// The topic property that holds the epoch, in decimal, as Pulsar names it.
 const EPOCH: &str = "pulsar.topic.epoch";
@@ -111,13 +111,8 @@ impl Topic {
         if self.is_volatile() {
             return;
         }
-        let value = epoch.to_string();
-        shard.append(&Record::TopicProperty {
-            topic: self.state.id,
-            key: EPOCH,
-            value: value.as_bytes(),
-        });
-        self.state.set_property(EPOCH, value.as_bytes());
+        let state = self.state.change(&mut shard.checkpoint);
+        shard.set_property(state, EPOCH, epoch.to_string().as_bytes());
     }
 }
 

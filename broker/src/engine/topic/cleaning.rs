@@ -3,37 +3,41 @@
 use std::collections::BTreeMap;
 
 use super::{Topic, Topics};
-use crate::engine::commit::Pending;
+use crate::engine::commit::{Checkpoint, Checkpointed, Pending, first_topic};
 use crate::engine::context::Context;
 use crate::engine::keys::{ShardKey, Table, TopicKey};
 use crate::engine::time::Now;
 use crate::store::log::mover::{Index, Progress};
-use crate::store::log::{Ledgers, TopicId, TopicState};
+use crate::store::log::{Ledgers, TopicId};
 use crate::store::wal::Space;
 
 /// The topics of one shard by their ids.
 struct ShardIndex<'a> {
-    shard: ShardKey,
-    keys: &'a [(TopicId, TopicKey)],
+    keys: &'a BTreeMap<TopicId, TopicKey>,
     topics: &'a mut Table<TopicKey, Topic>,
-    companions: &'a mut BTreeMap<TopicId, TopicState>,
+    companions: &'a mut BTreeMap<TopicId, Checkpointed>,
+    checkpoint: &'a mut Checkpoint,
 }
 
 impl Index for ShardIndex<'_> {
-    fn ledgers(&mut self, id: TopicId) -> Option<&mut Ledgers> {
-        if let Some(companion) = self.companions.get_mut(&id) {
-            return Some(&mut companion.ledgers);
-        }
-        let at = self.keys.binary_search_by_key(&id, |(id, _)| *id).ok()?;
-        // The topic may have been deleted, and its key given to another.
-        let topic = self.topics.find_mut(self.keys.get(at)?.1)?;
-        (topic.is_stored_in(self.shard) && topic.state.id == id).then_some(&mut topic.state.ledgers)
+    fn first_topic(&self, from: TopicId) -> Option<TopicId> {
+        first_topic(self.keys, self.companions, from)
     }
-}
 
-impl Topic {
-    fn is_stored_in(&self, shard: ShardKey) -> bool {
-        self.log() == Some(shard) && !self.deleted
+    fn ledgers(&self, id: TopicId) -> Option<&Ledgers> {
+        let state = match self.keys.get(&id) {
+            Some(key) => &self.topics[*key].state,
+            None => self.companions.get(&id)?,
+        };
+        Some(&state.ledgers)
+    }
+
+    fn ledgers_mut(&mut self, id: TopicId) -> Option<&mut Ledgers> {
+        let state = match self.keys.get(&id) {
+            Some(key) => &mut self.topics[*key].state,
+            None => self.companions.get_mut(&id)?,
+        };
+        Some(&mut state.change(self.checkpoint).ledgers)
     }
 }
 
@@ -86,26 +90,15 @@ impl Topics {
         if shard.cleaner.check(&shard.log, &cx.settings, now) {
             shard.checkpoint.request();
         }
-        let mut keys = std::mem::take(&mut shard.cleaner.keys);
-        if shard.cleaner.wants_survey() {
-            let topics = self
-                .topics
-                .iter()
-                .filter(|(_, topic)| topic.is_stored_in(key));
-            keys = topics.map(|(key, topic)| (topic.state.id, key)).collect();
-            keys.sort_unstable();
-            let ids = keys.iter().map(|(id, _)| *id);
-            let ids = ids.chain(shard.companions.keys().copied());
-            shard.cleaner.begin_survey(ids.collect());
-        }
+        shard.cleaner.begin_survey(shard.next_topic);
         let has_room = !shard.is_stuck() && !shard.is_full();
         let mut index = ShardIndex {
-            shard: key,
-            keys: &keys,
+            keys: &shard.topics,
             topics: &mut self.topics,
             companions: &mut shard.companions,
+            checkpoint: &mut shard.checkpoint,
         };
-        let dead = shard.cleaner.survey(&shard.log, &mut index);
+        let dead = shard.cleaner.survey(&shard.log, &index);
         let rate = cx.settings.segment_cleaning_bytes_per_second;
         let progress = match has_room {
             true => shard
@@ -113,7 +106,6 @@ impl Topics {
                 .step(shard.number, &mut shard.log, &mut index, rate, now),
             false => Progress::Waits,
         };
-        shard.cleaner.keys = keys;
         shard.cleaner.schedule(progress, now);
         match progress {
             Progress::Read(bytes) => cx.counters.cleaning_read_bytes += bytes,

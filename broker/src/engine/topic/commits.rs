@@ -11,10 +11,9 @@ use crate::engine::keys::{Key, ShardKey};
 use crate::engine::message::{ClientEvent, ClientRef, Refusal, TerminateError, ToCore, ToSession};
 use crate::engine::reply;
 use crate::engine::time::Now;
-use crate::invariant::invariant;
 use crate::store::block::Block;
-use crate::store::log::{LedgerIds, checkpoint};
-use crate::store::wal::{Segment, WalError};
+use crate::store::log::LedgerIds;
+use crate::store::wal::WalError;
 
 /// Until a block that could not be read is asked for again, milliseconds.
 const REREAD_MS: u64 = 1000;
@@ -271,8 +270,8 @@ impl Topics {
         }
     }
 
-    /// Seals what the turn appended, hands writes and reads to the runtime, and starts an index checkpoint when one is due.
-    pub(super) fn flush_shards(&mut self, cx: &mut Context) {
+    /// Seals what the turn appended, hands writes and reads to the runtime, and goes on with checkpoints.
+    pub(in crate::engine) fn flush_shards(&mut self, cx: &mut Context, now: Now) {
         for key in self.shards.keys() {
             let shard = &mut self.shards[key];
             let number = shard.number;
@@ -291,10 +290,7 @@ impl Topics {
                     expected: None,
                 });
             }
-            if shard.wants_checkpoint(cx.settings.checkpoint_interval_bytes) {
-                self.make_checkpoint(key);
-            }
-            self.emit_checkpoint(cx, key);
+            self.advance_checkpoint(cx, key, now);
         }
     }
 
@@ -302,65 +298,6 @@ impl Topics {
     pub(in crate::engine) fn ids_reserved(&mut self, token: u64, done: bool) {
         let place = u32::try_from(token & !TOKEN).unwrap_or(u32::MAX);
         self.shards[ShardKey::new(place)].log.ids.reserved(done);
-    }
-
-    fn make_checkpoint(&mut self, key: ShardKey) {
-        let shard = &mut self.shards[key];
-        // The index holds what the open block holds, so the block ends here: the checkpoint covers it whole.
-        let seq = shard.log.cut();
-        let topics = self.topics.values();
-        let topics = topics.filter(|topic| topic.log() == Some(key) && !topic.deleted);
-        let mut states: Vec<_> = topics.map(|topic| &topic.state).collect();
-        states.extend(shard.companions.values());
-        states.sort_unstable_by_key(|state| state.id);
-        let bytes = checkpoint::encode(seq, shard.next_topic, states);
-        shard.checkpoint.make(seq, bytes);
-    }
-
-    fn emit_checkpoint(&mut self, cx: &mut Context, key: ShardKey) {
-        let shard = &mut self.shards[key];
-        if let Some((seq, bytes)) = shard.take_checkpoint() {
-            cx.effects.checkpoints.push((shard.number, seq, bytes));
-        }
-    }
-
-    /// Makes a checkpoint of every shard whose log is quiet: the last act of a clean stop.
-    pub(crate) fn checkpoint_all(&mut self, cx: &mut Context) {
-        for key in self.shards.keys() {
-            let shard = &self.shards[key];
-            if shard.checkpoint.is_idle() && !shard.is_stuck() {
-                self.make_checkpoint(key);
-                self.emit_checkpoint(cx, key);
-            }
-        }
-    }
-
-    /// A checkpoint is safe: segments that it covers are dropped once no entry lives in them.
-    pub(crate) fn checkpoint_done(
-        &mut self,
-        cx: &mut Context,
-        number: u32,
-        seq: u64,
-        segments: &[Segment],
-        now: Now,
-    ) {
-        let key = cx.shard_key(number);
-        let shard = &mut self.shards[key];
-        invariant!(
-            shard.checkpoint.is_being_written(),
-            "shard {number} has a checkpoint of {seq} that it did not ask for"
-        );
-        shard.checkpoint.end(None);
-        shard.log.checkpoint_done(seq);
-        shard.cleaner.covered(seq, segments);
-        self.clean(cx, key, now);
-    }
-
-    /// A checkpoint could not be written: the log goes on without it, and the next is made a little later.
-    pub(crate) fn checkpoint_failed(&mut self, cx: &Context, shard: u32) {
-        let penalty = cx.settings.checkpoint_interval_bytes / 4;
-        let shard = &mut self.shards[cx.shard_key(shard)];
-        shard.checkpoint.end(Some(penalty));
     }
 
     /// Bytes of blocks that are not acknowledged, and of what is kept only to be quicker.

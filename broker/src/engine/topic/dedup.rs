@@ -177,7 +177,8 @@ impl Topic {
             producer,
             name,
         });
-        if let Err(damage) = self.state.sequences.open(topic, producer, name, -1) {
+        let state = self.state.change(&mut shard.checkpoint);
+        if let Err(damage) = state.sequences.open(topic, producer, name, -1) {
             broken!("a producer of {} cannot be remembered: {damage}", self.name);
             return None;
         }
@@ -186,7 +187,8 @@ impl Topic {
 
     fn forget(&mut self, shard: &mut Shard, id: SequenceId) {
         self.gone.take(id);
-        if self.state.sequences.close(id).is_some() {
+        let state = self.state.change(&mut shard.checkpoint);
+        if state.sequences.close(id).is_some() {
             shard.append(&Record::SequenceClosed {
                 topic: self.state.id,
                 producer: id,

@@ -47,6 +47,7 @@ impl Topics {
             compaction,
             ..
         } = topic;
+        let state = state.change(&mut shard.checkpoint);
         for (sub_key, sub) in subs.iter_mut() {
             if !which(sub_key) || sub.resetting || sub.consumers.is_empty() {
                 continue;

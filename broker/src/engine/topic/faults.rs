@@ -31,14 +31,11 @@ fn topic() -> Topic {
 #[test]
 #[should_panic(expected = "stands in block 1, the one before it in Some(5)")]
 fn the_index_refuses_an_entry() {
-    let mut topic = topic();
-    topic.state.ledgers.open(1, 0).unwrap();
-    topic
-        .state
-        .ledgers
-        .push(Position::new(1, 0), 1, 5, 64)
-        .unwrap();
-    let _ = topic.append(&mut shard(), b"entry", None);
+    let (mut topic, mut shard) = (topic(), shard());
+    let ledgers = &mut topic.state.change(&mut shard.checkpoint).ledgers;
+    ledgers.open(1, 0).unwrap();
+    ledgers.push(Position::new(1, 0), 1, 5, 64).unwrap();
+    let _ = topic.append(&mut shard, b"entry", None);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use super::{Topic, Topics};
 use crate::engine::context::Context;
 use crate::engine::keys::{SubscriptionKey, TopicKey};
 use crate::engine::time::Now;
-use crate::store::log::{CursorId, Record};
+use crate::store::log::CursorId;
 
 /// Milliseconds between two looks; `None` = subscriptions stay for good.
 fn every(cx: &Context) -> Option<u64> {
@@ -86,11 +86,7 @@ impl Topics {
         now: Now,
     ) {
         let topic = &mut self.topics[topic_key];
-        self.shards[topic.shard].append(&Record::CursorDeleted {
-            topic: topic.state.id,
-            cursor,
-        });
-        topic.state.delete_cursor(cursor);
+        topic.delete_cursor(&mut self.shards[topic.shard], cursor);
         self.drop_subscription(cx, topic_key, sub_key, now);
     }
 }

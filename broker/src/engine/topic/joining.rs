@@ -205,8 +205,9 @@ impl Topics {
         );
         if !topic.deleted {
             let shard = &mut self.shards[topic.shard];
-            sub.leave_view(shard, &mut topic.state);
-            properties::forget(shard, &mut topic.state, &sub.name);
+            let state = topic.state.change(&mut shard.checkpoint);
+            sub.leave_view(shard, state);
+            properties::forget(shard, state, &sub.name);
         }
         topic.trim_if_loose(&mut self.shards, now);
         // The view of a deleted topic goes behind the record that says so.
@@ -430,18 +431,18 @@ pub(crate) fn create_durable(
     mark_delete: Position,
     properties: &[(&str, &str)],
 ) -> SubscriptionKey {
+    let state = topic.state.change(&mut shard.checkpoint);
     // A crash may have left those of an earlier subscription of this name.
-    properties::forget(shard, &mut topic.state, name);
-    let cursor = topic.state.next_cursor;
+    properties::forget(shard, state, name);
+    let cursor = state.next_cursor;
     shard.append(&Record::CursorCreated {
-        topic: topic.state.id,
+        topic: state.id,
         cursor,
         name,
         mark_delete,
         properties: properties.into(),
     });
-    if topic
-        .state
+    if state
         .create_cursor(cursor, name, mark_delete, properties)
         .is_err()
     {

@@ -4,6 +4,7 @@ mod access;
 mod acks;
 mod admin;
 mod by_time;
+mod checkpoints;
 mod cleaning;
 mod commits;
 mod compaction;
@@ -70,7 +71,7 @@ use self::seats::Seats;
 use self::throttling::Throttling;
 use self::volatile::Volatile;
 use self::walk::{SearchWalk, Walk};
-use super::commit::Shard;
+use super::commit::{Checkpointed, Shard};
 use super::compaction::is_companion;
 use super::context::Context;
 use super::keys::{ProducerKey, ShardKey, SubscriptionKey, Table, TopicKey};
@@ -84,12 +85,12 @@ use super::subscription::unacked::CoreUnacked;
 use super::subscription::{Log, ORPHAN_MS, Subscription};
 use super::time::Now;
 use crate::engine::keys::GroupKey;
-use crate::store::log::{Position, Record, ShardLog, ShardState, TopicId, TopicState};
+use crate::store::log::{CursorId, Position, Record, ShardLog, ShardState, TopicId, TopicState};
 
 /// A topic of this core.
 pub(super) struct Topic {
     pub(super) name: TopicName,
-    pub(super) state: TopicState,
+    pub(super) state: Checkpointed,
     /// Index of its shard among the core's.
     pub(super) shard: ShardKey,
     topic_key: TopicKey,
@@ -149,6 +150,10 @@ pub(super) struct Topic {
 
 impl Topic {
     fn new(name: TopicName, state: TopicState, shard: ShardKey, topic_key: TopicKey) -> Self {
+        let state = match name.domain() {
+            Domain::Persistent => Checkpointed::new(state),
+            Domain::NonPersistent => Checkpointed::unlogged(state),
+        };
         let mut topic = Topic {
             name,
             shard,
@@ -200,9 +205,10 @@ impl Topic {
         &'a mut self,
         shards: &'a mut Table<ShardKey, Shard>,
     ) -> (&'a mut Table<SubscriptionKey, Subscription>, Log<'a>) {
+        let shard = &mut shards[self.shard];
         let log = Log {
-            state: &mut self.state,
-            shard: &mut shards[self.shard],
+            state: self.state.change(&mut shard.checkpoint),
+            shard,
             confirmed: self.confirmed,
             partition: self.name.partition(),
             view: view_of(&self.compaction),
@@ -218,13 +224,22 @@ impl Topic {
         }
     }
 
+    /// Removes a cursor, in the log and in the state.
+    fn delete_cursor(&mut self, shard: &mut Shard, cursor: CursorId) {
+        let state = self.state.change(&mut shard.checkpoint);
+        let topic = state.id;
+        shard.append(&Record::CursorDeleted { topic, cursor });
+        state.delete_cursor(cursor);
+    }
+
     /// Removes closed ledgers up to this one. Readers that have not read them go on behind.
     fn drop_ledgers(&mut self, shard: &mut Shard, through_ledger: i64) {
         shard.append(&Record::Trimmed {
             topic: self.state.id,
             through_ledger,
         });
-        self.state.trim(through_ledger);
+        let state = self.state.change(&mut shard.checkpoint);
+        state.trim(through_ledger);
         self.follow_end();
         for (_, sub) in self.subs.iter_mut().filter(|(_, sub)| sub.cursor.is_none()) {
             sub.own.trimmed(&self.state.ledgers);
@@ -329,7 +344,8 @@ impl Topics {
             for topic in state.topics.into_values() {
                 match TopicName::parse(&topic.name) {
                     _ if is_companion(&topic.name) => {
-                        topics.shards[index].companions.insert(topic.id, topic);
+                        let companions = &mut topics.shards[index].companions;
+                        companions.insert(topic.id, Checkpointed::new(topic));
                     }
                     Ok(name) => {
                         topics.counts.found(&name);
@@ -351,7 +367,11 @@ impl Topics {
             .topics
             .insert_with(|key| Topic::new(name, state, shard, key));
         self.by_name.insert(shared, key);
-        self.shards[shard].subscriptions += self.topics[key].subs.len();
+        let (topic, shard) = (&self.topics[key], &mut self.shards[shard]);
+        shard.subscriptions += topic.subs.len();
+        if !topic.is_volatile() {
+            shard.topics.insert(topic.state.id, key);
+        }
         key
     }
 
@@ -478,10 +498,6 @@ impl Topics {
         Ok(books)
     }
 
-    pub(super) fn end_of_turn(&mut self, cx: &mut Context) {
-        self.flush_shards(cx);
-    }
-
     pub(super) fn next_wakeup(&self) -> Option<u64> {
         let orphans = self.orphans.first().map(|(at, _, _)| *at);
         let takeovers = self.takeovers.first().map(|(at, _, _)| *at);
@@ -494,14 +510,7 @@ impl Topics {
             self.sweep.next_wakeup(),
             self.compactor.next_wakeup(),
             self.inactive.next_wakeup(),
-            self.shards
-                .values()
-                .filter_map(|shard| shard.reread_at)
-                .min(),
-            self.shards
-                .values()
-                .filter_map(|shard| shard.cleaner.next_wakeup())
-                .min(),
+            self.shards.values().filter_map(Shard::next_wakeup).min(),
             self.trimming.next_wakeup(),
             self.idle.next_wakeup(),
             self.expiry.walk.next_wakeup(),

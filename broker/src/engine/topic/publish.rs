@@ -297,8 +297,8 @@ impl Topic {
         data: &[u8],
         sequence: Option<(SequenceId, i64)>,
     ) -> Result<Stored, Refusal> {
-        let id = self.state.id;
-        let ledgers = &mut self.state.ledgers;
+        let state = self.state.change(&mut shard.checkpoint);
+        let (id, ledgers) = (state.id, &mut state.ledgers);
         let Some(ledger) = ledgers.current() else {
             broken!("{} has no ledger to write to", self.name);
             return Err(NOT_INDEXED);
@@ -324,7 +324,7 @@ impl Topic {
             return Err(NOT_INDEXED);
         }
         if let Some((sequence, highest)) = sequence
-            && let Err(damage) = self.state.sequences.store(id, sequence, highest)
+            && let Err(damage) = state.sequences.store(id, sequence, highest)
         {
             broken!("a sequence id of {} is of nobody: {damage}", self.name);
             return Err(NOT_INDEXED);
@@ -387,7 +387,8 @@ impl Topic {
             opened_ms: now.wall_ms,
         };
         shard.append(&record);
-        if let Err(damage) = self.state.ledgers.open(ledger, now.wall_ms) {
+        let state = self.state.change(&mut shard.checkpoint);
+        if let Err(damage) = state.ledgers.open(ledger, now.wall_ms) {
             broken!(
                 "ledger {ledger} of {} does not follow the ones before: {damage:?}",
                 self.name

@@ -56,7 +56,7 @@ impl Topics {
                 at
             }
         };
-        topic.state.terminated = Some(at);
+        topic.state.change(&mut shard.checkpoint).terminated = Some(at);
         let shard = topic.shard;
         let topic = key;
         self.answer_after(cx, shard, Answer::Terminated { topic, at, asker });

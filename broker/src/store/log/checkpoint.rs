@@ -1,12 +1,12 @@
 //! The state of a shard in one piece, so that recovery need not replay the log from its beginning.
 
-use super::fields::{
-    Reader, put_blob, put_i64, put_len, put_position, put_text, put_u32, put_u64, put_words,
-};
+mod encoder;
+
+pub use self::encoder::Encoder;
+use super::fields::Reader;
 use super::ledgers::{ENTRY_OVERHEAD, Ledgers, Run};
 use super::record::{Malformed, TopicId};
 use super::{AckState, CursorState, Sequence, Sequences, ShardState, TopicState};
-use crate::invariant::invariant;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
 const VERSION: u32 = 3;
@@ -27,26 +27,12 @@ pub fn encode<'a>(
     next_topic: TopicId,
     topics: impl IntoIterator<Item = &'a TopicState>,
 ) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_u32(&mut out, MAGIC);
-    put_u32(&mut out, VERSION);
-    put_u64(&mut out, seq);
-    put_u32(&mut out, next_topic);
+    let mut encoder = Encoder::new(seq, next_topic, 0);
     for topic in topics {
-        // A mark before each topic instead of a count before all: the number of topics is not known here.
-        out.push(1);
-        let last = topic.ledgers.last_block();
-        invariant!(
-            last <= Some(seq),
-            "a checkpoint up to block {seq} knows of an entry of topic {} in block {last:?}",
-            topic.id
-        );
-        put_topic(&mut out, topic);
+        encoder.add(topic);
+        encoder.write(&mut { usize::MAX });
     }
-    out.push(0);
-    let crc = crc32c::crc32c(&out);
-    put_u32(&mut out, crc);
-    out
+    encoder.finish()
 }
 
 /// Reads a checkpoint: the block number it covers, and the state. Never panics.
@@ -77,69 +63,6 @@ pub fn decode(bytes: &[u8]) -> Result<(u64, ShardState), Malformed> {
     }
     r.end()?;
     Ok((seq, shard))
-}
-
-fn put_topic(out: &mut Vec<u8>, topic: &TopicState) {
-    put_u32(out, topic.id);
-    put_text(out, &topic.name);
-    put_u64(out, topic.created_ms);
-    match topic.terminated {
-        Some(at) => {
-            out.push(1);
-            put_position(out, at);
-        }
-        None => out.push(0),
-    }
-    put_len(out, topic.properties.len());
-    for (key, value) in &topic.properties {
-        put_text(out, key);
-        put_blob(out, value);
-    }
-    put_u64(out, topic.ledgers.base());
-    put_len(out, topic.ledgers.ledgers().len());
-    for ledger in topic.ledgers.ledgers() {
-        put_i64(out, ledger.id);
-        put_u64(out, ledger.opened_ms);
-        put_i64(out, ledger.entries);
-        put_u64(out, ledger.bytes);
-        put_u64(out, ledger.closed_ms);
-        put_len(out, ledger.runs.len());
-        for run in &ledger.runs {
-            put_u64(out, run.seq);
-            put_u32(out, run.first);
-            put_u32(out, run.offset);
-            put_u32(out, run.bytes);
-        }
-    }
-    put_u32(out, topic.next_cursor);
-    put_len(out, topic.cursors.len());
-    for (id, cursor) in &topic.cursors {
-        put_u32(out, *id);
-        put_text(out, &cursor.name);
-        put_len(out, cursor.properties.len());
-        for (key, value) in &cursor.properties {
-            put_text(out, key);
-            put_text(out, value);
-        }
-        put_position(out, cursor.acks.mark_delete());
-        put_len(out, cursor.acks.ranges().len());
-        for (first, last) in cursor.acks.ranges() {
-            put_position(out, first);
-            put_i64(out, last.entry);
-        }
-        put_len(out, cursor.acks.partials().len());
-        for (at, open) in cursor.acks.partials() {
-            put_position(out, at);
-            put_words(out, open);
-        }
-    }
-    put_u32(out, topic.sequences.next());
-    put_len(out, topic.sequences.len());
-    for (id, sequence) in topic.sequences.iter() {
-        put_u32(out, id);
-        put_text(out, &sequence.name);
-        put_i64(out, sequence.highest);
-    }
 }
 
 fn ledgers(r: &mut Reader<'_>, version: u32) -> Result<Ledgers, Malformed> {

@@ -1,7 +1,10 @@
 //! Where a topic's entries are: its ledgers, and for each the places in the log.
 
+mod runs;
+
 use std::collections::VecDeque;
 
+pub use self::runs::Runs;
 use super::super::block::FRAME_LEN;
 use super::record::ENTRY_HEAD;
 use super::{Position, state::Damage};
@@ -41,7 +44,7 @@ pub struct LedgerInfo {
     /// Wall clock when it was closed; 0 for the newest ledger.
     pub closed_ms: u64,
     /// Where the entries are, in their order. That is the order of the blocks only until entries are moved.
-    pub runs: VecDeque<Run>,
+    pub runs: Runs,
     /// Entries the topic ever had in ledgers before this one. Differences of ranks count entries over any distance.
     base: u64,
 }
@@ -143,7 +146,7 @@ impl Ledgers {
             bytes: 0,
             opened_ms,
             closed_ms: 0,
-            runs: VecDeque::new(),
+            runs: Runs::default(),
             base,
         });
         Ok(())
@@ -182,7 +185,8 @@ impl Ledgers {
             return Err(damage());
         };
         let bytes = len.saturating_add(ENTRY_OVERHEAD);
-        match ledger.runs.back_mut() {
+        let runs = ledger.runs.to_mut();
+        match runs.back_mut() {
             Some(run) if run.seq == seq => run.bytes = run.bytes.saturating_add(bytes),
             last => {
                 let last = last.map(|run| run.seq);
@@ -193,7 +197,7 @@ impl Ledgers {
                 ) {
                     return Err(damage());
                 }
-                ledger.runs.push_back(Run {
+                runs.push_back(Run {
                     seq,
                     first,
                     offset,
@@ -223,7 +227,7 @@ impl Ledgers {
         let end = self.locate(at).ok_or(damage)?.end;
         let first = u32::try_from(at.entry).map_err(|_| damage)?;
         let ledger = self.ledgers.partition_point(|ledger| ledger.id < at.ledger);
-        let runs = &mut self.ledgers.get_mut(ledger).ok_or(damage)?.runs;
+        let runs = self.ledgers.get_mut(ledger).ok_or(damage)?.runs.to_mut();
         let mut index = runs
             .partition_point(|run| run.first <= first)
             .saturating_sub(1);
@@ -456,6 +460,11 @@ impl Ledgers {
     /// The ledgers, oldest first.
     pub fn ledgers(&self) -> impl ExactSizeIterator<Item = &LedgerInfo> {
         self.ledgers.iter()
+    }
+
+    /// [`Self::ledgers`], for a checkpoint to share their runs.
+    pub(super) fn ledgers_mut(&mut self) -> impl Iterator<Item = &mut LedgerInfo> {
+        self.ledgers.iter_mut()
     }
 
     /// Entries the topic ever had in ledgers that are gone.

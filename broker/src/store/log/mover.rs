@@ -16,6 +16,8 @@ use crate::invariant::invariant;
 /// Bytes of entries that are gathered before they are written; no block is taken beyond it. Written as they are found,
 /// they would be padded to a page each, and their new segment be as thin as the old one.
 const BATCH_BYTES: usize = 1 << 20;
+/// Bytes of blocks that one step goes through, about.
+const READ_BYTES: usize = 128 << 10;
 /// Bytes that are written at once, about: receipts wait behind them.
 const WRITE_BYTES: usize = 224 << 10;
 /// Blocks that are being read at once; the others wait. Fewer if blocks are large.
@@ -23,8 +25,12 @@ const READ_AHEAD: u64 = 16;
 
 /// The ledgers of a shard's topics.
 pub trait Index {
+    /// The lowest id of a topic from `from` on.
+    fn first_topic(&self, from: TopicId) -> Option<TopicId>;
     /// `None` if the topic is gone.
-    fn ledgers(&mut self, topic: TopicId) -> Option<&mut Ledgers>;
+    fn ledgers(&self, topic: TopicId) -> Option<&Ledgers>;
+    /// [`Self::ledgers`], to be changed.
+    fn ledgers_mut(&mut self, topic: TopicId) -> Option<&mut Ledgers>;
 }
 
 /// A live entry that waits to be written.
@@ -141,11 +147,11 @@ impl Mover {
         }
     }
 
-    fn read(&mut self, log: &mut ShardLog, index: &mut impl Index) -> Progress {
+    fn read(&mut self, log: &mut ShardLog, index: &impl Index) -> Progress {
         let (mut bytes, mut at) = (0, 0);
         while let Some(&(seq, segment)) = self.reading.get(at)
             && !self.is_full()
-            && bytes < BATCH_BYTES
+            && bytes < READ_BYTES
         {
             let whole = match log.read_block(seq) {
                 Ok(block) => {
@@ -170,7 +176,7 @@ impl Mover {
     }
 
     /// False if an entry is left that has more than `max` bytes: `maxMessageSize` was larger when it was published.
-    fn gather(&mut self, block: &Block, index: &mut impl Index, max: usize) -> bool {
+    fn gather(&mut self, block: &Block, index: &impl Index, max: usize) -> bool {
         let live = block.records().filter_map(|(_, body)| {
             let body = block.bytes().get(body)?;
             let (topic, at) = entry_of(body)?;
@@ -204,7 +210,9 @@ impl Mover {
         while bytes < WRITE_BYTES
             && let Some(Gathered { topic, at, data }) = self.gathered.pop()
         {
-            let ledgers = index.ledgers(topic).filter(|ledgers| ledgers.contains(at));
+            let ledgers = index
+                .ledgers_mut(topic)
+                .filter(|ledgers| ledgers.contains(at));
             let (Some(ledgers), Some(data)) = (ledgers, self.data.get(data)) else {
                 // The entry was trimmed since it was read.
                 continue;

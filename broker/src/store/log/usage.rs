@@ -83,7 +83,7 @@ impl Usage {
                 return Some(ledger.id);
             }
             *budget = budget.saturating_sub(ledger.runs.len());
-            for run in &ledger.runs {
+            for run in ledger.runs.iter() {
                 let seq = run.seq;
                 // Most runs are in the segment of the one before.
                 if !self.segments.get(at).is_some_and(|usage| usage.holds(seq)) {

@@ -93,7 +93,7 @@ impl<'a> Writer<'a> {
             .filter(move |topic| topic.source == source);
         let runs = topics
             .flat_map(|topic| topic.state.ledgers.ledgers())
-            .flat_map(|ledger| &ledger.runs);
+            .flat_map(|ledger| ledger.runs.iter());
         runs.map(|run| run.seq)
             .filter(move |seq| self.resume.is_none_or(|(from, ..)| (source, *seq) >= from))
     }

@@ -200,11 +200,7 @@ impl Topics {
         if let Some(topic) = self.topics.find_mut(topic_key)
             && let Some(cursor) = cursor
         {
-            self.shards[topic.shard].append(&Record::CursorDeleted {
-                topic: topic.state.id,
-                cursor,
-            });
-            topic.state.delete_cursor(cursor);
+            topic.delete_cursor(&mut self.shards[topic.shard], cursor);
         }
         // A non-durable one went with its last consumer; who waited for it may have made another one of its name by now.
         let still = self.topics.find(topic_key).is_some_and(|topic| {
@@ -271,7 +267,8 @@ impl Topics {
                     ack_set: (&[][..]).into(),
                 });
                 // `to` is not behind the cursor: that was asked above.
-                let _ = topic.state.ack_cumulative(cursor, to, &[]);
+                let state = topic.state.change(&mut shard.checkpoint);
+                let _ = state.ack_cumulative(cursor, to, &[]);
             }
             None => {
                 let _ = sub.own.ack_cumulative(&topic.state.ledgers, to, &[]);

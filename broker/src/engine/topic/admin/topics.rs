@@ -5,6 +5,7 @@ use super::super::operation::{Operation, Then};
 use super::super::{Shard, Topic, Topics};
 use super::reply;
 use crate::engine::admin::{Answer, Asker};
+use crate::engine::commit::Checkpointed;
 use crate::engine::context::Context;
 use crate::engine::keys::{SubscriptionKey, TopicKey};
 use crate::engine::message::ClientEvent;
@@ -140,6 +141,11 @@ impl Topics {
         let id = topic.state.id;
         // From here on the name is free: who comes next gets a topic of its own.
         topic.deleted = true;
+        if let Some(shard) = topic.log() {
+            let shard = &mut self.shards[shard];
+            shard.topics.remove(&id);
+            topic.state.delete(&mut shard.checkpoint);
+        }
         let name = topic.name.clone();
         self.by_name.remove(name.as_str());
         self.count(cx, &name, false);
@@ -153,7 +159,7 @@ impl Topics {
         if let Some(topic) = self.topics.find_mut(topic_key) {
             let operations = std::mem::take(&mut topic.operations);
             let inquiries = std::mem::take(&mut topic.inquiries);
-            topic.state = TopicState::new(id, topic.name.as_str(), 0);
+            topic.state = Checkpointed::unlogged(TopicState::new(id, topic.name.as_str(), 0));
             for inquiry in inquiries {
                 reply(cx, inquiry.asker, Answer::NoTopic);
             }
@@ -299,7 +305,8 @@ impl Topics {
                     value,
                 });
             }
-            topic.state.set_property(&key, value);
+            let state = topic.state.change(&mut shard.checkpoint);
+            state.set_property(&key, value);
         }
     }
 }
@@ -330,7 +337,8 @@ impl super::super::Topic {
                 ledger,
                 opened_ms: now.wall_ms,
             });
-            if self.state.ledgers.open(ledger, now.wall_ms).is_err() {
+            let state = self.state.change(&mut shard.checkpoint);
+            if state.ledgers.open(ledger, now.wall_ms).is_err() {
                 return;
             }
             self.follow_end();

@@ -216,7 +216,8 @@ impl Topic {
         pass.advance(&mut step, budget)?;
         job.removed += pass.removed();
         // A crash may cut the log behind any record: the new view counts before the old one or any ledger goes.
-        View::store(Some(&pass.new), shard, &mut self.state);
+        let state = self.state.change(&mut shard.checkpoint);
+        View::store(Some(&pass.new), shard, state);
         if let Some(old) = view.replace(pass.new) {
             delete_companion(shard, old.companion);
         }

@@ -91,7 +91,7 @@ impl Topics {
         {
             let companions = shard.companions.values();
             let mut unclaimed: BTreeMap<_, _> = companions
-                .map(|state| (state.name.as_str(), state))
+                .map(|state| (state.name.as_str(), &**state))
                 .collect();
             for topic in self.topics.values_mut() {
                 if topic.shard == key
@@ -125,12 +125,13 @@ impl Topics {
             return;
         };
         let shard = &mut self.shards[topic.shard];
+        let state = topic.state.change(&mut shard.checkpoint);
         if let Some(view) = compaction.view {
-            View::store(None, shard, &mut topic.state);
+            View::store(None, shard, state);
             delete_companion(shard, view.companion);
         }
         for sub in topic.subs.values_mut() {
-            sub.leave_view(shard, &mut topic.state);
+            sub.leave_view(shard, state);
         }
         topic.mark_dirty(&mut self.dirty);
         if let Some(job) = compaction.job {

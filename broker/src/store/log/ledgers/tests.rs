@@ -29,7 +29,7 @@ fn topic(shape: &[(i64, i64)]) -> Ledgers {
 }
 
 fn uses_blocks(ledgers: &Ledgers, first: u64, last: u64) -> bool {
-    let runs = ledgers.ledgers().flat_map(|ledger| &ledger.runs);
+    let runs = ledgers.ledgers().flat_map(|ledger| ledger.runs.iter());
     runs.map(|run| run.seq)
         .any(|seq| (first..=last).contains(&seq))
 }
@@ -42,7 +42,7 @@ fn entries_that_move_together_share_a_run() {
     }
     let bytes = 30 * (10 + ENTRY_OVERHEAD);
     assert_eq!(
-        t.current().unwrap().runs,
+        *t.current().unwrap().runs,
         [Run {
             seq: 50,
             first: 0,
