@@ -5,6 +5,7 @@ use super::contract::{ConnId, CoreEngine, Now};
 use super::memory::{Inbound, Source};
 use super::portion::{Portion, READ_BUDGET};
 use super::post::Accepted;
+use super::raw;
 use super::reactor::Token;
 use super::trickle::Trickle;
 use super::unauthenticated::Pending;
@@ -56,8 +57,12 @@ pub(super) struct Conn {
     pub(super) unauthenticated: Option<(Pending, usize)>,
     pub(super) state: State,
     pub(super) reading: Reading,
-    /// Reads in a row that brought nothing.
-    pub(super) empty: u8,
+    /// When a read last brought something, in milliseconds.
+    pub(super) read_ms: u64,
+    /// Bytes at the front of the socket that were decoded already. Linux answers a read that empties a socket of
+    /// several small segments with a bare TCP acknowledgment, which costs about as much as a send. Left there until the
+    /// next tick, they are acknowledged by our reply.
+    pub(super) peeked: u16,
     pub(super) decoder: FrameDecoder,
     /// How much of it is read before others get their turn.
     pub(super) portion: Portion,
@@ -133,7 +138,8 @@ impl Conn {
             unauthenticated: accepted.pending.map(|pending| (pending, 0)),
             state: State::Open,
             reading: Reading::Due,
-            empty: 0,
+            read_ms: 0,
+            peeked: 0,
             decoder: FrameDecoder::new(max_frame),
             portion: Portion::default(),
             queue: VecDeque::new(),
@@ -158,9 +164,18 @@ impl Conn {
 
     /// Forgets what was received and not handed on.
     pub(super) fn drop_inbound(&mut self) {
+        // Closing a socket that has unread bytes would reset the connection. One that fails is past that.
+        let _ = self.discard_peeked();
         self.queue = VecDeque::new();
         self.queued_roots = 0;
         self.decoder = FrameDecoder::new(0);
+    }
+
+    /// Takes the bytes that were peeked at out of the socket. False: it has failed.
+    #[must_use]
+    pub(super) fn discard_peeked(&mut self) -> bool {
+        let len = usize::from(std::mem::take(&mut self.peeked));
+        len == 0 || raw::discard(&self.stream, len)
     }
 
     /// One read to where it may go.
@@ -170,6 +185,9 @@ impl Conn {
         scratch: &mut Scratch,
         source: Source,
     ) -> Read {
+        if !self.discard_peeked() {
+            return Read::End;
+        }
         let (in_place, space, limit) = match source {
             Source::Frame => {
                 let Some(space) = self.decoder.missing_space(1) else {
@@ -330,7 +348,8 @@ impl Conn {
     /// Whether bytes wait in the socket. One that cannot tell has none: it is no longer in order.
     pub(super) fn has_unread(&self) -> bool {
         self.has_decrypted()
-            || rustix::io::ioctl_fionread(&self.stream).is_ok_and(|bytes| bytes > 0)
+            || rustix::io::ioctl_fionread(&self.stream)
+                .is_ok_and(|bytes| bytes > self.peeked.into())
     }
 
     /// Whether TLS has something for the next read, of which the reactor will not tell.

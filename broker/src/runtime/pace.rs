@@ -8,6 +8,8 @@
 /// Frames after which the core knows how fast they come, and ticks.
 const FRAMES: u64 = 32;
 const TICKS: u64 = 16;
+/// Ticks within which a connection has to bring something to be read at the next.
+const FREQUENT_TICKS: u64 = 8;
 /// Bytes that are worth a turn.
 const WORTH: u64 = 64 * 1024;
 /// How long ticks go on before the core looks again how fast frames come without, in microseconds.
@@ -62,6 +64,11 @@ impl Pace {
     /// Whether connections wait for the tick.
     pub(super) fn ticks(&self) -> bool {
         self.tick_us.is_some()
+    }
+
+    /// Whether a connection that has brought nothing for so many milliseconds is worth a read at the next tick.
+    pub(super) fn awaits(&self, silent_ms: u64) -> bool {
+        self.ticks() && silent_ms <= (FREQUENT_TICKS * self.every_us).div_ceil(1000)
     }
 
     /// When the next tick is due, if there are any.

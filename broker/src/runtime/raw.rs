@@ -24,6 +24,14 @@ pub(super) fn set_low_water(stream: &TcpStream, bytes: usize) -> bool {
     answer == 0
 }
 
+/// Takes `len` bytes, which are there, out of the socket without copying them. False: the socket has failed.
+pub(super) fn discard(stream: &TcpStream, len: usize) -> bool {
+    let flags = libc::MSG_DONTWAIT | libc::MSG_TRUNC;
+    // SAFETY: with MSG_TRUNC a TCP socket writes to no memory, see tcp(7).
+    let taken = unsafe { libc::recv(stream.as_raw_fd(), std::ptr::null_mut(), len, flags) };
+    usize::try_from(taken) == Ok(len)
+}
+
 /// Asks the scheduler for time slices of so many nanoseconds for the calling thread, whose policy and share stay as they
 /// are. Linux before 6.12 takes no notice.
 pub(super) fn set_time_slice(nanoseconds: u64) -> io::Result<()> {

@@ -4,13 +4,11 @@ use super::conn::{Fed, Read, Reading, State};
 use super::contract::{CoreEngine, Now, Storage};
 use super::core::Core;
 use super::memory::Source;
-use super::reactor::{Calls, Ready, SLOT};
+use super::reactor::{Calls, Operation, Outcome, Ready, SLOT};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, Shutdown};
 use std::collections::VecDeque;
 
-/// Ticks without a byte after which a connection is woken by readiness again.
-const EMPTY_TICKS: u8 = 8;
 /// Reads from this many bytes on are not left to the tick.
 const SMALL: usize = SLOT;
 /// Connections that have not authenticated that one turn reads. The others keep their order for the next turns.
@@ -116,9 +114,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 None => self.watch(key, now),
                 Some(Source::Frame) => self.read_alone(key, fair, now),
                 Some(Source::Buffer(limit)) => {
-                    if let Some(conn) = self.conns.get(key) {
-                        calls.receive(key, conn.socket(), limit.min(SLOT));
-                    }
+                    self.add_read(&mut calls, key, limit.min(SLOT), now);
                     if calls.is_full() {
                         self.read_batch(&mut calls, now);
                     }
@@ -148,37 +144,70 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
+    /// Adds a read to the batch. It only peeks if the next tick is likely to come by and discard the bytes.
+    fn add_read(&mut self, calls: &mut Calls, key: usize, len: usize, now: Now) {
+        let Some(conn) = self.conns.get_mut(key) else {
+            return;
+        };
+        let peeked = std::mem::take(&mut conn.peeked);
+        if peeked > 0 {
+            calls.receive(key, conn.socket(), Operation::Discard, peeked.into());
+        }
+        let operation = match self.pace.awaits(now.ms.saturating_sub(conn.read_ms)) {
+            true => Operation::Peek,
+            false => Operation::Receive,
+        };
+        calls.receive(key, conn.socket(), operation, len);
+    }
+
     fn read_batch(&mut self, calls: &mut Calls, now: Now) {
         if calls.is_empty() {
             return;
         }
         self.reactor.carry_out(calls);
         for done in calls.outcomes() {
-            let (key, read) = (done.key, Read::of(done.result, done.asked));
-            if let Some(conn) = self.conns.get_mut(key) {
-                conn.much = read == Read::Full(SLOT);
-                conn.portion.begin(done.bytes.len());
-                if !done.bytes.is_empty() {
-                    conn.inbound.moved(now);
+            match done.operation {
+                // The read behind it has brought some bytes a second time.
+                Operation::Discard if done.result != Ok(done.asked) => {
+                    self.drop_conn(done.key, now)
                 }
+                Operation::Discard | Operation::Send => {}
+                Operation::Receive | Operation::Peek => self.take_read(done, now),
             }
-            let mut rest = done.bytes;
-            while !rest.is_empty()
-                && let Some(conn) = self.conns.get_mut(key)
-            {
-                let space = self.cumulation.space();
-                let len = space.len().min(rest.len());
-                let (piece, behind) = rest.split_at(len);
-                if let Some(space) = space.get_mut(..len) {
-                    space.copy_from_slice(piece);
-                }
-                conn.decoder.push(self.cumulation.read(len));
-                rest = behind;
-                self.feed(key, now);
-            }
-            self.settle_reading(key, read, now);
         }
         calls.clear();
+    }
+
+    /// Hands on what one read of a batch has brought.
+    fn take_read(&mut self, done: Outcome<'_>, now: Now) {
+        let (key, read) = (done.key, Read::of(done.result, done.asked));
+        let Some(conn) = self.conns.get_mut(key) else {
+            return;
+        };
+        conn.much = read == Read::Full(SLOT);
+        conn.portion.begin(done.bytes.len());
+        if !done.bytes.is_empty() {
+            conn.inbound.moved(now);
+        }
+        if done.operation == Operation::Peek {
+            const _: () = assert!(SLOT <= u16::MAX as usize);
+            conn.peeked = done.bytes.len() as u16;
+        }
+        let mut rest = done.bytes;
+        while !rest.is_empty()
+            && let Some(conn) = self.conns.get_mut(key)
+        {
+            let space = self.cumulation.space();
+            let len = space.len().min(rest.len());
+            let (piece, behind) = rest.split_at(len);
+            if let Some(space) = space.get_mut(..len) {
+                space.copy_from_slice(piece);
+            }
+            conn.decoder.push(self.cumulation.read(len));
+            rest = behind;
+            self.feed(key, now);
+        }
+        self.settle_reading(key, read, now);
     }
 
     /// Reads one connection, its portion at most.
@@ -237,24 +266,22 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         if conn.state != State::Open {
             return;
         }
-        conn.empty = match read {
-            Read::Empty => conn.empty.saturating_add(1),
-            _ => 0,
-        };
+        // Who speaks seldom would cost empty reads each time.
+        let awaited = self.pace.awaits(now.ms.saturating_sub(conn.read_ms));
+        if read != Read::Empty {
+            conn.read_ms = now.ms;
+        }
         if matches!(read, Read::Full(_)) {
             conn.reading = Reading::Due;
             self.due.push(key);
-        } else if self.pace.ticks()
-            && conn.unauthenticated.is_none()
-            && !trickles
-            && !conn.much
-            && conn.empty < EMPTY_TICKS
-        {
+        } else if awaited && conn.unauthenticated.is_none() && !trickles && !conn.much {
             conn.reading = Reading::Ticked;
             self.ticked.push(key);
-        } else {
+        } else if conn.discard_peeked() {
             conn.reading = Reading::Armed;
             self.reactor.arm_read(conn.token, conn.socket());
+        } else {
+            self.drop_conn(key, now);
         }
     }
 

@@ -15,10 +15,27 @@ pub(in crate::runtime) const SLOT: usize = 16 * 1024;
 /// Calls of a batch, at most.
 pub(super) const MOST: usize = 64;
 
+/// What a call does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Direction {
+pub(in crate::runtime) enum Operation {
     Receive,
+    /// Receives, and leaves the bytes in the socket.
+    Peek,
+    /// Takes bytes out of a TCP socket without copying them.
+    Discard,
     Send,
+}
+
+impl Operation {
+    /// The flags of its call.
+    pub(super) fn flags(self) -> libc::c_int {
+        let own = match self {
+            Self::Receive | Self::Send => 0,
+            Self::Peek => libc::MSG_PEEK,
+            Self::Discard => libc::MSG_TRUNC,
+        };
+        own | libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL
+    }
 }
 
 /// One call.
@@ -26,7 +43,7 @@ pub(super) enum Direction {
 pub(super) struct Call {
     key: usize,
     pub(super) socket: RawFd,
-    pub(super) direction: Direction,
+    pub(super) operation: Operation,
     /// Never more than [`SLOT`].
     pub(super) len: usize,
     /// Bytes, or the negative number of an error, as the kernel says it.
@@ -38,11 +55,12 @@ pub(super) struct Call {
 pub(in crate::runtime) struct Outcome<'a> {
     /// The connection's.
     pub(in crate::runtime) key: usize,
+    pub(in crate::runtime) operation: Operation,
     /// Bytes that were to be read or sent.
     pub(in crate::runtime) asked: usize,
     /// How many were.
     pub(in crate::runtime) result: Result<usize, Errno>,
-    /// The bytes that were read or sent.
+    /// The bytes that were read or sent; they mean nothing if they were discarded.
     pub(in crate::runtime) bytes: &'a [u8],
 }
 
@@ -55,8 +73,9 @@ pub(in crate::runtime) struct Calls {
 }
 
 impl Calls {
+    /// Whether the calls of one more connection, two at most, might not fit.
     pub(in crate::runtime) fn is_full(&self) -> bool {
-        self.list.len() >= MOST
+        self.list.len() + 2 > MOST
     }
 
     pub(in crate::runtime) fn is_empty(&self) -> bool {
@@ -76,21 +95,28 @@ impl Calls {
         slot
     }
 
-    fn push(&mut self, key: usize, socket: BorrowedFd<'_>, direction: Direction, len: usize) {
+    fn push(&mut self, key: usize, socket: BorrowedFd<'_>, operation: Operation, len: usize) {
         invariant!(len <= SLOT, "a call has {len} bytes, its slot {SLOT}");
         self.list.push(Call {
             key,
             socket: socket.as_raw_fd(),
-            direction,
+            operation,
             len: len.min(SLOT),
             result: 0,
         });
     }
 
-    /// Reads at most `len` bytes of the connection `key`. The socket has to stay open until the batch is carried out.
-    pub(in crate::runtime) fn receive(&mut self, key: usize, socket: BorrowedFd<'_>, len: usize) {
+    /// Reads, peeks at or discards at most `len` bytes of the connection `key`, behind the calls that were added before.
+    /// The socket has to stay open until the batch is carried out.
+    pub(in crate::runtime) fn receive(
+        &mut self,
+        key: usize,
+        socket: BorrowedFd<'_>,
+        operation: Operation,
+        len: usize,
+    ) {
         if self.slot().is_some() {
-            self.push(key, socket, Direction::Receive, len);
+            self.push(key, socket, operation, len);
         }
     }
 
@@ -103,7 +129,7 @@ impl Calls {
     ) {
         if let Some(slot) = self.slot() {
             let len = fill(slot);
-            self.push(key, socket, Direction::Send, len);
+            self.push(key, socket, Operation::Send, len);
         }
     }
 
@@ -119,6 +145,7 @@ impl Calls {
                 };
                 Outcome {
                     key: call.key,
+                    operation: call.operation,
                     asked: call.len,
                     result,
                     bytes: slot.get(..result.unwrap_or(0)).unwrap_or_default(),
@@ -138,16 +165,16 @@ impl Calls {
     /// With one system call each.
     pub(super) fn carry_out(&mut self) {
         for (call, slot) in self.list.iter_mut().zip(self.memory.chunks_exact_mut(SLOT)) {
-            let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+            let flags = call.operation.flags();
             let done = loop {
                 // SAFETY: the slot is at least `len` bytes long and ours; a socket that is closed or another's makes an error or a
                 // message that its owner takes for its own doing, which is why [`Calls::receive`] asks for open ones.
                 let done = unsafe {
-                    match call.direction {
-                        Direction::Receive => {
+                    match call.operation {
+                        Operation::Receive | Operation::Peek | Operation::Discard => {
                             libc::recv(call.socket, slot.as_mut_ptr().cast(), call.len, flags)
                         }
-                        Direction::Send => {
+                        Operation::Send => {
                             libc::send(call.socket, slot.as_ptr().cast(), call.len, flags)
                         }
                     }

@@ -10,7 +10,7 @@ mod epoll;
 mod ring;
 
 pub(super) use self::bell::Bell;
-pub(super) use self::calls::{Calls, SLOT};
+pub(super) use self::calls::{Calls, Operation, Outcome, SLOT};
 use self::epoll::Epoll;
 use self::ring::Ring;
 use super::contract::FileWrite;

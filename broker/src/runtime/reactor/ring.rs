@@ -4,7 +4,7 @@
 //! until they are, and polls have no memory of ours.
 #![allow(unsafe_code)]
 
-use super::calls::{Call, Calls, Direction, SLOT};
+use super::calls::{Call, Calls, Operation, SLOT};
 use super::{Bell, FileWrite, Ready, Token};
 use crate::invariant::broken;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
@@ -184,17 +184,19 @@ impl Ring {
             // SAFETY: each call has its slot, see `Calls::memory`.
             let slot = unsafe { memory.add(index * SLOT) };
             let (socket, len) = (Fd(call.socket), u32::try_from(call.len).unwrap_or(0));
-            let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-            let entry = match call.direction {
-                Direction::Receive => opcode::Recv::new(socket, slot, len).flags(flags).build(),
-                Direction::Send => opcode::Send::new(socket, slot, len).flags(flags).build(),
+            let flags = call.operation.flags();
+            let entry = match call.operation {
+                Operation::Receive | Operation::Peek | Operation::Discard => {
+                    opcode::Recv::new(socket, slot, len).flags(flags).build()
+                }
+                Operation::Send => opcode::Send::new(socket, slot, len).flags(flags).build(),
             };
             // SAFETY: the slots belong to the batch, which is borrowed until every call is done.
             unsafe { self.push(&entry.user_data(CALL | index as u64)) };
         }
         let mut left = calls.len();
         while left > 0 {
-            // The calls do not wait for their peers, so all are done when they are submitted.
+            // The calls do not wait for their peers, so each is done when it is submitted, before the next begins.
             self.enter(left, None);
             left -= self.reap(calls);
         }

@@ -85,10 +85,10 @@ fn a_batch_says_of_each_call_what_came_of_it() {
         sends.write_all(&[5; 100]).unwrap();
         (&_full).write_all(&vec![9; 2 * SLOT]).unwrap();
         let mut calls = Calls::default();
-        calls.receive(0, full.as_fd(), SLOT);
-        calls.receive(1, empty.as_fd(), SLOT);
-        calls.receive(2, ended.as_fd(), SLOT);
-        calls.receive(3, receives.as_fd(), 60);
+        calls.receive(0, full.as_fd(), Operation::Receive, SLOT);
+        calls.receive(1, empty.as_fd(), Operation::Receive, SLOT);
+        calls.receive(2, ended.as_fd(), Operation::Receive, SLOT);
+        calls.receive(3, receives.as_fd(), Operation::Receive, 60);
         calls.send(4, receives.as_fd(), |slot| {
             slot[..3].copy_from_slice(b"abc");
             3

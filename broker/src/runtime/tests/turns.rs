@@ -3,12 +3,13 @@
 use super::echo::*;
 use super::network::eventually;
 use crate::runtime::clock::Clock;
+use crate::runtime::conn::Reading;
 use crate::runtime::connection_limits::{ConnectionLimits, Limits};
 use crate::runtime::contract::{CoreEngine, Output};
 use crate::runtime::core::{Core, Setup};
 use crate::runtime::post::{Accepted, Post};
 use crate::runtime::reactor::{Kind, Reactor};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +67,80 @@ fn a_read_learns_the_size_of_frames() {
             core.engine.frames == 200
         });
         assert_eq!(portion(&core), 32 * 1024, "small frames");
+    }
+}
+
+/// Sends frames of their own size and number, each after a turn, until a read has only peeked. Answers how many.
+fn until_peeked(core: &mut Core<Echo, NoStorage>, client: &mut Client, mut sent: u8) -> u8 {
+    client.0.set_nodelay(true).unwrap();
+    eventually("a tick peeks", || {
+        for _ in 0..100 {
+            sent = sent.wrapping_add(1);
+            let payload = vec![sent; usize::from(sent)];
+            let before = core.engine.frames;
+            client.0.write_all(&encode(&[ECHO, 0], &payload)).unwrap();
+            while core.engine.frames == before {
+                core.turn_after(Duration::from_micros(100));
+            }
+            assert_eq!(client.receive().1, payload);
+            if core.conns[0].peeked > 0 {
+                return true;
+            }
+        }
+        false
+    });
+    sent
+}
+
+#[test]
+fn bytes_that_were_peeked_at_count_once_whatever_follows() {
+    for kind in [Kind::Uring, Kind::Epoll] {
+        let (mut core, mut client) = with_client(kind);
+        // Further ticks.
+        let mut sent = 0;
+        for _ in 0..20 {
+            sent = until_peeked(&mut core, &mut client, sent);
+            assert!(!core.conns[0].has_unread());
+        }
+        // A frame that is read in place.
+        let (large, before) = (vec![7; 40_000], core.engine.frames);
+        client.0.write_all(&encode(&[ECHO, 0], &large)).unwrap();
+        eventually("it is read", || {
+            core.turn_after(Duration::from_millis(1));
+            core.engine.frames > before
+        });
+        assert_eq!(client.receive().1, large);
+        // Silence.
+        until_peeked(&mut core, &mut client, sent);
+        eventually("the socket is armed", || {
+            core.turn_after(Duration::from_millis(1));
+            core.conns[0].reading == Reading::Armed
+        });
+        assert!(!core.conns[0].has_unread() && core.conns[0].peeked == 0);
+        // The end, which is no reset.
+        until_peeked(&mut core, &mut client, sent);
+        core.drop_conn(0, Clock::at(core.clock.us()));
+        assert_eq!(client.0.read(&mut [0]).unwrap(), 0);
+    }
+}
+
+#[test]
+fn who_speaks_seldom_is_not_read_at_ticks() {
+    let (mut core, mut client) = with_client(Kind::Uring);
+    core.conns[0].read_ms = 0;
+    // Others have kept the core ticking for a while.
+    (0..64).for_each(|n| core.pace.turn(1, 100, 100_000 + n * 10));
+    assert!(core.pace.ticks());
+    client.0.write_all(&encode(&[ECHO, 0], b"once")).unwrap();
+    for (us, frames, next) in [(101_000, 1, Reading::Armed), (102_000, 2, Reading::Ticked)] {
+        eventually("it is read", || {
+            core.reactor.wait(Some(LIMIT), &mut core.ready);
+            core.take_ready();
+            core.read_due(Clock::at(us));
+            core.engine.frames == frames
+        });
+        assert_eq!(core.conns[0].reading, next);
+        client.0.write_all(&encode(&[ECHO, 0], b"more")).unwrap();
     }
 }
 
