@@ -189,13 +189,9 @@ impl Partial {
         }
     }
 
-    /// Moves to a root of `capacity` bytes.
     fn grow(&mut self, capacity: usize, accounting: Option<Arc<dyn Accounting>>) {
-        let mut root = Root::new(capacity, accounting);
-        if let (Some(to), Some(from)) = (root.writable(), self.root.writable()) {
-            copy(from.get(..self.filled).unwrap_or_default(), to);
-        }
-        self.root = root;
+        let grown = self.root.grow(capacity, accounting);
+        debug_assert!(grown, "nobody has a slice of an unfinished frame");
     }
 
     fn space(&mut self) -> &mut [u8] {

@@ -59,6 +59,31 @@ impl Root {
         }
     }
 
+    /// Grows to `capacity` bytes, in place where the allocator can, and is counted in `accounting` from now on. False,
+    /// and nothing changes, while a slice of it is alive.
+    pub(crate) fn grow(
+        &mut self,
+        capacity: usize,
+        accounting: Option<Arc<dyn Accounting>>,
+    ) -> bool {
+        let Some(memory) = Arc::get_mut(&mut self.memory) else {
+            return false;
+        };
+        let mut data = std::mem::take(&mut memory.data).into_vec();
+        let before = data.len();
+        // Both are counted for a moment, for the allocator may have to copy.
+        if let Some(accounting) = &accounting {
+            accounting.allocated(capacity);
+        }
+        data.reserve_exact(capacity.saturating_sub(before));
+        data.resize(capacity, 0);
+        memory.data = data.into_boxed_slice();
+        if let Some(accounting) = std::mem::replace(&mut memory.accounting, accounting) {
+            accounting.released(before);
+        }
+        true
+    }
+
     /// Bytes allocated.
     #[must_use]
     pub fn capacity(&self) -> usize {

@@ -19,6 +19,9 @@ const RING_DEPTH: usize = 128;
 /// Otherwise a core may wait for the scheduler's next tick, milliseconds, even behind a thread of lower priority.
 const TIME_SLICE_NS: u64 = 300_000;
 
+/// That of a thread which writes the log, and needs the CPU for microseconds several times in each write.
+const WRITER_SLICE_NS: u64 = 100_000;
+
 /// How a core's thread is made.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Placing {
@@ -98,6 +101,13 @@ fn pin(cpu: usize) -> rustix::io::Result<()> {
     let mut set = rustix::thread::CpuSet::new();
     set.set(cpu);
     rustix::thread::sched_setaffinity(None, &set)
+}
+
+/// Lets the calling thread preempt a core when it wakes.
+pub(super) fn go_before_cores() {
+    if let Err(error) = super::raw::set_time_slice(WRITER_SLICE_NS) {
+        tracing::debug!("a writer keeps the usual time slice: {error}");
+    }
 }
 
 /// How much lower than that of the cores a thread's priority is, as a nice value.

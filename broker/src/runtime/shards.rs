@@ -71,6 +71,7 @@ pub(super) fn open_shards(
             headroom: Volume::of(path).headroom(segment_bytes as u64, data.shards()),
             hand_out: reactor == Kind::Uring,
             neighbours: Arc::clone(&neighbours),
+            prepare_writer: super::executor::go_before_cores,
             wake: Some(Arc::new(move || waker.wake(core))),
             ..wal_options(settings, &config)
         };

@@ -21,6 +21,7 @@ mod closing;
 mod front;
 mod helpers;
 mod housekeeper;
+mod jobs;
 mod manifest;
 mod need;
 mod neighbours;
@@ -36,11 +37,12 @@ mod tests;
 
 use self::helpers::{Done, ReadJob, Shared, WriteJob};
 use self::housekeeper::{Chore, Housekeeper, Wanted};
+use self::jobs::JobSender;
 use self::manifest::Seal;
 pub(super) use self::manifest::write_atomically;
 pub use self::neighbours::Neighbours;
 pub use self::options::{Faults, FileOptions, Operation, SyncMode};
-use self::segment::{SEGMENT_HEADER_LEN, SegmentFile};
+use self::segment::{SEGMENT_HEADER_LEN, STEP, SegmentFile};
 use super::block::{Block, PAGE};
 use super::wal::{FileWrite, Recovery, Segment, Space, WalError, WalEvent};
 use crate::invariant::{broken, invariant, take_off};
@@ -81,7 +83,7 @@ struct Active {
     len: u64,
 }
 
-/// Bytes of a write that is left to the log's user, at most. A longer one says that the core is busy, and then a thread of the log gets a
+/// Bytes of a write behind another that is left to the log's user, at most. A longer one says that the core is busy, and then a thread of the log gets a
 /// CPU sooner than the kernel's worker that carries on a synced write of the core's ring.
 const HANDED_MAX: usize = 32 << 10;
 
@@ -100,8 +102,8 @@ pub struct FileWal {
     options: FileOptions,
     segment_len: u64,
     shared: Arc<Shared>,
-    writers: Option<Sender<WriteJob>>,
-    reader: Option<Sender<ReadJob>>,
+    writers: Option<JobSender<WriteJob>>,
+    reader: Option<JobSender<ReadJob>>,
     housekeeper: Option<Sender<Chore>>,
     syncer: Option<Sender<()>>,
     done: Receiver<Done>,
@@ -262,16 +264,17 @@ impl FileWal {
         next_checkpoint: u64,
         seals: Vec<Seal>,
     ) -> Result<(), WalError> {
-        let (jobs, receiver) = unbounded();
+        let (jobs, receiver) = jobs::queue();
         self.writers = Some(jobs);
         for _ in 0..WRITERS {
-            let receiver: Receiver<WriteJob> = receiver.clone();
+            let (receiver, prepare) = (receiver.clone(), self.options.prepare_writer);
             self.threads
                 .push(helpers::spawn(&self.shared, "wal-write", move |s| {
+                    prepare();
                     helpers::writer(s, &receiver)
                 })?);
         }
-        let (jobs, receiver) = unbounded();
+        let (jobs, receiver) = jobs::queue();
         self.reader = Some(jobs);
         self.threads
             .push(helpers::spawn(&self.shared, "wal-read", move |s| {
@@ -368,10 +371,16 @@ impl FileWal {
 
     /// Whether somebody else writes it: one short call that leaves it synced.
     fn hands_out(&self, job: &WriteJob) -> bool {
+        // With nothing in front of it, its size does not say that the log is busy.
+        let most = if self.unacked.len() == 1 {
+            STEP
+        } else {
+            HANDED_MAX
+        };
         self.options.hand_out
             && self.options.sync == SyncMode::Always
             && self.options.faults.is_none()
-            && job.bytes.len() <= HANDED_MAX
+            && job.bytes.len() <= most
     }
 
     /// Takes over the writes that the log's user has not answered: he answers no more. To write the same once more does no harm.

@@ -11,12 +11,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Select, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use rustix::io::Errno;
 
 use super::super::block::{Block, PAGE};
 use super::super::regular;
 use super::super::wal::{Space, Wake, WalError};
+use super::jobs::JobReceiver;
 use super::manifest::Seal;
 use super::segment::{
     Expected, SEGMENT_HEADER_LEN, SegmentFile, read_block, read_header, segment_path,
@@ -262,17 +263,9 @@ pub(super) fn spawn(
         .map_err(|e| WalError::Unavailable(format!("starting a helper thread: {e}")))
 }
 
-/// Sleeps until there is a job; `None` when the front is gone. `Receiver::recv` yields the CPU a few times first. Beside
-/// a busy core each yield lasts a time slice of milliseconds, during which no new job can wake the thread.
-fn next_job<T>(jobs: &Receiver<T>) -> Option<T> {
-    let mut select = Select::new();
-    select.recv(jobs);
-    select.select().recv(jobs).ok()
-}
-
 /// Writes blocks until the front is gone; what was handed in before is written first.
-pub(super) fn writer(shared: &Shared, jobs: &Receiver<WriteJob>) {
-    while let Some(job) = next_job(jobs) {
+pub(super) fn writer(shared: &Shared, jobs: &JobReceiver<WriteJob>) {
+    while let Some(job) = jobs.next() {
         let result = shared
             .fault(Operation::Write { seq: job.seq })
             .and_then(|()| {
@@ -321,9 +314,9 @@ struct Table {
 }
 
 /// Answers reads.
-pub(super) fn reader(shared: &Shared, seals: &[Seal], jobs: &Receiver<ReadJob>) {
+pub(super) fn reader(shared: &Shared, seals: &[Seal], jobs: &JobReceiver<ReadJob>) {
     let mut tables: VecDeque<Table> = VecDeque::new();
-    while let Some(job) = next_job(jobs) {
+    while let Some(job) = jobs.next() {
         match job {
             ReadJob::Forget { segment } => tables.retain(|t| t.segment != segment),
             ReadJob::Block {

@@ -90,6 +90,8 @@ pub struct FileOptions {
     pub hand_out: bool,
     /// The shards on the same disk.
     pub neighbours: Arc<Neighbours>,
+    /// Called first on each thread that writes blocks.
+    pub prepare_writer: fn(),
     /// Called when there is something to poll.
     pub wake: Option<Wake>,
     /// Failures to inject, for tests.
@@ -113,6 +115,7 @@ impl Default for FileOptions {
             close_wait: Duration::from_secs(1),
             hand_out: false,
             neighbours: Arc::new(Neighbours::new(0)),
+            prepare_writer: || {},
             wake: None,
             faults: None,
         }
