@@ -216,7 +216,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.engine.run_timers(now);
             worked = true;
         }
-        if !self.ticked.is_empty() && self.pace.begin(self.clock.us()) {
+        if self.pace.begin(self.clock.us()) {
             self.take_ticked();
         }
         self.read_due(now);

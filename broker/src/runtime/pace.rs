@@ -23,6 +23,8 @@ pub(super) struct Pace {
     every_us: u64,
     /// When the next tick is; none: everything is taken as it comes.
     tick_us: Option<u64>,
+    /// Bytes since the last tick.
+    tick_bytes: u64,
     look: Look,
     /// Frames a second that came when nothing waited for ticks.
     free_rate: u64,
@@ -54,6 +56,7 @@ impl Pace {
         Self {
             every_us,
             tick_us: None,
+            tick_bytes: 0,
             look: Look::default(),
             free_rate: 0,
             change_at_us: 0,
@@ -82,6 +85,7 @@ impl Pace {
             Some(at) if at <= now_us => {
                 // A late one does not make the next come at once.
                 self.tick_us = Some((at + self.every_us).max(now_us + self.every_us / 2));
+                self.tick_bytes = 0;
                 true
             }
             _ => false,
@@ -117,10 +121,13 @@ impl Pace {
         }
     }
 
-    /// With ticks, each turn that reads is a tick. True: it is judged.
+    /// With ticks. True: it is judged.
     fn judge_ticks(&mut self, bytes: u64, now_us: u64) -> bool {
         let look = &self.look;
-        if bytes >= WORTH {
+        // A flood is read between the ticks, in portions that may each be small. Quiet connections beside it would
+        // wait for a tick that saves no turn.
+        self.tick_bytes += bytes;
+        if self.tick_bytes >= WORTH {
             self.tick_us = None;
             return true;
         }
@@ -152,6 +159,7 @@ impl Pace {
         if often && !flood && now_us >= self.change_at_us {
             self.free_rate = look.each(look.frames, 1_000_000, now_us);
             self.tick_us = Some(now_us + self.every_us);
+            self.tick_bytes = 0;
             self.change_at_us = now_us + AGAIN_US;
         }
         true
@@ -237,6 +245,15 @@ mod tests {
         }
         assert!(pace.ticks());
         pace.turn(1000, 150_000, 31_000);
+        assert!(!pace.ticks());
+    }
+
+    #[test]
+    fn a_flood_in_small_portions_ends_the_ticks() {
+        let mut pace = Pace::new(TICK);
+        (0..100).for_each(|n| pace.turn(1, 150, n * 200));
+        assert!(pace.ticks());
+        (0..2).for_each(|n| pace.turn(192, 32 * 1024, 20_000 + n * 200));
         assert!(!pace.ticks());
     }
 
