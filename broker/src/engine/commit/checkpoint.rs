@@ -95,8 +95,8 @@ pub(crate) struct Checkpoint {
     /// How many were begun.
     cuts: u64,
     pub(super) last_len: u64,
-    /// Bytes that the log had sealed when the last one was given out.
-    pub(super) taken_at: u64,
+    /// Bytes that the log had sealed when the last one was cut.
+    pub(super) cut_at: u64,
     /// One is due at once, because segments go only behind one: after a start, and for segment cleaning.
     pub(super) requested: bool,
     /// Log bytes that have to come on top before the next try, after one failed.

@@ -408,7 +408,7 @@ impl Shard {
                 .min(self.log.segment_bytes() / 4)
                 .max(SHORT_INTERVAL)
         };
-        self.is_short_of_room() && self.log.sealed_bytes() - self.checkpoint.taken_at >= every()
+        self.is_short_of_room() && self.log.sealed_bytes() - self.checkpoint.cut_at >= every()
     }
 
     /// Cuts the log, and begins a checkpoint of the state that it has now.
@@ -416,6 +416,7 @@ impl Shard {
         // The index holds what the open block holds, so the block ends here: the checkpoint covers it whole.
         let seq = self.log.cut();
         let topics = self.topics.len() + self.companions.len();
+        self.checkpoint.cut_at = self.log.sealed_bytes();
         self.checkpoint.begin(seq, self.next_topic, topics, now_ms);
     }
 
@@ -428,8 +429,6 @@ impl Shard {
 
     /// The checkpoint to write now, and the last block that it covers, if its part of the log is acknowledged.
     pub(crate) fn take_checkpoint(&mut self) -> Option<(u64, Bytes)> {
-        let due = self.checkpoint.take(self.log.acknowledged())?;
-        self.checkpoint.taken_at = self.log.sealed_bytes();
-        Some(due)
+        self.checkpoint.take(self.log.acknowledged())
     }
 }

@@ -8,6 +8,9 @@ use crate::engine::time::Now;
 use crate::invariant::{broken, invariant};
 use crate::store::wal::Segment;
 
+/// So many times as fast while the disk is short of room: segments go only behind a checkpoint, and no publish waits.
+const SHORT_OF_ROOM_HASTE: usize = 32;
+
 impl Topics {
     /// Begins a checkpoint when one is due, goes on with one that is under way, and hands out one that can be written.
     pub(super) fn advance_checkpoint(&mut self, cx: &mut Context, key: ShardKey, now: Now) {
@@ -15,9 +18,24 @@ impl Topics {
         if shard.wants_checkpoint(cx.settings.checkpoint_interval_bytes) {
             shard.begin_checkpoint(now.ms);
         }
-        let rate = cx.settings.checkpoint_bytes_per_ms;
-        if let Some(budget) = shard.checkpoint.begin_part(rate, now.ms) {
-            self.encode_checkpoint(key, budget);
+        if shard.checkpoint.is_being_encoded() {
+            let encoding = self
+                .shards
+                .values()
+                .filter(|shard| shard.checkpoint.is_being_encoded());
+            let rate = cx
+                .settings
+                .checkpoint_bytes_per_ms
+                .div_ceil(encoding.count());
+            let shard = &mut self.shards[key];
+            let haste = if shard.is_short_of_room() {
+                SHORT_OF_ROOM_HASTE
+            } else {
+                1
+            };
+            if let Some(budget) = shard.checkpoint.begin_part(rate * haste, now.ms) {
+                self.encode_checkpoint(key, budget);
+            }
         }
         self.emit_checkpoint(cx, key);
     }

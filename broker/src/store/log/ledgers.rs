@@ -185,25 +185,25 @@ impl Ledgers {
             return Err(damage());
         };
         let bytes = len.saturating_add(ENTRY_OVERHEAD);
-        let runs = ledger.runs.to_mut();
-        match runs.back_mut() {
-            Some(run) if run.seq == seq => run.bytes = run.bytes.saturating_add(bytes),
-            last => {
-                let last = last.map(|run| run.seq);
-                // A new entry in an old block could be in a segment that was found to be dead.
-                if !invariant!(
-                    last < Some(seq),
-                    "entry {at} stands in block {seq}, the one before it in {last:?}"
-                ) {
-                    return Err(damage());
-                }
-                runs.push_back(Run {
-                    seq,
-                    first,
-                    offset,
-                    bytes,
-                });
+        let last = ledger.runs.last().map(|run| run.seq);
+        if last == Some(seq)
+            && let Some(run) = ledger.runs.last_mut()
+        {
+            run.bytes = run.bytes.saturating_add(bytes);
+        } else {
+            // A new entry in an old block could be in a segment that was found to be dead.
+            if !invariant!(
+                last < Some(seq),
+                "entry {at} stands in block {seq}, the one before it in {last:?}"
+            ) {
+                return Err(damage());
             }
+            ledger.runs.push(Run {
+                seq,
+                first,
+                offset,
+                bytes,
+            });
         }
         ledger.entries += 1;
         ledger.bytes += u64::from(len);
@@ -377,11 +377,9 @@ impl Ledgers {
             return None;
         }
         // Tail readers want the last run.
-        let behind = match ledger.runs.back() {
+        let behind = match ledger.runs.last() {
             Some(run) if i64::from(run.first) <= at.entry => ledger.runs.len(),
-            _ => ledger
-                .runs
-                .partition_point(|run| i64::from(run.first) <= at.entry),
+            _ => ledger.runs.up_to(at.entry),
         };
         let Some(run) = behind.checked_sub(1).and_then(|n| ledger.runs.get(n)) else {
             broken!("entry {at} has no place in the log");
@@ -446,7 +444,7 @@ impl Ledgers {
     pub(super) fn last_block(&self) -> Option<u64> {
         let ledgers = self.ledgers.iter().rev();
         ledgers
-            .filter_map(|ledger| ledger.runs.back())
+            .filter_map(|ledger| ledger.runs.last())
             .map(|run| run.seq)
             .next()
     }

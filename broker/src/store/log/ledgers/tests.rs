@@ -42,7 +42,7 @@ fn entries_that_move_together_share_a_run() {
     }
     let bytes = 30 * (10 + ENTRY_OVERHEAD);
     assert_eq!(
-        *t.current().unwrap().runs,
+        Vec::from_iter(t.current().unwrap().runs.iter().copied()),
         [Run {
             seq: 50,
             first: 0,
