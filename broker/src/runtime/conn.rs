@@ -3,6 +3,7 @@
 use super::connection_limits::Ticket;
 use super::contract::{ConnId, CoreEngine, Now};
 use super::memory::{Inbound, Source};
+use super::pace::Cadence;
 use super::portion::{Portion, READ_BUDGET};
 use super::post::Accepted;
 use super::raw;
@@ -57,8 +58,7 @@ pub(super) struct Conn {
     pub(super) unauthenticated: Option<(Pending, usize)>,
     pub(super) state: State,
     pub(super) reading: Reading,
-    /// When a read last brought something, in milliseconds.
-    pub(super) read_ms: u64,
+    pub(super) cadence: Cadence,
     /// Bytes at the front of the socket that were decoded already. Linux answers a read that empties a socket of
     /// several small segments with a bare TCP acknowledgment, which costs about as much as a send. Left there until the
     /// next tick, they are acknowledged by our reply.
@@ -76,6 +76,8 @@ pub(super) struct Conn {
     pub(super) trickle: Trickle,
     /// The kernel's send buffer is full; the reactor tells when there is room.
     pub(super) write_blocked: bool,
+    /// A read of it is in the batch that is being filled. A second would peek at the same bytes.
+    pub(super) receiving: bool,
     /// All its output is in the batch that is being filled.
     pub(super) sending: bool,
     /// The connection's last read took more than belongs into a batch.
@@ -138,7 +140,7 @@ impl Conn {
             unauthenticated: accepted.pending.map(|pending| (pending, 0)),
             state: State::Open,
             reading: Reading::Due,
-            read_ms: 0,
+            cadence: Cadence::default(),
             peeked: 0,
             decoder: FrameDecoder::new(max_frame),
             portion: Portion::default(),
@@ -147,6 +149,7 @@ impl Conn {
             inbound: Inbound::default(),
             trickle: Trickle::default(),
             write_blocked: false,
+            receiving: false,
             sending: false,
             much: false,
             _ticket: accepted.ticket,

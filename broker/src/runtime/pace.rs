@@ -8,8 +8,8 @@
 /// Frames after which the core knows how fast they come, and ticks.
 const FRAMES: u64 = 32;
 const TICKS: u64 = 16;
-/// Ticks within which a connection has to bring something to be read at the next.
-const FREQUENT_TICKS: u64 = 8;
+/// Ticks without a byte after which a connection is woken by readiness again.
+const SILENT_TICKS: u64 = 8;
 /// Bytes that are worth a turn.
 const WORTH: u64 = 64 * 1024;
 /// How long ticks go on before the core looks again how fast frames come without, in microseconds.
@@ -31,6 +31,21 @@ pub(super) struct Pace {
     /// When the other way is tried, at the earliest.
     change_at_us: u64,
     retry_us: u64,
+}
+
+/// How one connection sends. One that says a single thing and falls silent would cost an empty read at each tick.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Cadence {
+    /// When a read last brought something, in milliseconds.
+    read_ms: u64,
+    /// That was soon after the one before.
+    goes_on: bool,
+}
+
+impl Cadence {
+    fn silence(self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.read_ms)
+    }
 }
 
 /// What came since the core last judged.
@@ -69,9 +84,25 @@ impl Pace {
         self.tick_us.is_some()
     }
 
-    /// Whether a connection that has brought nothing for so many milliseconds is worth a read at the next tick.
-    pub(super) fn awaits(&self, silent_ms: u64) -> bool {
-        self.ticks() && silent_ms <= (FREQUENT_TICKS * self.every_us).div_ceil(1000)
+    /// Whether a connection that is about to be read brought something at the last tick, and will likely at this one.
+    pub(super) fn is_steady(&self, cadence: Cadence, now_ms: u64) -> bool {
+        self.ticks() && cadence.silence(now_ms) <= self.ms(3) / 2
+    }
+
+    /// Takes note of a read, which `brought` something or not. True: the connection is worth a read at the next tick.
+    pub(super) fn awaits(&self, cadence: &mut Cadence, brought: bool, now_ms: u64) -> bool {
+        let lately = cadence.silence(now_ms) <= self.ms(SILENT_TICKS);
+        let mut worth = lately;
+        if brought {
+            cadence.read_ms = now_ms;
+            // After a silence it is expected to do as it did the last time.
+            worth |= std::mem::replace(&mut cadence.goes_on, lately);
+        }
+        worth && self.ticks()
+    }
+
+    fn ms(&self, ticks: u64) -> u64 {
+        (ticks * self.every_us).div_ceil(1000)
     }
 
     /// When the next tick is due, if there are any.
@@ -255,6 +286,25 @@ mod tests {
         assert!(pace.ticks());
         (0..2).for_each(|n| pace.turn(192, 32 * 1024, 20_000 + n * 200));
         assert!(!pace.ticks());
+    }
+
+    #[test]
+    fn ticks_await_those_who_went_on_the_last_time() {
+        let mut pace = Pace::new(TICK);
+        (0..100).for_each(|n| pace.turn(1, 150, n * 200));
+        let mut cadence = Cadence::default();
+        for (ms, brought, awaited, why) in [
+            (1000, true, false, "nothing is known"),
+            (1001, true, true, "it goes on"),
+            (1017, false, true, "eight ticks of silence"),
+            (1019, false, false, "nine"),
+            (2000, true, true, "it went on the last time"),
+            (2020, false, false, "but not this time"),
+            (3000, true, false, "so it is not awaited"),
+        ] {
+            assert_eq!(pace.awaits(&mut cadence, brought, ms), awaited, "{why}");
+        }
+        assert!(pace.is_steady(cadence, 3002) && !pace.is_steady(cadence, 3004));
     }
 
     #[test]

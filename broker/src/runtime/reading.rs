@@ -97,7 +97,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
-            if conn.state != State::Open || conn.reading != Reading::Due {
+            if conn.state != State::Open || conn.reading != Reading::Due || conn.receiving {
                 continue;
             }
             if conn.unauthenticated.is_some() {
@@ -149,11 +149,12 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
         };
+        conn.receiving = true;
         let peeked = std::mem::take(&mut conn.peeked);
         if peeked > 0 {
             calls.receive(key, conn.socket(), Operation::Discard, peeked.into());
         }
-        let operation = match self.pace.awaits(now.ms.saturating_sub(conn.read_ms)) {
+        let operation = match self.pace.is_steady(conn.cadence, now.ms) {
             true => Operation::Peek,
             false => Operation::Receive,
         };
@@ -184,6 +185,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
         };
+        conn.receiving = false;
         conn.much = read == Read::Full(SLOT);
         conn.portion.begin(done.bytes.len());
         if !done.bytes.is_empty() {
@@ -266,11 +268,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         if conn.state != State::Open {
             return;
         }
-        // Who speaks seldom would cost empty reads each time.
-        let awaited = self.pace.awaits(now.ms.saturating_sub(conn.read_ms));
-        if read != Read::Empty {
-            conn.read_ms = now.ms;
-        }
+        let awaited = self
+            .pace
+            .awaits(&mut conn.cadence, read != Read::Empty, now.ms);
         if matches!(read, Read::Full(_)) {
             conn.reading = Reading::Due;
             self.due.push(key);

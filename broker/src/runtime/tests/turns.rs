@@ -125,26 +125,6 @@ fn bytes_that_were_peeked_at_count_once_whatever_follows() {
 }
 
 #[test]
-fn who_speaks_seldom_is_not_read_at_ticks() {
-    let (mut core, mut client) = with_client(Kind::Uring);
-    core.conns[0].read_ms = 0;
-    // Others have kept the core ticking for a while.
-    (0..64).for_each(|n| core.pace.turn(1, 100, 100_000 + n * 10));
-    assert!(core.pace.ticks());
-    client.0.write_all(&encode(&[ECHO, 0], b"once")).unwrap();
-    for (us, frames, next) in [(101_000, 1, Reading::Armed), (102_000, 2, Reading::Ticked)] {
-        eventually("it is read", || {
-            core.reactor.wait(Some(LIMIT), &mut core.ready);
-            core.take_ready();
-            core.read_due(Clock::at(us));
-            core.engine.frames == frames
-        });
-        assert_eq!(core.conns[0].reading, next);
-        client.0.write_all(&encode(&[ECHO, 0], b"more")).unwrap();
-    }
-}
-
-#[test]
 fn a_connection_that_is_named_twice_sends_its_output_once() {
     for kind in [Kind::Uring, Kind::Epoll] {
         let (mut core, mut client) = with_client(kind);
