@@ -102,6 +102,8 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) due: Vec<usize>,
     /// The due connections that have not authenticated, which are read a few at a time.
     pub(super) due_unauthenticated: VecDeque<Token>,
+    /// The due connections that send much, likewise.
+    pub(super) due_bulk: VecDeque<Token>,
     /// Held connections whose peer has left, which are closed a few at a time.
     pub(super) leavers: VecDeque<Token>,
     /// Connections to read at the tick.
@@ -159,6 +161,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             ready: Vec::new(),
             due: Vec::new(),
             due_unauthenticated: VecDeque::new(),
+            due_bulk: VecDeque::new(),
             leavers: VecDeque::new(),
             ticked: Vec::new(),
             carry: Vec::new(),
@@ -259,7 +262,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     fn take_outcomes(&mut self, now: Now) -> bool {
         let any = self.storage.poll(&mut self.engine, now);
         let floods = |key: &usize| self.conns.get(*key).is_some_and(|conn| conn.much);
-        if any && self.due.iter().any(floods) {
+        if any && (!self.due_bulk.is_empty() || self.due.iter().any(floods)) {
             // Whatever these leave undone is found again at the end of the turn.
             self.engine.end_of_turn(now);
             self.carry_out(now);
@@ -285,6 +288,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let busy = self.more
             || !self.due.is_empty()
             || !self.due_unauthenticated.is_empty()
+            || !self.due_bulk.is_empty()
             || !self.leavers.is_empty()
             || !self.carry.is_empty();
         let time = match busy || !self.post.rest(self.id) {

@@ -4,15 +4,18 @@ use super::conn::{Fed, Read, Reading, State};
 use super::contract::{CoreEngine, Now, Storage};
 use super::core::Core;
 use super::memory::Source;
-use super::reactor::{Calls, Operation, Outcome, Ready, SLOT};
+use super::reactor::{Calls, Operation, Outcome, Ready, SLOT, Token};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, Shutdown};
 use std::collections::VecDeque;
+use vela_codec::IN_PLACE_MIN;
 
 /// Reads from this many bytes on are not left to the tick.
 const SMALL: usize = SLOT;
 /// Connections that have not authenticated that one turn reads. The others keep their order for the next turns.
 const UNAUTHENTICATED_PER_TURN: usize = 4;
+/// Microseconds for which one turn reads connections that send much. The others keep their order for the next turns.
+const BULK_PER_TURN_US: u64 = 400;
 /// Held connections whose peer has left that one turn closes.
 const LEAVERS_PER_TURN: usize = 4;
 /// Reads of one turn that throw away what a closed connection's peer still sends.
@@ -82,14 +85,21 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads the connections that are due: those that send little in batches, each of the others by itself.
+    /// Reads the connections that are due: all that send little, and some of the others.
     pub(super) fn read_due(&mut self, now: Now) {
         if !self.due_unauthenticated.is_empty() {
             self.read_unauthenticated(now);
         }
-        if self.due.is_empty() {
-            return;
+        if !self.due.is_empty() {
+            self.read_quiet(now);
         }
+        if !self.due_bulk.is_empty() {
+            self.read_bulk(now);
+        }
+    }
+
+    /// Reads those that send little, in batches, and has the others line up.
+    fn read_quiet(&mut self, now: Now) {
         let fair = self.engine.serves_in_small_parts();
         let mut calls = std::mem::take(&mut self.calls);
         let mut due = std::mem::take(&mut self.due);
@@ -104,9 +114,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 self.due_unauthenticated.push_back(conn.token);
                 continue;
             }
+            if conn.much || conn.decoder.missing() >= Some(IN_PLACE_MIN) {
+                self.due_bulk.push_back(conn.token);
+                continue;
+            }
             // Until it turns out otherwise: who is asked whether it may be read may wake it at once.
             conn.reading = Reading::Held;
-            if conn.much || conn.tls.is_some() {
+            if conn.tls.is_some() {
                 self.read_alone(key, fair, now);
                 continue;
             }
@@ -134,13 +148,30 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let Some(token) = self.due_unauthenticated.pop_front() else {
                 return;
             };
-            let key = token.key as usize;
-            if let Some(conn) = self.conns.get_mut(key)
-                && (conn.token, conn.state, conn.reading) == (token, State::Open, Reading::Due)
-            {
-                conn.reading = Reading::Held;
-                self.read_alone(key, true, now);
+            self.read_queued(token, true, now);
+        }
+    }
+
+    /// However many connections flood, the others wait for a few portions only.
+    fn read_bulk(&mut self, now: Now) {
+        let fair = self.engine.serves_in_small_parts();
+        let until_us = self.clock.us() + BULK_PER_TURN_US;
+        while let Some(token) = self.due_bulk.pop_front() {
+            self.read_queued(token, fair, now);
+            if self.clock.us() >= until_us {
+                return;
             }
+        }
+    }
+
+    /// Reads a connection whose turn has come, unless it has ended meanwhile.
+    fn read_queued(&mut self, token: Token, fair: bool, now: Now) {
+        let key = token.key as usize;
+        if let Some(conn) = self.conns.get_mut(key)
+            && (conn.token, conn.state, conn.reading) == (token, State::Open, Reading::Due)
+        {
+            conn.reading = Reading::Held;
+            self.read_alone(key, fair, now);
         }
     }
 
@@ -399,4 +430,4 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 }
 
 /// Closed connections by the time at which they end.
-pub(super) type Lingering = VecDeque<(u64, super::reactor::Token)>;
+pub(super) type Lingering = VecDeque<(u64, Token)>;

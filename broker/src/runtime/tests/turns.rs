@@ -1,4 +1,4 @@
-//! A core that the test turns by hand, with one connection.
+//! A core that the test turns by hand.
 
 use super::echo::*;
 use super::network::eventually;
@@ -17,6 +17,14 @@ use vela_limiter::Mode;
 
 /// The core has taken the connection, whose key is 0, and read nothing yet.
 fn with_client(kind: Kind) -> (Core<Echo, NoStorage>, Client) {
+    let (mut core, post) = core(kind);
+    let client = connect(&mut core, &post);
+    (core, client)
+}
+
+type EchoPost = Post<<Echo as CoreEngine>::Message>;
+
+fn core(kind: Kind) -> (Core<Echo, NoStorage>, Arc<EchoPost>) {
     let post = Arc::new(Post::new(1));
     let setup = Setup {
         id: 0,
@@ -26,13 +34,17 @@ fn with_client(kind: Kind) -> (Core<Echo, NoStorage>, Client) {
         figures: Arc::default(),
     };
     let reactor = Reactor::new(kind).unwrap();
-    let mut core = Core::new(
+    let core = Core::new(
         setup,
         Arc::clone(&post),
         reactor,
         Echo::new(0, 1),
         NoStorage,
     );
+    (core, post)
+}
+
+fn connect(core: &mut Core<Echo, NoStorage>, post: &EchoPost) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     client.set_read_timeout(Some(LIMIT)).unwrap();
@@ -51,7 +63,7 @@ fn with_client(kind: Kind) -> (Core<Echo, NoStorage>, Client) {
     };
     assert!(post.send_socket(0, accepted).is_ok());
     core.turn();
-    (core, Client(client))
+    Client(client)
 }
 
 #[test]
@@ -122,6 +134,37 @@ fn bytes_that_were_peeked_at_count_once_whatever_follows() {
         core.drop_conn(0, Clock::at(core.clock.us()));
         assert_eq!(client.0.read(&mut [0]).unwrap(), 0);
     }
+}
+
+#[test]
+fn a_turn_reads_all_who_send_little_and_some_of_those_who_send_much() {
+    const FLOODS: usize = 200;
+    let (mut core, post) = core(Kind::Uring);
+    let mut clients: Vec<Client> = (0..=FLOODS).map(|_| connect(&mut core, &post)).collect();
+    // Each flood stays within a frame, and within what its socket takes.
+    let flood = encode(&[ECHO, 0], &vec![1; 100_000]);
+    let (mut quiet, mut floods) = (clients.pop().unwrap(), clients);
+    for (key, client) in floods.iter_mut().enumerate() {
+        client.0.write_all(&flood[..60_000]).unwrap();
+        core.conns[key].much = true;
+    }
+    quiet.0.write_all(&encode(&[ECHO, 0], b"me")).unwrap();
+    eventually("all have something to read", || {
+        core.reactor.wait(Some(Duration::ZERO), &mut core.ready);
+        core.ready.len() > FLOODS
+    });
+    let unread = |core: &Core<Echo, NoStorage>| {
+        let conns = core.conns.iter();
+        conns.filter(|(_, conn)| conn.has_unread()).count()
+    };
+    core.turn();
+    assert_eq!(quiet.receive().1, b"me");
+    assert!(core.due_bulk.len() > FLOODS / 4, "{}", core.due_bulk.len());
+    // Each turn reads one at least.
+    for _ in 0..10 * FLOODS {
+        core.turn_after(Duration::ZERO);
+    }
+    assert_eq!(unread(&core), 0);
 }
 
 #[test]
