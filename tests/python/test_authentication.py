@@ -219,6 +219,17 @@ def test_bootstrap_locks_nobody_out_on_an_upgrade_and_never_reopens_by_itself(st
     assert not is_open_after_restart() and not accepts(broker, first) and accepts(broker, token.read_text())
 
 
+def test_a_bootstrapped_directory_stays_protected_without_the_flag(start, tmp_path):
+    data = ("--data-dir", str(tmp_path / "data"))
+    start(*data, "--authentication-bootstrap").kill()
+    broker = start(*data)
+    assert status(broker) == 401 and accepts(broker, (tmp_path / "data/auth/admin.token").read_text())
+    broker.kill()
+    (tmp_path / "broker.conf").write_text("authenticationEnabled=false\n")
+    broker = start(*data, "--conf", str(tmp_path / "broker.conf"))
+    assert status(broker) == 200 and "the configuration file has authenticationEnabled=false" in broker.log(1000)
+
+
 def test_another_provider_makes_nobody_a_super_user_of_a_bootstrapped_broker(start, tmp_path):
     bootstrap = ("--data-dir", str(tmp_path), "--authentication-bootstrap")
     start(*bootstrap).kill()

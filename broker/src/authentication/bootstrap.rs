@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 
 /// The role of the token.
 const ADMIN: &str = "admin";
+/// Pulsar's files name all of these, with values that leave a broker open.
+const FILE_REMEDY: &str = "Take it out of the file, and so authenticationProviders, authorizationEnabled and superUserRoles";
 
 /// Makes key and token if they are due, and fills in the settings that the operator has left at their defaults.
 ///
@@ -22,12 +24,11 @@ const ADMIN: &str = "admin";
 /// A text for the operator if the files cannot be made.
 pub fn apply(effective: &mut Effective) -> Result<(), String> {
     let Effective { settings, sources } = effective;
-    let unset = |name: &str| {
+    let set_by = |name: &str, wanted: Source| {
         let mut all = DEFINITIONS.iter().zip(sources.iter());
-        all.find_map(|(each, source)| {
-            (each.name == name && *source == Source::Default).then_some(each)
-        })
+        all.find_map(|(each, source)| (each.name == name && *source == wanted).then_some(each))
     };
+    let unset = |name: &str| set_by(name, Source::Default);
     let data = Path::new(&settings.data_dir);
     let folder = data.join(AUTH_FOLDER);
     let protected = !matches!(folder.try_exists(), Ok(false));
@@ -39,7 +40,19 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
                 && (protected || settings.authentication_providers.0.is_empty())
         }
     };
-    if !settings.authentication_bootstrap || !wanted {
+    // A forgotten flag must not open a broker that was protected.
+    let remembered = folder.is_dir() && unset("authenticationBootstrap").is_some();
+    if !settings.authentication_bootstrap && !remembered {
+        return Ok(());
+    }
+    if !wanted {
+        if !settings.authentication_enabled
+            && set_by("authenticationEnabled", Source::File).is_some()
+        {
+            tracing::warn!(
+                "authenticationBootstrap does nothing, because the configuration file has authenticationEnabled=false. {FILE_REMEDY}"
+            );
+        }
         return Ok(());
     }
     let fail = |error| {

@@ -7,6 +7,7 @@ macro_rules! authentication { ($($before:tt)*) => { settings! { $($before)*
 
     /// Turn on token authentication and authorization for a new data directory, with a key and a token of the super
     /// user admin in DATA_DIR/auth. A data directory that has served without them needs authenticationEnabled too.
+    /// Later starts of that directory do not need it.
     authentication_bootstrap: bool = false,
     "authenticationBootstrap";
 
