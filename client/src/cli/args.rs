@@ -235,6 +235,7 @@ pub struct Consume {
 
 /// `read`.
 #[derive(Debug, Args)]
+#[command(mut_arg("num", |num| num.default_value_if("until_end", "true", "0")))]
 pub struct Read {
     /// The topic
     pub topic: String,

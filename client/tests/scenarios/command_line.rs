@@ -112,16 +112,7 @@ fn lines_of_standard_input_are_messages() {
         .write_all(b"a\nb\n\nlast")
         .unwrap();
     assert!(finish(child).status.success());
-    let read = run(&[
-        "read",
-        &topic,
-        "-m",
-        "earliest",
-        "-n",
-        "0",
-        "--until-end",
-        "--json",
-    ]);
+    let read = run(&["read", &topic, "-m", "earliest", "--until-end", "--json"]);
     let values: Vec<_> = lines(&read)
         .iter()
         .filter_map(|line| Some(line.get("value")?.as_str()?.to_owned()))
