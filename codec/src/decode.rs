@@ -38,6 +38,11 @@ pub enum FrameError {
         /// Largest frame accepted, in the same measure.
         limit: usize,
     },
+    /// What stands where a size should is the head of a TLS record.
+    #[error(
+        "the peer speaks TLS, this side does not: pulsar+ssl:// goes with the broker's TLS port, pulsar:// with its plain one"
+    )]
+    Tls,
     /// `total_size` leaves no room for a command.
     #[error(
         "frame announces {total_size} bytes, too few for a command: the peer does not speak the Pulsar protocol"
@@ -495,6 +500,10 @@ impl FrameDecoder {
             u32::from_be_bytes(self.head) as usize
         };
         if size.saturating_add(SIZE_FIELD) > self.max_frame {
+            // An alert or a handshake message, and the major version: RFC 8446, section 5.1.
+            if matches!(size >> 16, 0x1503 | 0x1603) {
+                return Err(FrameError::Tls);
+            }
             return Err(FrameError::TooLarge {
                 frame: size.saturating_add(SIZE_FIELD),
                 limit: self.max_frame,

@@ -45,9 +45,9 @@ pub enum DataDirError {
     },
     /// The directory was made for another number of shards.
     #[error(
-        "the data directory {} was made with {found} shards, {wanted} are asked for: leave the setting away, \
-         set it to {found}, or run `vela reshard --shards {wanted}` first",
-        dir.display()
+        "the data directory {0} was made with {found} shards, {wanted} are asked for: leave the setting away, \
+         set it to {found}, or run `vela reshard --data-dir {0} --shards {wanted}` first",
+        .dir.display()
     )]
     Shards {
         /// The directory.

@@ -15,6 +15,13 @@ use crate::testing::{MAX_FRAME, counter, decode, frame, frame_bytes};
 use crate::{Accounting, Cumulation, Sizes};
 
 #[test]
+fn a_peer_that_speaks_tls_is_told_from_a_large_frame() {
+    for record in [[0x16, 3, 1, 2], [0x15, 3, 3, 0]] {
+        assert_eq!(decode(&record).unwrap_err(), FrameError::Tls);
+    }
+}
+
+#[test]
 fn frames_that_break_framing() {
     let too_large = |frame| FrameError::TooLarge {
         frame,
