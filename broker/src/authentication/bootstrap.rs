@@ -6,7 +6,7 @@
 use super::algorithm::Algorithm;
 use super::keys::{self, SigningKey};
 use super::source::write_private;
-use crate::config::{DEFINITIONS, Effective, Source};
+use crate::config::{DEFINITIONS, Effective, Settings, Source};
 use crate::store::lock::{AUTH_FOLDER, DataDir};
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -55,26 +55,7 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
         }
         return Ok(());
     }
-    let fail = |error| {
-        format!(
-            "authenticationBootstrap cannot write to {}: {error}",
-            folder.display()
-        )
-    };
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&folder)
-        .map_err(fail)?;
-    if settings
-        .token_secret_key
-        .expose()
-        .or(settings.token_public_key.expose())
-        .is_none()
-    {
-        let key = key_and_token(&folder).map_err(fail)?;
-        settings.token_secret_key = format!("file://{}", key.display()).into();
-    }
+    provide_key(&folder, settings)?;
     // Without the token provider, `admin` would be whoever has that name at an issuer or in a certificate.
     let providers = &settings.authentication_providers.0;
     let has_tokens =
@@ -91,6 +72,31 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
                 "authenticationBootstrap cannot set {name} to {value}"
             ));
         }
+    }
+    Ok(())
+}
+
+/// Makes the folder, and a key in it unless the operator has named one.
+fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
+    let fail = |error| {
+        format!(
+            "authenticationBootstrap cannot write to {}: {error}",
+            folder.display()
+        )
+    };
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(folder)
+        .map_err(fail)?;
+    if settings
+        .token_secret_key
+        .expose()
+        .or(settings.token_public_key.expose())
+        .is_none()
+    {
+        let key = key_and_token(folder).map_err(fail)?;
+        settings.token_secret_key = format!("file://{}", key.display()).into();
     }
     Ok(())
 }
