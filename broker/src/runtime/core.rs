@@ -102,7 +102,7 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) due: Vec<usize>,
     /// The due connections that have not authenticated, which are read a few at a time.
     pub(super) due_unauthenticated: VecDeque<Token>,
-    /// The due connections that send much, likewise.
+    /// The due connections in the middle of a large frame, likewise.
     pub(super) due_bulk: VecDeque<Token>,
     /// Held connections whose peer has left, which are closed a few at a time.
     pub(super) leavers: VecDeque<Token>,

@@ -8,13 +8,15 @@ use super::reactor::{Calls, Operation, Outcome, Ready, SLOT, Token};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, Shutdown};
 use std::collections::VecDeque;
-use vela_codec::IN_PLACE_MIN;
 
 /// Reads from this many bytes on are not left to the tick.
 const SMALL: usize = SLOT;
 /// Connections that have not authenticated that one turn reads. The others keep their order for the next turns.
 const UNAUTHENTICATED_PER_TURN: usize = 4;
-/// Microseconds for which one turn reads connections that send much. The others keep their order for the next turns.
+/// A frame of more bytes is read in parts, behind all others. Shorter ones are finished first come, first served: a frame
+/// that has begun is read to its end whatever memory says, so all must not begin before any ends.
+const BULK: usize = 128 * 1024;
+/// Microseconds for which one turn reads such frames. The others keep their order for the next turns.
 const BULK_PER_TURN_US: u64 = 400;
 /// Held connections whose peer has left that one turn closes.
 const LEAVERS_PER_TURN: usize = 4;
@@ -85,21 +87,21 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads the connections that are due: all that send little, and some of the others.
+    /// Reads the connections that are due: some of those in the middle of a large frame, and all others.
     pub(super) fn read_due(&mut self, now: Now) {
         if !self.due_unauthenticated.is_empty() {
             self.read_unauthenticated(now);
         }
         if !self.due.is_empty() {
-            self.read_quiet(now);
+            self.read_others(now);
         }
         if !self.due_bulk.is_empty() {
             self.read_bulk(now);
         }
     }
 
-    /// Reads those that send little, in batches, and has the others line up.
-    fn read_quiet(&mut self, now: Now) {
+    /// Reads those that send little in batches, each of the others by itself. Large frames line up.
+    fn read_others(&mut self, now: Now) {
         let fair = self.engine.serves_in_small_parts();
         let mut calls = std::mem::take(&mut self.calls);
         let mut due = std::mem::take(&mut self.due);
@@ -114,13 +116,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 self.due_unauthenticated.push_back(conn.token);
                 continue;
             }
-            if conn.much || conn.decoder.missing() >= Some(IN_PLACE_MIN) {
+            if conn.decoder.announced() > Some(BULK) {
                 self.due_bulk.push_back(conn.token);
                 continue;
             }
             // Until it turns out otherwise: who is asked whether it may be read may wake it at once.
             conn.reading = Reading::Held;
-            if conn.tls.is_some() {
+            if conn.much || conn.tls.is_some() {
                 self.read_alone(key, fair, now);
                 continue;
             }
@@ -152,7 +154,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// However many connections flood, the others wait for a few portions only.
+    /// However many large frames come, the others wait for a few portions only.
     fn read_bulk(&mut self, now: Now) {
         let fair = self.engine.serves_in_small_parts();
         let until_us = self.clock.us() + BULK_PER_TURN_US;

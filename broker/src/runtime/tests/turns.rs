@@ -137,16 +137,27 @@ fn bytes_that_were_peeked_at_count_once_whatever_follows() {
 }
 
 #[test]
-fn a_turn_reads_all_who_send_little_and_some_of_those_who_send_much() {
+fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
     const FLOODS: usize = 200;
     let (mut core, post) = core(Kind::Uring);
     let mut clients: Vec<Client> = (0..=FLOODS).map(|_| connect(&mut core, &post)).collect();
     // Each flood stays within a frame, and within what its socket takes.
-    let flood = encode(&[ECHO, 0], &vec![1; 100_000]);
+    let flood = encode(&[ECHO, 0], &vec![1; 200_000]);
     let (mut quiet, mut floods) = (clients.pop().unwrap(), clients);
     for (key, client) in floods.iter_mut().enumerate() {
-        client.0.write_all(&flood[..60_000]).unwrap();
-        core.conns[key].much = true;
+        client.0.write_all(&flood[..1000]).unwrap();
+        while core.conns[key].decoder.announced().is_none() {
+            core.turn_after(Duration::from_millis(1));
+        }
+    }
+    eventually("all wait for more", || {
+        core.turn_after(Duration::from_millis(1));
+        core.conns
+            .iter()
+            .all(|(_, conn)| conn.reading == Reading::Armed)
+    });
+    for client in &mut floods {
+        client.0.write_all(&flood[1000..60_000]).unwrap();
     }
     quiet.0.write_all(&encode(&[ECHO, 0], b"me")).unwrap();
     eventually("all have something to read", || {
