@@ -2,7 +2,8 @@
 //!
 //! * While too much is retained ([`MemoryLimiter`]) no socket is read, and before that none of a connection that
 //!   retains more than its fair share. What has been read goes on to the engine all the same, and an unfinished
-//!   frame is read to its end, never beyond: both are what releases memory.
+//!   frame is read to its end, never beyond: both are what releases memory. Only one that has hardly begun, and
+//!   would wait for a rate anyway, is put off.
 //! * A size that is announced is no memory yet: a frame's root grows with what arrives, and beyond a small free part only
 //!   when the core's pool has admitted the whole frame. Who waits for that is not read.
 //! * A frame that makes no progress closes its connection: after `frameTimeout`, or, while others wait for the
@@ -353,7 +354,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let free = self.memory.free(self.conns.len());
         let conn = self.conns.get_mut(key)?;
         let id = conn.id?;
-        let wanted = match self.engine.read_rule(id) {
+        let rule = self.engine.read_rule(id);
+        let wanted = match rule {
             ReadRule::Read => conn.queue.is_empty() && self.engine.wants_frames(id),
             ReadRule::Ahead => conn.queued() < READ_AHEAD,
             ReadRule::Stop => false,
@@ -361,13 +363,16 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         if !wanted {
             return None;
         }
-        let tight =
-            self.memory.intake.limiter.is_throttled() || self.memory.is_over_share(conn.retained());
+        let throttled = self.memory.intake.limiter.is_throttled();
+        let tight = throttled || self.memory.is_over_share(conn.retained());
+        // Finished, this frame would wait for its rate outside the pools, and so would that of every other connection.
+        let put_off = throttled && rule == ReadRule::Ahead && conn.decoder.retained() <= free;
         if let (Some(capacity), Some(missing), Some(total)) = (
             conn.decoder.next_capacity(),
             conn.decoder.missing(),
             conn.decoder.announced(),
-        ) {
+        ) && !put_off
+        {
             // Through the buffer its end comes with the frames behind it, and it is as large as it will be.
             let (capacity, source) = if tight || missing >= IN_PLACE_MIN {
                 (capacity, Source::Frame)
@@ -383,6 +388,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             if !std::mem::replace(&mut conn.inbound.listed, true) {
                 self.memory.waiting.push(key);
             }
+            self.give_back(key);
         } else {
             return Some(Source::Buffer(self.memory.buffer_limit(conn, free)));
         }

@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 const SMALL: usize = SLOT;
 /// Connections that have not authenticated that one turn reads. The others keep their order for the next turns.
 const UNAUTHENTICATED_PER_TURN: usize = 4;
-/// A frame of more bytes is read in parts, behind all others. Shorter ones are finished first come, first served: a frame
-/// that has begun is read to its end whatever memory says, so all must not begin before any ends.
+/// A frame of more bytes is read in parts, behind all others. Shorter ones are finished in the order in which
+/// they come, so that few are unfinished at a time.
 const BULK: usize = 128 * 1024;
 /// Microseconds for which one turn reads such frames. The others keep their order for the next turns.
 const BULK_PER_TURN_US: u64 = 400;
