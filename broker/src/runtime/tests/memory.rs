@@ -552,3 +552,31 @@ fn a_stalled_frame_makes_room_for_one_that_comes() {
     eventually("no memory is held", || server.retained() == 0);
     server.stop();
 }
+
+#[test]
+fn a_frame_that_a_rate_holds_takes_no_memory_while_there_is_none() {
+    let (rate, reason) = reasons().find(|(_, r)| *r == Reason::TopicRate).unwrap();
+    let stage = Stage::with(Server::intake(Mode::Enabled, 100_000, 30_000));
+    stage.script.lock().unwrap().ahead = true;
+    let (mut held, mut other) = (stage.server.connect(), stage.server.connect());
+    let next = frame(KEEP, NONE, b'c', 60_000);
+    let begun = [&frame(KEEP, rate, b'a', 100), &next[..200]].concat();
+    held.0.write_all(&begun).unwrap();
+    stage.delivers(b"a");
+    other
+        .0
+        .write_all(&frame(KEEP, NONE, b'b', 150_000))
+        .unwrap();
+    stage.delivers(b"ab");
+    assert!(stage.throttled());
+    let before = stage.server.retained();
+    held.0.write_all(&next[200..]).unwrap();
+    stage.delivers(b"ab");
+    assert!(stage.server.retained() <= before);
+    // Without the rate it is read to its end, for now it can go on.
+    stage.release(reason);
+    stage.delivers(b"abc");
+    assert!(stage.throttled());
+    drop(other);
+    stage.ends_empty(held);
+}
