@@ -9,5 +9,6 @@ pub mod histogram;
 mod invariant;
 pub mod logging;
 pub mod runtime;
+mod seldom;
 pub mod store;
 pub mod tls;

@@ -247,8 +247,8 @@ pub struct FrameDecoder {
     head_len: usize,
     /// `total_size` of the frame whose body is next in `input`.
     total_size: Option<usize>,
-    partial: Option<Partial>,
-    failed: Option<FrameError>,
+    partial: Option<Box<Partial>>,
+    failed: Option<Box<FrameError>>,
     accounting: Option<Arc<dyn Accounting>>,
 }
 
@@ -294,13 +294,13 @@ impl FrameDecoder {
     /// [`retained`](Self::retained) if it has to grow. Who limits memory asks before it reads.
     #[must_use]
     pub fn next_capacity(&self) -> Option<usize> {
-        self.partial.as_ref().map(Partial::next_capacity)
+        self.partial.as_deref().map(Partial::next_capacity)
     }
 
     /// Bytes still missing of the frame being assembled, if its size is known.
     #[must_use]
     pub fn missing(&self) -> Option<usize> {
-        self.partial.as_ref().map(Partial::missing)
+        self.partial.as_deref().map(Partial::missing)
     }
 
     /// `n` bytes were read into [`space`](Self::space).
@@ -348,8 +348,8 @@ impl FrameDecoder {
     /// # Errors
     /// As soon as a size field is readable that breaks the rules, before the frame has arrived. Nothing more can be read then.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
-        if let Some(error) = self.failed {
-            return Err(error);
+        if let Some(error) = &self.failed {
+            return Err(**error);
         }
         let result = self.cut();
         match &result {
@@ -379,7 +379,7 @@ impl FrameDecoder {
             }
             let mut partial = Partial::new(total_size, self.input.len(), self.accounting.clone());
             partial.fill(&self.input);
-            self.partial = Some(partial);
+            self.partial = Some(Box::new(partial));
             self.total_size = None;
             self.input = Bytes::new();
         } else if self.head_len + self.input.len() < SIZE_FIELD {
@@ -533,7 +533,7 @@ impl FrameDecoder {
 
     /// Remembers the error and lets go of all memory: nothing of it will be read.
     fn fail(&mut self, error: FrameError) {
-        self.failed = Some(error);
+        self.failed = Some(Box::new(error));
         self.partial = None;
         self.input = Bytes::new();
         self.input_root = 0;

@@ -1,10 +1,11 @@
 //! Bytes on their way to one socket.
 
 use super::contract::Output;
+use crate::seldom::{Empty, Seldom};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
 /// A payload up to this size is copied beside its neighbours; a larger one is sent from where it lies.
 pub(super) const COPY_LIMIT: usize = 4096;
@@ -21,10 +22,75 @@ const FIRST_CAPACITY: usize = 1024;
 /// Its bound is the caller's: sessions stop reading and dispatchers stop sending while it is long.
 #[derive(Default, Debug)]
 pub struct OutBuf {
-    queue: VecDeque<Part>,
+    queue: Seldom<Queue>,
     tail: BytesMut,
     len: usize,
+}
+
+/// Large payloads, and what was gathered in front of each.
+#[derive(Default, Debug)]
+struct Queue {
+    parts: VecDeque<Part>,
     lent: Lent,
+}
+
+impl Empty for Queue {
+    const EMPTY: &'static Self = &Self {
+        parts: VecDeque::new(),
+        lent: Lent {
+            parts: 0,
+            bytes: 0,
+            blocks: 0,
+            last: 0,
+        },
+    };
+
+    fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+}
+
+impl Queue {
+    /// Takes up to `n` bytes off the front. Answers how many of `n` are left.
+    fn consume(&mut self, mut n: usize) -> usize {
+        while let Some(Part { bytes: front, .. }) = self.parts.front_mut() {
+            if front.len() > n {
+                front.advance(n);
+                return 0;
+            }
+            n -= front.len();
+            self.parts.pop_front();
+        }
+        n
+    }
+
+    fn push(&mut self, gathered: Option<Bytes>, payload: Bytes) {
+        self.parts
+            .extend(gathered.map(|bytes| Part { bytes, lent: false }));
+        let block = payload.as_ptr().addr() >> BLOCK_BITS;
+        self.lent.blocks += usize::from(self.lent.parts == 0 || self.lent.last != block);
+        self.lent.last = block;
+        self.lent.parts += 1;
+        self.lent.bytes += payload.len();
+        self.parts.push_back(Part {
+            bytes: payload,
+            lent: true,
+        });
+    }
+
+    fn own(&mut self) {
+        // Two may be cut anywhere.
+        if self.lent.blocks.saturating_sub(2) << BLOCK_BITS <= 2 * self.lent.bytes {
+            return;
+        }
+        let lent = std::mem::take(&mut self.lent);
+        // The parts in front of the lent ones were owned before.
+        let parts = self.parts.iter_mut().rev().filter(|part| part.lent);
+        for part in parts.take(lent.parts) {
+            part.bytes = Bytes::copy_from_slice(&part.bytes);
+            part.lent = false;
+        }
+    }
 }
 
 /// What was lent since the queue was last empty, or owned.
@@ -49,6 +115,7 @@ impl Output for OutBuf {
     fn io_slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let parts = self
             .queue
+            .parts
             .iter()
             .map(|part| part.bytes.as_ref())
             .chain(std::iter::once(self.tail.as_ref()));
@@ -61,24 +128,11 @@ impl Output for OutBuf {
     }
 
     fn consume(&mut self, n: usize) {
-        let mut left = n.min(self.len);
-        self.len -= left;
-        while left > 0 {
-            let Some(Part { bytes: front, .. }) = self.queue.front_mut() else {
-                let rest = left.min(self.tail.len());
-                bytes::Buf::advance(&mut self.tail, rest);
-                break;
-            };
-            if front.len() > left {
-                bytes::Buf::advance(front, left);
-                break;
-            }
-            left -= front.len();
-            self.queue.pop_front();
-        }
+        let n = n.min(self.len);
+        self.len -= n;
+        let left = self.queue.change(|queue| queue.consume(n));
+        self.tail.advance(left.min(self.tail.len()));
         if self.len == 0 {
-            self.queue.clear();
-            self.lent = Lent::default();
             if self.tail.capacity() > KEEP_LIMIT {
                 self.tail = BytesMut::new();
             } else {
@@ -125,36 +179,14 @@ impl OutBuf {
         if payload.len() <= COPY_LIMIT {
             self.tail.extend_from_slice(&payload);
         } else {
-            if !self.tail.is_empty() {
-                let bytes = self.tail.split().freeze();
-                self.queue.push_back(Part { bytes, lent: false });
-            }
-            let block = payload.as_ptr().addr() >> BLOCK_BITS;
-            self.lent.blocks += usize::from(self.lent.parts == 0 || self.lent.last != block);
-            self.lent.last = block;
-            self.lent.parts += 1;
-            self.lent.bytes += payload.len();
-            self.queue.push_back(Part {
-                bytes: payload,
-                lent: true,
-            });
+            let gathered = (!self.tail.is_empty()).then(|| self.tail.split().freeze());
+            self.queue.change(|queue| queue.push(gathered, payload));
         }
     }
 
     /// The peer does not read, and nobody knows for how long: copies payloads if what they keep alive is far more than they are.
     pub fn own(&mut self) {
-        let lent = std::mem::take(&mut self.lent);
-        // Two may be cut anywhere.
-        if lent.blocks.saturating_sub(2) << BLOCK_BITS <= 2 * lent.bytes {
-            self.lent = lent;
-            return;
-        }
-        // The parts in front of the lent ones were owned before.
-        let parts = self.queue.iter_mut().rev().filter(|part| part.lent);
-        for part in parts.take(lent.parts) {
-            part.bytes = Bytes::copy_from_slice(&part.bytes);
-            part.lent = false;
-        }
+        self.queue.change(Queue::own);
     }
 
     /// Frees the buffers of a queue that is empty, so that an idle connection holds none.

@@ -11,6 +11,7 @@ use super::reactor::Token;
 use super::trickle::Trickle;
 use super::unauthenticated::Pending;
 use crate::invariant::{broken, take_off};
+use crate::seldom::Seldom;
 use crate::tls::{Scratch, TlsSession};
 use rustix::net::{RecvFlags, Shutdown};
 use std::collections::VecDeque;
@@ -55,7 +56,7 @@ pub(super) struct Conn {
     pub(super) stream: Arc<TcpStream>,
     pub(super) tls: Option<Box<TlsSession>>,
     /// Until it has authenticated: its place among those that have not, and the bytes it has sent.
-    pub(super) unauthenticated: Option<(Pending, usize)>,
+    pub(super) unauthenticated: Option<Box<(Pending, usize)>>,
     pub(super) state: State,
     pub(super) reading: Reading,
     pub(super) cadence: Cadence,
@@ -67,7 +68,7 @@ pub(super) struct Conn {
     /// How much of it is read before others get their turn.
     pub(super) portion: Portion,
     /// Decoded frames that the engine did not want yet: at most what one read brought.
-    pub(super) queue: VecDeque<Frame>,
+    pub(super) queue: Seldom<VecDeque<Frame>>,
     /// Memory that they keep alive, in bytes.
     pub(super) queued_roots: usize,
     /// The connection's part in the bounds of inbound memory.
@@ -137,14 +138,14 @@ impl Conn {
             token,
             stream: accepted.socket,
             tls: accepted.tls,
-            unauthenticated: accepted.pending.map(|pending| (pending, 0)),
+            unauthenticated: accepted.pending.map(|pending| Box::new((pending, 0))),
             state: State::Open,
             reading: Reading::Due,
             cadence: Cadence::default(),
             peeked: 0,
             decoder: FrameDecoder::new(max_frame),
             portion: Portion::default(),
-            queue: VecDeque::new(),
+            queue: Seldom::default(),
             queued_roots: 0,
             inbound: Inbound::default(),
             trickle: Trickle::default(),
@@ -169,7 +170,7 @@ impl Conn {
     pub(super) fn drop_inbound(&mut self) {
         // Closing a socket that has unread bytes would reset the connection. One that fails is past that.
         let _ = self.discard_peeked();
-        self.queue = VecDeque::new();
+        self.queue = Seldom::default();
         self.queued_roots = 0;
         self.decoder = FrameDecoder::new(0);
     }
@@ -245,7 +246,7 @@ impl Conn {
         if self.id.is_some_and(|id| engine.is_authenticated(id)) {
             self.unauthenticated = None;
         }
-        let Some((_, received)) = &mut self.unauthenticated else {
+        let Some((_, received)) = self.unauthenticated.as_deref_mut() else {
             return fed;
         };
         *received += self.portion.just_read();
@@ -278,7 +279,7 @@ impl Conn {
                 self.pass(engine, id, now);
                 return fed;
             }
-            if let Some(frame) = self.queue.pop_front() {
+            if let Some(frame) = self.queue.change(VecDeque::pop_front) {
                 self.unqueued(&frame);
                 engine.frame(id, frame, now);
                 continue;
@@ -312,7 +313,7 @@ impl Conn {
                     };
                     // An upper bound: frames that share a root count it each, but no more than twice their own size.
                     self.queued_roots += frame.root_capacity();
-                    self.queue.push_back(frame);
+                    self.queue.change(|queue| queue.push_back(frame));
                 }
                 Ok(None) => {
                     self.decoder.settle(accounting);
@@ -327,7 +328,7 @@ impl Conn {
     /// Hands on what may pass the publishes that wait.
     fn pass<E: CoreEngine>(&mut self, engine: &mut E, id: ConnId, now: Now) {
         while let Some(at) = engine.passing(id, &self.queue)
-            && let Some(frame) = self.queue.remove(at)
+            && let Some(frame) = self.queue.change(|queue| queue.remove(at))
         {
             self.unqueued(&frame);
             engine.frame(id, frame, now);

@@ -88,7 +88,7 @@ pub(super) struct Core<E: CoreEngine, S> {
     /// Connections that there were.
     incarnations: u32,
     /// Key in `conns` by the engine's slot.
-    by_slot: Vec<Option<usize>>,
+    by_slot: Vec<Option<u32>>,
     network: NetworkEffects<E::Message>,
     /// Mail that found a mailbox full, by core.
     outbox: Vec<Vec<E::Message>>,
@@ -351,7 +351,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.by_slot.resize(slot + 1, None);
         }
         if let Some(entry) = self.by_slot.get_mut(slot) {
-            let before = entry.replace(key);
+            let before = entry.replace(token.key);
             invariant!(
                 before.is_none(),
                 "{id:?} has the place of connection {before:?}"
@@ -377,7 +377,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// Where the connection is that the engine names; none: it has ended since.
     pub(super) fn key_of(&self, id: ConnId) -> Option<usize> {
-        let key = (*self.by_slot.get(id.slot as usize)?)?;
+        let key = (*self.by_slot.get(id.slot as usize)?)? as usize;
         (self.conns.get(key)?.id == Some(id)).then_some(key)
     }
 
@@ -461,7 +461,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             return;
         };
         let entry = self.by_slot.get_mut(id.slot as usize);
-        let before = entry.and_then(Option::take);
+        let before = entry.and_then(Option::take).map(|key| key as usize);
         invariant!(
             before == Some(key),
             "{id:?} led to {before:?}, not to {key}"

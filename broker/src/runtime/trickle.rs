@@ -14,7 +14,7 @@ const TINY: usize = 512;
 /// Tiny reads in a row after which a frame trickles.
 const SOME: u8 = 2;
 /// Bytes that are worth a turn, at most: far below every receive buffer.
-const ENOUGH: usize = 4096;
+const ENOUGH: u16 = 4096;
 /// How often a trickling frame is looked at, in milliseconds; more often where `frameTimeout` is short.
 const LOOK_MS: u64 = 1000;
 /// The most looks at trickling frames in one turn.
@@ -26,7 +26,7 @@ pub(super) struct Trickle {
     /// Tiny reads in a row.
     tiny: u8,
     /// Bytes for which the kernel waits.
-    low_water: usize,
+    low_water: u16,
     /// Is on the list of looks.
     listed: bool,
 }
@@ -80,7 +80,9 @@ impl Conn {
         let missing = match read {
             Read::Short(n) if n < TINY => missing(),
             // A read that finds nothing says nothing, unless the one before it brought what the kernel waits for.
-            Read::Empty if !self.trickles() || missing() >= Some(self.trickle.low_water) => return,
+            Read::Empty if !self.trickles() || missing() >= Some(self.trickle.low_water.into()) => {
+                return;
+            }
             _ => None,
         };
         self.trickle.tiny = match missing {
@@ -88,10 +90,12 @@ impl Conn {
             None => 0,
         };
         let wanted = match missing {
-            Some(missing) if self.trickle.tiny >= SOME => missing.clamp(1, ENOUGH),
+            Some(missing) if self.trickle.tiny >= SOME => {
+                u16::try_from(missing).unwrap_or(ENOUGH).clamp(1, ENOUGH)
+            }
             _ => 1,
         };
-        if wanted != self.trickle.low_water && raw::set_low_water(&self.stream, wanted) {
+        if wanted != self.trickle.low_water && raw::set_low_water(&self.stream, wanted.into()) {
             self.trickle.low_water = wanted;
         }
     }

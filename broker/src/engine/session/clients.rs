@@ -158,7 +158,7 @@ impl Session {
             ..Client::opening(cx, client, &open.topic)
         };
         let core = known.core;
-        self.producers.insert(id, known);
+        self.producers.insert(id, Box::new(known));
         cx.post(core, ToTopic::OpenProducer { client, open });
     }
 
@@ -207,7 +207,7 @@ impl Session {
 
     pub(super) fn close_producer(&mut self, cx: &mut Context, id: u64, request_id: u64) {
         let client = self.producers.get_mut(&id);
-        let Some(client) = client.and_then(Client::begin_close) else {
+        let Some(client) = client.and_then(|client| client.begin_close()) else {
             return self.send(cx, &reply::success(request_id));
         };
         let core = client.core;
@@ -253,7 +253,7 @@ impl Session {
             ..Client::opening(cx, client, &open.topic)
         };
         let core = known.core;
-        self.consumers.insert(id, known);
+        self.consumers.insert(id, Box::new(known));
         cx.post(core, ToTopic::OpenConsumer { client, open });
     }
 
@@ -304,7 +304,7 @@ impl Session {
 
     pub(super) fn close_consumer(&mut self, cx: &mut Context, id: u64, request_id: u64) {
         let client = self.consumers.get_mut(&id);
-        let Some(client) = client.and_then(Client::begin_close) else {
+        let Some(client) = client.and_then(|client| client.begin_close()) else {
             return self.send(cx, &reply::success(request_id));
         };
         let core = client.core;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use vela_codec::encode;
 use vela_proto::{BaseCommand, ServerError};
 
-use super::{Client, ClientState, ClosedByBroker, Session};
+use super::{Client, ClientState, Clients, ClosedByBroker, Session};
 use crate::engine::context::Context;
 use crate::engine::message::{ClientEvent, ClientRef};
 use crate::engine::reply;
@@ -156,7 +156,7 @@ impl Session {
     pub(super) fn closed_by_broker(&mut self, cx: &mut Context, client: ClientRef, now: Now) {
         let gone = self.producers.remove(&client.id);
         if self.closed_by_broker.len() >= MAX_CLOSED_BY_BROKER {
-            self.closed_by_broker.pop_first();
+            self.closed_by_broker.change(BTreeMap::pop_first);
         }
         let closed = ClosedByBroker {
             incarnation: client.incarnation,
@@ -194,7 +194,7 @@ impl Session {
 }
 
 /// A producer or consumer whose opening was under way is open.
-fn opened(clients: &mut BTreeMap<u64, Client>, client: ClientRef, open: ClientState) {
+fn opened(clients: &mut Clients, client: ClientRef, open: ClientState) {
     if let Some(entry) = clients.get_mut(&client.id)
         && entry.incarnation == client.incarnation
         && matches!(entry.state, ClientState::Opening)
@@ -204,12 +204,12 @@ fn opened(clients: &mut BTreeMap<u64, Client>, client: ClientRef, open: ClientSt
 }
 
 /// Does the client still have this producer or consumer, and not another one of its id?
-fn is_current(clients: &BTreeMap<u64, Client>, client: ClientRef) -> bool {
+fn is_current(clients: &Clients, client: ClientRef) -> bool {
     let known = clients.get(&client.id);
     known.is_some_and(|known| known.incarnation == client.incarnation)
 }
 
-fn remove(clients: &mut BTreeMap<u64, Client>, client: ClientRef) -> Option<Client> {
+fn remove(clients: &mut Clients, client: ClientRef) -> Option<Box<Client>> {
     match is_current(clients, client) {
         true => clients.remove(&client.id),
         false => None,

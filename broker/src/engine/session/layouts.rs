@@ -17,6 +17,7 @@ use crate::engine::message::{ClientRef, Question, SessionRef, ToCore};
 use crate::engine::name::TopicName;
 use crate::engine::reply;
 use crate::engine::time::Now;
+use crate::seldom::Empty;
 
 /// Segments that are described in one turn to those who follow layouts; the rest in the next turns.
 const SEGMENTS_PER_TURN: usize = 4096;
@@ -35,6 +36,21 @@ pub(super) struct Layouts {
     shares: BTreeMap<u64, Share>,
     /// The session is among those that tell in this turn or the next.
     queued: bool,
+}
+
+impl Empty for Layouts {
+    const EMPTY: &'static Self = &Self {
+        followed: BTreeMap::new(),
+        members: BTreeMap::new(),
+        changed: BTreeSet::new(),
+        shares: BTreeMap::new(),
+        queued: false,
+    };
+
+    /// `changed` and `shares` count only for what is followed, and for members.
+    fn is_empty(&self) -> bool {
+        self.followed.is_empty() && self.members.is_empty() && !self.queued
+    }
 }
 
 impl Layouts {
@@ -86,7 +102,8 @@ impl Session {
             self.send_layout(cx, id, &layout);
         }
         cx.followers.add(&topic, self.me, id);
-        self.layouts.followed.insert(id, topic);
+        self.layouts
+            .change(|layouts| layouts.followed.insert(id, topic));
         Ok(())
     }
 
@@ -134,7 +151,7 @@ impl Session {
     }
 
     fn send_layout(&mut self, cx: &mut Context, id: u64, layout: &Layout) {
-        self.layouts.changed.remove(&id);
+        self.layouts.change(|layouts| layouts.changed.remove(&id));
         cx.turn_units = cx
             .turn_units
             .saturating_sub(layout.len() / SEGMENTS_PER_UNIT);
@@ -159,9 +176,12 @@ impl Session {
 
     /// SCALABLE_TOPIC_CLOSE, which has no answer.
     pub(super) fn forget_layout(&mut self, cx: &mut Context, id: u64) {
-        if let Some(topic) = self.layouts.followed.remove(&id) {
+        let followed = self.layouts.change(|layouts| {
+            layouts.changed.remove(&id);
+            layouts.followed.remove(&id)
+        });
+        if let Some(topic) = followed {
             cx.followers.remove(&topic, self.me, id);
-            self.layouts.changed.remove(&id);
             self.inquiries.remove(&Question::Layout(id));
         }
     }
@@ -179,7 +199,8 @@ impl Session {
                 let member = Arc::new(member);
                 let client = self.next_client(id);
                 let joined = (client, Arc::clone(&member));
-                self.layouts.members.insert(id, joined);
+                self.layouts
+                    .change(|layouts| layouts.members.insert(id, joined));
                 let core = cx.core_of_shard(member.topic.shard(cx.shards));
                 let message = ToCore::Join {
                     client,
@@ -243,8 +264,11 @@ impl Session {
 
     /// A consumer leaves its group, if it is in one.
     pub(super) fn leave_group(&mut self, cx: &mut Context, id: u64) {
-        if let Some((client, member)) = self.layouts.members.remove(&id) {
-            self.layouts.shares.remove(&id);
+        let joined = self.layouts.change(|layouts| {
+            layouts.shares.remove(&id);
+            layouts.members.remove(&id)
+        });
+        if let Some((client, member)) = joined {
             let core = cx.core_of_shard(member.topic.shard(cx.shards));
             cx.post(core, ToCore::Leave { client, member });
         }
@@ -252,7 +276,7 @@ impl Session {
 
     /// The session ends: it follows nothing and is in no group any more.
     pub(super) fn forget_layouts(&mut self, cx: &mut Context) {
-        while let Some((id, topic)) = self.layouts.followed.pop_first() {
+        while let Some((id, topic)) = self.layouts.change(|layouts| layouts.followed.pop_first()) {
             cx.followers.remove(&topic, self.me, id);
         }
         while let Some(id) = self.layouts.members.keys().next().copied() {
@@ -266,7 +290,7 @@ impl Session {
             if *left == 0 {
                 return !self.layouts.changed.is_empty() || !self.layouts.shares.is_empty();
             }
-            if let Some(id) = self.layouts.changed.pop_first() {
+            if let Some(id) = self.layouts.change(|layouts| layouts.changed.pop_first()) {
                 let Some(topic) = self.layouts.followed.get(&id) else {
                     continue;
                 };
@@ -276,7 +300,9 @@ impl Session {
                     *left = left.saturating_sub(layout.len() as usize);
                     self.send_layout(cx, id, &layout);
                 }
-            } else if let Some((id, share)) = self.layouts.shares.pop_first() {
+            } else if let Some((id, share)) =
+                self.layouts.change(|layouts| layouts.shares.pop_first())
+            {
                 let Some((_, member)) = self.layouts.members.get(&id) else {
                     continue;
                 };
@@ -311,7 +337,7 @@ impl Sessions {
     pub(in crate::engine) fn partitions_changed(&mut self, cx: &Context, topic: &str) {
         for (target, id) in cx.followers.of(topic) {
             if let Some(session) = self.find(target) {
-                session.layouts.changed.insert(id);
+                session.layouts.change(|layouts| layouts.changed.insert(id));
                 self.queue_layouts(target);
             }
         }
@@ -342,12 +368,16 @@ impl Sessions {
             }
             (Some(request_id), Err(refusal), known) => {
                 if known.is_some() {
-                    session.layouts.members.remove(&client.id);
+                    session
+                        .layouts
+                        .change(|layouts| layouts.members.remove(&client.id));
                 }
                 session.answer_member(cx, request_id, Err(refusal));
             }
             (None, Ok(share), Some(_)) => {
-                session.layouts.shares.insert(client.id, share);
+                session
+                    .layouts
+                    .change(|layouts| layouts.shares.insert(client.id, share));
                 self.queue_layouts(client.session);
             }
             (None, ..) => {}
@@ -359,7 +389,9 @@ impl Sessions {
 
     fn queue_layouts(&mut self, target: SessionRef) {
         if let Some(session) = self.find(target)
-            && !std::mem::replace(&mut session.layouts.queued, true)
+            && !session
+                .layouts
+                .change(|layouts| std::mem::replace(&mut layouts.queued, true))
         {
             self.turns.layouts.push_back(target);
         }
@@ -373,8 +405,9 @@ impl Sessions {
         {
             if let Some(session) = self.find(target) {
                 // What a peer that does not read was not told goes when its output is written.
-                session.layouts.queued = session.tell_layouts(cx, &mut left);
-                if session.layouts.queued {
+                let more = session.tell_layouts(cx, &mut left);
+                session.layouts.change(|layouts| layouts.queued = more);
+                if more {
                     self.turns.layouts.push_back(target);
                 }
             }

@@ -348,7 +348,7 @@ impl Session {
 
     /// The session ends: nobody watches any more.
     pub(super) fn forget_watchers(&mut self, cx: &mut Context) {
-        for (id, watcher) in std::mem::take(&mut self.watchers) {
+        for (id, watcher) in self.watchers.take() {
             self.forget_watcher(cx, id, &watcher);
         }
     }
@@ -360,7 +360,7 @@ impl Session {
         }
         let mut next: Option<u64> = None;
         let mut updates = Vec::new();
-        for (id, watcher) in &mut self.watchers {
+        for (id, watcher) in self.watchers.items_mut()? {
             // What does not fit now goes when the output is written.
             while self.out.len() < WRITTEN_BELOW
                 && let Some(update) = {

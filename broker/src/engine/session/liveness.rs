@@ -19,6 +19,7 @@ use crate::engine::context::{ConnId, Context};
 use crate::engine::contract::ReadRule;
 use crate::engine::message::{CoreId, SessionRef, ToTopics};
 use crate::engine::time::Now;
+use crate::seldom::Seldom;
 
 /// Keep-alive intervals without a single frame after which a rate excuses nobody any more. Five minutes by default: ten times as long as
 /// clients wait for a receipt by default, so that few of those that are dropped alive still have something to send again.
@@ -35,7 +36,7 @@ pub(super) struct Liveness {
     next_keep_alive: u64,
     /// A PING of the keep-alive has had no answer, and nothing has excused that.
     pinged: bool,
-    probes: Vec<Probe>,
+    probes: Seldom<Vec<Probe>>,
     /// When it was last heard.
     heard: u64,
     /// When its silence was last excused.
@@ -57,7 +58,7 @@ impl Liveness {
         Self {
             next_keep_alive,
             pinged: false,
-            probes: Vec::new(),
+            probes: Seldom::default(),
             heard: now.ms,
             excused: None,
         }
@@ -77,7 +78,7 @@ impl Session {
     pub(super) fn heard(&mut self, cx: &mut Context, now: Now) {
         self.liveness.heard = now.ms;
         self.liveness.pinged = false;
-        for probe in self.liveness.probes.drain(..) {
+        for probe in self.liveness.probes.take() {
             answer(cx, &probe, true);
         }
     }
@@ -130,9 +131,11 @@ impl Session {
             return self.close(cx);
         }
         let due = |probe: &mut Probe| probe.deadline <= now.ms;
-        for probe in self.liveness.probes.extract_if(.., due) {
-            answer(cx, &probe, true);
-        }
+        self.liveness.probes.change(|probes| {
+            for probe in probes.extract_if(.., due) {
+                answer(cx, &probe, true);
+            }
+        });
     }
 
     /// The keep-alive, if it is due. `interval` is not 0. The time of the next.
@@ -141,7 +144,7 @@ impl Session {
             return None;
         }
         self.closed_by_broker
-            .retain(|_, closed| closed.until > now.ms);
+            .change(|producers| producers.retain(|_, closed| closed.until > now.ms));
         if self.stage != Stage::Connected || (self.liveness.pinged && !self.is_unread()) {
             self.close(cx);
             return None;
@@ -158,7 +161,7 @@ impl Session {
     /// The connection is gone. To be called when its producers and consumers have left, so that the holder of a name is gone when the
     /// answer arrives.
     pub(super) fn end_probes(&mut self, cx: &mut Context) {
-        for probe in self.liveness.probes.drain(..) {
+        for probe in self.liveness.probes.take() {
             answer(cx, &probe, false);
         }
     }
@@ -188,12 +191,12 @@ impl Sessions {
         };
         if session.stage == Stage::Closing {
             // The session's end is the answer.
-            return session.liveness.probes.push(probe);
+            return session.liveness.probes.change(|probes| probes.push(probe));
         }
         if session.stage != Stage::Connected || session.version < 1 || timeout == 0 {
             return answer(cx, &probe, true);
         }
-        session.liveness.probes.push(probe);
+        session.liveness.probes.change(|probes| probes.push(probe));
         session.out.encode(encode::ping);
         session.touch(cx);
         self.timers.set(deadline, target.into());

@@ -50,6 +50,7 @@ use super::output::OutBuf;
 use super::reply;
 use super::subscription::ENTRY_COST;
 use super::time::Now;
+use crate::seldom::Seldom;
 
 /// Output below which delivered bytes count as written, and their consumers may be sent more.
 const WRITTEN_BELOW: usize = 128 << 10;
@@ -109,6 +110,9 @@ struct Client {
     state: ClientState,
 }
 
+/// By id. Boxed, because a node of the map has room for eleven, and most connections have one.
+type Clients = BTreeMap<u64, Box<Client>>;
+
 /// A producer that the broker closed.
 #[derive(Copy, Clone, Debug)]
 struct ClosedByBroker {
@@ -153,10 +157,10 @@ pub(super) struct Session {
     client_version: String,
     /// The peer gives up the whole connection over some commands that concern one topic.
     brittle: bool,
-    producers: BTreeMap<u64, Client>,
-    consumers: BTreeMap<u64, Client>,
+    producers: Clients,
+    consumers: Clients,
     /// Producers that the broker closed: SENDs that cross the notice are dropped for a while.
-    closed_by_broker: BTreeMap<u64, ClosedByBroker>,
+    closed_by_broker: Seldom<BTreeMap<u64, ClosedByBroker>>,
     next_incarnation: u32,
     pending_publishes: u32,
     /// Unanswered SENDs that go to non-persistent topics.
@@ -169,15 +173,15 @@ pub(super) struct Session {
     unwritten: Vec<u64>,
     liveness: Liveness,
     /// Questions that topics' cores have not answered: may a missing topic be made?
-    inquiries: BTreeMap<Question, bool>,
+    inquiries: Seldom<BTreeMap<Question, bool>>,
     /// One list of topics at a time: it may be long, and the question is short. Frames wait for its answer.
     listing: Option<Box<Listing>>,
     /// A question about a schema is open, for the same reason one at a time.
     asks_schema: bool,
     /// What it follows of topics' layouts.
-    layouts: Layouts,
+    layouts: Seldom<Layouts>,
     /// Watchers of topic lists.
-    watchers: Watchers,
+    watchers: Seldom<Watchers>,
     /// Some have something to tell, and the session is among those to look at.
     untold: bool,
 }
@@ -304,7 +308,7 @@ impl Sessions {
                 brittle: false,
                 producers: BTreeMap::new(),
                 consumers: BTreeMap::new(),
-                closed_by_broker: BTreeMap::new(),
+                closed_by_broker: Seldom::default(),
                 next_incarnation: 0,
                 pending_publishes: 0,
                 pending_volatile: 0,
@@ -314,11 +318,11 @@ impl Sessions {
                 dirty: false,
                 unwritten: Vec::new(),
                 liveness: Liveness::new(now, now.ms + interval),
-                inquiries: BTreeMap::new(),
+                inquiries: Seldom::default(),
                 listing: None,
                 asks_schema: false,
-                layouts: Layouts::default(),
-                watchers: Watchers::new(),
+                layouts: Seldom::default(),
+                watchers: Seldom::default(),
                 untold: false,
             })
         });

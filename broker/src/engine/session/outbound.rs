@@ -32,7 +32,7 @@ pub(super) struct Outbound {
     full: Latch,
     /// The socket took no more when last tried.
     blocked: bool,
-    cooldown: Option<Cooldown>,
+    cooldown: Option<Box<Cooldown>>,
 }
 
 /// A peer reads again since a moment ago. All times in milliseconds.
@@ -80,12 +80,12 @@ impl Session {
                 match &mut outbound.cooldown {
                     Some(cooldown) => cooldown.until = until,
                     none => {
-                        *none = Some(Cooldown {
+                        *none = Some(Box::new(Cooldown {
                             until,
                             period_end: 0,
                             taken: 0,
                             pause: Latch::default(),
-                        });
+                        }));
                     }
                 }
             }

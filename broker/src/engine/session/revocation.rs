@@ -1,11 +1,9 @@
 //! Revocation. When a permission changes, everything that sessions have open is authorized again, and what fails is
 //! closed. That is why no message needs a check.
 
-use std::collections::BTreeMap;
-
 use vela_proto::ServerError;
 
-use super::{Client, ClientState, Session, Sessions};
+use super::{Client, ClientState, Clients, Session, Sessions};
 use crate::engine::authorization::{Operation, Resource};
 use crate::engine::context::Context;
 use crate::engine::keys::{Key, SessionKey};
@@ -122,13 +120,8 @@ impl Session {
         lists.chain(self.layouts.operations())
     }
 
-    fn revoked(
-        &self,
-        cx: &Context,
-        clients: &BTreeMap<u64, Client>,
-        operation: Operation,
-    ) -> Vec<Revoked> {
-        let check = |(id, client): (&u64, &Client)| {
+    fn revoked(&self, cx: &Context, clients: &Clients, operation: Operation) -> Vec<Revoked> {
+        let check = |(id, client): (&u64, &Box<Client>)| {
             let authorized = client.authorized.as_ref()?;
             let unanswered = match client.state {
                 ClientState::Opening => Some(authorized.request_id),
