@@ -78,3 +78,22 @@ fn a_clean_stop_does_not_wait_for_the_parts() {
     assert_eq!(world.checkpoints_done, 1);
     assert_eq!(backlog(&mut world, 30), ["before", "meanwhile"]);
 }
+
+#[test]
+fn a_topic_with_an_impossible_name_is_kept() {
+    let (mut world, _client) = under_way();
+    let rename = |world: &mut World, from: &str, to: &str| {
+        world.crash_and_alter(
+            |_, _| Kept::Nothing,
+            |state| {
+                let found = state.topics.values_mut().find(|topic| topic.name == from);
+                found.expect("the log has the topic").name = to.to_owned();
+            },
+        );
+    };
+    rename(&mut world, &topic(7), "no://such/name");
+    world.pass(1000, 1);
+    assert_eq!(world.checkpoints_done, 1);
+    rename(&mut world, "no://such/name", &topic(7));
+    assert_eq!(backlog(&mut world, 7), ["before"]);
+}

@@ -145,7 +145,7 @@ pub(crate) struct Shard {
     pub(crate) subscriptions: usize,
     /// The topics of the log that clients know.
     pub(crate) topics: BTreeMap<TopicId, TopicKey>,
-    /// Topics of the log that no client knows: they hold the compacted views of the others.
+    /// Topics of the log that no client knows: they hold the compacted views of the others, or have an impossible name.
     pub(crate) companions: BTreeMap<TopicId, Checkpointed>,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) cleaner: Cleaner,

@@ -352,7 +352,9 @@ impl Topics {
                         topics.insert(name, topic, index);
                     }
                     Err(error) => {
-                        tracing::error!(%error, "a topic of the log has an impossible name and is left alone")
+                        tracing::error!(%error, "a topic of the log has an impossible name: it is kept, and not served");
+                        let companions = &mut topics.shards[index].companions;
+                        companions.insert(topic.id, Checkpointed::new(topic));
                     }
                 }
             }

@@ -11,7 +11,7 @@ use self::compactor::Job;
 use super::joining::create_durable;
 use super::{Topic, Topics};
 use crate::engine::admin::{CompactionStats, CompactionStatus};
-use crate::engine::compaction::{Meters, SUBSCRIPTION, View, delete_companion};
+use crate::engine::compaction::{Meters, SUBSCRIPTION, View, delete_companion, is_companion};
 use crate::engine::context::Context;
 use crate::engine::keys::{SubscriptionKey, TopicKey};
 use crate::engine::time::Now;
@@ -100,6 +100,10 @@ impl Topics {
                 {
                     topic.compaction.get_or_insert_default().view = Some(view);
                 }
+            }
+            // A topic that is not served claims no view, so any of these may be its own.
+            if !unclaimed.keys().copied().all(is_companion) {
+                continue;
             }
             let unclaimed: Vec<_> = unclaimed.values().map(|state| state.id).collect();
             for companion in unclaimed {
