@@ -22,6 +22,7 @@ use super::*;
 mod crash;
 mod damage;
 mod faults;
+mod handing;
 mod own_faults;
 mod removal;
 mod room;
