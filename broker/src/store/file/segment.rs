@@ -219,7 +219,9 @@ fn put_in_service_by(
     let file = calls.open_for(from, flags, false, |file| {
         (calls.write)(file, page.bytes(), 0)
     })?;
-    file.sync_data()?;
+    if !dsync {
+        file.sync_data()?;
+    }
     let direct = rustix::fs::fcntl_getfl(&file)?.contains(OFlags::DIRECT);
     let plain = match dsync && direct {
         true => Some(calls.open_direct(from, OFlags::empty(), false)?),
