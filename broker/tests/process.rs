@@ -8,7 +8,7 @@
 )]
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Signal, getrlimit, kill_process, setrlimit};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -573,6 +573,46 @@ fn connections_beyond_the_limit_are_told_so() {
         }
         assert!(start.elapsed() < LIMIT, "never let in again");
     }
+}
+
+#[test]
+fn an_idle_connection_takes_at_most_a_kibibyte() {
+    const CONNECTIONS: usize = 2000;
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(&mut broker(dir.path()));
+    let hello = vela_proto::BaseCommand {
+        r#type: vela_proto::base_command::Type::Connect as i32,
+        connect: Some(vela_proto::CommandConnect {
+            client_version: "Pulsar-Java-v4.0.0".into(),
+            protocol_version: Some(21),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let mut frame = bytes::BytesMut::new();
+    vela_codec::encode::command(&hello, &mut frame);
+    let connect = |_| {
+        let mut stream = TcpStream::connect(running.address("pulsar://")).unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        stream.write_all(&frame).unwrap();
+        stream.read_exact(&mut [0; 8]).unwrap();
+        stream
+    };
+    let private_kib = || -> usize {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", running.child.id()));
+        let status = status.unwrap();
+        let (_, rest) = status.split_once("RssAnon:").unwrap();
+        rest.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    // The first ones pay for what all share.
+    let mut peers: Vec<TcpStream> = (0..CONNECTIONS).map(connect).collect();
+    let before = private_kib();
+    peers.extend((0..CONNECTIONS).map(connect));
+    let taken = private_kib().saturating_sub(before);
+    assert!(taken <= CONNECTIONS, "{taken} KiB");
 }
 
 /// What Pulsar's standalone.conf and broker.conf say of settings that Vela has too, and some that it has not.
