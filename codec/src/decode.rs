@@ -25,6 +25,10 @@ pub const IN_PLACE_MIN: usize = 8 * 1024;
 /// The least memory that an unfinished frame is given, in bytes, unless the frame is smaller.
 pub const PARTIAL_MIN: usize = 256;
 
+/// The most room that one read in place is given, in bytes. Fresh memory costs a page fault for every 4 KiB, so a large
+/// root is touched a step at a time.
+const IN_PLACE_MAX: usize = 256 * 1024;
+
 /// A frame that breaks the rules of framing. The connection has no next frame: it must be closed, without an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrameError {
@@ -175,7 +179,7 @@ struct Partial {
 impl Partial {
     fn new(total: usize, arrived: usize, accounting: Option<Arc<dyn Accounting>>) -> Self {
         Self {
-            root: Root::new(partial_capacity(total, arrived), accounting),
+            root: Root::untouched(partial_capacity(total, arrived), accounting),
             total,
             filled: 0,
             command_checked: false,
@@ -199,16 +203,17 @@ impl Partial {
         debug_assert!(grown, "nobody has a slice of an unfinished frame");
     }
 
-    fn space(&mut self) -> &mut [u8] {
+    /// Room for the next `len` bytes, or for as many as the frame and its root have.
+    fn space(&mut self, len: usize) -> &mut [u8] {
         let filled = self.filled;
         self.root
-            .writable()
+            .front(filled + len.min(self.missing()))
             .and_then(|space| space.get_mut(filled..))
             .unwrap_or_default()
     }
 
     fn fill(&mut self, from: &[u8]) -> usize {
-        let n = copy(from, self.space());
+        let n = copy(from, self.space(from.len()));
         self.filled += n;
         n
     }
@@ -287,7 +292,17 @@ impl FrameDecoder {
         if capacity > partial.root.capacity() {
             partial.grow(capacity, self.accounting.clone());
         }
-        Some(partial.space())
+        Some(partial.space(IN_PLACE_MAX))
+    }
+
+    /// Gives the unfinished frame a root of its whole size now, so that it is not copied again as it grows. For who has
+    /// set that much memory aside for it.
+    pub fn reserve_frame(&mut self) {
+        if let Some(partial) = &mut self.partial
+            && partial.root.capacity() < partial.total
+        {
+            partial.grow(partial.total, self.accounting.clone());
+        }
     }
 
     /// The capacity that the root of the unfinished frame has once there is room in it for the next read: more than
@@ -446,10 +461,7 @@ impl FrameDecoder {
             self.input.advance(n);
             let total_size = partial.total;
             if !partial.command_checked && partial.filled >= SIZE_FIELD {
-                let start = partial
-                    .root
-                    .writable()
-                    .and_then(|space| space.get(..SIZE_FIELD));
+                let start = partial.root.front(SIZE_FIELD).map(|start| &*start);
                 check_command_size(start.and_then(read_size).unwrap_or_default(), total_size)?;
                 partial.command_checked = true;
             }

@@ -17,14 +17,15 @@ pub trait Accounting: Send + Sync {
 
 /// The memory itself. Its drop, wherever it happens, is the one place that subtracts.
 struct Memory {
-    data: Box<[u8]>,
+    /// Its capacity is what is counted. Behind its length nothing was touched yet.
+    data: Vec<u8>,
     accounting: Option<Arc<dyn Accounting>>,
 }
 
 impl Drop for Memory {
     fn drop(&mut self) {
         if let Some(accounting) = &self.accounting {
-            accounting.released(self.data.len());
+            accounting.released(self.data.capacity());
         }
     }
 }
@@ -50,17 +51,25 @@ impl Root {
     /// Allocates `capacity` zeroed bytes and counts them in `accounting`; `None` counts them nowhere.
     #[must_use]
     pub fn new(capacity: usize, accounting: Option<Arc<dyn Accounting>>) -> Self {
-        let data = vec![0; capacity].into_boxed_slice();
+        Self::of(vec![0; capacity], accounting)
+    }
+
+    /// Like [`new`](Self::new), but bytes are zeroed only when [`front`](Self::front) asks for them.
+    pub(crate) fn untouched(capacity: usize, accounting: Option<Arc<dyn Accounting>>) -> Self {
+        Self::of(Vec::with_capacity(capacity), accounting)
+    }
+
+    fn of(data: Vec<u8>, accounting: Option<Arc<dyn Accounting>>) -> Self {
         if let Some(accounting) = &accounting {
-            accounting.allocated(capacity);
+            accounting.allocated(data.capacity());
         }
         Self {
             memory: Arc::new(Memory { data, accounting }),
         }
     }
 
-    /// Grows to `capacity` bytes, in place where the allocator can, and is counted in `accounting` from now on. False,
-    /// and nothing changes, while a slice of it is alive.
+    /// Grows by untouched bytes to `capacity`, in place where the allocator can, and is counted in `accounting` from
+    /// now on. False, and nothing changes, while a slice of it is alive.
     pub(crate) fn grow(
         &mut self,
         capacity: usize,
@@ -69,15 +78,13 @@ impl Root {
         let Some(memory) = Arc::get_mut(&mut self.memory) else {
             return false;
         };
-        let mut data = std::mem::take(&mut memory.data).into_vec();
-        let before = data.len();
-        // Both are counted for a moment, for the allocator may have to copy.
+        let data = &mut memory.data;
+        let before = data.capacity();
+        data.reserve_exact(capacity.saturating_sub(data.len()));
+        // Both are counted for a moment, for the allocator may have had to copy.
         if let Some(accounting) = &accounting {
-            accounting.allocated(capacity);
+            accounting.allocated(data.capacity());
         }
-        data.reserve_exact(capacity.saturating_sub(before));
-        data.resize(capacity, 0);
-        memory.data = data.into_boxed_slice();
         if let Some(accounting) = std::mem::replace(&mut memory.accounting, accounting) {
             accounting.released(before);
         }
@@ -87,7 +94,7 @@ impl Root {
     /// Bytes allocated.
     #[must_use]
     pub fn capacity(&self) -> usize {
-        self.memory.data.len()
+        self.memory.data.capacity()
     }
 
     /// The first `len` bytes (at most the capacity), sharing the memory. Costs one small allocation; slices of the result cost none.
@@ -100,7 +107,17 @@ impl Root {
 
     /// The whole memory for writing, or `None` while a slice of it is alive.
     pub fn writable(&mut self) -> Option<&mut [u8]> {
-        Arc::get_mut(&mut self.memory).map(|memory| &mut *memory.data)
+        self.front(usize::MAX)
+    }
+
+    /// The first `len` bytes (at most the capacity) for writing, or `None` while a slice of it is alive.
+    pub(crate) fn front(&mut self, len: usize) -> Option<&mut [u8]> {
+        let data = &mut Arc::get_mut(&mut self.memory)?.data;
+        let len = len.min(data.capacity());
+        if data.len() < len {
+            data.resize(len, 0);
+        }
+        data.get_mut(..len)
     }
 }
 

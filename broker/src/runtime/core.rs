@@ -5,6 +5,7 @@
 //! bounded, and nothing in it waits. Then the core sleeps until something happens or is due; where nothing is, for ever.
 
 use super::clock::Clock;
+use super::closing::Lingering;
 use super::conn::{Conn, Reading, State};
 use super::contract::{
     ConnId, CoreEngine, CoreId, Figures, FileWrite, NetworkEffects, Now, Storage,
@@ -13,7 +14,7 @@ use super::memory::{Intake, Memory};
 use super::pace::Pace;
 use super::post::{Accepted, Post};
 use super::reactor::{Calls, Reactor, Ready, Token};
-use super::reading::{Intaken, Lingering};
+use super::reading::Intaken;
 use super::trickle::Looks;
 use crate::admin::TurnSample;
 use crate::invariant::{broken, invariant};
@@ -104,8 +105,8 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) due_unauthenticated: VecDeque<Token>,
     /// The due connections in the middle of a large frame, likewise.
     pub(super) due_bulk: VecDeque<Token>,
-    /// Held connections whose peer has left, which are closed a few at a time.
-    pub(super) leavers: VecDeque<Token>,
+    /// Connections that are dropped a few at a time: their peer has left, or their frame does not come.
+    pub(super) doomed: VecDeque<Token>,
     /// Connections to read at the tick.
     pub(super) ticked: Vec<usize>,
     /// Connections whose output is to be tried at the next turn.
@@ -162,7 +163,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             due: Vec::new(),
             due_unauthenticated: VecDeque::new(),
             due_bulk: VecDeque::new(),
-            leavers: VecDeque::new(),
+            doomed: VecDeque::new(),
             ticked: Vec::new(),
             carry: Vec::new(),
             waiting: Vec::new(),
@@ -223,6 +224,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.take_ticked();
         }
         self.read_due(now);
+        if self.intaken.frames > 0 && self.has_long_steps() {
+            self.serve_early(now);
+        }
+        self.read_bulk(now);
         self.look_after_others(now);
 
         let mut more = true;
@@ -262,12 +267,20 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     fn take_outcomes(&mut self, now: Now) -> bool {
         let any = self.storage.poll(&mut self.engine, now);
         let floods = |key: &usize| self.conns.get(*key).is_some_and(|conn| conn.much);
-        if any && (!self.due_bulk.is_empty() || self.due.iter().any(floods)) {
-            // Whatever these leave undone is found again at the end of the turn.
-            self.engine.end_of_turn(now);
-            self.carry_out(now);
+        if any && (self.has_long_steps() || self.due.iter().any(floods)) {
+            self.serve_early(now);
         }
         any
+    }
+
+    fn has_long_steps(&self) -> bool {
+        !self.due_bulk.is_empty() || !self.doomed.is_empty()
+    }
+
+    /// Writes and answers what the turn has brought so far. Whatever that leaves undone is found again at its end.
+    fn serve_early(&mut self, now: Now) {
+        self.engine.end_of_turn(now);
+        self.carry_out(now);
     }
 
     /// What is due by the clock alone.
@@ -278,7 +291,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.look_at_trickles(now);
         }
         self.watch_memory(now);
-        self.drop_leavers(now);
+        self.drop_doomed(now);
         self.end_lingering(now);
         self.advance_stage(now);
     }
@@ -289,7 +302,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             || !self.due.is_empty()
             || !self.due_unauthenticated.is_empty()
             || !self.due_bulk.is_empty()
-            || !self.leavers.is_empty()
+            || !self.doomed.is_empty()
             || !self.carry.is_empty();
         let time = match busy || !self.post.rest(self.id) {
             true => Some(Duration::ZERO),

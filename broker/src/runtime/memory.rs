@@ -5,7 +5,7 @@
 //!   frame is read to its end, never beyond: both are what releases memory. Only one that has hardly begun, and
 //!   would wait for a rate anyway, is put off.
 //! * A size that is announced is no memory yet: a frame's root grows with what arrives, and beyond a small free part only
-//!   when the core's pool has admitted the whole frame. Who waits for that is not read.
+//!   as the core's pool admits it: a first part, then the whole frame at once. Who waits for that is not read.
 //! * A frame that makes no progress closes its connection: after `frameTimeout`, or, while others wait for the
 //!   memory that it holds, when it does not keep the pace at which it would be there in that time.
 //!
@@ -41,6 +41,8 @@ const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
 /// The pool behind those, for connections that have not authenticated, so that nobody else waits for their frames. It
 /// has one more eighth.
 const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
+/// The share of a core where nothing bounds unfinished frames.
+const UNBOUNDED: u64 = u64::MAX;
 /// Waiting bytes up to which a connection that a rate holds is read on, so that what else it sends is found.
 const READ_AHEAD: usize = 64 * 1024;
 
@@ -116,6 +118,8 @@ pub(super) struct Inbound {
     moved_ms: u64,
     /// Was held when last looked at, and its peer had ended its side.
     pub(super) left: bool,
+    /// Is on the list of those that are dropped.
+    pub(super) doomed: bool,
     /// Since when its pace is measured, and the bytes there were then.
     pace: Option<(u64, usize)>,
     /// Is on the list of those that the watch looks at.
@@ -176,7 +180,7 @@ impl Memory {
             counted,
             waiting: Vec::new(),
             pools: std::array::from_fn(|_| Budget::new(0)),
-            share: u64::MAX,
+            share: UNBOUNDED,
             reported: Buffers::default(),
             outbound: 0,
             watch: Watch::default(),
@@ -205,12 +209,12 @@ impl Memory {
     fn size_pools(&mut self, policy: Policy) {
         let budget = self.intake.limiter.memory().budget();
         let all = match (policy.mode, u64::try_from(policy.limit).unwrap_or(0)) {
-            (Mode::Disabled, _) => u64::MAX,
-            (_, 0) if budget == 0 => u64::MAX,
-            (_, 0) => budget / 4,
-            (_, limit) => limit / 2,
+            (Mode::Disabled, _) => None,
+            (_, 0) if budget == 0 => None,
+            (_, 0) => Some(budget / 4),
+            (_, limit) => Some(limit / 2),
         };
-        let share = all / u64::from(self.cores.max(1));
+        let share = all.map_or(UNBOUNDED, |all| all / u64::from(self.cores.max(1)));
         self.share = share;
         let rest = 8 - CLASSES.iter().map(|(_, part)| part).sum::<u64>();
         let parts = CLASSES.iter().map(|(_, part)| *part).chain([rest, 1]);
@@ -380,6 +384,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 (total, Source::Buffer(self.memory.buffer_limit(conn, free)))
             };
             if capacity <= free || self.memory.admit(key, conn, total, capacity) {
+                // Its pool has set all of it aside. Growing on by steps would copy megabytes in one turn.
+                if capacity > FIRST_PART && self.memory.share != UNBOUNDED {
+                    conn.decoder.reserve_frame();
+                }
                 return Some(source);
             }
             // One more that waits may mean that all do, and then the first of them goes on.

@@ -2,6 +2,7 @@
 
 pub(crate) mod capacity;
 mod clock;
+mod closing;
 mod cluster;
 mod conn;
 mod connection_limits;

@@ -5,9 +5,6 @@ use super::contract::{CoreEngine, Now, Storage};
 use super::core::Core;
 use super::memory::Source;
 use super::reactor::{Calls, Operation, Outcome, Ready, SLOT, Token};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::{RecvFlags, Shutdown};
-use std::collections::VecDeque;
 
 /// Reads from this many bytes on are not left to the tick.
 const SMALL: usize = SLOT;
@@ -17,11 +14,7 @@ const UNAUTHENTICATED_PER_TURN: usize = 4;
 /// they come, so that few are unfinished at a time.
 const BULK: usize = 128 * 1024;
 /// Microseconds for which one turn reads such frames. The others keep their order for the next turns.
-const BULK_PER_TURN_US: u64 = 400;
-/// Held connections whose peer has left that one turn closes.
-const LEAVERS_PER_TURN: usize = 4;
-/// Reads of one turn that throw away what a closed connection's peer still sends.
-const DISCARDS: usize = 16;
+const BULK_PER_TURN_US: u64 = 100;
 
 /// What a turn took in.
 #[derive(Debug, Default)]
@@ -87,16 +80,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads the connections that are due: some of those in the middle of a large frame, and all others.
+    /// Reads the connections that are due, but for those in the middle of a large frame.
     pub(super) fn read_due(&mut self, now: Now) {
         if !self.due_unauthenticated.is_empty() {
             self.read_unauthenticated(now);
         }
         if !self.due.is_empty() {
             self.read_others(now);
-        }
-        if !self.due_bulk.is_empty() {
-            self.read_bulk(now);
         }
     }
 
@@ -155,7 +145,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     /// However many large frames come, the others wait for a few portions only.
-    fn read_bulk(&mut self, now: Now) {
+    pub(super) fn read_bulk(&mut self, now: Now) {
+        if self.due_bulk.is_empty() {
+            return;
+        }
         let fair = self.engine.serves_in_small_parts();
         let until_us = self.clock.us() + BULK_PER_TURN_US;
         while let Some(token) = self.due_bulk.pop_front() {
@@ -332,104 +325,4 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.note_inbound(key, now);
         }
     }
-
-    /// Of connections that are not read now, notes those whose peer is gone: no read finds the end of the stream. One whose peer has
-    /// ended only its side is left alone until it is found so a second time, for the hold may be over in a moment. What
-    /// they sent and nobody has processed is dropped, as it is behind a read that does find the end: nothing of it was acknowledged.
-    pub(super) fn find_leavers(&mut self, keys: &[usize]) {
-        if self.leavers.len() >= self.conns.len() {
-            // The list stays bounded, and the next pass finds these.
-            return;
-        }
-        let held = keys
-            .iter()
-            .filter_map(|key| Some((*key, self.conns.get(*key)?.socket())));
-        let (keys, mut ends): (Vec<usize>, Vec<PollFd<'_>>) = held
-            .map(|(key, socket)| (key, PollFd::from_borrowed_fd(socket, PollFlags::RDHUP)))
-            .unzip();
-        if keys.is_empty() {
-            return;
-        }
-        // An error leaves them to the next look.
-        let _ = poll(&mut ends, Some(&Timespec::default()));
-        let found: Vec<PollFlags> = ends.iter().map(PollFd::revents).collect();
-        for (key, end) in keys.into_iter().zip(found) {
-            let Some(conn) = self.conns.get_mut(key) else {
-                continue;
-            };
-            let again = std::mem::replace(&mut conn.inbound.left, !end.is_empty());
-            if end.intersects(PollFlags::HUP | PollFlags::ERR) || again && !end.is_empty() {
-                self.leavers.push_back(conn.token);
-            }
-        }
-    }
-
-    /// Ends a few of those. Closing a socket with unread bytes is dear, and hundreds can leave at once.
-    pub(super) fn drop_leavers(&mut self, now: Now) {
-        for _ in 0..LEAVERS_PER_TURN {
-            let Some(token) = self.leavers.pop_front() else {
-                return;
-            };
-            let key = token.key as usize;
-            if self.conns.get(key).is_some_and(|conn| conn.token == token) {
-                self.drop_conn(key, now);
-            }
-        }
-    }
-
-    /// Ends our side of a connection that the engine has let go of, and gives its peer until `until_ms` to end the other.
-    pub(super) fn linger(&mut self, key: usize, until_ms: u64) {
-        let Some(conn) = self.conns.get_mut(key) else {
-            return;
-        };
-        if conn.state != State::Open {
-            return;
-        }
-        conn.drop_inbound();
-        if let Some(mut tls) = conn.tls.take() {
-            // A peer that has left or does not read goes without close_notify.
-            let _ = tls.close(&*conn.stream);
-        }
-        if !conn.shutdown(Shutdown::Write) {
-            return self.forget(key);
-        }
-        conn.state = State::Lingering;
-        self.lingering.push_back((until_ms, conn.token));
-        if std::mem::replace(&mut conn.reading, Reading::Armed) != Reading::Armed {
-            self.reactor.arm_read(conn.token, conn.socket());
-        }
-    }
-
-    /// Reads what a peer still sends after we have closed, and throws it away.
-    fn discard(&mut self, key: usize) {
-        let Some(conn) = self.conns.get(key) else {
-            return;
-        };
-        for _ in 0..DISCARDS {
-            let read =
-                rustix::net::recv(&conn.stream, self.cumulation.space(), RecvFlags::DONTWAIT);
-            match Read::of(read.map(|(_, n)| n), usize::MAX) {
-                Read::Short(_) | Read::Full(_) => {}
-                Read::Empty => break,
-                Read::End => return self.forget(key),
-            }
-        }
-        self.reactor.arm_read(conn.token, conn.socket());
-    }
-
-    /// Ends the connections whose peers had long enough to close their side.
-    pub(super) fn end_lingering(&mut self, now: Now) {
-        while let Some((until, token)) = self.lingering.front().copied()
-            && until <= now.ms
-        {
-            self.lingering.pop_front();
-            let key = token.key as usize;
-            if self.conns.get(key).is_some_and(|conn| conn.token == token) {
-                self.forget(key);
-            }
-        }
-    }
 }
-
-/// Closed connections by the time at which they end.
-pub(super) type Lingering = VecDeque<(u64, Token)>;

@@ -25,7 +25,6 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
         "broker/src/engine/topic/admin/subscriptions.rs subscription",
         83,
     ),
-    ("broker/src/runtime/memory/watch.rs watch_some", 74),
     ("broker/src/runtime/start.rs run", 115),
     ("broker/src/store/file/recover.rs find_end", 79),
     ("broker/src/store/file/recover.rs open", 112),

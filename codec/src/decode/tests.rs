@@ -263,6 +263,30 @@ fn a_large_frame_is_finished_in_place_in_a_root_of_its_size() {
 }
 
 #[test]
+fn a_reserved_frame_is_counted_whole_and_read_a_step_at_a_time() {
+    let (counter, accounting) = counter();
+    let body: Vec<u8> = (0..1_000_000_u32).map(|n| (n % 251) as u8).collect();
+    let bytes = wire(&[&body]);
+    let mut decoder = FrameDecoder::new(MAX_FRAME);
+    decoder.push(Bytes::copy_from_slice(&bytes[..1000]));
+    assert!(decoder.next_frame().unwrap().is_none());
+    decoder.settle(accounting.as_ref());
+    decoder.reserve_frame();
+    assert_eq!(counter.alive(), bytes.len() - 4);
+    let (mut at, mut steps) = (1000, Vec::new());
+    while let Some(space) = decoder.missing_space(1) {
+        let n = space.len();
+        space.copy_from_slice(&bytes[at..at + n]);
+        decoder.advance(n);
+        at += n;
+        steps.push(n);
+    }
+    assert_eq!(steps, [262_144, 262_144, 262_144, 212_579]);
+    assert_eq!(decoder.next_frame().unwrap().unwrap().rest(), body);
+    assert_eq!(counter.alive(), 0);
+}
+
+#[test]
 fn a_frame_that_is_only_announced_costs_next_to_nothing() {
     let (counter, accounting) = counter();
     let mut decoders: Vec<_> = (0..1000).map(|_| FrameDecoder::new(MAX_FRAME)).collect();

@@ -107,22 +107,17 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     fn watch_some(&mut self, keys: &[usize], now: Now) {
-        let policy = self.memory.intake.limiter.state();
-        // Unfinished frames alone could keep the limiter from ever clearing.
-        let pressing = policy.throttled
-            && self
-                .memory
-                .watch
-                .unfinished
-                .saturating_mul(u64::from(self.memory.cores))
-                >= u64::try_from(policy.limit).unwrap_or(0) / 4;
+        let pressing = self.memory.is_pressed_by_frames();
         let (mut stood, mut slow, mut held) = (Vec::new(), Vec::new(), Vec::new());
         let mail_stuck = self.reads_held();
         for key in keys.iter().copied() {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
-            let Some(id) = conn.id.filter(|_| conn.state == State::Open) else {
+            let Some(id) = conn
+                .id
+                .filter(|_| conn.state == State::Open && !conn.inbound.doomed)
+            else {
                 continue;
             };
             let watch = &mut self.memory.watch;
@@ -168,26 +163,20 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
         }
         self.find_leavers(&held);
-        self.end_frames(&stood, &self.memory.intake.clone().stood, now, |intake| {
+        self.end_frames(&stood, &self.memory.intake.clone().stood, |intake| {
             format!(
                 "its frame made no progress for frameTimeout ({} s)",
                 intake.frame_timeout_ms / 1000
             )
         });
-        self.end_frames(&slow, &self.memory.intake.clone().evicted, now, |_| {
+        self.end_frames(&slow, &self.memory.intake.clone().evicted, |_| {
             "its unfinished frame came too slowly while others waited for its memory; if that is not an attack, raise \
              maxMessagePublishBufferSizeInMB"
                 .to_owned()
         });
     }
 
-    fn end_frames(
-        &mut self,
-        keys: &[usize],
-        count: &AtomicU64,
-        now: Now,
-        why: impl Fn(&Intake) -> String,
-    ) {
+    fn end_frames(&mut self, keys: &[usize], count: &AtomicU64, why: impl Fn(&Intake) -> String) {
         let Some(conn) = keys.first().and_then(|key| self.conns.get(*key)) else {
             return;
         };
@@ -212,7 +201,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                     "connection closed"
                 );
             }
-            self.drop_conn(*key, now);
+            self.doom(*key);
         }
     }
 }
@@ -231,6 +220,13 @@ impl Memory {
     /// When the watch has something to do next, in milliseconds.
     pub(in crate::runtime) fn watch_due_ms(&self) -> Option<u64> {
         (!self.watch.list.is_empty()).then_some(self.watch.due_ms)
+    }
+
+    /// Whether unfinished frames alone could keep the limiter from ever clearing.
+    fn is_pressed_by_frames(&self) -> bool {
+        let policy = self.intake.limiter.state();
+        let unfinished = self.watch.unfinished.saturating_mul(self.cores.into());
+        policy.throttled && unfinished >= u64::try_from(policy.limit).unwrap_or(0) / 4
     }
 
     /// Whether a frame whose memory is wanted by others has fallen behind the pace at which what it holds would be

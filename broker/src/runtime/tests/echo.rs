@@ -97,6 +97,8 @@ pub(super) struct Echo {
     network: NetworkEffects<Traveller>,
     holds: BTreeMap<u64, Vec<ConnId>>,
     pub(super) frames: u64,
+    /// How many had come each time that output was sent.
+    pub(super) frames_when_sent: Vec<u64>,
 }
 
 impl Echo {
@@ -112,6 +114,7 @@ impl Echo {
             network,
             holds: BTreeMap::new(),
             frames: 0,
+            frames_when_sent: Vec::new(),
         }
     }
 
@@ -233,7 +236,9 @@ impl CoreEngine for Echo {
         })
     }
 
-    fn sent(&mut self, _: ConnId, _: Now) {}
+    fn sent(&mut self, _: ConnId, _: Now) {
+        self.frames_when_sent.push(self.frames);
+    }
 
     fn mail(&mut self, _: CoreId, batch: Vec<Traveller>, _: Now) {
         batch

@@ -521,6 +521,23 @@ fn a_frame_that_stands_still_ends_its_connection_and_only_that() {
 }
 
 #[test]
+fn a_frame_has_its_whole_size_at_once_only_from_a_pool_with_a_limit() {
+    let whole = encode(&[ECHO, 0], &vec![3; 5 << 20]);
+    for (limit, retained) in [(64 << 20, 5 << 20..6 << 20), (0, 300_000..2 << 20)] {
+        let server = Server::with(1, 500, Server::intake(Mode::Enabled, limit, 30_000));
+        let mut client = server.connect();
+        // More than a read brings, and than the root that is made of one.
+        client.0.write_all(&whole[..600_000]).unwrap();
+        eventually("it is read", || server.retained() >= retained.start);
+        std::thread::sleep(Duration::from_millis(50));
+        assert!(retained.contains(&server.retained()), "limit {limit}");
+        client.0.write_all(&whole[600_000..]).unwrap();
+        assert_eq!(client.receive().1.len(), 5 << 20);
+        server.stop();
+    }
+}
+
+#[test]
 fn a_stalled_frame_makes_room_for_one_that_comes() {
     // The pool is as large as one frame of the largest size.
     let server = Server::with(1, 500, Server::intake(Mode::Auto, 12 << 20, 30_000));
@@ -543,7 +560,7 @@ fn a_stalled_frame_makes_room_for_one_that_comes() {
     // Seen in time, or not at all on a machine that stopped this test.
     if start.elapsed() < Duration::from_millis(1500) {
         assert_eq!(closed, (0, 0), "there is patience");
-        assert!(retained < 3 << 20, "one frame has the room");
+        assert!(retained < 6 << 20, "one frame has the room");
     }
     assert!(honest.receive().1 == body);
     writer.join().unwrap().unwrap();

@@ -179,6 +179,56 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
 }
 
 #[test]
+fn who_sends_little_is_answered_before_a_large_frame_is_read() {
+    let (mut core, post) = core(Kind::Uring);
+    let [mut flood, mut quiet] = [(); 2].map(|()| connect(&mut core, &post));
+    let large = encode(&[ECHO, 0], &vec![1; 140_000]);
+    let mut at = 0;
+    for part in large[..139_000].chunks(10_000) {
+        flood.0.write_all(part).unwrap();
+        at += part.len();
+        eventually("the part is read", || {
+            core.turn_after(Duration::from_millis(1));
+            core.conns[0].decoder.arrived() == Some(at - 4)
+        });
+    }
+    eventually("both wait for more", || {
+        core.turn_after(Duration::from_millis(1));
+        core.conns
+            .iter()
+            .all(|(_, conn)| conn.reading == Reading::Armed)
+    });
+    flood.0.write_all(&large[at..]).unwrap();
+    quiet.0.write_all(&encode(&[ECHO, 0], b"me")).unwrap();
+    eventually("both have something to read", || {
+        core.reactor.wait(Some(Duration::ZERO), &mut core.ready);
+        core.ready.len() == 2
+    });
+    core.turn();
+    assert_eq!(core.engine.frames_when_sent.first(), Some(&1));
+    assert_eq!(core.engine.frames, 2);
+    assert_eq!(quiet.receive().1, b"me");
+}
+
+#[test]
+fn doomed_connections_are_dropped_a_few_in_each_turn() {
+    const DOOMED: usize = 200;
+    let (mut core, post) = core(Kind::Uring);
+    let mut clients: Vec<Client> = (0..=DOOMED).map(|_| connect(&mut core, &post)).collect();
+    for key in (0..DOOMED).chain(0..DOOMED) {
+        core.doom(key);
+    }
+    assert_eq!(core.doomed.len(), DOOMED);
+    core.turn();
+    assert!((DOOMED / 4..=DOOMED).contains(&core.conns.len()));
+    for _ in 0..DOOMED {
+        core.turn();
+    }
+    assert_eq!(core.conns.len(), 1);
+    assert_eq!(clients[DOOMED - 1].0.read(&mut [0]).unwrap(), 0);
+}
+
+#[test]
 fn a_connection_that_is_named_twice_sends_its_output_once() {
     for kind in [Kind::Uring, Kind::Epoll] {
         let (mut core, mut client) = with_client(kind);
