@@ -581,6 +581,8 @@ fn an_idle_connection_takes_at_most_a_kibibyte() {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files).unwrap();
+    // The broker inherits this: one huge page would be as much as all connections.
+    rustix::thread::disable_transparent_huge_pages(true).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let running = Running::start(&mut broker(dir.path()));
     let hello = vela_proto::BaseCommand {
@@ -598,7 +600,10 @@ fn an_idle_connection_takes_at_most_a_kibibyte() {
         let mut stream = TcpStream::connect(running.address("pulsar://")).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream.write_all(&frame).unwrap();
-        stream.read_exact(&mut [0; 8]).unwrap();
+        // Two sizes, and the tag of the type.
+        let mut answer = [0; 10];
+        stream.read_exact(&mut answer).unwrap();
+        assert_eq!(answer[9], vela_proto::base_command::Type::Connected as u8);
         stream
     };
     let private_kib = || -> usize {

@@ -174,7 +174,7 @@ impl Session {
 
     fn connect(&mut self, cx: &mut Context, connect: &proto::CommandConnect) {
         self.version = connect.protocol_version.unwrap_or(0).min(PROTOCOL_VERSION);
-        self.client_version = super::peers::short(&connect.client_version);
+        self.client_version = super::peers::short(&connect.client_version).into();
         self.brittle = super::peers::is_brittle(connect);
         self.authenticate(cx, connect);
     }

@@ -164,7 +164,7 @@ impl Sessions {
             let waits = Some(session.waits(cx, now)).filter(|waits| !waits.is_empty())?;
             let connection = HeldConnection {
                 peer: session.peer,
-                client_version: session.client_version.clone(),
+                client_version: session.client_version.to_string(),
                 waits,
             };
             Some((session.me, connection))

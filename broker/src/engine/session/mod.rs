@@ -154,7 +154,7 @@ pub(super) struct Session {
     authentication: Option<Box<Authentication>>,
     version: i32,
     /// What the client says it is, for statistics.
-    client_version: String,
+    client_version: Box<str>,
     /// The peer gives up the whole connection over some commands that concern one topic.
     brittle: bool,
     producers: Clients,
@@ -304,7 +304,7 @@ impl Sessions {
                 stage: Stage::Start,
                 authentication: None,
                 version: 0,
-                client_version: String::new(),
+                client_version: Box::default(),
                 brittle: false,
                 producers: BTreeMap::new(),
                 consumers: BTreeMap::new(),

@@ -84,7 +84,7 @@ impl Sessions {
         let mut describe = |session: &SessionRef| {
             self.find(*session).map(|session| SessionInfo {
                 address: session.peer.to_string(),
-                client_version: session.client_version.clone(),
+                client_version: session.client_version.to_string(),
             })
         };
         sessions.iter().map(&mut describe).collect()
