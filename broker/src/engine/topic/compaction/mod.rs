@@ -101,10 +101,10 @@ impl Topics {
                     topic.compaction.get_or_insert_default().view = Some(view);
                 }
             }
-            // A topic that is not served claims no view, so any of these may be its own.
-            if !unclaimed.keys().copied().all(is_companion) {
-                continue;
-            }
+            // A topic with an impossible name stays, and so do its views, which end in that name.
+            let unserved = unclaimed.keys().copied().filter(|name| !is_companion(name));
+            let unserved: Vec<&str> = unserved.collect();
+            unclaimed.retain(|name, _| !unserved.iter().any(|topic| name.ends_with(topic)));
             let unclaimed: Vec<_> = unclaimed.values().map(|state| state.id).collect();
             for companion in unclaimed {
                 delete_companion(shard, companion);
