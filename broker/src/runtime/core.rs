@@ -214,7 +214,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.take_ready();
         worked |= self.take_sockets(now);
         worked |= self.follow_limiter();
-        worked |= self.take_mail(now);
+        let mail = self.take_mail(now);
+        worked |= mail;
         worked |= self.take_outcomes(now);
         if self.engine.next_wakeup().is_some_and(|due| due <= now.ms) {
             self.engine.run_timers(now);
@@ -224,7 +225,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.take_ticked();
         }
         self.read_due(now);
-        if self.intaken.frames > 0 && self.has_long_steps() {
+        if (mail || self.intaken.frames > 0) && self.has_long_steps() {
             self.serve_early(now);
         }
         self.read_bulk(now);
@@ -281,6 +282,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     fn serve_early(&mut self, now: Now) {
         self.engine.end_of_turn(now);
         self.carry_out(now);
+        self.reactor.submit();
     }
 
     /// What is due by the clock alone.
@@ -290,8 +292,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.looked_us = us;
             self.look_at_trickles(now);
         }
-        self.watch_memory(now);
         self.drop_doomed(now);
+        self.watch_memory(now);
         self.end_lingering(now);
         self.advance_stage(now);
     }

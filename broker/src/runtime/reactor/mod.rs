@@ -133,6 +133,13 @@ impl Reactor {
         }
     }
 
+    /// Begins the writes now, not with the next batch or sleep.
+    pub(super) fn submit(&mut self) {
+        if let Self::Ring(ring) = self {
+            ring.submit();
+        }
+    }
+
     /// Carries all of them out. None waits for its peer.
     pub(super) fn carry_out(&mut self, calls: &mut Calls) {
         match self {

@@ -101,6 +101,12 @@ impl Ring {
         unsafe { self.push(&entry.build().user_data(LOG | index as u64)) };
     }
 
+    pub(super) fn submit(&mut self) {
+        if !self.ring.submission().is_empty() {
+            self.enter(0, None);
+        }
+    }
+
     /// # Safety
     /// What the entry points to has to live until its completion.
     unsafe fn push(&mut self, entry: &squeue::Entry) {

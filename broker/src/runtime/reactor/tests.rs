@@ -22,6 +22,28 @@ fn ready(reactor: &mut Reactor, time: Option<Duration>) -> Vec<Ready> {
 }
 
 #[test]
+fn a_write_that_is_submitted_needs_no_wait() {
+    let mut reactor = Reactor::new(Kind::Uring).unwrap();
+    let (ours, mut theirs) = UnixStream::pair().unwrap();
+    theirs.set_read_timeout(SOON).unwrap();
+    let write = FileWrite {
+        seq: 5,
+        file: std::sync::Arc::new(ours),
+        offset: 0,
+        bytes: bytes::Bytes::from_static(b"block"),
+    };
+    reactor.write(2, write);
+    reactor.submit();
+    theirs.read_exact(&mut [0; 5]).unwrap();
+    let wrote = Ready::Wrote {
+        shard: 2,
+        seq: 5,
+        whole: true,
+    };
+    assert_eq!(ready(&mut reactor, SOON), [wrote]);
+}
+
+#[test]
 fn an_armed_socket_is_told_once_for_each_time_it_was_armed() {
     both(|mut reactor| {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
