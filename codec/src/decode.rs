@@ -165,7 +165,8 @@ impl fmt::Debug for Frame {
 
 /// A frame of known size of which some bytes are missing.
 ///
-/// A size is only announced, so no memory is given for it: the root holds what has arrived and grows with it, to at most twice as much.
+/// A size is only announced, so no memory is given for it: the root holds what has arrived and grows with it, to at most twice as much,
+/// unless [`FrameDecoder::reserve_frame`] says otherwise.
 struct Partial {
     /// At most `total` bytes.
     root: Root,

@@ -97,7 +97,7 @@ impl Root {
         self.memory.data.capacity()
     }
 
-    /// The first `len` bytes (at most the capacity), sharing the memory. Costs one small allocation; slices of the result cost none.
+    /// The first `len` bytes (at most those that were touched), sharing the memory. Costs one small allocation; slices of the result cost none.
     #[must_use]
     pub fn slice(&self, len: usize) -> Bytes {
         let mut bytes = Bytes::from_owner(Hold(Arc::clone(&self.memory)));

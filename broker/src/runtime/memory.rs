@@ -5,7 +5,7 @@
 //!   frame is read to its end, never beyond: both are what releases memory. Only one that has hardly begun, and
 //!   would wait for a rate anyway, is put off.
 //! * A size that is announced is no memory yet: a frame's root grows with what arrives, and beyond a small free part only
-//!   as the core's pool admits it: a first part, then the whole frame at once. Who waits for that is not read.
+//!   as the core's pool admits it: a first part, then the whole frame. Who waits for that is not read.
 //! * A frame that makes no progress closes its connection: after `frameTimeout`, or, while others wait for the
 //!   memory that it holds, when it does not keep the pace at which it would be there in that time.
 //!
@@ -231,6 +231,13 @@ impl Memory {
             .clamp(PARTIAL_MIN, FREE)
     }
 
+    /// Whether so many more bytes leave all that is retained within the size of the pools. Bytes that have not come
+    /// must not keep the limiter from clearing.
+    fn has_room_for(&self, bytes: usize) -> bool {
+        let after = self.intake.limiter.retained().saturating_add(bytes as u64);
+        self.share != UNBOUNDED && after <= self.share.saturating_mul(self.cores.into())
+    }
+
     /// Whether whatever frame comes next is admitted at once.
     fn is_roomy(&self) -> bool {
         self.pools.iter().take(UNAUTHENTICATED_POOL).all(|pool| {
@@ -385,7 +392,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             };
             if capacity <= free || self.memory.admit(key, conn, total, capacity) {
                 // Its pool has set all of it aside. Growing on by steps would copy megabytes in one turn.
-                if capacity > FIRST_PART && self.memory.share != UNBOUNDED {
+                if capacity > FIRST_PART
+                    && rule == ReadRule::Read
+                    && self.memory.has_room_for(total)
+                {
                     conn.decoder.reserve_frame();
                 }
                 return Some(source);

@@ -521,9 +521,14 @@ fn a_frame_that_stands_still_ends_its_connection_and_only_that() {
 }
 
 #[test]
-fn a_frame_has_its_whole_size_at_once_only_from_a_pool_with_a_limit() {
+fn a_frame_has_its_whole_size_at_once_only_well_within_a_limit() {
     let whole = encode(&[ECHO, 0], &vec![3; 5 << 20]);
-    for (limit, retained) in [(64 << 20, 5 << 20..6 << 20), (0, 300_000..2 << 20)] {
+    let (at_once, by_steps) = (5 << 20..6 << 20, 300_000..2 << 20);
+    for (limit, retained) in [
+        (64 << 20, at_once),
+        (10 << 20, by_steps.clone()),
+        (0, by_steps),
+    ] {
         let server = Server::with(1, 500, Server::intake(Mode::Enabled, limit, 30_000));
         let mut client = server.connect();
         // More than a read brings, and than the root that is made of one.
@@ -540,7 +545,7 @@ fn a_frame_has_its_whole_size_at_once_only_from_a_pool_with_a_limit() {
 #[test]
 fn a_stalled_frame_makes_room_for_one_that_comes() {
     // The pool is as large as one frame of the largest size.
-    let server = Server::with(1, 500, Server::intake(Mode::Auto, 12 << 20, 30_000));
+    let server = Server::with(1, 500, Server::intake(Mode::Auto, 10 << 20, 30_000));
     let body = vec![3; 5 << 20];
     let whole = encode(&[ECHO, 0], &body);
     let mut stalled = server.connect();
@@ -560,7 +565,7 @@ fn a_stalled_frame_makes_room_for_one_that_comes() {
     // Seen in time, or not at all on a machine that stopped this test.
     if start.elapsed() < Duration::from_millis(1500) {
         assert_eq!(closed, (0, 0), "there is patience");
-        assert!(retained < 6 << 20, "one frame has the room");
+        assert!(retained < 3 << 20, "one frame has the room");
     }
     assert!(honest.receive().1 == body);
     writer.join().unwrap().unwrap();
