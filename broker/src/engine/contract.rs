@@ -133,6 +133,10 @@ pub trait CoreEngine: 'static {
     }
     /// The peer is not silent: more of a frame has come, or its socket is not being read so far that a sign of life would be seen.
     fn excused(&mut self, _conn: ConnId, _now: Now) {}
+    /// Whether the peer is not read because it does not read its own output.
+    fn is_choked(&mut self, _conn: ConnId) -> bool {
+        false
+    }
     /// The socket is no longer read for lack of memory, or is read again. Only for diagnosis.
     fn held_by_memory(&mut self, _conn: ConnId, _held: bool, _now: Now) {}
     /// Whether a sign of life may stand among the frames of a connection that wait, of which none goes on.

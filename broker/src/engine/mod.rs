@@ -359,6 +359,10 @@ impl CoreEngine for Engine {
         self.sessions.excused(&self.cx, conn, now);
     }
 
+    fn is_choked(&mut self, conn: ConnId) -> bool {
+        self.sessions.is_choked(conn)
+    }
+
     fn held_by_memory(&mut self, conn: ConnId, held: bool, now: Now) {
         self.sessions.held_by_memory(conn, held, now);
     }

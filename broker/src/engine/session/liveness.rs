@@ -229,6 +229,10 @@ impl Sessions {
         }
     }
 
+    pub(in crate::engine) fn is_choked(&mut self, conn: ConnId) -> bool {
+        self.get(conn).is_some_and(|session| session.is_choked())
+    }
+
     /// Silence of this peer is not its own: its socket is not read, or not so far that its PONG would be seen. While that is so, to be called
     /// every quarter of a second; for how long it counts, the module says.
     pub(in crate::engine) fn excused(&mut self, cx: &Context, conn: ConnId, now: Now) {

@@ -1,9 +1,9 @@
 //! The watch over connections: frames that stand still or come too slowly, and peers that have left.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
-use super::{Intake, Memory, READ_AHEAD};
+use super::{Memory, READ_AHEAD};
 use crate::runtime::conn::{Conn, Reading, State};
 use crate::runtime::contract::{CoreEngine, Now, Output, ReadRule, Storage};
 use crate::runtime::core::Core;
@@ -31,6 +31,15 @@ pub(super) struct Watch {
     /// And those of the last.
     unfinished: u64,
     pub(super) outbound: usize,
+}
+
+/// Why an unfinished frame ends its connection.
+#[derive(Debug, Clone, Copy)]
+enum Lag {
+    /// It stood still for `frameTimeout`.
+    Stood,
+    /// It came too slowly while others waited for its memory.
+    Slow,
 }
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
@@ -145,48 +154,55 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             if conn.decoder.is_between_frames() {
                 continue;
             }
-            if mail_stuck || waits || stops {
+            // Output that it does not read is its own doing, and would keep a pool from others for ever.
+            let choked = stops && self.engine.is_choked(id);
+            if mail_stuck || waits || stops && !choked {
                 conn.excuse(now);
                 continue;
             }
-            if now.ms.saturating_sub(conn.inbound.moved_ms) >= self.memory.intake.frame_timeout_ms {
-                stood.push(key);
-                continue;
+            if choked {
+                conn.inbound.moved(now);
             }
-            if now.ms.saturating_sub(conn.inbound.moved_ms) < 2 * WATCH_MS {
+            let still_ms = now.ms.saturating_sub(conn.inbound.moved_ms);
+            if still_ms < 2 * WATCH_MS {
                 self.engine.excused(id, now);
             }
-            let pool = claim.and_then(|claim| self.memory.pools.get(claim.pool));
-            let wanted = pressing || pool.is_some_and(|pool| pool.waiting() > 0);
-            if self.memory.is_too_slow(conn, wanted, now) {
-                slow.push(key);
+            match self.memory.judge(conn, pressing, still_ms, now) {
+                Some(Lag::Stood) => stood.push(key),
+                Some(Lag::Slow) => slow.push(key),
+                None => {}
             }
         }
         self.find_leavers(&held);
-        self.end_frames(&stood, &self.memory.intake.clone().stood, |intake| {
-            format!(
-                "its frame made no progress for frameTimeout ({} s)",
-                intake.frame_timeout_ms / 1000
-            )
-        });
-        self.end_frames(&slow, &self.memory.intake.clone().evicted, |_| {
-            "its unfinished frame came too slowly while others waited for its memory; if that is not an attack, raise \
-             maxMessagePublishBufferSizeInMB"
-                .to_owned()
-        });
+        self.end_frames(&stood, Lag::Stood);
+        self.end_frames(&slow, Lag::Slow);
     }
 
-    fn end_frames(&mut self, keys: &[usize], count: &AtomicU64, why: impl Fn(&Intake) -> String) {
+    fn end_frames(&mut self, keys: &[usize], lag: Lag) {
         let Some(conn) = keys.first().and_then(|key| self.conns.get(*key)) else {
             return;
         };
         let peer = conn.stream.peer_addr().map(|peer| peer.to_string());
+        let intake = &self.memory.intake;
+        let (count, why) = match lag {
+            Lag::Stood => {
+                let seconds = intake.frame_timeout_ms / 1000;
+                (
+                    &intake.stood,
+                    format!("its frame made no progress for frameTimeout ({seconds} s)"),
+                )
+            }
+            Lag::Slow => {
+                let why = "its unfinished frame came too slowly while others waited for its memory; if that is not an attack, raise \
+                           maxMessagePublishBufferSizeInMB";
+                (&intake.evicted, why.to_owned())
+            }
+        };
         tracing::warn!(
             core = self.number(),
             connections = keys.len(),
             peer = peer.as_deref().unwrap_or("unknown"),
-            "connection closed: {}",
-            why(&self.memory.intake)
+            "connection closed: {why}"
         );
         count.fetch_add(keys.len() as u64, Ordering::Relaxed);
         for key in keys {
@@ -227,6 +243,23 @@ impl Memory {
         let policy = self.intake.limiter.state();
         let unfinished = self.watch.unfinished.saturating_mul(self.cores.into());
         policy.throttled && unfinished >= u64::try_from(policy.limit).unwrap_or(0) / 4
+    }
+
+    /// Judges an unfinished frame of which nothing was read for `still_ms`.
+    fn judge(&self, conn: &mut Conn, pressing: bool, still_ms: u64, now: Now) -> Option<Lag> {
+        if conn.reading == Reading::Due && conn.has_unread() {
+            // It waits for its turn.
+            return None;
+        }
+        if still_ms >= self.intake.frame_timeout_ms {
+            return Some(Lag::Stood);
+        }
+        let pool = conn
+            .inbound
+            .claim
+            .and_then(|claim| self.pools.get(claim.pool));
+        let wanted = pressing || pool.is_some_and(|pool| pool.waiting() > 0);
+        self.is_too_slow(conn, wanted, now).then_some(Lag::Slow)
     }
 
     /// Whether a frame whose memory is wanted by others has fallen behind the pace at which what it holds would be

@@ -34,6 +34,7 @@ struct Script {
     /// First bytes of the payloads of delivered frames.
     delivered: Vec<u8>,
     kept: VecDeque<Frame>,
+    holds: Vec<Reason>,
     releases: Vec<Reason>,
     close: bool,
     /// Whoever a rate alone holds is read ahead.
@@ -87,6 +88,11 @@ impl CoreEngine for Told {
         let bytes = frames.iter().map(Frame::len).sum();
         self.script.lock().unwrap().queued.insert(conn.slot, bytes);
         None
+    }
+
+    fn is_choked(&mut self, conn: ConnId) -> bool {
+        let throttle = self.peers[conn.slot as usize].as_ref();
+        throttle.is_some_and(|throttle| throttle.is_held(Reason::OutboundFull))
     }
 
     fn may_hide_life(&self, frames: &VecDeque<Frame>) -> bool {
@@ -144,8 +150,12 @@ impl CoreEngine for Told {
             slot: slot as u32,
             generation: 1,
         };
+        // The first connection is the one that is held.
+        for reason in std::mem::take(&mut script.holds) {
+            let throttle = self.peers[0].as_mut().unwrap();
+            throttle.hold(reason, &mut self.counts);
+        }
         for reason in std::mem::take(&mut script.releases) {
-            // The first connection is the one that is held.
             let throttle = self.peers[0].as_mut().unwrap();
             if throttle.release(reason, &mut self.counts).delivery_free {
                 self.network.resumed.push(ids(0));
@@ -573,6 +583,31 @@ fn a_stalled_frame_makes_room_for_one_that_comes() {
     assert_eq!(stalled.0.read(&mut [0]).unwrap_or(0), 0, "closed");
     eventually("no memory is held", || server.retained() == 0);
     server.stop();
+}
+
+#[test]
+fn a_frame_makes_room_if_its_peer_does_not_read_and_not_if_the_disk_is_slow() {
+    for (reason, evicted) in [(Reason::OutboundFull, 1), (Reason::PendingBytes, 0)] {
+        let stage = Stage::with(Server::intake(Mode::Enabled, 10 << 20, 30_000));
+        let (mut held, other) = (stage.server.connect(), stage.server.connect());
+        let whole = frame(KEEP, NONE, b'a', 4 << 20);
+        held.0.write_all(&whole[..1 << 20]).unwrap();
+        eventually("it is read", || stage.server.retained() >= 1 << 20);
+        stage.script.lock().unwrap().holds.push(reason);
+        let mut stream = other.0.try_clone().unwrap();
+        let writer =
+            std::thread::spawn(move || stream.write_all(&frame(KEEP, NONE, b'b', 4 << 20)));
+        if evicted == 0 {
+            std::thread::sleep(Duration::from_secs(3));
+            stage.delivers(b"");
+            stage.script.lock().unwrap().close = true;
+            stage.server.cluster.post.wake(0);
+        }
+        stage.delivers(b"b");
+        writer.join().unwrap().unwrap();
+        assert_eq!(stage.server.intake.closed(), (0, evicted));
+        stage.ends_empty(other);
+    }
 }
 
 #[test]
