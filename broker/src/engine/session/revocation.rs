@@ -121,7 +121,7 @@ impl Session {
     }
 
     fn revoked(&self, cx: &Context, clients: &Clients, operation: Operation) -> Vec<Revoked> {
-        let check = |(id, client): (&u64, &Box<Client>)| {
+        let check = |id: u64, client: &Client| {
             let authorized = client.authorized.as_ref()?;
             let unanswered = match client.state {
                 ClientState::Opening => Some(authorized.request_id),
@@ -131,12 +131,13 @@ impl Session {
             let resource = Resource::topic(&authorized.topic, authorized.subscription.as_deref());
             Some(Revoked {
                 reason: self.may(cx, operation, resource).err()?,
-                client: self.client_ref(client, *id),
+                client: self.client_ref(client, id),
                 core: client.core,
                 unanswered,
             })
         };
-        clients.iter().filter_map(check).collect()
+        let revoked = clients.iter().filter_map(|(id, client)| check(*id, client));
+        revoked.collect()
     }
 
     /// A topic does not answer a waiting producer or consumer that is closed, so the session does.
