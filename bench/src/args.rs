@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use vela_client::cli::Security;
-use vela_input::{TIMES, Unit, bytes_within, seconds};
+use vela_input::{Unit, bytes_within, seconds};
 
 use crate::connection::host_of;
 use crate::error::Failure;
@@ -319,9 +319,7 @@ pub(crate) fn micros(text: &str) -> Result<u32, String> {
     let with_unit = || Unit::Time(Duration::from_micros(1)).count(text);
     match text.parse().ok().or_else(with_unit) {
         Some(micros @ 0..=100_000) => Ok(micros as u32),
-        _ => Err(format!(
-            "must be a number of microseconds from 0 to 100000, or a time {TIMES}"
-        )),
+        _ => Err("must be a number of microseconds from 0 to 100000, or a time such as 2ms".into()),
     }
 }
 

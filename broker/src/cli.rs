@@ -7,7 +7,6 @@ pub mod why;
 use crate::config::{self, Conf, DEFINITIONS, Definition, Effective, SettingError};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use std::path::PathBuf;
-use vela_input::Unit;
 
 /// What the command line asks for.
 #[derive(Debug)]
@@ -27,12 +26,10 @@ const CONF: &str = "VELA_CONF";
 fn setting_flags() -> Vec<Arg> {
     let flags = DEFINITIONS.iter().map(|definition| {
         let mut help = definition.doc.trim().to_owned();
-        match (definition.unit, Unit::named(definition.unit)) {
+        match (definition.unit, definition.examples()) {
             ("", _) => {}
             (unit, None) => help.push_str(&format!(" [{unit}]")),
-            (unit, Some(known)) => {
-                help.push_str(&format!(" [{unit}, or {}]", known.examples()));
-            }
+            (unit, Some(examples)) => help.push_str(&format!(" [{unit}, or {examples}]")),
         }
         let default = definition.get(&config::Settings::default());
         if !default.is_empty() {

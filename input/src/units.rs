@@ -36,12 +36,12 @@ impl Unit {
         })
     }
 
-    /// How a value can be written, for a person.
+    /// Values as a person writes them, the usual ones first.
     #[must_use]
-    pub fn examples(self) -> &'static str {
+    pub fn examples(self) -> &'static [&'static str] {
         match self {
-            Self::Size(_) => SIZES,
-            Self::Time(_) => TIMES,
+            Self::Size(_) => &["64K", "512M", "1GiB", "8M", "1K"],
+            Self::Time(_) => &["500ms", "30s", "5min", "4h", "2ms", "500us"],
         }
     }
 

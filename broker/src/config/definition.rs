@@ -43,14 +43,23 @@ impl Definition {
     #[must_use]
     pub fn allowed(&self) -> String {
         let allowed = (self.allowed)(self.range);
-        match (self.unit, Unit::named(self.unit)) {
+        match (self.unit, self.examples()) {
             ("", _) => allowed,
             (unit, None) => format!("{allowed} ({unit})"),
-            (unit, Some(known)) => format!(
-                "{allowed} ({unit}), or with a unit {} that makes a whole number of them",
-                known.examples()
+            (unit, Some(examples)) => format!(
+                "{allowed} ({unit}), or with a unit {examples} that makes a whole number of them"
             ),
         }
+    }
+
+    /// Allowed values that name a unit of their own, for a person; none if it is neither a size nor a time.
+    #[must_use]
+    pub fn examples(&self) -> Option<String> {
+        let mut settings = Settings::default();
+        let all = Unit::named(self.unit)?.examples().iter().copied();
+        let allowed = all.filter(|text| self.set(&mut settings, text));
+        let allowed: Vec<&str> = allowed.take(2).collect();
+        (!allowed.is_empty()).then(|| format!("such as {}", allowed.join(" or ")))
     }
 
     /// The value in `settings`, as it would be written.

@@ -249,14 +249,18 @@ mod tests {
             (
                 "bufferMemory",
                 "100K",
-                "MiB), or with a unit such as 64K, 512M",
+                "MiB), or with a unit such as 512M or 1GiB",
             ),
             (
                 "keepAliveIntervalSeconds",
                 "500ms",
-                "seconds), or with a unit such as 500ms, 30s",
+                "seconds), or with a unit such as 30s or 5min",
             ),
-            ("tickUs", "1s", "0 to 10000"),
+            (
+                "tickUs",
+                "1s",
+                "0 to 10000 (microseconds), or with a unit such as 2ms or 500us",
+            ),
             (
                 "maxPendingPublishRequestsPerConnection",
                 "1K",
@@ -265,6 +269,19 @@ mod tests {
         ] {
             let error = resolve(&only(name, value), &none).unwrap_err().to_string();
             assert!(error.contains(part) && error.contains(value), "{error}");
+        }
+    }
+
+    #[test]
+    fn every_size_and_time_has_an_example() {
+        for definition in crate::config::DEFINITIONS {
+            let has_unit = vela_input::Unit::named(definition.unit).is_some();
+            assert_eq!(
+                definition.examples().is_some(),
+                has_unit,
+                "{}",
+                definition.name
+            );
         }
     }
 
