@@ -193,8 +193,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 )
             }
             Lag::Slow => {
-                let why = "its unfinished frame came too slowly while others waited for its memory; if that is not an attack, raise \
-                           maxMessagePublishBufferSizeInMB";
+                let why = "others waited for the memory of its unfinished frame, which came too slowly, or was held because the \
+                           peer does not read its output in time; if that is not an attack, raise maxMessagePublishBufferSizeInMB";
                 (&intake.evicted, why.to_owned())
             }
         };
