@@ -49,6 +49,10 @@ class Broker:
         free = shutil.disk_usage(work).free
         if free < DISK_FREE:
             raise Unable(f"{work} has {free / 2**30:.1f} GiB free, {DISK_FREE / 2**30:.0f} are needed: make room, or name another place with -o")
+        self._start(args, work)
+
+    def _start(self, args, work):
+        variant = self.variant
         start = command(args, variant, self.directory)
         if start is None:
             self.server = External(args.peer, args.peer_web, args.peer_pid)

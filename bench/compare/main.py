@@ -1,27 +1,21 @@
 """The course of a comparison."""
 
 import dataclasses
-import json
-import os
 import signal
 import subprocess
 import sys
-import time
 
-from . import brokers, figures, load, manifest, options, plan, ruler, table
-from .processes import Unable, cpu_list
+from . import brokers, figures, load, manifest, options, peers, plan, ruler, table, ticks, warmup
+from .preparation import prepare
+from .processes import Unable, say
 
 FAILED, INVALID, INTERRUPTED = 1, 3, 130
-# Of each window of a JVM's warm-up, not counted: connecting and making topics is not what settles.
-WINDOW_LEAD = 2
+# Commands with options of their own.
+COMMANDS = {"ruler": ruler.main, "peers": peers.main, "ticks": ticks.main}
 
 
 class Interrupted(BaseException):
     """Ctrl-C or SIGTERM. Not an Exception: nothing but the end may catch it."""
-
-
-def say(text):
-    print(f"compare: {text}", file=sys.stderr, flush=True)
 
 
 def on_signals():
@@ -33,26 +27,6 @@ def on_signals():
 
     for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(each, interrupt)
-
-
-def build(args):
-    """Programs to run: those named, or built now. Answers which were built."""
-    wanted = [crate for crate, path in (("vela-broker", args.vela), ("vela-bench", args.vela_bench)) if path is None]
-    if wanted:
-        say("building " + " and ".join(wanted))
-        command = ["cargo", "build", "--release", "--locked", *(part for crate in wanted for part in ("-p", crate))]
-        try:
-            done = subprocess.run(command, cwd=options.ROOT, stdout=sys.stderr)
-        except OSError:
-            raise Unable("there is no cargo to build with; install Rust, or name programs with --vela and --vela-bench") from None
-        if done.returncode:
-            raise Unable(f"building failed (exit code {done.returncode})")
-    target = options.ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "x86_64-unknown-linux-gnu" / "release"
-    args.vela, args.vela_bench = (args.vela or target / "vela").resolve(), (args.vela_bench or target / "vela-bench").resolve()
-    for path in (args.vela, args.vela_bench):
-        if not os.access(path, os.X_OK):
-            raise Unable(f"{path} is not a program that can be run")
-    return {"vela-broker" in wanted and "vela", "vela-bench" in wanted and "vela-bench"}
 
 
 class Comparison:
@@ -86,23 +60,17 @@ class Comparison:
 
     def warm_up(self, turn, broker):
         """Windows of load at the highest rate until the cost of a message stays the same. Answers what has to be noted of it."""
-        rate, costs, began = turn.rates[-1], [], time.monotonic()
-        while not plan.settled(costs, self.args.settle_within):
-            if time.monotonic() - began + WINDOW_LEAD + self.args.settle_window > self.args.settle_limit:
-                say(f"  not settled after {time.monotonic() - began:.0f} s")
-                break
-            name = f"warm-up-{turn.name(None)}-{len(costs) + 1}"
-            result = load.run(self.args, broker.server, rate, self.args.output / name, warmup=WINDOW_LEAD, duration=self.args.settle_window)
+        rate = turn.rates[-1]
+
+        def window(number):
+            name = f"warm-up-{turn.name(None)}-{number}"
+            result = load.run(self.args, broker.server, rate, self.args.output / name, warmup=warmup.LEAD, duration=self.args.settle_window)
             broker.check()
-            cost = result.figures.get("broker_cpu")
-            say(f"  warm-up window {len(costs) + 1}: {cost and round(cost, 2)} CPU s per million messages{'' if result.state == figures.VALID else ' (' + result.reason + ')'}")
-            if cost is None:
-                break
-            costs.append(cost)
-        settled = plan.settled(costs, self.args.settle_within)
-        self.facts["warm_ups"].append({"turn": turn.name(None), "rate": rate, "seconds": round(time.monotonic() - began, 1), "settled": settled,
-                                       "cpu_seconds_per_million": [round(cost, 3) for cost in costs]})
-        return [] if settled else ["JIT not settled"]
+            return result
+
+        course = warmup.until_settled(window, ["broker_cpu"], self.args.settle_window, self.args.settle_within, self.args.settle_limit)
+        self.facts["warm_ups"].append({"turn": turn.name(None), "rate": rate, **course.facts()})
+        return course.notes()
 
     def measure(self, turn, rate, broker, notes):
         name = turn.name(rate)
@@ -119,9 +87,7 @@ class Comparison:
         finally:
             run.figures["load_average_before"] = before[0]
             self.add(run)
-        achieved, cost, p99 = (run.figures.get(key) for key in ("achieved", "broker_cpu", "publish_p99"))
-        shown = [f"{value:,.{digits}f} {unit}" for value, digits, unit in ((achieved, 0, "msg/s"), (cost, 2, "CPU s/M"), (p99, 2, "ms publish p99")) if value is not None]
-        say(f"  {turn.variant}{table.at(rate)}: {run.state}{': ' + run.reason if run.reason else ''}  {', '.join(shown)}")
+        say(f"  {table.progress(run)}")
 
     def add(self, run):
         self.runs.append(run)
@@ -140,9 +106,7 @@ class Comparison:
             "valid": figures.all_valid(self.runs, self.planned), "planned_runs": self.planned, "saturation_p99_ms": limit,
             "cells": cells, "runs": [dataclasses.asdict(run) for run in self.runs], "manifest": self.facts,
         }
-        part = args.output / "results.json.part"
-        part.write_text(json.dumps(whole, indent=1) + "\n")
-        part.rename(args.output / "results.json")
+        manifest.write(args.output / "results.json", whole)
 
     def finish(self, interrupted):
         self.facts["ended"], self.facts["load_average_after"] = manifest.now(), manifest.load_average()
@@ -165,32 +129,10 @@ class Comparison:
             say(f"no page: vela-bench report ended with {done.returncode} {done.stderr.strip()}")
 
 
-def prepare(args):
-    if args.output.exists() and any(args.output.iterdir()):
-        raise Unable(f"{args.output} is not empty; results go to a new directory (-o)")
-    allowed = os.sched_getaffinity(0)
-    wanted = cpu_list(args.broker_cpu) | cpu_list(args.load_cpu)
-    if not wanted <= allowed:
-        raise Unable(f"processors {sorted(wanted - allowed)} may not be used here, only {sorted(allowed)}; see --broker-cpu and --load-cpu")
-    built = build(args)
-    if args.peer == options.PULSAR:
-        fetch = [options.ROOT / "bench" / "peers" / options.PULSAR / "start", "--fetch"]
-        if subprocess.run(fetch, stdout=sys.stderr).returncode:
-            raise Unable(f"the programs of {options.PULSAR} could not be had; the words above say why")
-    args.output.mkdir(parents=True, exist_ok=True)
-    args.output = args.output.resolve()
-    facts = manifest.begin(options.ROOT, args.output)
-    facts["binaries"] = {path.name: manifest.binary(path, path.name in built) for path in (args.vela, args.vela_bench)}
-    facts["options"] = {name: value if isinstance(value, (int, float, list, type(None))) else str(value) for name, value in vars(args).items()}
-    facts["brokers"], facts["warm_ups"] = {}, []
-    return facts
-
-
-def rule(arguments: list[str]) -> int:
-    """The short form."""
+def command(name: str, arguments: list[str]) -> int:
     on_signals()
     try:
-        return ruler.main(arguments)
+        return COMMANDS[name](arguments)
     except Unable as problem:
         say(str(problem))
         return FAILED
@@ -200,13 +142,13 @@ def rule(arguments: list[str]) -> int:
 
 
 def main():
-    if sys.argv[1:2] == ["ruler"]:
-        return rule(sys.argv[2:])
+    if sys.argv[1:] and sys.argv[1] in COMMANDS:
+        return command(sys.argv[1], sys.argv[2:])
     args = options.read()
     on_signals()
     comparison, interrupted = None, None
     try:
-        comparison = Comparison(args, prepare(args))
+        comparison = Comparison(args, prepare(args, pulsar=args.peer == options.PULSAR))
         comparison.carry_out()
     except Unable as problem:
         say(str(problem))

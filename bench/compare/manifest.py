@@ -1,6 +1,7 @@
 """What has to be known to repeat a comparison: programs, settings, machine, commands."""
 
 import hashlib
+import json
 import os
 import pathlib
 import platform
@@ -87,6 +88,13 @@ def load_average():
 
 def now():
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+
+
+def write(path, whole):
+    """Replaces a JSON file in one step, so that it is whole whenever the program ends."""
+    part = path.with_name(f"{path.name}.part")
+    part.write_text(json.dumps(whole, indent=1) + "\n")
+    part.rename(path)
 
 
 def begin(root, data):

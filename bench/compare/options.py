@@ -20,6 +20,8 @@ DESCRIPTION = """Compares variants of a broker with the same load: one core for 
     scripts/compare --peer apache-pulsar iot          Vela and Apache Pulsar 5.0.1 (needs Maven and Java 21 or newer)
     scripts/compare --peer pulsar://HOST:PORT iot     Vela and a broker that runs already
     scripts/compare ruler                             Vela in less than three minutes: see scripts/compare ruler --help
+    scripts/compare peers                             Vela, Pulsar, NATS JetStream and Kafka under their official clients: see peers --help
+    scripts/compare ticks                             a chart of Vela's latency against its CPU time, by --tick-us: see ticks --help
 
 With a peer, the floor and the bare loop (vela-bench floor) run in each round, and every CPU time is given as a multiple of theirs.
 
@@ -90,6 +92,30 @@ def parser():
     return p
 
 
+def add_common(p, name):
+    """The options that `peers` and `ticks` share."""
+    p.add_argument("--rate", type=positive, default=10_000, metavar="N", help="messages per second to offer (default: %(default)s)")
+    p.add_argument("-o", "--output", type=pathlib.Path, default=new_output(name), metavar="DIR", help=f"new directory of the results (default: target/compare/{name}-TIME)")
+    p.add_argument("--vela", type=pathlib.Path, metavar="PATH", help="a broker built before (default: build it, release)")
+    p.add_argument("--vela-bench", type=pathlib.Path, metavar="PATH", help="a vela-bench built before (default: build it, release)")
+    p.add_argument("--broker-cpu", default="0", metavar="N", help="processor of the broker (default: %(default)s)")
+    p.add_argument("--load-cpu", default="1", metavar="N", help="processor of the load (default: %(default)s)")
+    p.add_argument("--saturation-p99", type=float, default=250, metavar="MS", help="publish p99 above which messages queue (default: %(default)s)")
+
+
+def new_output(name):
+    return ROOT / "target" / "compare" / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
+
+
+def check_cpus(p, args):
+    try:
+        broker, load = cpu_list(args.broker_cpu), cpu_list(args.load_cpu)
+    except Unable as problem:
+        p.error(str(problem))
+    if broker & load:
+        p.error(f"--broker-cpu {args.broker_cpu} and --load-cpu {args.load_cpu} share processors: broker and load would take each other's time")
+
+
 def read(arguments=None):
     p = parser()
     args = p.parse_args(arguments)
@@ -101,12 +127,7 @@ def read(arguments=None):
         p.error(f"--peer {args.peer}: it is neither {PULSAR} nor a URL such as pulsar://127.0.0.1:6650")
     for name in ("vela_arguments", "peer_arguments", "run_arguments"):
         setattr(args, name, shlex.split(getattr(args, name)))
-    try:
-        broker, load = cpu_list(args.broker_cpu), cpu_list(args.load_cpu)
-    except Unable as problem:
-        p.error(str(problem))
-    if broker & load:
-        p.error(f"--broker-cpu {args.broker_cpu} and --load-cpu {args.load_cpu} share processors: broker and load would take each other's time")
+    check_cpus(p, args)
     if args.rates is None:
         args.rates = rates(PEER_RATES.get(args.scenario, "")) if args.peer else []
     if args.quick:
@@ -117,7 +138,5 @@ def read(arguments=None):
         args.settle_limit = 120
     if args.journal_sync is None:
         args.journal_sync = "off" if args.sync == "never" else "on"
-    if args.output is None:
-        stamp = time.strftime("%Y%m%d-%H%M%S")
-        args.output = ROOT / "target" / "compare" / f"{pathlib.Path(args.scenario).stem}-{stamp}"
+    args.output = args.output or new_output(pathlib.Path(args.scenario).stem)
     return args

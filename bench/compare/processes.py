@@ -4,7 +4,9 @@ import ctypes
 import os
 import re
 import signal
+import socket
 import subprocess
+import sys
 import time
 
 STOP_SECONDS = 40
@@ -13,6 +15,10 @@ READY = re.compile(r"^\S+ is ready: (pulsar:\S+)(?: (http:\S+))?(?: pid (\d+))?"
 
 class Unable(Exception):
     """Something could not be carried out; its text says what."""
+
+
+def say(text):
+    print(f"compare: {text}", file=sys.stderr, flush=True)
 
 
 def cpu_list(text):
@@ -27,10 +33,27 @@ def cpu_list(text):
     return cpus
 
 
-class Process:
-    """A child in a session of its own, so that Ctrl-C reaches us alone. Output goes to files beside each other."""
+def free_port() -> int:
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        return listener.getsockname()[1]
 
-    def __init__(self, command, output, cpus=None):
+
+def cpu_seconds(pid: int) -> float:
+    """The time for which the scheduler ran all threads of a process, ended ones too: the clock that vela-bench reads."""
+    clock = ctypes.c_int()
+    if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise Unable(f"cannot measure process {pid}: it has ended")
+    return time.clock_gettime(clock.value)
+
+
+class Process:
+    """A child in a session of its own, so that Ctrl-C reaches us alone. Output goes to files beside each other.
+
+    `piped`: its standard input and output are pipes instead.
+    """
+
+    def __init__(self, command, output, cpus=None, piped=False):
         self.command, self.output = [str(part) for part in command], output
         libc = ctypes.CDLL(None)
 
@@ -40,8 +63,9 @@ class Process:
                 os.sched_setaffinity(0, cpus)
 
         with open(f"{output}.out", "wb") as out, open(f"{output}.err", "wb") as err:
+            streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0} if piped else {"stdin": subprocess.DEVNULL, "stdout": out}
             try:
-                self.child = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=out, stderr=err, start_new_session=True, preexec_fn=child)
+                self.child = subprocess.Popen(self.command, **streams, stderr=err, start_new_session=True, preexec_fn=child)
             except OSError as error:
                 raise Unable(f"cannot start {self.command[0]}: {error.strerror}") from None
 
@@ -86,18 +110,35 @@ class Server(Process):
             self.stop()
             raise
 
+    def _ready(self):
+        found = READY.search(self.said())
+        if found:
+            self.url, self.web_url = found[1], found[2]
+            self.pid = int(found[3] or self.child.pid)
+        return bool(found)
+
     def _await_ready(self, patience):
         end = time.monotonic() + patience
         while time.monotonic() < end:
-            found = READY.search(self.said())
-            if found:
-                self.url, self.web_url = found[1], found[2]
-                self.pid = int(found[3] or self.child.pid)
+            if self._ready():
                 return
             if not self.running():
                 raise Unable(f"{self.command[0]} ended with {self.child.returncode} before it was ready:\n{self.last_words()}")
             time.sleep(0.05)
         raise Unable(f"{self.command[0]} was not ready after {patience} s:\n{self.last_words()}")
+
+
+class LoggingServer(Server):
+    """A server that was given its address, and is ready when its log on standard error has the words `ready`."""
+
+    def __init__(self, command, output, cpus, url, ready):
+        self.url, self.web_url, self.ready = url, None, ready
+        super().__init__(command, output, cpus, metrics=False)
+
+    def _ready(self):
+        self.pid = self.child.pid
+        with open(f"{self.output}.err", errors="replace") as err:
+            return self.ready in err.read()
 
 
 class External:

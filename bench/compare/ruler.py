@@ -7,6 +7,7 @@ import shlex
 import shutil
 import statistics
 import tempfile
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from . import figures, load, options, table
@@ -95,8 +96,8 @@ def run_seconds(within: float, repetitions: int, cells: int) -> float:
     return round(left, 1)
 
 
-def carry_out(args: argparse.Namespace, found: list[Program], work: pathlib.Path, runs: list[Run]) -> None:
-    """Adds all runs: at each rate one program right after the other, another one first each time."""
+def carry_out(args: argparse.Namespace, found: list[Program], work: pathlib.Path, add: Callable[[Run], None]) -> None:
+    """Passes all runs to `add`: at each rate one program right after the other, another one first each time."""
     seconds = run_seconds(args.within, args.runs, len(found) * len(args.rates))
     for repetition in range(1, args.runs + 1):
         servers: dict[str, Server] = {}
@@ -111,7 +112,7 @@ def carry_out(args: argparse.Namespace, found: list[Program], work: pathlib.Path
                 for program in [*found[shift:], *found[:shift]]:
                     result = load.run(args, servers[program.name], rate, work / f"{repetition}-{program.name}-{rate}", WARMUP, seconds)
                     core = result.figures.get("broker_share")
-                    runs.append(Run(program.name, rate, repetition, result.state, result.reason, figures={**result.figures, "core": core and 100 * core}))
+                    add(Run(program.name, rate, repetition, result.state, result.reason, figures={**result.figures, "core": core and 100 * core}))
         finally:
             for server in servers.values():
                 server.stop()
@@ -141,7 +142,7 @@ def main(arguments: list[str]) -> int:
     runs: list[Run] = []
     try:
         with tempfile.TemporaryDirectory(prefix="ruler-", dir=place) as name:
-            carry_out(args, found, pathlib.Path(name) / "work", runs)
+            carry_out(args, found, pathlib.Path(name) / "work", runs.append)
     finally:
         # Interrupted it shows what there is.
         print(table.lines(rows(runs), left=2) + table.exclusions(runs), end="", flush=True)

@@ -25,11 +25,17 @@ def rows(runs, p99_limit_ms):
     for (variant, rate), group in figures.cells(figures.with_multiples(runs)).items():
         cell = figures.summary(group, p99_limit_ms)
         row = [variant, offered(rate, cell), f"{cell['valid']} of {len(group)}"]
-        for _, name, unit, digits in COLUMNS:
-            value = cell["figures"].get(name)
-            row.append(figures.Spread(value.median / unit, value.low / unit, value.high / unit).text(digits) if value else "-")
-        table.append([*row, saturated(cell), cell["throttled"] or "-"])
+        table.append([*row, *texts(cell, COLUMNS), saturated(cell), cell["throttled"] or "-"])
     return table
+
+
+def texts(cell, columns):
+    """The figures of a cell, one for each column."""
+    out = []
+    for _, name, unit, digits in columns:
+        value = cell["figures"].get(name)
+        out.append(figures.Spread(value.median / unit, value.low / unit, value.high / unit).text(digits) if value else "-")
+    return out
 
 
 def offered(rate, cell):
@@ -69,6 +75,13 @@ def lines(table: list[list[str]], left: int = 1) -> str:
 def at(rate: int | None) -> str:
     """Names a rate behind a variant; None is the scenario's."""
     return "" if rate is None else f" at {rate:,}/s" if rate else " at full window"
+
+
+def progress(run):
+    """One line about a run that has just ended."""
+    achieved, cost, p99 = (run.figures.get(key) for key in ("achieved", "broker_cpu", "publish_p99"))
+    shown = [f"{value:,.{digits}f} {unit}" for value, digits, unit in ((achieved, 0, "msg/s"), (cost, 2, "CPU s/M"), (p99, 2, "ms publish p99")) if value is not None]
+    return f"{run.variant}{at(run.rate)}: {run.state}{': ' + run.reason if run.reason else ''}  {', '.join(shown)}"
 
 
 def exclusions(runs):

@@ -14,6 +14,8 @@ loader = importlib.machinery.SourceFileLoader("pulsar_start", str(START))
 start = importlib.util.module_from_spec(importlib.util.spec_from_loader("pulsar_start", loader))
 loader.exec_module(start)
 
+from compare import java  # noqa: E402
+
 
 def options(*words):
     with mock.patch.object(sys, "argv", ["start", "--dir", "x", *words]):
@@ -53,7 +55,7 @@ class Jars(unittest.TestCase):
     def test_versions_are_pinned_to_one(self):
         pom = (START.parent / "pom.xml").read_text()
         self.assertIn(f"<pulsar.version>{start.PULSAR}</pulsar.version>", pom)
-        self.assertIn(f"<version>{start.COPY.split(':')[2]}</version>", pom)
+        self.assertIn(f"<version>{java.COPY.split(':')[2]}</version>", pom)
 
 
 if __name__ == "__main__":
