@@ -197,6 +197,13 @@ impl Client {
         self.shared().look(Machine::bookkeeping_bytes)
     }
 
+    /// The full size, in bytes, of the chunked messages of which the consumers have some chunks and wait for others.
+    /// They hold no more than this.
+    #[must_use]
+    pub fn incomplete_message_bytes(&self) -> usize {
+        self.shared().look(Machine::incomplete_message_bytes)
+    }
+
     /// Closes everything at once: sends without receipt, calls and consumers end with [`Error::Closed`].
     pub fn close(&self) {
         self.shared().close();

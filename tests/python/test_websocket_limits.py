@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pulsar
@@ -11,7 +12,7 @@ import pytest
 
 from certificates import Authority
 from raw_websocket import PING, PONG, TEXT, Refused, WebSocket, encoded, frame, header, payload_of
-from rawpulsar import RawConnection
+from rawpulsar import RawConnection, entry_bytes, send_frame
 from rawpulsar.frames import command_frame
 from secure_broker import PASSWORD, ROLE, secure_broker
 from secured import COMMANDS, NAMESPACE, TOPIC, answer, secured_broker
@@ -237,6 +238,53 @@ def test_sockets_that_do_not_read_cost_bounded_memory(start, compression):
     web.close()
     eventually(lambda: open_readers() == 0 and outbound(web) == 0)
     assert payload_of(web.reader(OPEN, "messageId=earliest").receive()) == payload
+
+
+def publish_chunks(web, chunks):
+    """Each chunk is (message, number, of) and has 1 MiB."""
+    with RawConnection(web.broker.host, web.broker.port) as raw:
+        raw.connect()
+        raw.subscribe(OPEN, "keep", "Shared")
+        raw.producer(OPEN)
+        for sequence, (message, number, of) in enumerate(chunks):
+            entry = entry_bytes(bytes([message]) * MIB, sequence_id=sequence, uuid=f"m{message}", chunk_id=number,
+                                num_chunks_from_msg=of, total_chunk_msg_size=of * MIB)
+            raw.write(send_frame(entry, producer_id=1, sequence_id=sequence, num_messages=1, is_chunk=True))
+            raw.expect("SEND_RECEIPT")
+
+
+def test_messages_that_never_get_their_last_chunk_cost_bounded_memory(start):
+    """20 readers may each join 10 messages of 4 MiB, which is 800 MiB."""
+    web = start("--buffer-memory", "64")
+    publish_chunks(web, [(message, number, 5) for message in range(10) for number in range(4)])
+    before = resident(web)
+    readers = [web.reader(OPEN, "messageId=earliest") for _ in range(20)]
+    eventually(lambda: outbound(web) >= 5 * MIB, "an incomplete message is counted")
+    assert readers[0].end().code == 1013
+    assert resident(web) - before < 100 * MIB
+    web.close()
+    eventually(lambda: outbound(web) == 0)
+
+
+def test_sockets_take_turns_at_joining_messages_and_release_them(start):
+    """The pool has room for two messages of 3 MiB. The last message is larger than the pool."""
+    web = start("--buffer-memory", "64")
+    sizes = [3, 3, 3, 12]
+    publish_chunks(web, [(message, number, of) for message, of in enumerate(sizes) for number in range(of)])
+    readers = [web.reader(OPEN, "messageId=earliest") for _ in range(4)]
+    with ThreadPoolExecutor(len(readers)) as pool:
+        received = list(pool.map(lambda reader: [reader.receive() for _ in sizes], readers))
+    for deliveries in received:
+        assert [payload_of(each) for each in deliveries] == [bytes([message]) * of * MIB for message, of in enumerate(sizes)]
+    eventually(lambda: outbound(web) == 0)
+
+
+def test_interleaved_chunks_are_joined(start):
+    web = start("--buffer-memory", "64")
+    publish_chunks(web, [(message, number, 3) for number in range(3) for message in range(2)])
+    reader = web.reader(OPEN, "messageId=earliest")
+    assert [payload_of(reader.receive()) for _ in range(2)] == [bytes([message]) * 3 * MIB for message in range(2)]
+    eventually(lambda: outbound(web) == 0)
 
 
 def test_a_producer_that_does_not_read_its_answers_is_not_read_and_then_closed(start):

@@ -281,6 +281,13 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
+    pub(crate) fn incomplete_message_bytes(&self) -> usize {
+        let consumers = self.consumers.values();
+        consumers
+            .map(|slot| slot.consumer.incomplete_message_bytes())
+            .sum()
+    }
+
     pub(crate) fn bookkeeping_bytes(&self) -> usize {
         let commands = self.conns.values().map(|conn| conn.output.commands());
         let consumers = self

@@ -13,10 +13,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, BufReader, ReadBuf};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use vela_codec::entry::Entry;
-use vela_proto::CompressionType;
+use vela_proto::{CompressionType, MessageMetadata};
 
 /// Largest message after decompression or after its chunks are joined. The client treats a larger one as damaged.
 pub(super) const UNCOMPRESSED_MAX: usize = 256 << 20;
+/// The client joins a little more, because compression can enlarge a message.
+const JOINED_MAX: usize = UNCOMPRESSED_MAX + UNCOMPRESSED_MAX / 4 + 1024;
 /// The two sizes that a frame begins with: of the rest of the frame, and of its command.
 const HEAD: usize = 8;
 /// Bytes of one read of the client. Its receive buffer adapts to the reads, and stays small that way.
@@ -27,6 +29,8 @@ const STALL_SIGNAL: Duration = Duration::from_secs(1);
 /// Lets entries through to a client, one at a time.
 pub(super) struct Gate {
     pub(super) account: Arc<Account>,
+    /// The socket's part of the pool of incomplete messages.
+    pub(super) incomplete: Arc<Account>,
     turn: Arc<Semaphore>,
     passed: Mutex<Option<Passed>>,
     has_passed: Notify,
@@ -40,13 +44,18 @@ pub(super) struct Gate {
 /// An entry that the client has. The next one waits until this is dropped.
 pub(super) struct Passed {
     pub(super) charge: Option<Charge>,
+    /// For a first chunk: the memory of its whole message, which the client keeps beyond this entry.
+    pub(super) begun: Option<Charge>,
+    /// For any chunk: the bytes of its message's identity.
+    pub(super) uuid_bytes: Option<usize>,
     _turn: OwnedSemaphorePermit,
 }
 
 impl Gate {
-    pub(super) fn new(account: Arc<Account>) -> Self {
+    pub(super) fn new(account: Arc<Account>, incomplete: Arc<Account>) -> Self {
         Self {
             account,
+            incomplete,
             turn: Arc::new(Semaphore::new(1)),
             passed: Mutex::default(),
             has_passed: Notify::new(),
@@ -106,8 +115,31 @@ impl Gate {
         let charge = self.wait(self.account.admit(bytes)).await;
         Some(Passed {
             charge: Some(charge?),
+            begun: None,
+            uuid_bytes: None,
             _turn: turn,
         })
+    }
+
+    /// Waits for the memory that the client allocates for an entry of `bytes`, beyond the entry itself. `None` once
+    /// entries are discarded.
+    async fn admit_content(
+        &self,
+        mut passed: Passed,
+        bytes: usize,
+        metadata: &MessageMetadata,
+    ) -> Option<Passed> {
+        passed.uuid_bytes = is_chunk(metadata).then(|| metadata.uuid().len());
+        let (whole, expanded) = (begun_size(metadata), expanded_size(metadata));
+        if whole + expanded > 0 {
+            // The entry leaves the pool meanwhile: sockets that hold a part and wait for more would block each other.
+            passed.charge = Some(self.account.count(bytes));
+            if whole > 0 {
+                passed.begun = Some(self.wait(self.incomplete.admit(whole)).await?);
+            }
+            passed.charge = Some(self.wait(self.account.admit(bytes + expanded)).await?);
+        }
+        Some(passed)
     }
 }
 
@@ -195,18 +227,17 @@ async fn next_frame(source: &mut Source, gate: &Gate) -> io::Result<Frame> {
         if rest <= command {
             return Ok((read_rest(source, head, rest).await?, None));
         }
-        let Some(mut passed) = gate.admit(rest).await else {
+        let Some(passed) = gate.admit(rest).await else {
             tokio::io::copy(&mut source.take(rest as u64), &mut tokio::io::sink()).await?;
             continue;
         };
         let frame = read_rest(source, head, rest).await?;
-        if let Some(size) = frame.get(HEAD + command..).and_then(expanded_size) {
-            // The frame leaves the pool meanwhile: sockets that hold a part and wait for more would block each other.
-            passed.charge = Some(gate.account.count(rest));
-            passed.charge = gate.wait(gate.account.admit(rest + size)).await;
-        }
-        if passed.charge.is_some() {
-            return Ok((frame, Some(passed)));
+        let passed = match frame.get(HEAD + command..).and_then(metadata_of) {
+            Some(metadata) => gate.admit_content(passed, rest, &metadata).await,
+            None => Some(passed),
+        };
+        if passed.is_some() {
+            return Ok((frame, passed));
         }
     }
 }
@@ -219,12 +250,35 @@ async fn read_rest(source: &mut Source, head: u64, rest: usize) -> io::Result<By
     Ok(frame.into())
 }
 
-/// The bytes that the client allocates for an entry that is compressed, or that completes a chunked message.
-fn expanded_size(entry: &[u8]) -> Option<usize> {
-    let metadata = Entry::parse(entry).ok()?.decode_metadata().ok()?;
-    let expands = match metadata.num_chunks_from_msg() {
-        ..=1 => metadata.compression() != CompressionType::None,
-        chunks => metadata.chunk_id() == chunks - 1,
-    };
-    expands.then(|| (metadata.uncompressed_size() as usize).min(UNCOMPRESSED_MAX))
+fn metadata_of(entry: &[u8]) -> Option<MessageMetadata> {
+    Entry::parse(entry).ok()?.decode_metadata().ok()
+}
+
+fn is_chunk(metadata: &MessageMetadata) -> bool {
+    metadata.num_chunks_from_msg() > 1
+}
+
+/// The bytes of all chunks of a message.
+fn joined_size(metadata: &MessageMetadata) -> usize {
+    usize::try_from(metadata.total_chunk_msg_size()).map_or(0, |size| size.min(JOINED_MAX))
+}
+
+/// The bytes into which the client joins the message that this entry begins; 0 if it is no first chunk.
+fn begun_size(metadata: &MessageMetadata) -> usize {
+    match is_chunk(metadata) && metadata.chunk_id() == 0 {
+        true => joined_size(metadata),
+        false => 0,
+    }
+}
+
+/// The bytes of the message that the client makes of an entry that is compressed, or that is a last chunk.
+fn expanded_size(metadata: &MessageMetadata) -> usize {
+    let uncompressed = (metadata.uncompressed_size() as usize).min(UNCOMPRESSED_MAX);
+    let is_compressed = metadata.compression() != CompressionType::None;
+    match is_chunk(metadata) {
+        true if metadata.chunk_id() != metadata.num_chunks_from_msg() - 1 => 0,
+        _ if is_compressed => uncompressed,
+        true => joined_size(metadata),
+        false => 0,
+    }
 }

@@ -141,6 +141,12 @@ impl Account {
     }
 }
 
+impl Charge {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
 impl Drop for Charge {
     fn drop(&mut self) {
         if let Some(key) = self.pooled {

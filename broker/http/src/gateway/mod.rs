@@ -66,6 +66,8 @@ pub(crate) struct Gateway {
     inbound: Pool,
     /// Messages on their way to a consumer.
     outbound: Pool,
+    /// Chunked messages from their first chunk to their last. In `outbound` they would keep their own next chunk out.
+    incomplete: Pool,
     /// A permit for each WebSocket. They get half of the HTTP connections, so that the admin API stays reachable.
     sockets: Arc<Semaphore>,
     producer_names: rest::ProducerNames,
@@ -83,6 +85,7 @@ impl Gateway {
             peers,
             inbound: Pool::new(broker.limiter()),
             outbound: Pool::new(broker.limiter()),
+            incomplete: Pool::new(broker.limiter()),
             sockets: Arc::new(Semaphore::new(connections.div_ceil(2) as usize)),
             producer_names: rest::ProducerNames::default(),
         }
@@ -103,7 +106,8 @@ impl Gateway {
             message: format!("The broker takes no more connections: {error}"),
         })?;
         let (reader, writer) = tokio::io::split(socket);
-        let gate = Arc::new(Gate::new(Account::new(&self.outbound)));
+        let (outbound, incomplete) = (Account::new(&self.outbound), Account::new(&self.incomplete));
+        let gate = Arc::new(Gate::new(outbound, incomplete));
         let mut builder = Client::builder("pulsar://vela:0")
             .connection(Intake::new(reader, Arc::clone(&gate)), ResetOnDrop(writer))
             .client_version(format!("Vela-{kind}-v{}", env!("CARGO_PKG_VERSION")))

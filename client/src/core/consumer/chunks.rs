@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use vela_proto::MessageMetadata;
 
 use super::Nanos;
@@ -26,7 +26,7 @@ struct Partial {
     chunks: i32,
     total: usize,
     /// The chunks so far. Copied, so that no more is held than the message has.
-    whole: BytesMut,
+    whole: Vec<u8>,
     ids: Vec<EntryId>,
     since: Nanos,
     /// Whether it comes again from the start; its payload is dropped.
@@ -36,6 +36,16 @@ struct Partial {
 }
 
 impl Partial {
+    /// Adds a chunk that fits into the total. The memory doubles as chunks come, but never exceeds the total.
+    fn append(&mut self, chunk: &[u8]) {
+        let len = self.whole.len();
+        if self.whole.capacity() < len + chunk.len() {
+            let more = len.max(chunk.len()).min(self.total - len);
+            self.whole.reserve_exact(more);
+        }
+        self.whole.extend_from_slice(chunk);
+    }
+
     /// All chunks that ever came.
     fn known(&self) -> &[EntryId] {
         if self.ids.len() < self.before.len() {
@@ -136,7 +146,7 @@ impl Chunks {
             let partial = Partial {
                 chunks,
                 total,
-                whole: BytesMut::new(),
+                whole: Vec::new(),
                 ids: Vec::new(),
                 since: now,
                 again: false,
@@ -170,7 +180,7 @@ impl Chunks {
         if !consistent || bytes > partial.total {
             return Chunk::Invalid(self.forget(&uuid));
         }
-        partial.whole.extend_from_slice(&payload);
+        partial.append(&payload);
         if index + 1 < chunks {
             return Chunk::Kept;
         }
@@ -181,7 +191,7 @@ impl Chunks {
         if partial.whole.len() != partial.total {
             return Chunk::Invalid(partial.ids);
         }
-        Chunk::Whole(partial.whole.freeze(), partial.ids)
+        Chunk::Whole(partial.whole.into(), partial.ids)
     }
 
     /// Forgets what came of a message that begins with this entry.
@@ -259,7 +269,7 @@ impl Chunks {
     pub(super) fn come_again(&mut self) {
         for partial in self.pending.values_mut() {
             partial.again = true;
-            partial.whole = BytesMut::new();
+            partial.whole = Vec::new();
         }
         self.abandoned.clear();
         self.abandoned_order.clear();
@@ -269,6 +279,20 @@ impl Chunks {
     pub(super) fn begun_before(&self, entry: EntryId) -> impl Iterator<Item = &[EntryId]> {
         let ids = self.pending.values().map(Partial::known);
         ids.filter(move |ids| ids.first().is_some_and(|&first| first <= entry))
+    }
+
+    /// The bytes that the incomplete messages take when they are whole.
+    pub(super) fn announced_bytes(&self) -> usize {
+        let growing = self.pending.values().filter(|partial| !partial.again);
+        growing.map(|partial| partial.total).sum()
+    }
+
+    /// Approximate bytes of identities and entry ids. Each identity is kept twice.
+    pub(super) fn bookkeeping_bytes(&self) -> usize {
+        let uuids = self.order.iter().chain(&self.abandoned_order);
+        let ids = self.pending.values();
+        let ids: usize = ids.map(|it| it.ids.capacity() + it.before.len()).sum();
+        2 * uuids.map(String::len).sum::<usize>() + ids * size_of::<EntryId>()
     }
 
     /// Nothing of it is wanted any more.

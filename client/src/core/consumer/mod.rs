@@ -418,10 +418,15 @@ impl Consumer {
         self.queue.iter().map(|q| q.message.payload.len()).sum()
     }
 
-    /// Approximate bytes of the timers and ack sets of unacknowledged messages.
+    pub(crate) fn incomplete_message_bytes(&self) -> usize {
+        self.chunks.announced_bytes()
+    }
+
+    /// Approximate bytes of the timers and ack sets of unacknowledged messages, and of the ids of chunks.
     pub(crate) fn bookkeeping_bytes(&self) -> usize {
         let reserved = self.reserved.as_ref().map_or(0, Batches::bytes);
-        self.nacks.bytes() + self.ack_timeouts.bytes() + self.batches.bytes() + reserved
+        let timers = self.nacks.bytes() + self.ack_timeouts.bytes();
+        timers + self.batches.bytes() + reserved + self.chunks.bookkeeping_bytes()
     }
 
     /// The broker sends nothing more than it has permits for.

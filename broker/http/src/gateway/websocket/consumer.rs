@@ -12,17 +12,20 @@ use bytes::Bytes;
 use serde_json::json;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 use tokio::sync::watch;
 use tungstenite::protocol::frame::coding::CloseCode;
 use vela_client::{Consumer, Error, Message, MessageId};
 
-/// Bytes that a socket's client may keep about unacknowledged messages: timers, and ack sets of batches. Beyond that the
-/// socket is closed.
+/// Bytes that a socket's client may keep about unacknowledged messages: timers, ack sets of batches, and the ids of
+/// chunks. Beyond that the socket is closed.
 const BOOKKEEPING_MAX: usize = 16 << 20;
 /// They are measured whenever they may have grown by this many bytes.
 const BOOKKEEPING_STEP: usize = 128 << 10;
 /// What a message may add to them, besides a bit for each message of its batch.
 const BOOKKEEPING_EACH: usize = 256;
+/// How often an idle socket checks whether its client has given up an incomplete message.
+const INCOMPLETE_CHECK: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
@@ -80,6 +83,10 @@ impl Command {
     }
 }
 
+fn ack_set_bytes(id: MessageId) -> usize {
+    usize::try_from(id.batch_size).unwrap_or(0) / 8
+}
+
 impl Endpoint for Subscriber {
     async fn run(&self, socket: &Socket) -> End {
         let Err(end) = tokio::select! {
@@ -109,20 +116,21 @@ impl Subscriber {
     }
 
     async fn deliver(&self, socket: &Socket) -> Result<Infallible, End> {
-        let (mut credit, mut entry) = (self.credit.subscribe(), None);
+        let (mut credit, mut entry, mut incomplete) = (self.credit.subscribe(), None, Vec::new());
         loop {
             credit
                 .wait_for(|credit| *credit > 0)
                 .await
                 .map_err(|_| Error::Closed("the socket"))?;
-            let message = match self.next(&mut entry).await {
+            let message = match self.next(&mut entry, &mut incomplete).await {
                 // As in Pulsar, the socket stays open after `unsubscribe`.
                 Err(_) if self.gate.is_discarding() => return std::future::pending().await,
                 message => message?,
             };
+            self.release_incomplete(&mut incomplete);
             self.pass_on(socket, &message).await?;
             let id = message.id();
-            self.check_bookkeeping(id)?;
+            self.check_bookkeeping(ack_set_bytes(id))?;
             // The last message of an entry frees its memory, even if no credit is left to ask for the next.
             if let Some(entry) = entry
                 .as_mut()
@@ -133,8 +141,13 @@ impl Subscriber {
         }
     }
 
-    /// The next message. `entry` is the one that it is from.
-    async fn next(&self, entry: &mut Option<Passed>) -> Result<Message<Bytes>, Error> {
+    /// The next message. `entry` is the one that it is from, and `incomplete` the memory of the chunked messages that
+    /// the client is joining.
+    async fn next(
+        &self,
+        entry: &mut Option<Passed>,
+        incomplete: &mut Vec<Charge>,
+    ) -> Result<Message<Bytes>, End> {
         loop {
             if let Some(message) = self.consumer.try_receive()? {
                 return Ok(message);
@@ -142,10 +155,30 @@ impl Subscriber {
             *entry = None;
             tokio::select! {
                 biased;
-                passed = self.gate.next() => *entry = Some(passed),
+                passed = self.gate.next() => {
+                    let passed = entry.insert(passed);
+                    incomplete.extend(passed.begun.take());
+                    if let Some(bytes) = passed.uuid_bytes {
+                        self.check_bookkeeping(2 * bytes)?;
+                    }
+                }
                 // This returns when the consumer has ended.
-                message = self.consumer.receive() => return message,
+                message = self.consumer.receive() => return Ok(message?),
+                () = tokio::time::sleep(INCOMPLETE_CHECK), if !incomplete.is_empty() => {}
             }
+            self.release_incomplete(incomplete);
+        }
+    }
+
+    /// Releases the memory of the chunked messages that the client has completed or given up.
+    fn release_incomplete(&self, charges: &mut Vec<Charge>) {
+        if charges.is_empty() {
+            return;
+        }
+        let needed = self.consumer.client().incomplete_message_bytes();
+        if needed < charges.iter().map(Charge::bytes).sum() {
+            let rest = (needed > 0).then(|| self.gate.incomplete.force(needed));
+            *charges = rest.into_iter().collect();
         }
     }
 
@@ -213,7 +246,7 @@ impl Subscriber {
         if self.mode == Mode::Push {
             self.widen();
         }
-        self.check_bookkeeping(given.id)
+        self.check_bookkeeping(ack_set_bytes(given.id))
     }
 
     fn widen(&self) {
@@ -221,13 +254,14 @@ impl Subscriber {
             .send_modify(|credit| *credit = (*credit + 1).min(self.window));
     }
 
-    fn check_bookkeeping(&self, id: MessageId) -> Result<(), End> {
+    /// Follows a message, a chunk or an acknowledgment that may add [`BOOKKEEPING_EACH`] and `more` bytes.
+    fn check_bookkeeping(&self, more: usize) -> Result<(), End> {
         let mut state = self
             .bookkeeping
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let (growth, measured) = &mut *state;
-        *growth += BOOKKEEPING_EACH + usize::try_from(id.batch_size).unwrap_or(0) / 8;
+        *growth += BOOKKEEPING_EACH + more;
         if *growth < BOOKKEEPING_STEP {
             return Ok(());
         }

@@ -239,6 +239,7 @@ impl Socket {
             () = expired(caller.expiry, settings) => close(CloseCode::Policy, "The token has expired"),
             () = self.account.overstayed() => close(CloseCode::Again, crowded),
             () = link.gate.account.overstayed() => close(CloseCode::Again, crowded),
+            () = link.gate.incomplete.overstayed() => close(CloseCode::Again, crowded),
             () = self.idle(settings) => close(CloseCode::Away, "No traffic for webSocketSessionIdleTimeoutMillis"),
             end = self.ping(settings) => end,
             never = keep_alive(&link) => match never {},
