@@ -199,13 +199,28 @@ impl Throttle {
 
     /// The connection is gone: whatever held it ends with it.
     pub fn end(&mut self, counts: &mut HoldCounts) {
+        self.count_out(counts);
+        *self = Self::default();
+    }
+
+    /// The connection enters the core that has these counts: its holds begin there.
+    pub fn count_in(&self, counts: &mut HoldCounts) {
+        for reason in self.reasons() {
+            if let Some(holds) = counts.holds.get_mut(reason as usize) {
+                *holds += 1;
+            }
+        }
+        counts.note(0, self.held);
+    }
+
+    /// The connection leaves the core that has these counts: its holds end there.
+    pub fn count_out(&self, counts: &mut HoldCounts) {
         for reason in self.reasons() {
             if let Some(releases) = counts.releases.get_mut(reason as usize) {
                 *releases += 1;
             }
         }
         counts.note(self.held, 0);
-        *self = Self::default();
     }
 
     /// Whether the socket may be read: nothing holds.

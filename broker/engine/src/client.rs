@@ -29,14 +29,14 @@ impl Route {
     }
 }
 
-/// One session, on any core. The generation distinguishes a connection from later ones in its slot.
+/// One session, on any core. It stays the same when the session moves to another core.
 #[derive(
     Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug, serde::Serialize, serde::Deserialize,
 )]
 pub struct SessionRef {
-    /// The session's core.
+    /// The core that accepted the session.
     pub core: CoreId,
-    /// The session's slot on its core.
+    /// The slot that the session got there.
     pub slot: u32,
     /// Distinguishes the sessions that have used the slot.
     pub generation: u32,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_codec::Accounting;
-use vela_limiter::{HoldCounts, Reason};
+use vela_limiter::Reason;
 use vela_proto::BaseCommand;
 
 use super::admin::transactions::{COORDINATOR_TOPIC, TransactionRequest};
@@ -13,14 +13,16 @@ use super::admin::{Answer, Caller, Request, Requester, Responder, TopicRequest};
 use super::authentication::AuthRequest;
 use super::authorization::refusals::Refusals;
 use super::cluster::ClusterMap;
+pub use super::counters::Counters;
 use super::keys::{Key, SessionKey};
 use super::message::{
-    ClientEvent, ClientRef, CoreId, Delivery, ForPeers, Message, Publish, Refusal, Route, SendId,
-    SessionRef, ShardId, ToCore, ToSession, ToShard, ToTopic, TopicAnswer,
+    ClientEvent, ClientRef, CoreId, Delivery, ForPeers, Message, Parcel, Publish, Refusal, Route,
+    SendId, SessionRef, ShardId, ToCore, ToSession, ToShard, ToTopic, TopicAnswer,
 };
 use super::metadata::{AutoCreation, ConsumerRates, Metadata, may_be_partitioned};
 use super::name::TopicName;
 use super::parts::ShardParts;
+use super::places::{Destination, Places};
 use super::routing::RoutingTable;
 use super::runs::Runs;
 use super::settings::{ServiceAddress, Settings};
@@ -93,6 +95,10 @@ pub struct Effects {
     pub resumed: Vec<ConnId>,
     /// Connections to close once their output has been tried.
     pub close: Vec<ConnId>,
+    /// Connections whose traffic has lately gone mostly to one core, with that core. It may be this one.
+    pub traffic: Vec<(ConnId, CoreId)>,
+    /// Connections that have moved here, each with its socket. Other effects may name them already.
+    pub arrived: Vec<(ConnId, Parcel)>,
     /// Credentials to verify.
     pub authentications: Vec<AuthRequest>,
     /// Messages to other cores, by core.
@@ -122,58 +128,6 @@ pub struct Effects {
     /// Shards that have drained for another broker, and are dropped. The outcome of a sort or merge that still runs
     /// must not be delivered.
     pub released: Vec<ShardId>,
-}
-
-/// Counters since the start; the runtime turns them into metrics.
-#[derive(Default, Clone, Debug)]
-pub struct Counters {
-    /// Messages published, as counted by the producers.
-    pub messages_in: u64,
-    /// Payload bytes published (checksum, metadata and payload).
-    pub bytes_in: u64,
-    /// Messages delivered.
-    pub messages_out: u64,
-    /// Bytes delivered.
-    pub bytes_out: u64,
-    /// Dropped messages of non-persistent topics: one for each subscription without a consumer to take it, and each
-    /// that arrived while its connection had too many unanswered SENDs.
-    pub messages_dropped: u64,
-    /// Markers and entries with unreadable metadata, once for each subscription that skipped them.
-    pub entries_hidden: u64,
-    /// Bytes that sorts, merges and counts have read.
-    pub cleaning_read_bytes: u64,
-    /// Bytes that they have written.
-    pub cleaning_moved_bytes: u64,
-    /// Times that one of them has failed.
-    pub merge_errors: u64,
-    /// Searches and reads of sorted entries.
-    pub cold_reads: u64,
-    /// Acknowledged ids.
-    pub acks: u64,
-    /// SENDs refused.
-    pub publish_errors: u64,
-    /// Producers refused because their shard stores nothing.
-    pub producers_refused: u64,
-    /// Times a log stopped writing.
-    pub log_write_errors: u64,
-    /// Reads of a log that failed and are tried again.
-    pub log_read_errors: u64,
-    /// Blocks that were found damaged when they were read.
-    pub damaged_blocks: u64,
-    /// Times a topic's rate held a connection.
-    pub topic_rate_holds: u64,
-    /// Connections accepted.
-    pub connections_created: u64,
-    /// Connections that completed the handshake.
-    pub connections_established: u64,
-    /// Connections that ended before that.
-    pub connections_failed: u64,
-    /// Connections closed because of what they sent.
-    pub protocol_errors: u64,
-    /// Commands refused and clients closed for lack of a permission.
-    pub unauthorized: u64,
-    /// Holds of this core's connections, and their ends.
-    pub holds: HoldCounts,
 }
 
 /// The shared part of one core's engine.
@@ -221,6 +175,8 @@ pub struct Context {
     pub(super) watch: WatchIndex,
     /// The sessions that watch the partitions of a topic.
     pub(super) followers: Followers,
+    /// Where the sessions are that have moved.
+    pub(super) places: Places,
     pub(super) local: VecDeque<Message>,
     pub(super) runs: Runs,
 }
@@ -296,6 +252,7 @@ impl Context {
             last_id: 0,
             watch: WatchIndex::default(),
             followers: Followers::default(),
+            places: Places::default(),
             local: VecDeque::new(),
             runs: Runs::default(),
         };
@@ -525,14 +482,17 @@ impl Context {
 
     /// Sends an entry to a consumer, in one run with the previous message if that is a delivery to the same consumer.
     pub(super) fn deliver(&mut self, client: ClientRef, delivery: Delivery) {
-        let core = client.session.core;
-        if let Some(Message::Session(ToSession::Deliver { client: last, run })) = self.last_to(core)
+        let last = match self.places.destination(client.session) {
+            Destination::Core(core) => self.last_to(core),
+            Destination::Kept(kept) => kept.last_mut(),
+        };
+        if let Some(Message::Session(ToSession::Deliver { client: last, run })) = last
             && last.key() == client.key()
         {
             return run.push(delivery);
         }
         let run = self.runs.deliveries.run([delivery]);
-        self.post(core, ToSession::Deliver { client, run });
+        self.post_to_session(client.session, ToSession::Deliver { client, run });
     }
 
     /// The last message to a core that is still on its way.
@@ -545,7 +505,10 @@ impl Context {
 
     /// Sends a message to a session.
     pub(super) fn post_to_session(&mut self, session: SessionRef, message: ToSession) {
-        self.post(session.core, message);
+        match self.places.destination(session) {
+            Destination::Core(core) => self.post(core, message),
+            Destination::Kept(kept) => kept.push(message.into()),
+        }
     }
 
     /// Sends a session an event of one of its producers or consumers.

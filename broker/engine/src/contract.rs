@@ -9,7 +9,7 @@ use std::sync::Arc;
 use vela_codec::{Accounting, Frame};
 
 use super::context::{ConnId, Counters};
-use super::message::CoreId;
+use super::message::{CoreId, Parcel};
 use super::principal::PeerCertificate;
 use super::time::Now;
 
@@ -32,6 +32,10 @@ pub struct NetworkEffects<M> {
     pub resumed: Vec<ConnId>,
     /// Connections to close after what they have to send.
     pub close: Vec<ConnId>,
+    /// Connections whose traffic has lately gone mostly to one core, with that core. It may be this one.
+    pub traffic: Vec<(ConnId, CoreId)>,
+    /// Connections that have moved here, each with its socket. The other lists may name them already.
+    pub arrived: Vec<(ConnId, Parcel)>,
     /// Messages to other cores, by core.
     pub mail: Vec<Vec<M>>,
 }
@@ -42,6 +46,8 @@ impl<M> Default for NetworkEffects<M> {
             dirty: Vec::new(),
             resumed: Vec::new(),
             close: Vec::new(),
+            traffic: Vec::new(),
+            arrived: Vec::new(),
             mail: Vec::new(),
         }
     }
@@ -53,6 +59,8 @@ impl<M> NetworkEffects<M> {
         self.dirty.is_empty()
             && self.resumed.is_empty()
             && self.close.is_empty()
+            && self.traffic.is_empty()
+            && self.arrived.is_empty()
             && self.mail.iter().all(Vec::is_empty)
     }
 }
@@ -82,6 +90,8 @@ pub enum ReadRule {
 pub struct EngineStats {
     /// Connections.
     pub connections: u64,
+    /// Sessions of any core whose place this core knows because they have moved.
+    pub moved_sessions: u64,
     /// Topics.
     pub topics: u64,
     /// Subscriptions.
@@ -155,6 +165,13 @@ pub trait CoreEngine: 'static {
     fn end_of_read(&mut self, _now: Now) {}
     /// The connection is closed.
     fn closed(&mut self, conn: ConnId, now: Now);
+    /// Whether the connection can move to another core now.
+    fn may_move(&mut self, _conn: ConnId) -> bool {
+        false
+    }
+    /// Begins to move a connection that [may](Self::may_move). Its id is no longer valid. The `socket` comes out in
+    /// [`NetworkEffects::arrived`] of core `to`.
+    fn depart(&mut self, _conn: ConnId, _to: CoreId, _socket: Parcel) {}
     /// The pending output; `None` for a closed connection.
     fn output(&mut self, conn: ConnId) -> Option<&mut Self::Out>;
     /// Some of the output was sent.

@@ -13,6 +13,7 @@ mod commit;
 mod compaction;
 pub mod context;
 pub mod contract;
+mod counters;
 mod grace;
 mod host;
 mod keys;
@@ -21,6 +22,7 @@ mod limits;
 mod namespaces;
 mod parts;
 mod peers;
+mod places;
 mod shard;
 mod timers;
 pub use vela_config::endpoints as listeners;
@@ -55,7 +57,7 @@ pub use self::context::{ConnId, Context, Counters, Effects, MetadataRequest, Met
 pub use self::contract::{Buffers, CoreEngine, EngineStats, NetworkEffects, Output, ReadRule};
 use self::host::Host;
 use self::layout::groups::Groups;
-pub use self::message::{CoreId, Message, ShardId, ToCore, ToSession, ToShard, ToTopic};
+pub use self::message::{CoreId, Message, Parcel, ShardId, ToCore, ToSession, ToShard, ToTopic};
 pub use self::metadata::Metadata;
 pub use self::namespaces::TOO_MANY;
 pub use self::output::OutBuf;
@@ -64,7 +66,7 @@ use self::peers::Peers;
 use self::principal::PeerCertificate;
 pub use self::routing::RoutingTable;
 use self::schema::registry::Registry;
-use self::session::Sessions;
+use self::session::{Sessions, moves};
 pub use self::settings::{PublishPacing, ServiceAddress, Settings};
 use self::shard::{Scope, Shard};
 pub use self::subscription::consumers::ConsumerAccount;
@@ -320,8 +322,10 @@ impl Engine {
         match message {
             ToCore::Admin { responder, request } => self.admin(responder, *request, now),
             ToCore::Authenticated { session, outcome } => {
-                self.sessions.authenticated(cx, session, outcome, now)
+                let outcome = Box::new(outcome);
+                cx.post_to_session(session, ToSession::Authenticated { session, outcome });
             }
+            ToCore::Move(step) => moves::step(&mut self.sessions, cx, step, now),
             ToCore::ListTopics { session, scope } => {
                 let names = self.host.list(&scope);
                 cx.post_to_session(session, ToSession::Topics { session, names });
@@ -458,6 +462,14 @@ impl CoreEngine for Engine {
         self.sessions.closed(&mut self.cx, conn);
     }
 
+    fn may_move(&mut self, conn: ConnId) -> bool {
+        moves::is_possible(&mut self.sessions, conn)
+    }
+
+    fn depart(&mut self, conn: ConnId, to: CoreId, socket: Parcel) {
+        moves::begin(&mut self.sessions, &mut self.cx, conn, to, socket);
+    }
+
     fn output(&mut self, conn: ConnId) -> Option<&mut OutBuf> {
         self.sessions.output(conn)
     }
@@ -529,6 +541,8 @@ impl CoreEngine for Engine {
         into.dirty.append(&mut effects.dirty);
         into.resumed.append(&mut effects.resumed);
         into.close.append(&mut effects.close);
+        into.traffic.append(&mut effects.traffic);
+        into.arrived.append(&mut effects.arrived);
         into.mail.resize_with(effects.mail.len(), Vec::new);
         for (to, from) in into.mail.iter_mut().zip(&mut effects.mail) {
             to.append(from);
@@ -549,6 +563,7 @@ impl CoreEngine for Engine {
     fn stats(&self) -> EngineStats {
         let mut stats = EngineStats {
             connections: self.sessions.len() as u64,
+            moved_sessions: self.cx.places.len() as u64,
             counters: self.cx.counters.clone(),
             ..EngineStats::default()
         };

@@ -1,9 +1,10 @@
 //! The messages between sessions, shards and cores.
 //!
-//! A session lives on the core that accepted its socket, a topic on the core that owns its shard. They exchange the
-//! same messages whether that is one core or two. Messages from one core to another arrive in order, so the commands of
+//! A session lives on the core that has its socket, a topic on the core that owns its shard. They exchange the same
+//! messages whether that is one core or two. Messages from one core to another arrive in order, so the commands of
 //! a connection take effect in order: a SEND after a PRODUCER, or a FLOW after a SUBSCRIBE, needs no answer in between.
 
+mod moves;
 mod open;
 mod peers;
 mod transactions;
@@ -15,6 +16,7 @@ use vela_codec::Frame;
 use vela_limiter::Reason;
 use vela_proto::{BaseCommand, ServerError};
 
+pub use self::moves::{Move, Parcel};
 pub use self::open::{KeySharedMeta, OpenConsumer, OpenProducer, OpenSchema, Replicator};
 pub use self::peers::{ForPeers, OwnerLookup};
 pub use self::transactions::{TopicAnswer, TransactionalAck};
@@ -381,6 +383,11 @@ pub enum ToSession {
         session: SessionRef,
         command: Box<BaseCommand>,
     },
+    /// [`ToCore::Authenticated`], passed on by the core that accepted the session.
+    Authenticated {
+        session: SessionRef,
+        outcome: Box<Result<Identity, AuthError>>,
+    },
 }
 
 /// An event of a producer or consumer.
@@ -481,7 +488,7 @@ impl ListScope {
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum ToCore {
-    /// The outcome of verifying the credentials of one of its sessions.
+    /// The outcome of verifying the credentials of a session that this core has accepted.
     Authenticated {
         session: SessionRef,
         outcome: Result<Identity, AuthError>,
@@ -527,6 +534,8 @@ pub enum ToCore {
     },
     /// A shard has come to this broker of a cluster, or has left it. What waits for that is tried again.
     ShardsChanged,
+    /// A step in the move of a session.
+    Move(Move),
     /// From a part of this core, to its part in the cluster.
     Peers(Box<ForPeers>),
     /// A request of the admin API. Answered by an effect.

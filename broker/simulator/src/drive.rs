@@ -89,6 +89,10 @@ impl World {
             Step::Metadata => self.answer_metadata(),
             Step::Notice(core) => self.deliver_changes(core, 1),
         }
+        // A move causes neither of these steps, so the world still comes to rest.
+        if matches!(step, Step::Read(_) | Step::Write(_)) {
+            self.move_at_random();
+        }
     }
 
     /// Performs steps until none is left.
@@ -260,6 +264,13 @@ impl World {
         let effects = std::mem::take(core.engine.effects());
         let cores = effects.mail.len();
         core.engine.effects().mail = (0..cores).map(|_| Vec::new()).collect();
+        for (id, socket) in effects.arrived {
+            self.take_over(index, id, socket);
+        }
+        for (id, core) in effects.traffic {
+            let peer = self.peer_of(index, id);
+            self.traffic.extend(peer.map(|peer| (Peer(peer), core)));
+        }
         for id in effects.dirty {
             if let Some(peer) = self.peer_of(index, id) {
                 self.conns[peer].dirty = true;

@@ -18,6 +18,7 @@ pub mod brokers;
 pub mod bucket;
 pub mod client;
 pub mod cluster;
+mod connection_moves;
 mod drive;
 mod faults;
 mod machine;
@@ -234,6 +235,12 @@ pub struct World {
     /// Credentials that wait to be verified, and whether they keep waiting.
     pub authentications: Vec<vela_engine::authentication::AuthRequest>,
     pub verifier_paused: bool,
+    /// What decides on random moves of connections, and how rare they are.
+    random_moves: Option<(rng::Rng, u64)>,
+    /// Connections that have arrived on another core.
+    pub connection_moves: u64,
+    /// The engines' reports of where the traffic of a connection goes.
+    pub traffic: Vec<(Peer, CoreId)>,
     /// Steps done.
     pub step_count: u64,
     /// Segments dropped.
@@ -269,6 +276,9 @@ impl World {
             disk_paused: false,
             authentications: Vec::new(),
             verifier_paused: false,
+            random_moves: None,
+            connection_moves: 0,
+            traffic: Vec::new(),
             step_count: 0,
             dropped_segments: 0,
             checkpoints_done: 0,
@@ -516,6 +526,7 @@ impl World {
         for core in &self.cores {
             let stats = core.engine.stats();
             sum.connections += stats.connections;
+            sum.moved_sessions += stats.moved_sessions;
             sum.topics += stats.topics;
             sum.subscriptions += stats.subscriptions;
             sum.producers += stats.producers;

@@ -82,6 +82,8 @@ pub(super) struct Conn {
     pub(super) sending: bool,
     /// The last read was too large for a batch.
     pub(super) large_reads: bool,
+    /// A core that the connection has left may still have a poll of its socket armed.
+    pub(super) polled_elsewhere: bool,
     /// Counts the connection against the broker's limits.
     _ticket: Ticket,
 }
@@ -152,6 +154,7 @@ impl Conn {
             receiving: false,
             sending: false,
             large_reads: false,
+            polled_elsewhere: false,
             _ticket: accepted.ticket,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 pub(super) use vela_engine::contract::{Buffers, CoreEngine, NetworkEffects, Output};
-pub(super) use vela_engine::{ConnId, CoreId, EngineStats, Now, ReadRule};
+pub(super) use vela_engine::{ConnId, CoreId, EngineStats, Now, Parcel, ReadRule};
 use vela_http::{TurnSample, WriteSample};
 pub(super) use vela_log::wal::FileWrite;
 

@@ -11,6 +11,7 @@ use super::contract::{
 };
 use super::memory::{Intake, Memory};
 use super::pace::Pace;
+use super::placement::Placement;
 use super::post::{Accepted, Post};
 use super::queues::Queues;
 use super::reactor::{Calls, Reactor, Ready, Token};
@@ -74,7 +75,7 @@ pub(super) struct Setup {
 
 pub(super) struct Core<E: CoreEngine, S> {
     id: CoreId,
-    post: Arc<Post<E::Message>>,
+    pub(super) post: Arc<Post<E::Message>>,
     pub(super) clock: Clock,
     pub(super) engine: E,
     pub(super) storage: S,
@@ -100,6 +101,7 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) ready: Vec<Ready>,
     pub(super) queues: Queues,
     pub(super) pace: Pace,
+    pub(super) placement: Placement,
     pub(super) read_counts: ReadCounts,
     pub(super) trickle_checks: TrickleChecks,
     trickles_checked_us: u64,
@@ -128,6 +130,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         post.set_waker(setup.id, &Waker::from(reactor.bell()));
         Self {
             id: setup.id,
+            placement: Placement::new(setup.id, post.cores(), setup.clock.us()),
             post,
             clock: setup.clock,
             engine,
@@ -163,6 +166,11 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// This core's number.
     pub(super) fn number(&self) -> CoreId {
         self.id
+    }
+
+    /// Whether the broker has not begun to stop.
+    pub(super) fn is_running(&self) -> bool {
+        self.stage == Stage::Running
     }
 
     /// Whether sockets are not read because mail to another core is stuck.
@@ -224,6 +232,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let us = self.clock.us();
         let ReadCounts { frames, bytes } = mem::take(&mut self.read_counts);
         self.turns.micros.record(us - began_us);
+        self.post.worked(self.id, us - began_us);
         if bytes > 0 {
             self.turns.frames.record(frames as u64);
             self.turns.bytes.record(bytes as u64);
@@ -328,11 +337,16 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             .pending
             .take_if(|_| self.engine.is_authenticated(id));
         let max_frame = self.engine.max_frame();
+        self.link(id, |token| Conn::new(id, token, accepted, max_frame));
+    }
+
+    /// Adds a connection that the engine knows as `id`, and queues it to be read. Returns its key.
+    pub(super) fn link(&mut self, id: ConnId, build: impl FnOnce(Token) -> Conn) -> usize {
         self.incarnations = self.incarnations.wrapping_add(1);
         let entry = self.conns.vacant_entry();
         let key = entry.key();
         let token = Token::new(key, self.incarnations);
-        entry.insert(Conn::new(id, token, accepted, max_frame));
+        entry.insert(build(token));
         let slot = id.slot as usize;
         if self.by_slot.len() <= slot {
             self.by_slot.resize(slot + 1, None);
@@ -345,6 +359,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             );
         }
         self.queues.due.push(key);
+        key
     }
 
     fn take_mail(&mut self, now: Now) -> bool {
@@ -379,6 +394,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.engine.take_network(&mut network);
         any |= !network.is_empty();
         self.post_mail(&mut network.mail);
+        for (id, socket) in network.arrived.drain(..) {
+            self.take_over(id, socket, now);
+        }
         for id in network.resumed.drain(..) {
             if let Some(key) = self.key_of(id) {
                 self.feed(key, now);
@@ -392,6 +410,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.flush_all(unflushed.into_iter().chain(network.dirty.drain(..)), now);
         for id in network.close.drain(..) {
             self.close(id, now);
+        }
+        for (id, topics) in network.traffic.drain(..) {
+            self.place(id, topics);
         }
         self.network = network;
         any
@@ -421,7 +442,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     /// Closes a connection at the engine's request, after sending as much of its output as the kernel takes.
-    fn close(&mut self, id: ConnId, now: Now) {
+    pub(super) fn close(&mut self, id: ConnId, now: Now) {
         if let Some(key) = self.key_of(id) {
             self.flush(key, now);
         }
@@ -441,9 +462,14 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.forget(key);
     }
 
-    /// Removes the mapping from the engine's id to this connection.
+    /// Releases what a connection has read, and separates it from the engine.
     fn unlink(&mut self, key: usize) {
         self.release_inbound(key);
+        self.unlink_slot(key);
+    }
+
+    /// Removes the mapping from the engine's id to this connection.
+    pub(super) fn unlink_slot(&mut self, key: usize) {
         let Some(id) = self.conns.get_mut(key).and_then(|conn| conn.id.take()) else {
             return;
         };
@@ -460,7 +486,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.release_inbound(key);
         if let Some(conn) = self.conns.try_remove(key) {
             // An armed poll keeps the socket alive until the socket has an event.
-            if conn.reading == Reading::Armed || conn.write_blocked || conn.tls.is_some() {
+            let armed = conn.reading == Reading::Armed || conn.write_blocked;
+            if armed || conn.polled_elsewhere || conn.tls.is_some() {
                 conn.shutdown(Shutdown::Both);
             }
             self.post.connection_closed(self.id);

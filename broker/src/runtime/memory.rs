@@ -122,10 +122,15 @@ pub(super) struct Inbound {
     /// When the measurement of the frame's rate began, and the frame's bytes at that time.
     pace: Option<(u64, usize)>,
     /// The connection is in the list of the periodic scan.
-    watched: bool,
+    pub(super) watched: bool,
 }
 
 impl Inbound {
+    /// Whether the core neither lends the connection memory, nor makes it wait for some, nor is about to drop it.
+    pub(super) fn may_move(&self) -> bool {
+        self.claim.is_none() && !self.listed && !self.held && !self.closing
+    }
+
     /// Bytes have arrived. Each byte restarts the frame timeout, the first of a new frame included.
     pub(super) fn moved(&mut self, now: Now) {
         self.moved_ms = now.ms;

@@ -54,6 +54,8 @@ struct Mailbox<M> {
     connections: AtomicU64,
     /// Turns of the core's loop.
     turns: AtomicU64,
+    /// The time that its turns have taken, in microseconds.
+    worked_us: AtomicU64,
     /// The core sleeps until something happens or is due.
     asleep: AtomicBool,
     /// The core's thread, as the kernel numbers it; 0 before it runs.
@@ -89,6 +91,7 @@ impl<M: Send + 'static> Post<M> {
                     starved: AtomicBool::new(false),
                     connections: AtomicU64::new(0),
                     turns: AtomicU64::new(0),
+                    worked_us: AtomicU64::new(0),
                     asleep: AtomicBool::new(true),
                     thread: AtomicI32::new(0),
                     stalls: AtomicU64::new(0),
@@ -208,6 +211,28 @@ impl<M: Send + 'static> Post<M> {
             let before = mailbox.connections.fetch_sub(1, Ordering::Relaxed);
             invariant!(before > 0, "core {core} ends a connection more than it had");
         }
+    }
+
+    pub(super) fn connection_moved(&self, from: CoreId, to: CoreId) {
+        if let Some(mailbox) = self.mailbox(to) {
+            mailbox.connections.fetch_add(1, Ordering::Relaxed);
+        }
+        self.connection_closed(from);
+    }
+
+    /// Called by `core` at the end of a turn that took `us` microseconds.
+    pub(super) fn worked(&self, core: CoreId, us: u64) {
+        if let Some(mailbox) = self.mailbox(core) {
+            // Written by this core alone.
+            let worked_us = mailbox.worked_us.load(Ordering::Relaxed) + us;
+            mailbox.worked_us.store(worked_us, Ordering::Relaxed);
+        }
+    }
+
+    /// The time that the turns of `core` have taken since the start, in microseconds.
+    pub(super) fn worked_us(&self, core: CoreId) -> u64 {
+        self.mailbox(core)
+            .map_or(0, |mailbox| mailbox.worked_us.load(Ordering::Relaxed))
     }
 
     /// Called by `core` at the start of each turn, before it takes anything.

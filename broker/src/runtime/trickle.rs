@@ -28,7 +28,7 @@ pub(super) struct Trickle {
     /// Bytes for which the kernel waits.
     low_water: u16,
     /// A check of the connection is scheduled.
-    listed: bool,
+    pub(super) listed: bool,
 }
 
 impl Default for Trickle {

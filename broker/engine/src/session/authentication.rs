@@ -272,7 +272,7 @@ impl Session {
         self.connected(cx);
         // Even if something else holds the connection: this makes the runtime lift its limits for unauthenticated
         // peers.
-        cx.effects.resumed.push(self.conn.id());
+        cx.effects.resumed.push(self.conn.id);
     }
 
     fn refuse_size(&mut self, cx: &mut Context) {
@@ -366,7 +366,7 @@ impl Sessions {
     }
 
     /// Handles the outcome of a verification. The peer may have left or timed out meanwhile.
-    pub(crate) fn authenticated(
+    pub(super) fn authenticated(
         &mut self,
         cx: &mut Context,
         target: SessionRef,
@@ -391,7 +391,8 @@ impl Sessions {
             }
         }
         if let Some(due) = session.authentication.as_ref().and_then(|auth| auth.due) {
-            self.timers.set(due, target.into());
+            let conn_id = session.conn.id;
+            self.timers.set(due, conn_id);
         }
     }
 }

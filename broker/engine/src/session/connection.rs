@@ -32,6 +32,8 @@ impl Stage {
 
 pub(super) struct Connection {
     pub(super) me: SessionRef,
+    /// Its slot on the core that has it now.
+    pub(super) id: ConnId,
     pub(super) peer: Peer,
     pub(super) local: SocketAddr,
     pub(super) stage: Stage,
@@ -46,6 +48,7 @@ impl Connection {
     pub(super) fn new(me: SessionRef, peer: SocketAddr, local: SocketAddr) -> Self {
         Connection {
             me,
+            id: me.into(),
             peer: Peer::new(peer),
             local,
             stage: Stage::Start,
@@ -55,15 +58,11 @@ impl Connection {
         }
     }
 
-    pub(super) fn id(&self) -> ConnId {
-        self.me.into()
-    }
-
     /// Notifies the runtime of pending output, once until that is sent.
     pub(super) fn touch(&mut self, cx: &mut Context) {
         if !self.dirty && !self.out.is_empty() {
             self.dirty = true;
-            cx.effects.dirty.push(self.id());
+            cx.effects.dirty.push(self.id);
         }
     }
 
@@ -95,7 +94,7 @@ impl Connection {
         if self.stage != Stage::Closing {
             self.begin_closing(cx);
             self.held_frame = None;
-            cx.effects.close.push(self.id());
+            cx.effects.close.push(self.id);
         }
     }
 

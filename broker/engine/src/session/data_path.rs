@@ -198,14 +198,20 @@ impl Session {
         self.conn.touch(cx);
     }
 
-    pub(super) fn deliver(&mut self, cx: &mut Context, client: ClientRef, mut run: Vec<Delivery>) {
+    pub(super) fn deliver(
+        &mut self,
+        cx: &mut Context,
+        client: ClientRef,
+        mut run: Vec<Delivery>,
+        now: Now,
+    ) {
         let Some(consumer) = self.consumers.get_mut(&client.id) else {
             return;
         };
         if consumer.incarnation != client.incarnation || self.conn.stage == Stage::Closing {
             return;
         }
-        let before = self.conn.out.len();
+        let (before, route, entries) = (self.conn.out.len(), consumer.route, run.len());
         let mut cost = 0;
         self.conn
             .out
@@ -246,6 +252,9 @@ impl Session {
         }
         consumer.unwritten = consumer.unwritten.saturating_add(cost as u32);
         self.conn.touch(cx);
+        if cx.cores > 1 {
+            self.count_traffic(cx, route, entries, now);
+        }
     }
 
     /// Reports to the topics that the bytes delivered to their consumers are written, which opens the windows.

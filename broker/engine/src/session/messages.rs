@@ -8,12 +8,15 @@ use super::throttling::Answered;
 use super::{Session, Sessions, liveness, transactions};
 use crate::admin::Answer;
 use crate::context::Context;
-use crate::message::{ClientRef, Receipt, SendId, SessionRef, ToSession};
+use crate::message::{ClientRef, Receipt, Route, SendId, SessionRef, ToSession};
 use crate::time::Now;
 
 impl Sessions {
     /// Handles a message. It is dropped if the connection has been closed meanwhile.
     pub(crate) fn message(&mut self, cx: &mut Context, message: ToSession, now: Now) {
+        let Some(message) = self.moves.intercept(message) else {
+            return;
+        };
         match message {
             ToSession::Receipts { client, run } => {
                 self.receipts(cx, client, &run, now);
@@ -40,12 +43,7 @@ impl Sessions {
                 session,
                 probe,
                 from,
-            } => {
-                let deadline = liveness::probe(self.find(session), cx, probe, from, now);
-                deadline
-                    .into_iter()
-                    .for_each(|at| self.timers.set(at, session.into()));
-            }
+            } => self.probe(cx, session, probe, from, now),
             ToSession::TopicExists(found) => self.topic_exists(cx, &found, now),
             ToSession::TopicUnknown(asked) => self.topic_unknown(cx, *asked, now),
             ToSession::NoTopics { session, text } => self.not_listed(cx, session, text, now),
@@ -55,9 +53,9 @@ impl Sessions {
                 share,
             } => self.assigned(cx, client, request_id, share, now),
             ToSession::Topics { session, names } => self.listed(cx, session, names),
-            ToSession::Deliver { client, run } => {
-                self.with(client.session, |session| session.deliver(cx, client, run))
-            }
+            ToSession::Deliver { client, run } => self.with(client.session, |session| {
+                session.deliver(cx, client, run, now)
+            }),
             ToSession::Acked {
                 client,
                 request_id,
@@ -79,6 +77,9 @@ impl Sessions {
                 answer,
             } => self.transaction(cx, session, call, *answer, now),
             ToSession::SchemaAnswer { session, command } => self.schema(cx, session, &command, now),
+            ToSession::Authenticated { session, outcome } => {
+                self.authenticated(cx, session, *outcome, now)
+            }
         }
     }
 
@@ -90,14 +91,27 @@ impl Sessions {
         }
     }
 
+    fn probe(&mut self, cx: &mut Context, target: SessionRef, probe: u64, from: Route, now: Now) {
+        let session = self.find(target);
+        let conn_id = session.as_ref().map(|session| session.conn.id);
+        if let Some((at, conn_id)) = liveness::probe(session, cx, probe, from, now).zip(conn_id) {
+            self.timers.set(at, conn_id);
+        }
+    }
+
     /// Writes the receipts of a run of SENDs.
     fn receipts(&mut self, cx: &mut Context, client: ClientRef, run: &[Receipt], now: Now) {
         let answered = Answered::all(run.iter().map(|receipt| &receipt.send));
         cx.answer_bytes(answered.bytes);
         self.reconsider_bytes(cx, now);
         let Some(session) = self.find(client.session) else {
-            return;
+            return self.moves.answered(cx, client.session, answered.bytes);
         };
+        if cx.cores > 1
+            && let Some(producer) = session.producers.get(&client.id)
+        {
+            session.count_traffic(cx, producer.route, run.len(), now);
+        }
         session.write_receipts(client, run);
         session.conn.touch(cx);
         if session.holds.sends_answered(cx, answered) {
@@ -116,7 +130,9 @@ impl Sessions {
         cx.answer_bytes(u64::from(send.bytes));
         self.reconsider_bytes(cx, now);
         let Some(session) = self.find(send.client.session) else {
-            return;
+            return self
+                .moves
+                .answered(cx, send.client.session, send.bytes.into());
         };
         respond(session, cx);
         session.conn.touch(cx);

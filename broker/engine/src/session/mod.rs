@@ -17,6 +17,7 @@ mod layouts;
 mod liveness;
 mod lookup;
 mod messages;
+pub(super) mod moves;
 mod outbound;
 mod peer;
 mod revocation;
@@ -25,6 +26,7 @@ mod sessions;
 pub(super) mod throttling;
 mod timers;
 mod topic_lists;
+mod traffic;
 mod transactions;
 pub(super) mod turns;
 mod unsupported;
@@ -32,7 +34,7 @@ mod unsupported;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use vela_codec::{Frame, encode, hot};
+use vela_codec::{Frame, encode};
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
 use self::authentication::Authentication;
@@ -42,6 +44,7 @@ use self::liveness::Liveness;
 pub(super) use self::sessions::Sessions;
 use self::throttling::Holds;
 use self::topic_lists::TopicLists;
+use self::traffic::Traffic;
 use super::context::Context;
 use super::message::{ClientRef, Lookup, Route, SessionRef, ToTopic};
 use super::name::{Domain, TopicName};
@@ -164,6 +167,7 @@ struct Session {
     layouts: Sparse<Layouts>,
     topic_lists: TopicLists,
     transactions: Option<Box<transactions::Requests>>,
+    traffic: Traffic,
 }
 
 impl Session {
@@ -183,6 +187,7 @@ impl Session {
             layouts: Sparse::default(),
             topic_lists: TopicLists::default(),
             transactions: None,
+            traffic: Traffic::default(),
         }
     }
 
@@ -203,14 +208,16 @@ impl Session {
         }
     }
 
-    fn handle(&mut self, cx: &mut Context, frame: Frame, now: Now) {
-        let kind = hot::command_type(frame.command()).ok();
-        self.handle_as(cx, kind, frame, now);
+    /// Counts receipts or deliveries of the client with this route, and reports where most of them come from.
+    fn count_traffic(&mut self, cx: &mut Context, route: Route, entries: usize, now: Now) {
+        if let Some(core) = self.traffic.count(route.core, entries as u32, now) {
+            cx.effects.traffic.push((self.conn.id, core));
+        }
     }
 
-    /// [`Self::handle`] for a caller that has read the type of the command already.
+    /// Handles a frame whose command is of this type; `None` if that cannot be read.
     #[inline]
-    fn handle_as(&mut self, cx: &mut Context, kind: Option<Type>, frame: Frame, now: Now) {
+    fn handle(&mut self, cx: &mut Context, kind: Option<Type>, frame: Frame, now: Now) {
         let Some(kind) = kind else {
             return self.conn.protocol_error(cx);
         };

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use vela_proto::CommandConnect;
 
+use crate::admin::SessionInfo;
 use crate::message::Replicator;
 
 /// The newest protocol version that this broker knows.
@@ -36,6 +37,13 @@ impl Peer {
             brittle: false,
             replicator: Replicator::BySequenceId,
             reads_entry_metadata: false,
+        }
+    }
+
+    pub(super) fn describe(&self) -> SessionInfo {
+        SessionInfo {
+            address: self.address.to_string(),
+            client_version: self.client_version.to_string(),
         }
     }
 

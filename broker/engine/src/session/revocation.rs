@@ -91,7 +91,7 @@ struct Revoked {
 }
 
 /// Closes the producers, consumers and watches that are no longer allowed. Returns the number of checks.
-fn recheck(session: &mut Session, cx: &mut Context, now: Now) -> usize {
+pub(super) fn recheck(session: &mut Session, cx: &mut Context, now: Now) -> usize {
     let checks = session.producers.len() + session.consumers.len() + watched(session).count();
     let request_id = None;
     for revoked in revoked(session, cx, &session.producers, now) {

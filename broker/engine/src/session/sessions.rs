@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use vela_codec::{Frame, hot};
 
 use super::liveness::{self, Liveness};
+use super::moves::Moves;
 use super::timers::Timers;
 use super::turns::{self, Turns};
 use super::{Connection, Session, Stage};
@@ -34,6 +35,7 @@ pub(crate) struct Sessions {
     pub(super) creations: BTreeMap<u64, (SessionRef, Lookup, String, u32)>,
     pub(super) next_token: u64,
     pub(super) turns: Turns,
+    pub(super) moves: Moves,
 }
 
 impl Sessions {
@@ -46,18 +48,33 @@ impl Sessions {
         self.timers.audit(|conn_id| {
             self.sessions
                 .find(conn_id.key())
-                .is_some_and(|session| session.conn.id() == conn_id)
+                .is_some_and(|session| session.conn.id == conn_id)
         })
     }
 
     /// `None` if the connection has ended.
     pub(super) fn get(&mut self, conn_id: ConnId) -> Option<&mut Session> {
         let session = self.sessions.find_mut(conn_id.key())?;
-        (session.conn.me.generation == conn_id.generation).then_some(session)
+        (session.conn.id.generation == conn_id.generation).then_some(session)
     }
 
+    /// `None` if the session has ended, or is not on this core.
     pub(super) fn find(&mut self, session: SessionRef) -> Option<&mut Session> {
-        self.get(session.into())
+        let conn_id = self.moves.conn_of(session).unwrap_or(session.into());
+        let found = self.sessions.find_mut(conn_id.key())?;
+        (found.conn.me == session).then_some(found)
+    }
+
+    /// Adds the session that `build` makes for a new connection of this core.
+    pub(super) fn insert(&mut self, build: impl FnOnce(ConnId) -> Box<Session>) -> ConnId {
+        self.generation = self.generation.wrapping_add(1);
+        let key = self.sessions.insert_with(|key| {
+            build(ConnId {
+                slot: key.slot() as u32,
+                generation: self.generation,
+            })
+        });
+        self.sessions[key].conn.id
     }
 
     /// Gives a producer or consumer that has waited for its shard the route there.
@@ -81,18 +98,16 @@ impl Sessions {
         local: SocketAddr,
         now: Now,
     ) -> ConnId {
-        self.generation = self.generation.wrapping_add(1);
         cx.counters.connections_created += 1;
-        let key = self.sessions.insert_with(|key| {
+        let conn_id = self.insert(|ConnId { slot, generation }| {
             let me = SessionRef {
                 core: cx.core,
-                slot: key.slot() as u32,
-                generation: self.generation,
+                slot,
+                generation,
             };
             let conn = Connection::new(me, peer, local);
             Box::new(Session::new(conn, Liveness::new(cx, now)))
         });
-        let conn_id = self.sessions[key].conn.id();
         if let Some(interval) = liveness::interval_ms(cx) {
             self.timers.set(now.ms + interval, conn_id);
         }
@@ -119,7 +134,7 @@ impl Sessions {
             self.turns.commands.push_back(target);
             return;
         }
-        session.handle_as(cx, kind, frame, now);
+        session.handle(cx, kind, frame, now);
         session.holds.check_output(cx, session.conn.out.len(), now);
         session.holds.reading = session.wants_frames(cx.settings.publish_pacing)
             && session.read_rule() == ReadRule::Read;
@@ -150,7 +165,10 @@ impl Sessions {
         let open = self.get(conn_id).map(|_| conn_id.key());
         if let Some(mut session) = open.and_then(|key| self.sessions.remove(key)) {
             self.timers.end(conn_id);
+            cx.counters.connections_closed += 1;
             session.end(cx);
+            self.moves
+                .end(cx, session.conn.me, session.holds.unanswered);
         }
     }
 
@@ -217,14 +235,11 @@ impl Sessions {
         HeldPage { held, next }
     }
 
-    /// The peers of sessions of this core; `None` for a session that has ended.
+    /// The peers of sessions that this core has accepted; `None` for a session that has ended.
     pub(crate) fn describe(&mut self, sessions: &[SessionRef]) -> Vec<Option<SessionInfo>> {
-        let describe = |session: &SessionRef| {
-            let peer = &self.find(*session)?.conn.peer;
-            Some(SessionInfo {
-                address: peer.address.to_string(),
-                client_version: peer.client_version.to_string(),
-            })
+        let describe = |session: &SessionRef| match self.find(*session) {
+            Some(found) => Some(found.conn.peer.describe()),
+            None => self.moves.describe(*session),
         };
         sessions.iter().map(describe).collect()
     }

@@ -129,6 +129,17 @@ impl Holds {
         released.reason_free
     }
 
+    /// The session has moved here: counts it on this core, and applies the limits as they are now.
+    pub(super) fn enter_core(&mut self, cx: &mut Context, now: Now) {
+        self.throttle.count_in(&mut cx.counters.holds);
+        cx.pending_bytes += self.unanswered;
+        self.published = 0;
+        self.follow_pending_bytes(cx, cx.bytes_held);
+        self.release_requests(cx);
+        self.record(now);
+        self.reading = false;
+    }
+
     /// Applies the core's hold for pending publish bytes to this session.
     pub(super) fn follow_pending_bytes(&mut self, cx: &mut Context, held: bool) {
         let (latch, counts) = (&mut self.pending_bytes, &mut cx.counters.holds);
@@ -231,14 +242,15 @@ impl Session {
             && !self.awaits_answer()
             && let Some(frame) = self.conn.held_frame.take()
         {
-            self.handle(cx, *frame, now);
+            let kind = hot::command_type(frame.command()).ok();
+            self.handle(cx, kind, *frame, now);
         }
         self.holds.check_answers(cx, self.conn.out.len(), now);
         let rule = self.read_rule();
         let wants = self.wants_frames(cx.settings.publish_pacing) && rule == ReadRule::Read;
         // If only a rate limit is left of several holds, the socket is read ahead from now on.
         if wants && !self.holds.reading || rule == ReadRule::Ahead {
-            cx.effects.resumed.push(self.conn.id());
+            cx.effects.resumed.push(self.conn.id);
         }
         self.holds.reading = wants;
     }

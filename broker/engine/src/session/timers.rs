@@ -30,12 +30,15 @@ impl Timers {
         Some(conn)
     }
 
-    /// Removes the timers of a session that has ended.
-    pub(super) fn end(&mut self, conn: ConnId) {
-        while let Some(&(_, at)) = self.by_session.range((conn, 0)..=(conn, u64::MAX)).next() {
+    /// Removes the timers of a session that has ended or leaves the core, and returns them.
+    pub(super) fn end(&mut self, conn: ConnId) -> Vec<u64> {
+        let own = self.by_session.range((conn, 0)..=(conn, u64::MAX));
+        let times: Vec<u64> = own.map(|(_, at)| *at).collect();
+        for &at in &times {
             self.by_session.remove(&(conn, at));
             self.by_time.remove(&(at, conn));
         }
+        times
     }
 
     /// Checks that both indexes agree, and that every timer belongs to a session.
@@ -72,7 +75,7 @@ mod tests {
         assert_eq!((timers.first(), timers.pop(9)), (Some(10), None));
         assert_eq!(timers.pop(10), Some(other));
         assert!(timers.audit(|conn| conn == other).is_err());
-        timers.end(first);
+        assert_eq!(timers.end(first), [20, 30]);
         assert_eq!(timers.audit(|conn| conn == other), Ok(()));
         // The next session in the slot has its own timers.
         timers.set(15, next);

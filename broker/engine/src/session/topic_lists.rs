@@ -112,6 +112,11 @@ impl TopicLists {
         self.listing.is_some()
     }
 
+    /// Whether the session neither lists nor watches topics.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_listing() && self.watchers.is_empty() && !self.dirty
+    }
+
     /// Whether all frames wait for the list.
     pub(super) fn holds_frames(&self) -> bool {
         self.listing.as_ref().is_some_and(|it| !it.of_cluster)
@@ -513,7 +518,8 @@ impl Sessions {
             };
             session.topic_lists.dirty = false;
             if let Some(due) = session.topic_lists.send_updates(&mut session.conn, cx, now) {
-                self.timers.set(due, target.into());
+                let conn_id = session.conn.id;
+                self.timers.set(due, conn_id);
             }
         }
     }

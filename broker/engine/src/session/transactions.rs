@@ -213,7 +213,9 @@ fn ask(
     coordinator: TopicName,
     (request, topics): (TransactionRequest, Vec<TopicName>),
 ) {
-    let (call, requests) = (cx.next_id(), session.transactions.get_or_insert_default());
+    // No other core uses this number, because the session may move before the answers come.
+    let call = cx.next_id() * u64::from(cx.cores) + u64::from(cx.core);
+    let requests = session.transactions.get_or_insert_default();
     requests.weight += 1 + topics.len();
     let pending = Pending {
         asked,

@@ -219,6 +219,11 @@ const COUNTERS: &[Metric<CoreSample>] = &[
         value: |core| core.engine.counters.topic_rate_holds,
     },
     Metric {
+        name: "vela_connection_moves_total",
+        help: "Connections that have moved to this core from another one",
+        value: |core| core.engine.counters.connections_moved,
+    },
+    Metric {
         name: "vela_protocol_errors_total",
         help: "Connections closed because of what they sent",
         value: |core| core.engine.counters.protocol_errors,

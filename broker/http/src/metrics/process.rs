@@ -269,12 +269,7 @@ fn write_connections(out: &mut String, labels: &str, sample: &Sample) -> fmt::Re
         (
             "pulsar_connection_closed_total_count",
             "Connections closed since the start",
-            |core| {
-                core.engine
-                    .counters
-                    .connections_created
-                    .saturating_sub(core.engine.connections)
-            },
+            |core| core.engine.counters.connections_closed,
         ),
     ];
     for (name, help, value) in families {

@@ -158,6 +158,23 @@ fn an_expired_token_is_refreshed_while_messages_flow() {
 }
 
 #[test]
+fn a_connection_that_has_moved_is_challenged_and_gets_its_verdict() {
+    for (token, stays) in [("app", true), ("wrong", false)] {
+        let mut world = world(true);
+        let connect = say::connect_with(&expiring(&world, "app", 1000));
+        let mut client = Client::connect_with(&mut world, 0, &connect);
+        assert!(world.move_connection(client.peer, 1));
+        world.pass(3000, 1000);
+        client.expect(&mut world, Type::AuthChallenge);
+        client.say(&mut world, &response(token));
+        world.run_until_idle();
+        assert_eq!(world.is_open(client.peer), stays, "{token}");
+        world.pass(120_000, 10_000);
+        assert_eq!(world.is_open(client.peer), stays, "{token}");
+    }
+}
+
+#[test]
 fn a_challenge_needs_a_valid_token_of_the_same_role_in_time() {
     for answer in [
         None,

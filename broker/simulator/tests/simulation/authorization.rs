@@ -11,7 +11,7 @@ use vela_proto::{ProducerAccessMode, ServerError, base_command::Type};
 use vela_simulator::client::{Client, say};
 use vela_simulator::rng::Rng;
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{Step, World, WorldConfig};
 
 fn authorizer(wildcards: bool) -> Option<Authorizer> {
     Authorizer::of(&config::Settings {
@@ -135,6 +135,19 @@ fn only_what_has_lost_its_permission_is_closed() {
     app.expect_silence(&mut world);
     app.consume(&mut world, &topic, "s", false, 7, 10);
     assert_eq!(app.texts(&mut world), ["allowed"]);
+}
+
+#[test]
+fn a_permission_that_is_revoked_while_a_connection_moves_is_revoked() {
+    let mut world = world();
+    let topic = world.topic_on(1, "t");
+    let mut app = Client::connect_with(&mut world, 0, &say::connect_with("app"));
+    app.producer(&mut world, &topic, 1);
+    assert!(world.move_connection(app.peer, 1));
+    grant(&mut world, &["consume"]);
+    world.run_except(|step| matches!(step, Step::Mail(..)));
+    app.expect(&mut world, Type::CloseProducer);
+    assert_eq!(world.totals().producers, 0);
 }
 
 /// apache/pulsar#20066: admins were closed at every change.

@@ -23,6 +23,7 @@ mod client_workarounds;
 mod clocks;
 mod cluster;
 mod compaction;
+mod connection_moves;
 mod consume;
 mod counters;
 mod dedup;

@@ -1,6 +1,8 @@
 //! Random runs in which shards move between cores under load. Clients behave as the official ones do: when the broker
 //! closes a producer or consumer they open it again on the same connection, and send again what had no receipt.
 //!
+//! In every second run connections move too.
+//!
 //! Without a failing disk or a crash, no connection ends, no SEND fails, and no message is stored twice, although there
 //! is no deduplication. In every run each message arrives, in order, and a confirmed ack holds.
 
@@ -178,6 +180,9 @@ impl Run {
             super::dispatch_rates::limit_at_random(settings, &mut rng);
         }
         let mut world = World::new(config);
+        if seed % 2 == 1 {
+            world.move_connections_at_random(seed, 4);
+        }
         let mut apps = Vec::new();
         for index in 0..rng.range(2, 5) {
             let topic = format!("persistent://public/default/t{index}-{seed}");

@@ -77,7 +77,10 @@ impl Run {
         config.sizes.min = 64;
         config.sizes.initial = 1 << rng.range(8, 13);
         config.sizes.max = 1 << 16;
-        let world = World::new(config);
+        let mut world = World::new(config);
+        if seed % 4 == 3 {
+            world.move_connections_at_random(seed, 4);
+        }
         let topics: Vec<String> = (0..rng.range(1, 3))
             .map(|i| format!("non-persistent://public/default/r{seed}-{i}"))
             .collect();

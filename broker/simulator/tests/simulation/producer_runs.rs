@@ -142,7 +142,10 @@ fn config(rng: &mut Rng) -> WorldConfig {
 impl Run {
     fn new(seed: u64) -> Run {
         let mut rng = Rng::new(seed);
-        let world = World::new(config(&mut rng));
+        let mut world = World::new(config(&mut rng));
+        if seed % 4 == 3 {
+            world.move_connections_at_random(seed, 4);
+        }
         let topics: Vec<String> = (0..3)
             .map(|i| format!("persistent://public/default/p{i}-{seed}"))
             .collect();

@@ -132,7 +132,10 @@ impl Run {
         if throttled {
             super::dispatch_rates::limit_at_random(&mut config.settings, &mut Rng::new(!seed));
         }
-        let world = World::new(config);
+        let mut world = World::new(config);
+        if seed % 4 == 3 {
+            world.move_connections_at_random(seed, 4);
+        }
         let topics: Vec<String> = (0..rng.range(1, 3))
             .map(|i| format!("persistent://public/default/t{i}-{seed}"))
             .collect();

@@ -97,10 +97,14 @@ impl Epoll {
         add(armed);
         let data = EventData::new_u64(token.to_bits());
         let flags = flags(*armed);
-        match std::mem::replace(&mut armed.known, true) {
-            true => epoll::modify(&self.epoll, socket, data, flags),
-            false => epoll::add(&self.epoll, socket, data, flags),
+        if !std::mem::replace(&mut armed.known, true) {
+            match epoll::add(&self.epoll, socket, data, flags) {
+                // The connection has been on this core before.
+                Err(Errno::EXIST) => {}
+                result => return result,
+            }
         }
+        epoll::modify(&self.epoll, socket, data, flags)
     }
 
     pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<Ready>) {

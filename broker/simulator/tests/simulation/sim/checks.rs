@@ -92,6 +92,10 @@ impl Run {
         );
         let mine = self.actors.iter().filter(|a| a.peer.is_some()).count() as u64;
         assert_eq!(self.world.totals().connections, mine);
+        assert!(
+            self.world.totals().moved_sessions <= mine * u64::from(self.world.config.cores),
+            "the place of an ended session is still known"
+        );
         let producers: usize = self.actors.iter().map(|a| a.producers.len()).sum();
         let consumers: usize = self.actors.iter().map(|a| a.consumers.len()).sum();
         assert_eq!(

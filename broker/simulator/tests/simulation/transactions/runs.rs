@@ -37,6 +37,11 @@ impl Run {
             world.cut(client.peer);
             site.settle();
         }
+        if seed % 2 == 1 {
+            for broker in site.alive().to_vec() {
+                site.world(broker).move_connections_at_random(seed, 4);
+            }
+        }
         Run {
             site,
             rng: Rng::new(seed),

@@ -1,0 +1,212 @@
+//! Moving a session to another core. Its peer and its topics notice nothing, because it keeps its [`SessionRef`].
+//!
+//! Messages keep their order only between two cores, so nothing of a session may be in the mail when it changes its
+//! place. The old core takes the session out of its table, and asks every core to pause. When all have answered, they
+//! have handled its commands, and the old core has their messages. It sends both to the new core, which tells the
+//! others to resume. [`Move`] has the steps.
+
+use std::collections::BTreeMap;
+
+use rustc_hash::FxHashMap;
+use vela_base::invariant::{broken, invariant, subtract};
+
+use super::{Session, Sessions, Stage, revocation};
+use crate::admin::SessionInfo;
+use crate::context::{ConnId, Context};
+use crate::message::{CoreId, Message, Move, Parcel, Route, SessionRef, ToCore, ToSession};
+use crate::time::Now;
+
+/// A session between two cores.
+struct Traveller {
+    session: Box<Session>,
+    socket: Parcel,
+    to: CoreId,
+    /// Cores that have not paused yet.
+    awaited: CoreId,
+    /// Its timers, monotonic milliseconds.
+    timers: Vec<u64>,
+    /// The messages that reached the old core after the session had left its table.
+    missed: Vec<Message>,
+}
+
+/// What a core keeps about sessions that move or have moved. Each map has at most one entry for a session.
+#[derive(Default)]
+pub(super) struct Moves {
+    leaving: BTreeMap<SessionRef, Traveller>,
+    /// The sessions that have moved here, and their connections on this core.
+    arrived: FxHashMap<SessionRef, ConnId>,
+    /// Those of them that have ended, with the bytes of their unanswered SENDs. The answers must still come here,
+    /// where the bytes are counted.
+    ended: BTreeMap<SessionRef, u64>,
+    /// The peers of sessions that this core has accepted and that have left it. Statistics ask here for them.
+    emigrants: BTreeMap<SessionRef, SessionInfo>,
+}
+
+impl Moves {
+    /// The connection of a session that has moved here.
+    pub(super) fn conn_of(&self, session: SessionRef) -> Option<ConnId> {
+        self.arrived.get(&session).copied()
+    }
+
+    pub(super) fn describe(&self, session: SessionRef) -> Option<SessionInfo> {
+        self.emigrants.get(&session).cloned()
+    }
+
+    /// Keeps a message for a session that is leaving, and returns any other.
+    #[inline]
+    pub(super) fn intercept(&mut self, message: ToSession) -> Option<ToSession> {
+        if !self.leaving.is_empty()
+            && let Some(traveller) = self.leaving.get_mut(&message.session())
+        {
+            traveller.missed.push(message.into());
+            return None;
+        }
+        Some(message)
+    }
+
+    /// A session of this core has ended.
+    pub(super) fn end(&mut self, cx: &mut Context, session: SessionRef, unanswered: u64) {
+        if self.arrived.remove(&session).is_some() {
+            self.ended.insert(session, unanswered);
+            self.answered(cx, session, 0);
+        }
+    }
+
+    /// SENDs of a session that has ended are answered.
+    pub(super) fn answered(&mut self, cx: &mut Context, session: SessionRef, bytes: u64) {
+        // Absent if the session never moved.
+        let Some(unanswered) = self.ended.get_mut(&session) else {
+            return;
+        };
+        subtract!(*unanswered, bytes, "unanswered bytes of an ended session");
+        if *unanswered == 0 {
+            self.ended.remove(&session);
+            for core in 0..cx.cores {
+                cx.post(core, ToCore::Move(Move::Ended(session)));
+            }
+        }
+    }
+}
+
+/// Whether a session can move now. It cannot while its core holds something for it: a frame, a lookup, a topic list,
+/// a watch, a layout, or an opening that waits for its shard.
+pub(crate) fn is_possible(sessions: &mut Sessions, conn: ConnId) -> bool {
+    sessions.get(conn).is_some_and(|session| {
+        let mut clients = session.producers.values().chain(session.consumers.values());
+        session.conn.stage == Stage::Connected
+            && session.conn.held_frame.is_none()
+            && session.lookups.is_empty()
+            && session.topic_lists.is_idle()
+            && vela_base::sparse::Empty::is_empty(&*session.layouts)
+            && clients.all(|client| client.route.shard != Route::WAITING)
+    })
+}
+
+/// Takes a session out of this core, and asks all cores to pause.
+pub(crate) fn begin(
+    sessions: &mut Sessions,
+    cx: &mut Context,
+    conn: ConnId,
+    to: CoreId,
+    socket: Parcel,
+) {
+    let open = sessions.get(conn).map(|_| conn.key());
+    let Some(session) = open.and_then(|key| sessions.sessions.remove(key)) else {
+        return broken!("{conn:?} is to move and has no session");
+    };
+    let (me, from, moves) = (session.conn.me, cx.core, &mut sessions.moves);
+    moves.arrived.remove(&me);
+    if me.core == from {
+        moves.emigrants.insert(me, session.conn.peer.describe());
+    }
+    cx.answer_bytes(session.holds.unanswered);
+    session.holds.throttle.count_out(&mut cx.counters.holds);
+    let traveller = Traveller {
+        session,
+        socket,
+        to,
+        awaited: cx.cores,
+        timers: sessions.timers.end(conn),
+        missed: Vec::new(),
+    };
+    moves.leaving.insert(me, traveller);
+    for core in 0..cx.cores {
+        cx.post(core, ToCore::Move(Move::Pause { session: me, from }));
+    }
+}
+
+/// Handles one step of a move.
+pub(crate) fn step(sessions: &mut Sessions, cx: &mut Context, step: Move, now: Now) {
+    match step {
+        Move::Pause { session, from } => {
+            invariant!(cx.places.pause(session), "{session:?} moves twice at once");
+            cx.post(from, ToCore::Move(Move::Paused(session)));
+        }
+        Move::Paused(session) => {
+            paused(&mut sessions.moves, cx, session);
+            // Its unanswered bytes no longer count here, and no receipt may be left to release the others.
+            sessions.reconsider_bytes(cx, now);
+        }
+        Move::Arrive(parcel) => match parcel.downcast() {
+            Ok(traveller) => arrive(sessions, cx, *traveller, now),
+            Err(_) => broken!("something other than a session arrives"),
+        },
+        Move::Arrived { session, on } => resume(cx, session, on),
+        Move::Ended(session) => {
+            cx.places.forget(session);
+            sessions.moves.emigrants.remove(&session);
+        }
+    }
+}
+
+/// Sends the session on its way when the last core has paused.
+fn paused(moves: &mut Moves, cx: &mut Context, session: SessionRef) {
+    let Some(traveller) = moves.leaving.get_mut(&session) else {
+        return broken!("a core has paused for {session:?}, which is not leaving");
+    };
+    traveller.awaited -= 1;
+    if traveller.awaited == 0
+        && let Some(traveller) = moves.leaving.remove(&session)
+    {
+        let to = traveller.to;
+        cx.post(to, ToCore::Move(Move::Arrive(Box::new(traveller))));
+    }
+}
+
+fn resume(cx: &mut Context, session: SessionRef, on: CoreId) {
+    match cx.places.resume(session, on) {
+        Some(kept) => kept.into_iter().for_each(|message| cx.post(on, message)),
+        None => broken!("{session:?} has arrived without having left"),
+    }
+}
+
+fn arrive(sessions: &mut Sessions, cx: &mut Context, traveller: Traveller, now: Now) {
+    let me = traveller.session.conn.me;
+    let conn = sessions.insert(|conn| {
+        let mut session = traveller.session;
+        session.conn.id = conn;
+        session
+    });
+    sessions.moves.arrived.insert(me, conn);
+    for at in traveller.timers {
+        sessions.timers.set(at, conn);
+    }
+    cx.counters.connections_moved += 1;
+    cx.effects.arrived.push((conn, traveller.socket));
+    cx.local.extend(traveller.missed);
+    let on = cx.core;
+    resume(cx, me, on);
+    for core in (0..cx.cores).filter(|core| *core != on) {
+        cx.post(core, ToCore::Move(Move::Arrived { session: me, on }));
+    }
+    let session = &mut sessions.sessions[conn.key()];
+    session.holds.enter_core(cx, now);
+    // Permissions may have changed while no core had the session.
+    if cx.settings.authorizer.is_some() {
+        revocation::recheck(session, cx, now);
+    }
+    session.conn.dirty = false;
+    session.conn.touch(cx);
+    session.settle(cx, now);
+    sessions.reconsider_bytes(cx, now);
+}

@@ -1,0 +1,60 @@
+//! Moving connections between cores. The socket and what has been read of it travel with the engine's session.
+
+use super::conn::{Conn, Reading, State};
+use super::contract::{ConnId, CoreEngine, CoreId, Now, Parcel, Storage};
+use super::core::Core;
+use vela_base::invariant::broken;
+
+impl Conn {
+    /// Whether the connection waits for nothing that only its present core would report.
+    fn may_move(&self) -> bool {
+        self.state == State::Open
+            && self.unauthenticated.is_none()
+            && !self.write_blocked
+            && !self.trickles()
+            && self.inbound.may_move()
+    }
+}
+
+impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
+    /// Moves a connection whose traffic goes mostly to the core `topics`, if it is better off elsewhere. One that
+    /// cannot move now is reported again.
+    pub(super) fn place(&mut self, id: ConnId, topics: CoreId) {
+        let post = &self.post;
+        self.placement
+            .measure(self.clock.us(), |core| post.worked_us(core));
+        let (Some(to), Some(key)) = (self.placement.choose(topics), self.key_of(id)) else {
+            return;
+        };
+        let is_free = self.conns.get(key).is_some_and(Conn::may_move);
+        if !is_free || !self.is_running() || !self.engine.may_move(id) {
+            return;
+        }
+        self.unlink_slot(key);
+        let mut conn = self.conns.remove(key);
+        conn.polled_elsewhere |= conn.reading == Reading::Armed;
+        self.placement.moved(topics);
+        self.post.connection_moved(self.number(), to);
+        self.engine.depart(id, to, Box::new(conn));
+    }
+
+    /// Takes in a connection that has moved here.
+    pub(super) fn take_over(&mut self, id: ConnId, socket: Parcel, now: Now) {
+        let Ok(mut conn) = socket.downcast::<Conn>() else {
+            self.engine.closed(id, now);
+            return broken!("{id:?} arrives without its socket");
+        };
+        (conn.id, conn.reading) = (Some(id), Reading::Due);
+        // These were listed on the old core.
+        conn.trickle.listed = false;
+        conn.inbound.watched = false;
+        let key = self.link(id, |token| {
+            conn.token = token;
+            *conn
+        });
+        match self.is_running() {
+            true => self.feed(key, now),
+            false => self.close(id, now),
+        }
+    }
+}
