@@ -20,8 +20,8 @@ from .processes import Process, Unable, cpu_list, cpu_seconds
 SCENARIO = options.ROOT / "bench" / "scenarios" / "iot.toml"
 SHAPE = ("size", "clients", "topics", "devices", "window")
 PATIENCE_MS = 10_000
-# The load's log is for what goes wrong. A fixed heap does not grow while it is measured.
-JAVA_FLAGS = ["-Xms1G", "-Xmx1G", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
+# The load's log is for what goes wrong. Its heap neither grows nor takes page faults while it measures.
+JAVA_FLAGS = ["-Xms1G", "-Xmx1G", "-XX:+AlwaysPreTouch", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
 
 
 def program(setup: Setup) -> list[str]:

@@ -61,7 +61,7 @@ def parser() -> argparse.ArgumentParser:
     p.add_argument("--load-tick-us", type=options.positive, default=200, metavar="US",
                    help="time between two looks of the load at its schedule (default: %(default)s)")
     p.add_argument("--vela-arguments", type=shlex.split, default=[], metavar="TEXT", help="further arguments of `vela broker`, as one word")
-    for flag, default, text in (("--warmup", 2, "load before each measurement"), ("--duration", 15, "measured time of each row"),
+    for flag, default, text in (("--warmup", 4, "load before each measurement"), ("--duration", 15, "measured time of each row"),
                                 ("--settle-window", 10, "length of a window of a JVM's warm-up"),
                                 ("--settle-least", 60, "shortest warm-up of a JVM, unless --settle-limit is shorter"),
                                 ("--settle-limit", 180, "longest warm-up of a JVM; what has not settled by then is marked")):

@@ -88,17 +88,17 @@ def programs(args: argparse.Namespace) -> list[Program]:
     return found
 
 
-def run_seconds(within: float, repetitions: int, cells: int) -> float:
+def run_seconds(within: float, repetitions: int, cells: int, warmup: float = WARMUP) -> float:
     """Measured seconds of each run, so that all of them end in time."""
-    left = (within - repetitions * START_SECONDS) / (repetitions * cells) - WARMUP - RUN_SECONDS
+    left = (within - repetitions * START_SECONDS) / (repetitions * cells) - warmup - RUN_SECONDS
     if left < LEAST_SECONDS:
         raise Unable(f"{repetitions} runs of each of {cells} do not fit into {within:.0f} s: take fewer --rates or --runs, or more time --within")
     return round(left, 1)
 
 
-def carry_out(args: argparse.Namespace, found: list[Program], work: pathlib.Path, add: Callable[[Run], None]) -> None:
+def carry_out(args: argparse.Namespace, found: list[Program], work: pathlib.Path, add: Callable[[Run], None], warmup: float = WARMUP) -> None:
     """Passes all runs to `add`: at each rate one program right after the other, another one first each time."""
-    seconds = run_seconds(args.within, args.runs, len(found) * len(args.rates))
+    seconds = run_seconds(args.within, args.runs, len(found) * len(args.rates), warmup)
     for repetition in range(1, args.runs + 1):
         servers: dict[str, Server] = {}
         work.mkdir()
@@ -110,7 +110,7 @@ def carry_out(args: argparse.Namespace, found: list[Program], work: pathlib.Path
             for number, rate in enumerate(sorted(args.rates, key=figures.by_load)):
                 shift = (repetition - 1 + number) % len(found)
                 for program in [*found[shift:], *found[:shift]]:
-                    result = load.run(args, servers[program.name], rate, work / f"{repetition}-{program.name}-{rate}", WARMUP, seconds)
+                    result = load.run(args, servers[program.name], rate, work / f"{repetition}-{program.name}-{rate}", warmup, seconds)
                     core = result.figures.get("broker_share")
                     add(Run(program.name, rate, repetition, result.state, result.reason, figures={**result.figures, "core": core and 100 * core}))
         finally:

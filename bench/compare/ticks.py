@@ -34,7 +34,9 @@ def read(arguments: list[str]) -> argparse.Namespace:
                    help="microseconds (default: %(default)s)")
     p.add_argument("--sync", choices=("always", "never"), default="always", help="Vela's --sync (default: %(default)s)")
     p.add_argument("--runs", type=options.positive, default=3, metavar="N", help="repetitions (default: %(default)s)")
-    p.add_argument("--within", type=options.seconds, default=115, metavar="SECONDS",
+    p.add_argument("--warmup", type=options.seconds, default=3, metavar="SECONDS",
+                   help="load before each measurement, while a new broker makes its first segments (default: %(default)s)")
+    p.add_argument("--within", type=options.seconds, default=120, metavar="SECONDS",
                    help="how long all may take: the time of each run follows from it (default: %(default)s)")
     args = p.parse_args(arguments)
     options.check_cpus(p, args)
@@ -62,7 +64,7 @@ def points(runs: list[Run], ticks: list[int], p99_limit_ms: float) -> list[chart
 def main(arguments: list[str]) -> int:
     """Answers the exit code."""
     args = read(arguments)
-    ruler.run_seconds(args.within, args.runs, len(args.ticks))
+    ruler.run_seconds(args.within, args.runs, len(args.ticks), args.warmup)
     kept = results.Results(args, preparation.prepare(args), COLUMNS, args.runs * len(args.ticks))
     programs = [ruler.Program(name(tick), (args.vela, "--sync", args.sync, "--tick-us", str(tick)), is_vela=True) for tick in args.ticks]
     runs = "one run" if args.runs == 1 else f"medians of {args.runs} runs"
@@ -74,7 +76,7 @@ def main(arguments: list[str]) -> int:
             (args.output / "ticks.svg").write_text(chart.svg(known, caption))
 
     try:
-        ruler.carry_out(args, programs, args.output / "work", add)
+        ruler.carry_out(args, programs, args.output / "work", add, args.warmup)
     finally:
         kept.show()
     return kept.exit_code()

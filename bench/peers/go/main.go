@@ -52,6 +52,7 @@ func main() {
 		flag.Usage()
 		os.Exit(2)
 	}
+	fixHeap()
 	must(serve(s, protocols[*protocol]))
 }
 
