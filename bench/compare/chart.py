@@ -66,15 +66,18 @@ def curve(places: list[tuple[float, float]], colour: str, dashes: str) -> list[s
             *(f'<circle cx="{x}" cy="{y}" r="4" fill="{colour}"/>' for x, y in places)]
 
 
-def labels(points: list[Point], places: list[tuple[float, float]], colour: str, taken: list[tuple[float, float]]) -> list[str]:
-    """Each point's tick, above it to the right. A label that would cover one of those at `taken` moves up, and is added to them."""
+def labels(points: list[Point], places: list[tuple[float, float]], colour: str, below: bool) -> list[str]:
+    """Each point's tick, above it to the right or below it to the left. A label that would cover another moves up."""
     out = []
+    taken: list[tuple[float, float]] = []
+    across, down, anchor = (-6, 15, "end") if below else (6, -7, "start")
     width = DIGIT_WIDTH * max(len(f"{point.tick:,} µs") for point in points)
     for point, (x, y) in sorted(zip(points, places, strict=True), key=lambda pair: -pair[1][1]):
+        y = min(y + down, BOTTOM - 3)
         while any(abs(x - other_x) < width and abs(y - other_y) < LABEL_HEIGHT for other_x, other_y in taken):
             y -= 1
         taken.append((x, y))
-        out.append(text(x + 6, y - 7, f"{point.tick:,} µs", "start", colour, ' font-size="12"'))
+        out.append(text(x + across, y, f"{point.tick:,} µs", anchor, colour, ' font-size="12"'))
     return out
 
 
@@ -83,11 +86,10 @@ def svg(points: list[Point], caption: str) -> str:
     x = Axis(marks(max(point.cpu for point in points)), LEFT, RIGHT)
     y = Axis(marks(max(point.p99 for point in points)), BOTTOM, TOP)
     parts = frame(x, y, caption)
-    taken: list[tuple[float, float]] = []
     for number, (name, colour, dashes) in enumerate(SERIES):
         places = [(x.at(point.cpu), y.at(getattr(point, name))) for point in points]
         height = 44 - 20 * number
-        parts += [*curve(places, colour, dashes), *labels(points, places, colour, taken), text(RIGHT, height + 4, name, "end"),
+        parts += [*curve(places, colour, dashes), *labels(points, places, colour, name == "p50"), text(RIGHT, height + 4, name, "end"),
                   f'<path d="M{RIGHT - 66} {height}h32" stroke="{colour}" stroke-width="2" stroke-dasharray="{dashes}"/>']
     head = (f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{HEIGHT}" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" '
             'font-family="sans-serif" font-size="13">')

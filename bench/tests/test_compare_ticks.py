@@ -46,8 +46,10 @@ class Chart(unittest.TestCase):
 
     def test_labels_of_near_points_do_not_cover_each_other(self):
         svg = chart.svg([chart.Point(0, 40, 1, 1), chart.Point(250, 40, 1, 1)], "")
-        heights = sorted(float(text.get("y")) for text in elements(svg, "text") if "µs" in str(text.text))
-        self.assertGreaterEqual(min(lower - upper for upper, lower in zip(heights, heights[1:], strict=False)), chart.LABEL_HEIGHT - 0.1)
+        labels = [text for text in elements(svg, "text") if "µs" in str(text.text)]
+        for side in ("start", "end"):
+            one, other = (float(text.get("y")) for text in labels if text.get("text-anchor") == side)
+            self.assertGreaterEqual(abs(one - other), chart.LABEL_HEIGHT - 0.1)
 
 
 class Course(unittest.TestCase):
