@@ -39,6 +39,8 @@ pub(super) struct Connection {
     pub(super) stage: Stage,
     /// A frame that waits for the close of the id that it names, or for the next turn.
     pub(super) held_frame: Option<Box<Frame>>,
+    /// LOOKUPs that wait on this core until their shard has an owner.
+    pub(super) owner_lookups: u32,
     pub(super) out: OutBuf,
     /// The runtime has been notified of the output.
     pub(super) dirty: bool,
@@ -53,6 +55,7 @@ impl Connection {
             local,
             stage: Stage::Start,
             held_frame: None,
+            owner_lookups: 0,
             out: OutBuf::default(),
             dirty: false,
         }

@@ -12,7 +12,7 @@ use crate::metadata::{Metadata, PartitionCheck, may_be_partitioned};
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
-use vela_base::invariant::broken;
+use vela_base::invariant::{broken, subtract};
 
 /// Unanswered lookups of one connection. At the limit its next frames wait. `TooManyRequests` would make the C++,
 /// Python and Node clients close the connection, with all topics on it.
@@ -122,7 +122,10 @@ pub(super) fn find_broker(conn: &mut Connection, cx: &mut Context, request: &Com
     };
     match owner_of(conn, cx, &lookup) {
         Some(answer) => conn.send(cx, &answer),
-        None => cx.post_for_peers(ForPeers::Lookup(lookup)),
+        None => {
+            conn.owner_lookups += 1;
+            cx.post_for_peers(ForPeers::Lookup(lookup));
+        }
     }
 }
 
@@ -179,7 +182,12 @@ impl Sessions {
             reply::lookup_failed(lookup.request_id, ServerError::MetadataError, text)
         };
         let answer = owner_of(conn, cx, lookup).or_else(|| give_up.then(failure));
-        answer.inspect(|answer| conn.send(cx, answer)).is_some()
+        let Some(answer) = answer else {
+            return false;
+        };
+        subtract!(conn.owner_lookups, 1, "lookups that wait for an owner");
+        conn.send(cx, &answer);
+        true
     }
 
     /// The owner of a topic could not be asked whether the topic exists.

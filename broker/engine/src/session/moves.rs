@@ -96,6 +96,7 @@ pub(crate) fn is_possible(sessions: &mut Sessions, conn: ConnId) -> bool {
         session.conn.stage == Stage::Connected
             && session.conn.held_frame.is_none()
             && session.lookups.is_empty()
+            && session.conn.owner_lookups == 0
             && session.topic_lists.is_idle()
             && vela_base::sparse::Empty::is_empty(&*session.layouts)
             && clients.all(|client| client.route.shard != Route::WAITING)

@@ -132,6 +132,12 @@ fn watched(cluster: &mut Brokers, watcher: &Visitor) -> BTreeSet<String> {
 /// Returns the number of messages, and of producers that were closed by moves.
 fn run(seed: u64) -> (u64, u64) {
     let (mut cluster, mut rng) = (cluster(), Rng::new(seed));
+    if seed % 2 == 1 {
+        // A move once lost the lookup that waited for the next owner of a shard.
+        for world in &mut cluster.worlds {
+            world.move_connections_at_random(7, 3);
+        }
+    }
     let watcher = Visitor::new(&mut cluster, rng.below(3) as usize);
     watcher.say(&mut cluster, &lists::watch(1));
     let mut producers: Vec<Producer> = Vec::new();
