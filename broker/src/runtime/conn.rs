@@ -84,6 +84,8 @@ pub(super) struct Conn {
     pub(super) large_reads: bool,
     /// A core that the connection has left may still have a poll of its socket armed.
     pub(super) polled_elsewhere: bool,
+    /// The connection does not move before this time, in milliseconds.
+    pub(super) stays_until_ms: u64,
     /// Counts the connection against the broker's limits.
     _ticket: Ticket,
 }
@@ -155,6 +157,7 @@ impl Conn {
             sending: false,
             large_reads: false,
             polled_elsewhere: false,
+            stays_until_ms: 0,
             _ticket: accepted.ticket,
         }
     }

@@ -412,7 +412,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.close(id, now);
         }
         for (id, topics) in network.traffic.drain(..) {
-            self.place(id, topics);
+            self.place(id, topics, now);
         }
         self.network = network;
         any

@@ -5,10 +5,15 @@ use super::contract::{ConnId, CoreEngine, CoreId, Now, Parcel, Storage};
 use super::core::Core;
 use vela_base::invariant::broken;
 
+/// How long a connection stays on the core that it was handed to for relief, in milliseconds. Without it, its old core
+/// may look idle enough to take it back.
+const RELIEF_MS: u64 = 10_000;
+
 impl Conn {
-    /// Whether the connection waits for nothing that only its present core would report.
-    fn may_move(&self) -> bool {
+    /// False also while the connection waits for something that only its present core would report.
+    fn may_move(&self, now: Now) -> bool {
         self.state == State::Open
+            && self.stays_until_ms <= now.ms
             && self.unauthenticated.is_none()
             && !self.write_blocked
             && !self.trickles()
@@ -19,20 +24,23 @@ impl Conn {
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     /// Moves a connection whose traffic goes mostly to the core `topics`, if it is better off elsewhere. One that
     /// cannot move now is reported again.
-    pub(super) fn place(&mut self, id: ConnId, topics: CoreId) {
+    pub(super) fn place(&mut self, id: ConnId, topics: CoreId, now: Now) {
         let post = &self.post;
         self.placement
             .measure(self.clock.us(), |core| post.worked_us(core));
         let (Some(to), Some(key)) = (self.placement.choose(topics), self.key_of(id)) else {
             return;
         };
-        let is_free = self.conns.get(key).is_some_and(Conn::may_move);
+        let is_free = self.conns.get(key).is_some_and(|conn| conn.may_move(now));
         if !is_free || !self.is_running() || !self.engine.may_move(id) {
             return;
         }
         self.unlink_slot(key);
         let mut conn = self.conns.remove(key);
         conn.polled_elsewhere |= conn.reading == Reading::Armed;
+        if to != topics {
+            conn.stays_until_ms = now.ms + RELIEF_MS;
+        }
         self.placement.moved(topics);
         self.post.connection_moved(self.number(), to);
         self.engine.depart(id, to, Box::new(conn));

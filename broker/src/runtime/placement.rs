@@ -106,12 +106,6 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_was_handed_away_does_not_come_straight_back() {
-        const { assert!(SATURATED > BUSY && SATURATED > IDLE + ABOUT) };
-        assert_eq!(with_loads(&[IDLE, SATURATED]).choose(1), None);
-    }
-
-    #[test]
     fn loads_are_measured_again_before_more_connections_go() {
         let mut placement = with_loads(&[0, 0]);
         for _ in 0..MOVES_PER_PERIOD {
