@@ -260,8 +260,12 @@ def test_messages_that_never_get_their_last_chunk_cost_bounded_memory(start):
     before = resident(web)
     readers = [web.reader(OPEN, "messageId=earliest") for _ in range(20)]
     eventually(lambda: outbound(web) >= 5 * MIB, "an incomplete message is counted")
-    assert readers[0].end().code == 1013
-    assert resident(web) - before < 100 * MIB
+
+    def open_readers():
+        assert resident(web) - before < 150 * MIB
+        return len(web.admin("GET", f"{OPEN}/subscriptions")) - 1
+
+    eventually(lambda: open_readers() < len(readers), "the socket that holds the pool is closed")
     web.close()
     eventually(lambda: outbound(web) == 0)
 
@@ -279,11 +283,30 @@ def test_sockets_take_turns_at_joining_messages_and_release_them(start):
     eventually(lambda: outbound(web) == 0)
 
 
-def test_interleaved_chunks_are_joined(start):
+@pytest.mark.parametrize("size", [3, 6], ids=["both-fit-the-pool", "only-one-fits"])
+def test_several_sockets_join_interleaved_chunks(start, size):
     web = start("--buffer-memory", "64")
-    publish_chunks(web, [(message, number, 3) for number in range(3) for message in range(2)])
-    reader = web.reader(OPEN, "messageId=earliest")
-    assert [payload_of(reader.receive()) for _ in range(2)] == [bytes([message]) * 3 * MIB for message in range(2)]
+    publish_chunks(web, [(message, number, size) for number in range(size) for message in range(2)])
+    readers = [web.reader(OPEN, "messageId=earliest") for _ in range(2)]
+    with ThreadPoolExecutor(len(readers)) as pool:
+        for payloads in pool.map(lambda reader: [payload_of(reader.receive()) for _ in range(2)], readers):
+            assert payloads == [bytes([message]) * size * MIB for message in range(2)]
+    eventually(lambda: outbound(web) == 0)
+
+
+@pytest.mark.parametrize("first", [0, 1], ids=["abandoned-message", "first-chunk-sent-twice"])
+def test_a_stray_first_chunk_does_not_keep_out_the_next_message(start, first):
+    web = start("--buffer-memory", "64")
+    publish_chunks(web, [(first, 0, 6), *((1, number, 6) for number in range(6))])
+    assert payload_of(web.consumer(OPEN, "subscriptionType=Shared", "keep").receive()) == bytes([1]) * 6 * MIB
+
+
+def test_unsubscribing_releases_incomplete_messages(start):
+    web = start("--buffer-memory", "64")
+    consumer = web.consumer(OPEN)
+    publish_chunks(web, [(0, 0, 6)])
+    eventually(lambda: outbound(web) >= 6 * MIB)
+    consumer.send({"type": "unsubscribe"})
     eventually(lambda: outbound(web) == 0)
 
 

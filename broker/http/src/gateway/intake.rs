@@ -17,7 +17,8 @@ use vela_proto::{CompressionType, MessageMetadata};
 
 /// Largest message after decompression or after its chunks are joined. The client treats a larger one as damaged.
 pub(super) const UNCOMPRESSED_MAX: usize = 256 << 20;
-/// The client joins a little more, because compression can enlarge a message.
+/// The client joins a little more, because compression can enlarge a message. A socket that overdraws the pool of
+/// incomplete messages may hold this much in all.
 const JOINED_MAX: usize = UNCOMPRESSED_MAX + UNCOMPRESSED_MAX / 4 + 1024;
 /// The two sizes that a frame begins with: of the rest of the frame, and of its command.
 const HEAD: usize = 8;
@@ -135,7 +136,8 @@ impl Gate {
             // The entry leaves the pool meanwhile: sockets that hold a part and wait for more would block each other.
             passed.charge = Some(self.account.count(bytes));
             if whole > 0 {
-                passed.begun = Some(self.wait(self.incomplete.admit(whole)).await?);
+                let room = self.incomplete.admit_more(whole, JOINED_MAX);
+                passed.begun = Some(self.wait(room).await?);
             }
             passed.charge = Some(self.wait(self.account.admit(bytes + expanded)).await?);
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use vela_limiter::{Holder, MemoryLimit, MemoryLimiter, Reservation};
 
@@ -22,12 +22,19 @@ pub(super) const SEND_OVERHEAD: usize = 1024;
 pub(super) struct Pool {
     limit: MemoryLimit,
     limiter: Arc<MemoryLimiter>,
+    /// One account at a time may overdraw the pool: see [`Account::admit_more`].
+    overdraft: Arc<Semaphore>,
 }
 
 impl Pool {
     pub(super) fn new(limiter: Arc<MemoryLimiter>) -> Self {
         let limit = MemoryLimit::new(limiter.memory().budget() / POOL_DIVISOR);
-        Self { limit, limiter }
+        let overdraft = Arc::new(Semaphore::new(1));
+        Self {
+            limit,
+            limiter,
+            overdraft,
+        }
     }
 }
 
@@ -44,6 +51,10 @@ pub(super) struct Account {
 struct Pooled {
     since: BTreeMap<u64, Instant>,
     next: u64,
+    /// The bytes of these charges.
+    bytes: usize,
+    /// Kept until they are all dropped.
+    overdraft: Option<OwnedSemaphorePermit>,
 }
 
 /// Bytes that are in use until this is dropped.
@@ -71,6 +82,30 @@ impl Account {
             biased;
             own = self.own.reserve(bytes as u64), if bytes <= OWN_BYTES => self.charge(bytes, Some(own), None),
             pooled = self.pool.limit.reserve(bytes as u64) => self.charge_pooled(bytes, pooled),
+        }
+    }
+
+    /// Waits for room, for an account that cannot release what it holds before it is admitted. So that such accounts
+    /// wait neither for themselves nor for each other, one at a time may overdraw the pool until it holds `most` bytes.
+    pub(super) async fn admit_more(self: &Arc<Self>, bytes: usize, most: usize) -> Charge {
+        let (held, has_overdraft) = {
+            let pooled = self.pooled();
+            (pooled.bytes, pooled.overdraft.is_some())
+        };
+        if held == 0 || held + bytes > most {
+            return self.admit(bytes).await;
+        }
+        if has_overdraft {
+            return self.force(bytes);
+        }
+        tokio::select! {
+            biased;
+            charge = self.admit(bytes) => charge,
+            Ok(permit) = Arc::clone(&self.pool.overdraft).acquire_owned() => {
+                let charge = self.charge_pooled(bytes, self.pool.limit.force_reserve(bytes as u64));
+                self.pooled().overdraft = Some(permit);
+                charge
+            }
         }
     }
 
@@ -115,6 +150,7 @@ impl Account {
         }
         let key = pooled.next;
         pooled.next += 1;
+        pooled.bytes += bytes;
         pooled.since.insert(key, Instant::now());
         self.charge(bytes, Some(reservation), Some(key))
     }
@@ -150,7 +186,12 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         if let Some(key) = self.pooled {
-            self.account.pooled().since.remove(&key);
+            let mut pooled = self.account.pooled();
+            pooled.since.remove(&key);
+            pooled.bytes -= self.bytes;
+            if pooled.since.is_empty() {
+                pooled.overdraft = None;
+            }
         }
         let limiter = &self.account.pool.limiter;
         limiter.memory().released(Holder::Outbound, self.bytes);

@@ -118,13 +118,20 @@ impl Subscriber {
     async fn deliver(&self, socket: &Socket) -> Result<Infallible, End> {
         let (mut credit, mut entry, mut incomplete) = (self.credit.subscribe(), None, Vec::new());
         loop {
-            credit
-                .wait_for(|credit| *credit > 0)
-                .await
-                .map_err(|_| Error::Closed("the socket"))?;
+            tokio::select! {
+                biased;
+                given = credit.wait_for(|credit| *credit > 0) => drop(given.map_err(|_| Error::Closed("the socket"))?),
+                () = tokio::time::sleep(INCOMPLETE_CHECK), if !incomplete.is_empty() => {
+                    self.release_incomplete(&mut incomplete);
+                    continue;
+                }
+            }
             let message = match self.next(&mut entry, &mut incomplete).await {
                 // As in Pulsar, the socket stays open after `unsubscribe`.
-                Err(_) if self.gate.is_discarding() => return std::future::pending().await,
+                Err(_) if self.gate.is_discarding() => {
+                    drop(incomplete);
+                    return std::future::pending().await;
+                }
                 message => message?,
             };
             self.release_incomplete(&mut incomplete);
