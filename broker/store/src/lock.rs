@@ -52,7 +52,7 @@ pub enum DataDirError {
     },
     /// The directory was made for another number of shards.
     #[error(
-        "the data directory {0} was made with {found} shards, {wanted} are asked for: leave the setting away, \
+        "the data directory {0} was made with {found} shards, {wanted} are asked for: leave the setting out, \
          set it to {found}, or run `vela reshard --data-dir {0} --shards {wanted}` first",
         .dir.display()
     )]
