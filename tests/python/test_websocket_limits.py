@@ -247,7 +247,7 @@ def publish_chunks(web, chunks):
         raw.subscribe(OPEN, "keep", "Shared")
         raw.producer(OPEN)
         for sequence, (message, number, of) in enumerate(chunks):
-            entry = entry_bytes(bytes([message]) * MIB, sequence_id=sequence, uuid=f"m{message}", chunk_id=number,
+            entry = entry_bytes(bytes([message]) * MIB, "none", sequence_id=sequence, uuid=f"m{message}", chunk_id=number,
                                 num_chunks_from_msg=of, total_chunk_msg_size=of * MIB)
             raw.write(send_frame(entry, producer_id=1, sequence_id=sequence, num_messages=1, is_chunk=True))
             raw.expect("SEND_RECEIPT")
