@@ -11,7 +11,7 @@ use prost::Message;
 use crate::etcd::{self, Check, Etcd, EtcdError, Op};
 use crate::format::{APPLIED, BROKERS, BrokerRecord, JOURNALS, JournalRecord, STARTS, key};
 use crate::node::{Config, End, Host, Node, RETRY_MS, note};
-use crate::replica::number;
+use crate::replica::{Replica, number};
 use crate::{BrokerId, metadata};
 
 /// Renewals in the time of a lease.
@@ -109,23 +109,27 @@ pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
     }
 }
 
-/// Ends the leases of earlier processes with this broker's name, so that nobody waits for them to run out.
+/// Ends the leases of earlier processes with this broker's name, so that nobody waits for them to run out. One that is
+/// still running may register again before its take-over begins, so this goes on for as long as the broker runs.
 pub(crate) async fn end_predecessors<H: Host>(node: Rc<Node<H>>) {
-    let leases: Vec<_> = {
-        let replica = node.replica.borrow();
-        let earlier = replica
-            .brokers
-            .range(..node.me.get())
-            .map(|(_, broker)| broker);
-        earlier
-            .filter(|it| it.name == node.config.name)
-            .map(|it| it.lease)
-            .collect()
+    let leases = |replica: &Replica| {
+        let earlier = replica.brokers.range(..node.me.get());
+        let namesakes = earlier.filter(|(_, it)| it.name == node.config.name);
+        Vec::from_iter(namesakes.map(|(_, it)| it.lease))
     };
-    for lease in leases {
-        if let Err(error) = node.etcd.revoke(lease).await {
-            tracing::warn!(%error, "the lease of this broker's last process has to run out");
+    let mut error = None;
+    loop {
+        node.until(|replica| !leases(replica).is_empty()).await;
+        let found = leases(&node.replica.borrow());
+        for lease in found {
+            let outcome = node.etcd.revoke(lease).await;
+            note(
+                &mut error,
+                "end the lease of an earlier broker with this name",
+                outcome.err().map(|it| it.to_string()),
+            );
         }
+        node.sleep(RETRY_MS).await;
     }
 }
 

@@ -366,6 +366,39 @@ fn an_idle_broker_that_cannot_reach_the_bucket_makes_way() {
     }
 }
 
+/// The later one ends the lease of the earlier one, and is then so slow that the earlier one registers again.
+#[test]
+fn of_two_brokers_with_one_name_the_earlier_ends() {
+    for seed in seeds(6) {
+        let mut config = config(seed, Planted::None);
+        (config.brokers, config.latency_ms) = (2, 20);
+        let mut cluster = Cluster::new(seed, config);
+        let machines = &mut Rc::get_mut(&mut cluster).unwrap().machines;
+        machines[1].name = machines[0].name.clone();
+        machines[1].down_until.set(5000);
+        let is_calm = false;
+        let run = Run { cluster, is_calm };
+        let (cluster, machines) = (&run.cluster, &run.cluster.machines);
+        cluster.pass(4000);
+        let earlier = machines[0].process().unwrap();
+        machines[0].down_until.set(u64::MAX);
+        let key = format!("brokers/{}", earlier.id.get());
+        let is_registered = || cluster.servers.etcd.borrow().keys.contains_key(&key);
+        while is_registered() {
+            assert!(cluster.servers.now() < MINUTE, "seed {seed}");
+            cluster.pass(1);
+        }
+        let pause_ms = cluster.config.node.lease_ms / 2;
+        for thread in &machines[1].process().unwrap().threads {
+            thread.pause(&cluster.servers, pause_ms);
+        }
+        assert!(cluster.pass_until(pause_ms, is_registered), "seed {seed}");
+        let is_served = || (0..cluster.config.node.shards).all(|shard| cluster.serves(shard));
+        let is_replaced = || earlier.is_dead() && is_served();
+        assert!(cluster.pass_until(MINUTE, is_replaced), "seed {seed}");
+    }
+}
+
 /// All leases end while etcd is away. The brokers register again, and one of them believes that it still has the lock.
 #[test]
 fn a_broker_whose_lock_has_ended_with_its_lease_changes_nothing() {
