@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"runtime"
 	"strconv"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -75,14 +76,22 @@ func newBroker(port, webPort int, arguments ...string) (*brokerProcess, error) {
 	return &brokerProcess{directory: directory, arguments: command}, nil
 }
 
-// freePort returns a port that nothing listens on right now; needed only where a broker must come back on its port.
+var portsTried atomic.Int32
+
+// freePort returns a port for a broker that must come back on its port. The ports from 30,000 to 30,999 are this suite's:
+// by default the kernel gives none of them out while the broker is down.
 func freePort() (int, error) {
-	probe, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return 0, err
+	for {
+		tried := int(portsTried.Add(1))
+		port := 30000 + (os.Getpid()+tried)%1000
+		probe, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+		if err == nil {
+			return port, probe.Close()
+		}
+		if tried >= 1000 {
+			return 0, err
+		}
 	}
-	defer probe.Close()
-	return probe.Addr().(*net.TCPAddr).Port, nil
 }
 
 // start returns when the broker has said on standard output that it accepts connections.

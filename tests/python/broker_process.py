@@ -1,5 +1,8 @@
 """Starting and stopping the broker binary under test."""
 
+import errno
+import fcntl
+import functools
 import os
 import random
 import re
@@ -8,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.error
 import urllib.request
@@ -26,19 +30,35 @@ _DIE_WITH_THE_TEST_RUN = (
 )
 
 
+_reserved = set()
+
+
+@functools.cache
+def _reservations():
+    """A file with a lock on one byte for each port that a running test process has taken. The locks end with the process."""
+    return os.open(Path(tempfile.gettempdir(), f"vela-test-ports-{os.getuid()}"), os.O_RDWR | os.O_CREAT, 0o600)
+
+
 def free_port():
-    """A port that nothing listens on right now, for restarts on the same port; everything else lets the broker choose. It is not one
-    that the kernel gives out by itself, so nobody gets it by chance while the broker is down."""
+    """A port for a server that restarts, or has to be named before it starts; everything else lets the broker choose. Nobody gets it
+    while the server is down: the kernel does not give it out, and it is reserved against other calls, in other processes too.
+    The Go, Java and Rust suites have the ports from 30,000."""
     given_out = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
-    candidates = [port for port in range(10_000, 60_000) if not int(given_out[0]) <= port <= int(given_out[1])]
-    candidates = candidates or list(range(10_000, 60_000))
+    ports = range(10_000, 30_000)
+    candidates = [port for port in ports if not int(given_out[0]) <= port <= int(given_out[1])] or list(ports)
     for port in random.sample(candidates, len(candidates)):
+        if port in _reserved:
+            continue
         with socket.socket() as probe:
             try:
+                fcntl.lockf(_reservations(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
                 probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port
+            except OSError as error:
+                if error.errno in (errno.EAGAIN, errno.EADDRINUSE):
+                    continue
+                raise
+        _reserved.add(port)
+        return port
     raise RuntimeError("no port is free")
 
 

@@ -3,9 +3,10 @@
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use vela_config::{Settings, definition};
@@ -35,15 +36,23 @@ pub(crate) fn write_certificates(folder: &Path) {
     }
 }
 
+/// The ports from 32,000 to 32,699 are this suite's: by default the kernel gives none of them out before etcd listens.
+fn free_address() -> SocketAddr {
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    let try_next = |_| {
+        let offset = (std::process::id() + TRIED.fetch_add(1, Ordering::Relaxed)) % 700;
+        TcpListener::bind(("127.0.0.1", 32_000 + offset as u16)).ok()
+    };
+    let probe = (0..700).find_map(try_next).expect("no port is free");
+    probe.local_addr().unwrap()
+}
+
 impl Servers {
     /// Returns when all members serve. They run in a folder that has the files of [`write_certificates`].
     pub(crate) fn start(members: usize, scheme: &str, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         write_certificates(folder.path());
-        let bind = |_| TcpListener::bind("127.0.0.1:0").unwrap();
-        let listeners: Vec<_> = (0..2 * members).map(bind).collect();
-        let addresses = listeners.into_iter().map(|each| each.local_addr().unwrap());
-        let addresses: Vec<_> = addresses.collect();
+        let addresses: Vec<_> = (0..2 * members).map(|_| free_address()).collect();
         let urls: Vec<_> = (0..members)
             .map(|n| format!("{scheme}://{}", addresses[n]))
             .collect();

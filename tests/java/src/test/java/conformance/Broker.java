@@ -72,10 +72,22 @@ class Broker implements AutoCloseable {
                 + "or set PULSAR_URL and PULSAR_ADMIN_URL to test a running broker");
     }
 
-    /** A port that nothing listens on right now; needed only where a broker must come back on its port. */
-    static int freePort() throws IOException {
-        try (ServerSocket probe = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
-            return probe.getLocalPort();
+    private static int portsTried;
+
+    /**
+     * A port for a broker that must come back on its port. The ports from 31,000 to 31,999 are this suite's: by default the kernel
+     * gives none of them out while the broker is down.
+     */
+    static synchronized int freePort() throws IOException {
+        while (true) {
+            int port = 31_000 + (int) ((ProcessHandle.current().pid() + ++portsTried) % 1000);
+            try (ServerSocket probe = new ServerSocket(port, 1, InetAddress.getLoopbackAddress())) {
+                return probe.getLocalPort();
+            } catch (IOException error) {
+                if (portsTried >= 1000) {
+                    throw error;
+                }
+            }
         }
     }
 
