@@ -10,11 +10,10 @@ use vela_bucket::{Client, Error, Restore, choose};
 use vela_config::Settings;
 use vela_log::sorted::FileId;
 use vela_log::{RecoverError, recover_shard};
+use vela_s3::{Objects, local};
 use vela_store::file::{FileOptions, FileWal, Mirror};
 
-use crate::objects::Objects;
 use crate::restore::{Mode, fetch};
-use crate::source::local;
 use crate::{Progress, connect, run};
 
 /// Objects that are read at once.

@@ -10,10 +10,10 @@ use tokio::task::spawn_local;
 use vela_base::invariant::invariant;
 use vela_bucket::format::File;
 use vela_bucket::{Client, Error, Fence, Pressure, Volume};
+use vela_s3::{Objects, local};
 use vela_store::file::Mirror;
 
-use crate::objects::Objects;
-use crate::source::{Broker, local};
+use crate::source::Broker;
 
 /// Time between two looks at the disk, with and without pressure.
 const BUSY_STEP: Duration = Duration::from_millis(25);

@@ -18,11 +18,9 @@ use futures_util::future::{LocalBoxFuture, Shared, try_join_all};
 use tokio::task::spawn_local;
 use vela_bucket::object::{CHUNK_BYTES, Chunk, stored_len};
 use vela_bucket::{Client, Error, ReadAhead, Slots};
+use vela_s3::{Objects, blocking};
 use vela_store::file::RemoteRead;
 use vela_system::RateLimitedWarning;
-
-use crate::objects::Objects;
-use crate::source::blocking;
 
 const SLOT_BYTES: u64 = stored_len(CHUNK_BYTES);
 /// A read waits no longer, since it keeps a place from the reads of files on the disk. Its requests go on.
@@ -176,7 +174,7 @@ impl Reads {
             };
             self.complaint.borrow_mut().say(text);
         }
-        let report = &self.client.0.report;
+        let report = self.client.0.report();
         report
             .change(|status| status.read_failure = error.map(|it| (status.now_ms, it.to_string())));
     }
@@ -230,7 +228,7 @@ impl Reads {
             }
             Err(_) => {}
         }
-        let report = &self.client.0.report;
+        let report = self.client.0.report();
         report.change(|status| status.cache_bytes = slots.used() as u64 * SLOT_BYTES);
     }
 }

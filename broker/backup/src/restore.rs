@@ -11,13 +11,13 @@ use vela_bucket::format::{Binding, CHECKPOINT, File, Metadata};
 use vela_bucket::{Client, Error, Restore, choose, take_over};
 use vela_config::Settings;
 use vela_log::LedgerIds;
+use vela_s3::{Objects, local};
 use vela_store::file::RestoredShard;
 use vela_store::lock::Vacancy;
 use vela_store::meta::{self, Contents, Versioned};
 use vela_store::reshard::LEDGER_FLOOR;
 
-use crate::objects::Objects;
-use crate::source::{local, writer};
+use crate::source::writer;
 use crate::{Progress, connect, run};
 
 /// Starts of the lost broker whose epochs are not used again. Generated producer names have the epoch in them.
@@ -83,7 +83,7 @@ pub fn restore(
                         "the restore verifies the backup, and may wait to see whether its broker still runs"
                     );
                 });
-                let (writer, url) = (writer(dir)?, client.0.report.status().url);
+                let (writer, url) = (writer(dir)?, client.0.report().status().url);
                 let (restore, tokens) =
                     (take_over(&client, &writer, at, force), vec![writer.token]);
                 let restore = restore.await;

@@ -14,15 +14,14 @@ use vela_bucket::format::{Binding, Catalog, Writer};
 use vela_bucket::object::{CHUNK_BYTES, OBJECT_BYTES};
 use vela_bucket::{Applicant, Backup, Client, Config, Error, Fence, Source, Volume, claim};
 use vela_config::Settings;
+use vela_s3::{Objects, Report, local};
 use vela_store::file::{Mirror, Remote, RemoteRead};
 use vela_store::lock::DataDir;
 use vela_system::{Niceness, give_way_to_cores};
 
-use crate::location;
-use crate::objects::{Objects, Report};
 use crate::offload::{self, room};
 use crate::reads::Reads;
-use crate::source::{Broker, MetaHandle, Signals, local, writer};
+use crate::source::{Broker, MetaHandle, Signals, writer};
 
 /// A start goes on without its bucket when that has not answered for this time.
 const START_WAIT: Duration = Duration::from_secs(3);
@@ -94,7 +93,7 @@ impl Service {
     /// If the settings name no bucket that can be used, or the directory's memory of its bucket is damaged.
     pub fn start(settings: &Settings, data: &DataDir, limits: Limits) -> Result<Self, Error> {
         let (client, dir) = (crate::connect(settings)?, data.path().to_path_buf());
-        let (report, binding) = (client.0.report.clone(), data.binding().map_err(local)?);
+        let (report, binding) = (client.0.report(), data.binding().map_err(local)?);
         let (sender, reads) = mpsc::unbounded_channel();
         // A read that the thread no longer takes is dropped, which its reader notices.
         let remote: Remote = Arc::new(move |read| drop(sender.send(read)));
@@ -111,7 +110,7 @@ impl Service {
             ended,
         };
         if !service.is_bound {
-            location::prepare(settings, &dir).map_err(Error::Refused)?;
+            vela_s3::prepare(settings, &dir).map_err(Error::Refused)?;
         }
         let (size, _) = room(&dir)?;
         let cache =
@@ -254,7 +253,7 @@ impl Thread {
             mirrors: self.mirrors,
             binding: RefCell::new(self.binding),
             signals: self.signals,
-            report: client.0.report.clone(),
+            report: client.0.report(),
             unverified: RefCell::default(),
         });
         let fence = Cell::new(None);

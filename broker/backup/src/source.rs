@@ -1,7 +1,6 @@
 //! The running broker as the [`Source`] of its backup.
 
 use std::cell::RefCell;
-use std::fmt::Display;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,12 +15,11 @@ use vela_bucket::format::{Binding, CHECKPOINT, Entry, File, Metadata, Shard, Wri
 use vela_bucket::{Directory, Error, Snapshot, Source, Status};
 use vela_log::LedgerIds;
 use vela_log::sorted::FileId;
+use vela_s3::{Report, blocking, local};
 use vela_store::file::{Mirror, random_nonce};
 use vela_store::lock;
 use vela_store::meta::{MetaReply, MetaRequest, MetaService};
 use vela_store::reshard::LEDGER_FLOOR;
-
-use crate::objects::Report;
 
 /// The least time between two rounds, when the disk asks for them sooner than the interval does.
 const ROUND_GAP: Duration = Duration::from_millis(100);
@@ -46,18 +44,6 @@ pub(crate) struct Broker {
     pub(crate) unverified: RefCell<Vec<(u32, u64)>>,
     pub(crate) signals: Arc<Signals>,
     pub(crate) report: Report,
-}
-
-pub(crate) fn local(error: impl Display) -> Error {
-    Error::Local(error.to_string())
-}
-
-/// Makes a call that waits for the disk.
-pub(crate) async fn blocking<T: Send + 'static, E: Display + Send + 'static>(
-    call: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, Error> {
-    let outcome = tokio::task::spawn_blocking(call).await;
-    outcome.map_err(local)?.map_err(local)
 }
 
 /// What a process that has locked `dir` says of itself.

@@ -7,8 +7,8 @@ use std::future::ready;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::client::writer_name;
 use crate::format::{BUCKET_FORMAT, Binding, CLUSTER, Catalog, File, Writer};
+use crate::records::{Records, writer_name};
 use crate::{Bucket, Client, Error};
 
 /// A writer counts as stopped when it has made no restore point for so many of its intervals.

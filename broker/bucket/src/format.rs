@@ -4,49 +4,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
+pub use vela_objects::format::{CLUSTER, Run, seal, unseal};
 
-use crate::Error;
-use crate::object::{self, CHUNK_BYTES, Chunk, OBJECT_BYTES, ObjectId};
+use crate::object::{CHUNK_BYTES, Chunk, OBJECT_BYTES, ObjectId};
 
 /// The format of a bucket that this build writes. It reads all from 1 on.
 pub const BUCKET_FORMAT: u32 = 2;
-/// The object that marks a prefix as a cluster's.
-pub const CLUSTER: &str = "cluster";
 /// The id of a shard's checkpoint among its files. No segment or table has it.
 pub const CHECKPOINT: u64 = 0;
-
-/// Bytes that are stored in objects with consecutive numbers.
-#[derive(Copy, Clone, Eq, PartialEq, Message)]
-pub struct Run {
-    /// The writer of the objects.
-    #[prost(uint64, tag = "1")]
-    pub generation: u64,
-    /// The serial number of the first.
-    #[prost(uint64, tag = "2")]
-    pub first: u64,
-    /// Bytes of content in all of them.
-    #[prost(uint64, tag = "3")]
-    pub bytes: u64,
-}
-
-impl Run {
-    /// The serial numbers of the objects.
-    pub fn serials(&self) -> Range<u64> {
-        self.first..self.first + self.bytes.div_ceil(OBJECT_BYTES)
-    }
-
-    /// Each object, whole.
-    pub fn objects(self) -> impl Iterator<Item = Chunk> {
-        self.serials().map(move |serial| Chunk {
-            object: ObjectId {
-                generation: self.generation,
-                serial,
-            },
-            start: 0,
-            len: (self.bytes - (serial - self.first) * OBJECT_BYTES).min(OBJECT_BYTES),
-        })
-    }
-}
 
 /// A file of a shard, as far as it is written.
 #[derive(Clone, Eq, PartialEq, Message)]
@@ -208,23 +173,6 @@ pub struct Binding {
     /// Those that it had at other prefixes. It may return to one while nothing is offloaded.
     #[prost(fixed64, repeated, tag = "3")]
     pub earlier: Vec<u64>,
-}
-
-/// The bytes of a message that is stored by itself under `name`, with checksums.
-pub fn seal(name: &str, message: &impl Message) -> Bytes {
-    object::encode(name, &message.encode_length_delimited_to_vec())
-}
-
-/// The message in bytes from [`seal`].
-///
-/// # Errors
-/// `Damaged` if they are any other bytes.
-pub fn unseal<M: Message + Default>(name: &str, stored: &[u8]) -> Result<M, Error> {
-    parse(name, object::decode(name, 0, stored)?)
-}
-
-pub(crate) fn parse<M: Message + Default>(name: &str, content: Bytes) -> Result<M, Error> {
-    M::decode_length_delimited(content).map_err(|_| Error::Damaged(name.to_owned()))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crate::claim::{await_silence, create, damaged_generation};
 use crate::format::{Catalog, Point, Writer};
 use crate::object::ObjectId;
+use crate::records::Records;
 use crate::{Bucket, Client, Error, PointId};
 
 /// Ledger ids that a restore leaves out: a broker may have used some after it last reached the bucket.

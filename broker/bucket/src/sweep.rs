@@ -10,6 +10,7 @@ use vela_base::invariant::{broken, invariant};
 
 use crate::format::Run;
 use crate::object::{DATA, ObjectId};
+use crate::records::Records;
 use crate::{Bucket, Client, Error, Fence, PointId};
 
 /// Objects that one sweep deletes. If there are more, the next one follows at once.

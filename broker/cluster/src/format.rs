@@ -14,14 +14,14 @@
 //!         meta/KEY                             metadata, with the keys and values of a data directory
 //! ```
 //!
-//! Every object has the checksums of [`vela_bucket::object`]. Only committed blocks are uploaded, and those have one
+//! Every object has the checksums of [`vela_objects::object`]. Only committed blocks are uploaded, and those have one
 //! content for ever, so a segment's name determines its bytes, whoever writes it.
 
 use bytes::Bytes;
 use prost::Message;
-use vela_bucket::{Error, object};
 use vela_log::sorted::FileId;
 use vela_log::wal::Segment;
+use vela_objects::{Error, object};
 
 use crate::BrokerId;
 
@@ -31,7 +31,7 @@ pub const CLUSTER_FORMAT: u32 = 1;
 pub const DEFAULT_SHARDS: u32 = 64;
 
 /// The key and the object that name the cluster.
-pub const CLUSTER: &str = vela_bucket::format::CLUSTER;
+pub const CLUSTER: &str = vela_objects::format::CLUSTER;
 pub(crate) const STARTS: &str = "starts";
 pub(crate) const LOCK: &str = "lock";
 pub(crate) const BROKERS: &str = "brokers/";

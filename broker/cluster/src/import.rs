@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use vela_base::invariant::invariant;
-use vela_bucket::{Bucket, Client, Error};
+use vela_objects::{Bucket, Client, Error};
 
 use crate::etcd::{Check, Entry, Etcd, Op, TRANSACTION_OPS_MAX};
 use crate::format::{

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use prost::Message;
-use vela_bucket::{Bucket, Client, Error, object};
+use vela_objects::{Bucket, Client, Error, object};
 
 use crate::etcd::{Check, Etcd, EtcdError, Op};
 use crate::format::{

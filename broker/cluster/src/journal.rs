@@ -12,8 +12,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use prost::Message;
 use vela_base::invariant::{invariant, subtract};
-use vela_bucket::Clock;
 use vela_log::block::Block;
+use vela_objects::Clock;
 
 use self::upload::Attempts;
 use crate::files::packed;

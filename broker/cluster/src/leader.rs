@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use prost::Message;
-use vela_bucket::Clock;
+use vela_objects::Clock;
 
 use crate::balance::{Item, plan};
 use crate::etcd::{Check, Etcd, EtcdError, Op, TRANSACTION_OPS_MAX};

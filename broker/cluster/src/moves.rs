@@ -1,6 +1,6 @@
 //! Planned moves: of one shard on request, and of all when the broker stops.
 
-use vela_bucket::Clock;
+use vela_objects::Clock;
 
 use crate::balance::Scales;
 use crate::etcd::{Check, Etcd, Op};

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::select;
-use vela_bucket::{Bucket, Client, Clock};
 use vela_log::{LedgerIds, ShardState};
+use vela_objects::{Bucket, Client, Clock};
 
 use crate::etcd::Etcd;
 use crate::files::Lane;

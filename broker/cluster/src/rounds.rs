@@ -6,7 +6,7 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use prost::Message;
 use vela_base::invariant::invariant;
-use vela_bucket::Bucket;
+use vela_objects::Bucket;
 
 use crate::etcd::{Check, Etcd, Op};
 use crate::format::{JOURNALS, JournalRecord, journal_name, key};

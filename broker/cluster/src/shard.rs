@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_channel::mpsc;
 use vela_base::invariant::{broken, invariant};
-use vela_bucket::Error;
 use vela_log::block::Block;
 use vela_log::sorted::{Done, FileId, Job, Output, Work};
 use vela_log::wal::{Wake, WalError, WalEvent};
+use vela_objects::Error;
 
 use crate::files::{Files, Needed, ShardDisk, may_delete, unpack};
 use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
@@ -136,7 +136,7 @@ impl Shard {
     }
 
     /// What makes the shard's files, as they are now, readable on another thread.
-    fn disk<B: vela_bucket::Bucket + 'static>(
+    fn disk<B: vela_objects::Bucket + 'static>(
         &self,
     ) -> impl FnOnce(Rc<Files<B>>) -> ShardDisk<B> + Send + use<B> {
         let (state, number, closed) = (self.state.borrow(), self.number, Arc::clone(&self.closed));

@@ -11,8 +11,8 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use vela_base::invariant;
-use vela_bucket::{Bucket, Client, Error};
 use vela_log::block::BlockHeader;
+use vela_objects::{Bucket, Client, Error};
 
 use crate::BrokerId;
 use crate::etcd::{Check, Entry, Etcd, EtcdError, Op};

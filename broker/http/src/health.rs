@@ -115,7 +115,7 @@ pub(super) async fn storage(api: &ApiState, sample: &Sample) -> serde_json::Valu
         "size": sample.disk.map(|disk| disk.size),
         "room": sample.disk.map(|disk| disk.room),
         "failure": failure,
-        "backupLagMs": bucket.map(vela_bucket::Status::lag_ms),
+        "backupLagMs": bucket.map(vela_objects::Status::lag_ms),
         "backupFailure": bucket.and_then(|it| it.failure.as_ref()),
         "offloaded": bucket.map(|it| it.offloaded_bytes),
     })

@@ -84,7 +84,7 @@ pub struct Sample {
     /// The volume of the data directory, if it reports its size.
     pub disk: Option<DiskSample>,
     /// The backup and offloading, if the broker has a bucket.
-    pub bucket: Option<vela_bucket::Status>,
+    pub bucket: Option<vela_objects::Status>,
     /// All cores, by number.
     pub cores: Vec<CoreSample>,
 }

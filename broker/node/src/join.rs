@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use ring::rand::{SystemRandom, generate};
-use vela_backup::{Objects, Report};
-use vela_bucket::{Client, Error};
 use vela_cluster::format::{CLUSTER_FORMAT, ClusterRecord, DEFAULT_SHARDS};
 use vela_cluster::{Founding, found_or_read, test_store};
 use vela_config::Settings;
+use vela_objects::{Client, Error};
+use vela_s3::{Objects, Report};
 
 use crate::EtcdClient;
 
@@ -30,8 +30,8 @@ impl Buckets {
     /// Clients for the runtime of this thread.
     pub(crate) fn open(settings: &Settings) -> Result<Self, Error> {
         let (storage, journal) = (
-            vela_backup::connect(settings)?,
-            vela_backup::connect(&of_journal(settings))?,
+            vela_s3::connect(settings)?,
+            vela_s3::connect(&of_journal(settings))?,
         );
         let [own, other] = [&storage, &journal].map(|bucket| bucket.0.report().status().url);
         let journal_url = if own == other { String::new() } else { other };
@@ -122,7 +122,7 @@ pub fn read_cluster(
             }
         }
     };
-    let (record, report) = vela_backup::run(read).map_err(|error| error.to_string())?;
+    let (record, report) = vela_s3::run(read).map_err(|error| error.to_string())?;
     if record.migrating {
         return Err(
             "`vela migrate` has begun to fill this cluster and has not ended: run it again".into(),

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use vela_backup::Objects;
 use vela_base::invariant;
 use vela_cluster::files::{Files, Lane, PART_BYTES, ShardDisk, packed};
 use vela_cluster::format::{ClusterRecord, Manifest, StoredCheckpoint};
@@ -19,6 +18,7 @@ use vela_config::Settings;
 use vela_log::sorted::{Disk, FileId};
 use vela_log::wal::Recovery;
 use vela_log::{ShardState, checkpoint, recover_shard};
+use vela_s3::Objects;
 use vela_store::reshard::Staged;
 
 use crate::{Buckets, EtcdClient, founding};
@@ -38,14 +38,14 @@ const CACHE_BYTES: usize = 64 << 20;
 /// etcd or a bucket cannot be used.
 pub fn open_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
     let open = async {
-        let etcd = EtcdClient::new(settings).map_err(vela_bucket::Error::Refused)?;
+        let etcd = EtcdClient::new(settings).map_err(vela_objects::Error::Refused)?;
         let buckets = Buckets::open(settings)?;
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;
         test_store(&buckets.journal, founding.record.id).await?;
         found_or_read(&etcd, &buckets.storage, &buckets.journal, &founding).await
     };
-    Ok(vela_backup::run(open)?)
+    Ok(vela_s3::run(open)?)
 }
 
 /// Fills the cluster with the staged shards and the metadata, which is in the order of its keys. Returns how many shards
@@ -60,7 +60,7 @@ pub fn migrate(
     metadata: &[(String, Bytes)],
 ) -> Result<u32, Failure> {
     let fill = async {
-        let (etcd, storage) = (EtcdClient::new(settings)?, vela_backup::connect(settings)?);
+        let (etcd, storage) = (EtcdClient::new(settings)?, vela_s3::connect(settings)?);
         let Some(import) = Import::begin(&etcd, &storage, staged.token.clone()).await? else {
             return Ok(0);
         };
@@ -96,7 +96,7 @@ pub fn migrate(
         import.finish(record.clone(), metadata).await?;
         Ok(uploaded)
     };
-    vela_backup::run(async { Ok(fill.await) })?
+    vela_s3::run(async { Ok(fill.await) })?
 }
 
 async fn upload_shard(

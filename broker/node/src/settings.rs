@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use vela_bucket::Error;
 use vela_cluster::etcd::{Check, Entry, Etcd, EtcdError, Op};
 use vela_cluster::format::META;
 use vela_config::record::{self, Profile, Record};
 use vela_config::{DYNAMIC, Settings};
+use vela_objects::Error;
 
 use crate::EtcdClient;
 
@@ -23,7 +23,7 @@ pub fn admit(
     waits: impl Fn(Duration) -> bool,
 ) -> Result<(), String> {
     let began = Instant::now();
-    let outcome = vela_backup::run(async {
+    let outcome = vela_s3::run(async {
         let etcd = EtcdClient::new(settings).map_err(Error::Refused)?;
         loop {
             match attempt(&etcd, settings, profile).await {

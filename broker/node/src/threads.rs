@@ -2,11 +2,11 @@
 
 use std::sync::mpsc::sync_channel;
 
-use vela_backup::{Objects, Report};
-use vela_bucket::Error;
 use vela_cluster::files::{Files, Lane, LaneEnd};
 use vela_cluster::{Config, End, Handle, Host, Node, Stores};
 use vela_config::Settings;
+use vela_objects::Error;
+use vela_s3::{Objects, Report};
 use vela_system::Niceness;
 
 use crate::EtcdClient;
@@ -41,7 +41,7 @@ fn spawn<T: Send + 'static, F: Future<Output = ()>>(
             work.await;
             Ok(())
         };
-        if let Err(error) = vela_backup::run(work) {
+        if let Err(error) = vela_s3::run(work) {
             drop(sender.send(Err(error.to_string())));
         }
     };
@@ -54,7 +54,7 @@ fn spawn<T: Send + 'static, F: Future<Output = ()>>(
 }
 
 fn connect(settings: &Settings, report: Report) -> Result<Objects, Error> {
-    Ok(vela_backup::connect(settings)?.0.counted_in(report))
+    Ok(vela_s3::connect(settings)?.0.counted_in(report))
 }
 
 fn lane(

@@ -41,7 +41,7 @@ pub(super) struct Web {
     pub(super) startup: Arc<vela_http::Startup>,
     /// Weak: the store closes with the last core, not with a connection of HTTP.
     pub(super) meta: Weak<SharedMeta>,
-    pub(super) bucket: Option<vela_backup::Report>,
+    pub(super) bucket: Option<vela_s3::Report>,
     pub(super) cluster: Option<vela_http::Cluster>,
     pub(super) topology: Topology,
     pub(super) tls: Option<Arc<Tls>>,
@@ -97,7 +97,7 @@ impl Broker for Web {
             disk: (self.cluster.is_none())
                 .then(|| disk_sample(Path::new(&self.dynamic.settings().data_dir), &shards))
                 .flatten(),
-            bucket: self.bucket.as_ref().map(vela_backup::Report::status),
+            bucket: self.bucket.as_ref().map(vela_s3::Report::status),
             cores,
         }
     }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_bucket::Bucket;
 use vela_log::wal::WalError;
+use vela_objects::Bucket;
 
 use super::{Files, PART_BYTES, log_error};
 use crate::format::{File, SegmentRef};

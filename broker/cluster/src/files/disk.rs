@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use vela_base::invariant::invariant;
-use vela_bucket::Bucket;
 use vela_log::block::{Block, BlockHeader, HEADER_LEN};
 use vela_log::sorted::{Disk, Done, FileId, Job, JobLimits, Output, SegmentMap, Table, Work};
 use vela_log::wal::WalError;
+use vela_objects::Bucket;
 
 use super::{Files, PART_BYTES, damage, log_error, packed_len, unpack};
 use crate::format::{File, SegmentRef};

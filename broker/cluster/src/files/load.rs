@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
-use vela_bucket::Bucket;
 use vela_log::block::{Block, BlockError, BlockHeader, padded};
 use vela_log::recover::{recover, replay};
 use vela_log::{RecoverError, ShardState};
+use vela_objects::Bucket;
 
 use super::{Files, damage, packed_len};
 use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};

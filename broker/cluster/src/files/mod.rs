@@ -18,10 +18,10 @@ use futures_channel::{mpsc, oneshot};
 use futures_util::future::{LocalBoxFuture, select, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
-use vela_bucket::{Bucket, Client, Error, object};
 use vela_log::block::{BlockHeader, HEADER_LEN};
 use vela_log::sorted::PageCache;
 use vela_log::wal::WalError;
+use vela_objects::{Bucket, Client, Error, object};
 
 use self::cache::Cache;
 pub use self::disk::ShardDisk;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use vela_base::invariant::invariant;
-use vela_bucket::{Bucket, Error};
 use vela_log::sorted::FileId;
+use vela_objects::{Bucket, Error};
 
 use super::Files;
 use crate::format::{File, Manifest, SegmentRef, shard_folder};

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::{Either, select, select_ok};
 use futures_util::{StreamExt, stream};
-use vela_bucket::{Bucket, Error, object};
+use vela_objects::{Bucket, Error, object};
 
 use super::{OBJECT_BYTES_MAX, commit};
 use crate::format::{CLUSTER, JournalObject, journal_name};

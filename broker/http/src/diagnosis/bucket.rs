@@ -2,11 +2,11 @@
 
 use super::sentences::amount;
 use crate::wall_ms;
-use vela_bucket::Status;
 use vela_engine::admin::diagnosis::BucketCause::{
     self, BackupBehind, BackupEnded, BackupFails, JournalBehind, Offloading, ReadFails, SweepFails,
 };
 use vela_engine::admin::diagnosis::{Cause, Finding, Severity, Subject, Unit, Wait};
+use vela_objects::Status;
 
 /// A backup is behind when its lag is so many intervals.
 const LAG_INTERVALS: u64 = 3;

@@ -6,12 +6,13 @@ use vela_simulator::repository;
 const LAYERS: &[&[&str]] = &[
     &["proto", "limiter", "input"],
     &["codec", "base", "config"],
-    &["log", "bucket"],
+    &["log", "objects"],
+    &["bucket"],
     &["engine", "cluster"],
     &["driver"],
     // The crates from here on use sockets, data files or threads.
     &["system", "net", "client"],
-    &["store", "simulator", "bench"],
+    &["store", "s3", "simulator", "bench"],
     &["security", "backup"],
     &["http", "node"],
     &["broker"],

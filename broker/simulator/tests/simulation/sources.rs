@@ -94,6 +94,7 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
 fn engine_codec_limiter_and_log_are_pure() {
     let roots = [
         "broker/base/src",
+        "broker/objects/src",
         "broker/bucket/src",
         "broker/cluster/src",
         "broker/driver/src",

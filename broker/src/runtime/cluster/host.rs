@@ -104,7 +104,7 @@ impl NodeHost {
 }
 
 impl vela_cluster::Host for NodeHost {
-    type Bucket = vela_backup::Objects;
+    type Bucket = vela_s3::Objects;
     type Etcd = EtcdClient;
 
     fn is_healthy(&self) -> bool {

@@ -11,7 +11,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use vela_backup::Report;
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::{Config, End, Handle};
 use vela_config::endpoints::authority;
@@ -22,6 +21,7 @@ use vela_http::Topology;
 use vela_limiter::MemoryLimiter;
 use vela_log::ShardConfig;
 use vela_node::Caches;
+use vela_s3::Report;
 use vela_store::file::random_nonce;
 use vela_store::lock::DataDir;
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
-use crate::format::{self, BUCKET_FORMAT, Catalog, Point, Run, Writer};
+use crate::format::{self, Run};
 use crate::object::{self, Chunk, DATA, OBJECT_BYTES, ObjectId};
 use crate::{Bucket, Error};
 
@@ -17,7 +17,6 @@ const PAUSES_MS: [u64; 3] = [100, 400, 1600];
 /// Objects that a download has under way.
 const DOWNLOADS_MAX: usize = 8;
 const POINTS: &str = "points";
-const WRITERS: &str = "writers";
 
 /// The name of a restore point. The order is that in which they were made, whatever the clocks said.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -48,10 +47,6 @@ impl fmt::Display for PointId {
         let (generation, number, wall_ms) = (self.generation, self.number, self.wall_ms);
         write!(f, "{POINTS}/{generation:08}-{number:010}-{wall_ms}")
     }
-}
-
-pub(crate) fn writer_name(generation: u64) -> String {
-    format!("{WRITERS}/{generation:08}")
 }
 
 /// A bucket whose requests are repeated with back-off, and whose answers are verified.
@@ -140,19 +135,31 @@ impl<B: Bucket> Client<B> {
         format::parse(&first.unwrap_or_default(), content.into())
     }
 
-    pub(crate) async fn put_object(&self, id: ObjectId, content: Bytes) -> Result<(), Error> {
+    /// Stores a data object with this content.
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn put_object(&self, id: ObjectId, content: Bytes) -> Result<(), Error> {
         let name = id.to_string();
         let stored = object::encode(&name, &content);
         drop(content);
         self.put_frames(&name, stored).await
     }
 
-    pub(crate) async fn put_frames(&self, name: &str, stored: Bytes) -> Result<(), Error> {
+    /// Stores an object whose bytes have their checksums already.
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn put_frames(&self, name: &str, stored: Bytes) -> Result<(), Error> {
         self.retry(async || self.0.put(name, stored.clone(), false).await)
             .await
     }
 
-    pub(crate) async fn put_run(&self, run: Run, mut content: Bytes) -> Result<(), Error> {
+    /// Stores the objects of a run.
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn put_run(&self, run: Run, mut content: Bytes) -> Result<(), Error> {
         for chunk in run.objects() {
             let part = content.split_to(content.len().min(OBJECT_BYTES as usize));
             self.put_object(chunk.object, part).await?;
@@ -160,7 +167,11 @@ impl<B: Bucket> Client<B> {
         Ok(())
     }
 
-    pub(crate) async fn put_sealed(
+    /// Stores a message by itself. With `only_new`, `Exists` if the name is taken.
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn put_sealed(
         &self,
         name: &str,
         message: &impl Message,
@@ -171,7 +182,11 @@ impl<B: Bucket> Client<B> {
             .await
     }
 
-    async fn get_sealed<M: Message + Default>(&self, name: &str) -> Result<M, Error> {
+    /// A message from [`Self::put_sealed`].
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn get_sealed<M: Message + Default>(&self, name: &str) -> Result<M, Error> {
         self.retry(async || format::unseal(name, &self.get(name, None).await?))
             .await
     }
@@ -189,7 +204,10 @@ impl<B: Bucket> Client<B> {
     }
 
     /// The objects of these runs that the bucket does not list.
-    pub(crate) async fn missing(
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn missing(
         &self,
         runs: impl Iterator<Item = Run>,
     ) -> Result<BTreeSet<ObjectId>, Error> {
@@ -202,62 +220,5 @@ impl<B: Bucket> Client<B> {
         };
         (self.retry(async || self.0.list(DATA, &mut found).await)).await?;
         Ok(missing)
-    }
-
-    pub(crate) async fn point(&self, id: PointId) -> Result<Point, Error> {
-        self.get_sealed(&id.to_string()).await
-    }
-
-    pub(crate) async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error> {
-        let point = self.point(id).await?;
-        let catalog = self.load(point.catalog).await?;
-        Ok((point, catalog))
-    }
-
-    /// The writer with this number, if there is one.
-    pub(crate) async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error> {
-        match self.get_sealed::<Writer>(&writer_name(generation)).await {
-            Ok(writer) if !(1..=BUCKET_FORMAT).contains(&writer.format) => {
-                Err(Error::Refused(format!(
-                    "the bucket has format {}, this build reads formats 1 to {BUCKET_FORMAT}: use the build that wrote it",
-                    writer.format
-                )))
-            }
-            Ok(writer) => Ok(Some(writer)),
-            Err(Error::Absent(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// The same without the price of a list, for a writer that is expected to be absent. It may overlook one.
-    pub(crate) async fn glance_at_writer(&self, generation: u64) -> Result<Option<Writer>, Error> {
-        let name = writer_name(generation);
-        match self.retry(async || self.0.get(&name, None).await).await {
-            Ok(_) => self.writer(generation).await,
-            Err(Error::Absent(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// The number of the last writer, if there ever was one.
-    pub(crate) async fn last_generation(&self) -> Result<Option<u64>, Error> {
-        let mut last = None;
-        let mut found = |name: &str| {
-            let number = name.rsplit('/').next().and_then(|it| it.parse().ok());
-            last = last.max(number.filter(|it| writer_name(*it) == name));
-        };
-        self.retry(async || self.0.list(WRITERS, &mut found).await)
-            .await?;
-        Ok(last)
-    }
-
-    /// The last writer and its number, if there ever was one.
-    pub(crate) async fn last_writer(&self) -> Result<Option<(u64, Writer)>, Error> {
-        let Some(generation) = self.last_generation().await? else {
-            return Ok(None);
-        };
-        let writer = self.writer(generation).await?;
-        let writer = writer.ok_or_else(|| Error::Absent(writer_name(generation)))?;
-        Ok(Some((generation, writer)))
     }
 }

@@ -18,7 +18,7 @@ pub const OBJECT_BYTES: u64 = 4 << 20;
 pub const CHUNK_BYTES: u64 = 1 << 20;
 const CRC_LEN: usize = 4;
 /// The folder of the data objects.
-pub(crate) const DATA: &str = "data";
+pub const DATA: &str = "data";
 
 /// A data object.
 #[derive(Copy, Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -106,7 +106,7 @@ pub fn encode(name: &str, content: &[u8]) -> Bytes {
 }
 
 /// Continues an object of which `stored` has whole frames.
-pub(crate) fn append_frames(name: &str, content: &[u8], stored: &mut Vec<u8>) {
+pub fn append_frames(name: &str, content: &[u8], stored: &mut Vec<u8>) {
     let first = stored.len() as u64 / stored_len(FRAME_BYTES);
     for (frame, part) in (first..).zip(content.chunks(FRAME_BYTES as usize)) {
         stored.extend_from_slice(part);

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 
 use object_store::aws::AmazonS3Builder;
-use vela_bucket::Client;
+use vela_objects::Client;
 
 use super::*;
 use crate::activity::Activity;

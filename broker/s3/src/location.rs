@@ -189,7 +189,10 @@ fn azure() -> Result<MicrosoftAzureBuilder, String> {
 }
 
 /// Makes the directory of a `file://` URL, but not its parent: without that the path is probably wrong.
-pub(crate) fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String> {
+///
+/// # Errors
+/// A text for the operator.
+pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String> {
     let url = url(settings)?;
     let dir = url.to_file_path().ok().filter(|_| url.scheme() == "file");
     if (dir.as_ref().zip(data.canonicalize().ok())).is_some_and(|(dir, data)| dir.starts_with(data))
@@ -215,7 +218,7 @@ pub(crate) fn open(
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let fail = |error: &dyn std::fmt::Display| format!("{url} cannot be used: {error}");
     let bucket = url.host_str().unwrap_or_default();
-    // `vela_bucket::Client` repeats requests, so that the simulator sees it.
+    // `vela_objects::Client` repeats requests, so that the simulator sees it.
     let once = RetryConfig {
         max_retries: 0,
         ..RetryConfig::default()

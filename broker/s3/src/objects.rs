@@ -10,10 +10,10 @@ use futures_util::{StreamExt, stream};
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, PutMode};
 use url::Url;
-use vela_bucket::{Bucket, Clock, Error, Requests, Status};
+use vela_objects::{Bucket, Clock, Error, Requests, Status};
 
 use crate::activity::unless_silent;
-use crate::source::blocking;
+use crate::blocking;
 use crate::transport::Connector;
 
 /// Seconds for which a request may neither send nor receive a byte.
@@ -46,11 +46,13 @@ impl Report {
         }
     }
 
-    pub(crate) fn now_ms(&self) -> u64 {
+    /// Monotonic milliseconds since it was made.
+    pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
+    /// Changes the status.
+    pub fn change<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         status.now_ms = self.now_ms();
         change(&mut status)
@@ -68,7 +70,7 @@ pub struct Objects {
     store: Box<dyn ObjectStore>,
     connector: Connector,
     url: Url,
-    pub(crate) report: Report,
+    report: Report,
     /// Each upload under way has a clone.
     uploads: Arc<()>,
     has_slow_lists: AtomicBool,

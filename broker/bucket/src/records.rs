@@ -1,0 +1,83 @@
+//! Reads the restore points and the writers of a backup.
+
+use crate::format::{BUCKET_FORMAT, Catalog, Point, Writer};
+use crate::{Bucket, Client, Error, PointId};
+
+const WRITERS: &str = "writers";
+
+pub(crate) fn writer_name(generation: u64) -> String {
+    format!("{WRITERS}/{generation:08}")
+}
+
+pub(crate) trait Records {
+    async fn point(&self, id: PointId) -> Result<Point, Error>;
+
+    async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error>;
+
+    /// The writer with this number, if there is one.
+    async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error>;
+
+    /// The same without the price of a list, for a writer that is expected to be absent. It may overlook one.
+    async fn glance_at_writer(&self, generation: u64) -> Result<Option<Writer>, Error>;
+
+    /// The number of the last writer, if there ever was one.
+    async fn last_generation(&self) -> Result<Option<u64>, Error>;
+
+    /// The last writer and its number, if there ever was one.
+    async fn last_writer(&self) -> Result<Option<(u64, Writer)>, Error>;
+}
+
+impl<B: Bucket> Records for Client<B> {
+    async fn point(&self, id: PointId) -> Result<Point, Error> {
+        self.get_sealed(&id.to_string()).await
+    }
+
+    async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error> {
+        let point = self.point(id).await?;
+        let catalog = self.load(point.catalog).await?;
+        Ok((point, catalog))
+    }
+
+    async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error> {
+        match self.get_sealed::<Writer>(&writer_name(generation)).await {
+            Ok(writer) if !(1..=BUCKET_FORMAT).contains(&writer.format) => {
+                Err(Error::Refused(format!(
+                    "the bucket has format {}, this build reads formats 1 to {BUCKET_FORMAT}: use the build that wrote it",
+                    writer.format
+                )))
+            }
+            Ok(writer) => Ok(Some(writer)),
+            Err(Error::Absent(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn glance_at_writer(&self, generation: u64) -> Result<Option<Writer>, Error> {
+        let name = writer_name(generation);
+        match self.retry(async || self.0.get(&name, None).await).await {
+            Ok(_) => self.writer(generation).await,
+            Err(Error::Absent(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn last_generation(&self) -> Result<Option<u64>, Error> {
+        let mut last = None;
+        let mut found = |name: &str| {
+            let number = name.rsplit('/').next().and_then(|it| it.parse().ok());
+            last = last.max(number.filter(|it| writer_name(*it) == name));
+        };
+        self.retry(async || self.0.list(WRITERS, &mut found).await)
+            .await?;
+        Ok(last)
+    }
+
+    async fn last_writer(&self) -> Result<Option<(u64, Writer)>, Error> {
+        let Some(generation) = self.last_generation().await? else {
+            return Ok(None);
+        };
+        let writer = self.writer(generation).await?;
+        let writer = writer.ok_or_else(|| Error::Absent(writer_name(generation)))?;
+        Ok(Some((generation, writer)))
+    }
+}

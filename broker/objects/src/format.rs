@@ -1,0 +1,62 @@
+//! What backups and clusters store alike.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::Error;
+use crate::object::{self, Chunk, OBJECT_BYTES, ObjectId};
+
+/// The object that marks a prefix as a cluster's.
+pub const CLUSTER: &str = "cluster";
+
+/// Bytes that are stored in objects with consecutive numbers.
+#[derive(Copy, Clone, Eq, PartialEq, Message)]
+pub struct Run {
+    /// The writer of the objects.
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// The serial number of the first.
+    #[prost(uint64, tag = "2")]
+    pub first: u64,
+    /// Bytes of content in all of them.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+
+impl Run {
+    /// The serial numbers of the objects.
+    pub fn serials(&self) -> Range<u64> {
+        self.first..self.first + self.bytes.div_ceil(OBJECT_BYTES)
+    }
+
+    /// Each object, whole.
+    pub fn objects(self) -> impl Iterator<Item = Chunk> {
+        self.serials().map(move |serial| Chunk {
+            object: ObjectId {
+                generation: self.generation,
+                serial,
+            },
+            start: 0,
+            len: (self.bytes - (serial - self.first) * OBJECT_BYTES).min(OBJECT_BYTES),
+        })
+    }
+}
+
+/// The bytes of a message that is stored by itself under `name`, with checksums.
+pub fn seal(name: &str, message: &impl Message) -> Bytes {
+    object::encode(name, &message.encode_length_delimited_to_vec())
+}
+
+/// The message in bytes from [`seal`].
+///
+/// # Errors
+/// `Damaged` if they are any other bytes.
+pub fn unseal<M: Message + Default>(name: &str, stored: &[u8]) -> Result<M, Error> {
+    parse(name, object::decode(name, 0, stored)?)
+}
+
+pub(crate) fn parse<M: Message + Default>(name: &str, content: Bytes) -> Result<M, Error> {
+    M::decode_length_delimited(content).map_err(|_| Error::Damaged(name.to_owned()))
+}

@@ -1,0 +1,94 @@
+//! The object layer of backups and clusters: the [`Bucket`] trait, checksums, retries and the read cache.
+//!
+//! This crate has no IO and no clock. `vela-s3` and the simulator implement the trait.
+
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
+
+mod cache;
+mod client;
+pub mod format;
+pub mod object;
+mod status;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+pub use self::cache::{ReadAhead, Slots};
+pub use self::client::{Client, PointId};
+pub use self::status::{Requests, Status};
+
+/// Why a request or a procedure failed.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum Error {
+    /// The bucket has no object of this name.
+    #[error("the bucket has no object {0}")]
+    Absent(String),
+    /// The object that was to be created exists.
+    #[error("the bucket has an object {0} already")]
+    Exists(String),
+    /// A request has failed. It may have taken effect, or may still do so.
+    #[error("a request to the bucket failed: {0}")]
+    Failed(String),
+    /// The bytes of this object are not those that were written.
+    #[error("object {0} of the bucket does not match its checksum")]
+    Damaged(String),
+    /// The data directory cannot be read or written.
+    #[error("{0}")]
+    Local(String),
+    /// This process must not write to the bucket. The text says why, and what to do.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The time.
+#[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
+pub trait Clock {
+    /// Monotonic milliseconds.
+    fn now_ms(&self) -> u64;
+
+    /// Milliseconds since 1970. No safety depends on them.
+    fn wall_ms(&self) -> u64;
+
+    /// Returns after this time.
+    async fn sleep(&self, ms: u64);
+}
+
+/// Single attempts at requests to a store with strong consistency. Each ends once it has been silent for a bounded time.
+#[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
+pub trait Bucket: Clock {
+    /// Stores an object whole or not at all. With `only_new`, `Exists` if there is one of that name.
+    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error>;
+
+    /// An object, or a range of it. `Absent` may come from a proxy whose store is away: see [`Client::get`].
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error>;
+
+    /// Calls `found` with the name of each object in a folder, in any order.
+    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error>;
+
+    /// The same, but the names up to `after` may be left out. A versioned bucket then skips their delete markers.
+    async fn list_after(
+        &self,
+        folder: &str,
+        _after: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), Error> {
+        self.list(folder, found).await
+    }
+
+    /// Whether the store lists an object. Unlike a 404, "no" is a successful answer here.
+    async fn has(&self, name: &str) -> Result<bool, Error> {
+        let (folder, mut has) = (name.rsplit_once('/').unwrap_or_default().0, false);
+        self.list(folder, &mut |it| has |= it == name).await?;
+        Ok(has)
+    }
+
+    /// Deletes objects. One that does not exist is no error.
+    async fn delete(&self, names: &[String]) -> Result<(), Error>;
+
+    /// Has later requests made on new connections.
+    fn reconnect(&self) {}
+
+    /// An answer did not match its checksum.
+    fn note_damage(&self) {}
+}

@@ -1,0 +1,66 @@
+//! The client of S3, Google Cloud Storage, Azure Blob Storage and `file://` buckets.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod activity;
+mod keys;
+mod location;
+mod objects;
+mod transport;
+
+use std::fmt::Display;
+
+use vela_config::Settings;
+use vela_objects::{Client, Error, Status};
+
+pub use self::location::prepare;
+pub use self::objects::{Objects, Report};
+
+/// Threads for reading and writing files, and for looking up names.
+const BLOCKING_THREADS: usize = 4;
+
+/// The client of the bucket that the settings name.
+///
+/// # Errors
+/// `Refused` if the URL or the credentials cannot be used.
+pub fn connect(settings: &Settings) -> Result<Client<Objects>, Error> {
+    let url = location::url(settings).map_err(Error::Refused)?;
+    let (store, connector) = location::open(&url, settings).map_err(Error::Refused)?;
+    let report = Report::new(Status {
+        url: url.to_string(),
+        interval_ms: settings.backup_interval_seconds * 1000,
+        ..Status::default()
+    });
+    Ok(Client(Objects::new(store, connector, url, report)))
+}
+
+/// Runs requests on the calling thread.
+///
+/// # Errors
+/// Those of `work`, and `Local` if its runtime cannot be made.
+pub fn run<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let builder = builder.enable_all().thread_name("vela-bucket-io");
+    let runtime = builder.max_blocking_threads(BLOCKING_THREADS).build();
+    let runtime = runtime.map_err(local)?;
+    let outcome = tokio::task::LocalSet::new().block_on(&runtime, work);
+    // A call that hangs on a network file system must not keep the process.
+    runtime.shutdown_background();
+    outcome
+}
+
+/// An error of this machine.
+pub fn local(error: impl Display) -> Error {
+    Error::Local(error.to_string())
+}
+
+/// Makes a call that waits for the disk.
+///
+/// # Errors
+/// `Local`, with that of the call.
+pub async fn blocking<T: Send + 'static, E: Display + Send + 'static>(
+    call: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, Error> {
+    let outcome = tokio::task::spawn_blocking(call).await;
+    outcome.map_err(local)?.map_err(local)
+}
