@@ -4,6 +4,7 @@ import http.client
 import json
 import os
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from harness.bucket_broker import BucketBroker
+from harness.bucket_broker import BucketBroker, environment
 from harness.cluster_proxies import Relay, UnreliableProxy
 from harness.etcd import Etcd
 from harness.minio import Bucket, Minio
@@ -85,6 +86,33 @@ class Cluster:
     def __exit__(self, *_: object) -> None:
         self.stack.close()
 
+    @property
+    def url(self) -> str:
+        """The value of `--storage-url`."""
+        return f"s3://{self.bucket.name}/{PREFIX}"
+
+    def command(self, name: str, *flags: str, etcd: bool = True) -> list[str]:
+        """`vela NAME` with the bucket, the etcd and the flags of the cluster. Without `etcd` it gets only the bucket."""
+        variables = [f"{variable}={value}" for variable, value in environment(self.bucket.port).items()]
+        own = [f"--metadata-store-url={self.etcd.url}", *self.flags] if etcd else []
+        return ["env", "-i", *variables, str(self.binary), name, f"--storage-url={self.url}", *own, *flags]
+
+    def run(self, name: str, *flags: str, status: int = 0, etcd: bool = True) -> str:
+        """Runs such a command, which must end with `status`. Returns its output, and then its errors."""
+        done = subprocess.run(self.command(name, *flags, etcd=etcd), stdin=subprocess.DEVNULL, capture_output=True, text=True,
+                              cwd=self.folder, timeout=300, check=False)
+        assert done.returncode == status, f"vela {name} has ended with {done.returncode}\n{done.stdout}{done.stderr}"
+        return done.stdout + done.stderr
+
+    def destroy(self) -> None:
+        """Kills and forgets all brokers, and leaves an empty etcd. Only the bucket stays."""
+        for broker in self.running():
+            broker.child.kill()
+        for broker in self.brokers:
+            broker.kill()
+        self.brokers.clear()
+        self.etcd.wipe()
+
     def add(self, *flags: str, port: int = 0, web_port: int = 0) -> ClusterBroker:
         """A further broker, which is not started yet."""
         bucket_port, etcd_ports = self.bucket.port, [member.port for member in self.etcd.members]
@@ -93,7 +121,7 @@ class Cluster:
             relays = [self.stack.enter_context(Relay(each)) for each in etcd_ports]
             bucket_port, etcd_ports = proxy.port, [relay.port for relay in relays]
         arguments = [
-            f"--storage-url=s3://{self.bucket.name}/{PREFIX}", f"--advertised-address={HOST}",
+            f"--storage-url={self.url}", f"--advertised-address={HOST}",
             "--metadata-store-url=etcd:" + ",".join(f"http://{HOST}:{each}" for each in etcd_ports), *self.flags, *flags,
         ]
         log = self.folder / f"broker-{len(self.brokers)}.log"

@@ -73,6 +73,16 @@ class Etcd:
             member.kill()
         shutil.rmtree(self.folder)
 
+    @property
+    def url(self) -> str:
+        """The value of `--metadata-store-url`."""
+        return "etcd:" + ",".join(f"http://{HOST}:{member.port}" for member in self.members)
+
+    def wipe(self) -> None:
+        """Replaces it by an empty etcd at the same ports."""
+        self.__exit__()
+        self.__enter__()
+
     def leader(self) -> Member:
         """Waits until a member leads and serves."""
         return eventually(self._leading, lambda: f"etcd has a leader: {self._log()}", START_LIMIT_SECONDS, pause=0.05)
