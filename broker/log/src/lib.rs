@@ -25,11 +25,13 @@ pub mod memory;
 pub mod position;
 pub mod record;
 pub mod recover;
+pub mod repair;
 pub mod salvage;
 pub mod sequences;
 pub mod shard;
 pub mod sorted;
 pub mod state;
+pub mod stored;
 pub mod tail;
 #[cfg(test)]
 mod testing;

@@ -3,44 +3,20 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::super::regular;
 use super::end::find_end;
 use super::errors::is_disk_failure;
 use super::manifest::{Manifest, Seal};
-use super::recover::{Covered, LiveSegment};
-use super::scan::{Scan, Span, header_at};
+use super::recover::{Covered, LiveSegment, corrupt};
 use super::segment::{SegmentHeader, numbered, segment_path};
-use super::{checkpoints, shard_dir};
-use vela_log::block::{BlockHeader, PAGE};
-use vela_log::wal::{Checkpoint, TornTail};
-
-/// The files of one shard.
-#[derive(Debug)]
-pub(crate) struct LogFiles {
-    pub(crate) dir: PathBuf,
-    pub(super) shard: u32,
-    /// The segments that have blocks, in order.
-    pub(crate) spans: Vec<Span>,
-    /// The newest checkpoint that is intact and could be decoded.
-    pub(crate) checkpoint: Option<Checkpoint>,
-    /// Ids of the segment files whose header is damaged.
-    pub(crate) bad_headers: Vec<u64>,
-    /// What is wrong with files as a whole, a sentence each.
-    pub(crate) damage: Vec<String>,
-    /// The unfinished write that the next start cuts off.
-    pub(crate) torn: Option<TornTail>,
-    /// The highest block number that is known to have been written.
-    pub(crate) proven: u64,
-    /// Whether an unknown number of blocks is lost from the end of the log.
-    pub(crate) end_lost: bool,
-    /// The highest number of a block that was dropped.
-    pub(crate) dropped_upto: u64,
-    /// The highest epoch that the files name.
-    pub(crate) epoch: u64,
-    /// The highest segment id that the files name.
-    pub(super) last_id: u64,
-}
+use super::stored::{CheckpointAt, Offloaded, StoredFiles, read_around_errors};
+use super::{checkpoints, shard_dir, stub};
+use vela_log::block::{BlockHeader, HEADER_LEN, PAGE};
+use vela_log::sorted::{FileId, complete};
+use vela_log::stored::{Framing, Scan, Span, header_in};
+use vela_log::wal::WalError;
 
 /// Adds the file's name to an IO error.
 pub(crate) fn in_file(path: &Path) -> impl Fn(io::Error) -> io::Error {
@@ -64,33 +40,24 @@ fn read_small(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-impl LogFiles {
-    /// Reads the manifest, the checkpoints, the headers of the segments and the end of the log. `decodes` says whether
-    /// the contents of a checkpoint can be used.
+impl StoredFiles {
+    /// Reads the manifest, the checkpoints, the stubs, the headers of the segments and the end of the log. Damage goes
+    /// into the inventory.
     ///
     /// # Errors
     /// If a file cannot be read for another reason than damage.
     pub(crate) fn inspect(
         data: &Path,
         shard: u32,
-        decodes: impl Fn(&[u8]) -> bool,
+        bucket: Option<Arc<dyn Offloaded>>,
     ) -> io::Result<Self> {
-        let mut files = Self {
-            dir: shard_dir(data, shard),
-            shard,
-            spans: Vec::new(),
-            checkpoint: None,
-            bad_headers: Vec::new(),
-            damage: Vec::new(),
-            torn: None,
-            proven: 0,
-            end_lost: false,
-            dropped_upto: 0,
-            epoch: 0,
-            last_id: 0,
-        };
-        let ids = segment_ids(&files.dir).map_err(in_file(&files.dir))?;
-        let covered = files.read_checkpoints(decodes)?;
+        let mut files = Self::new(shard_dir(data, shard), shard, bucket);
+        files.read_stubs()?;
+        let mut ids = segment_ids(&files.dir).map_err(in_file(&files.dir))?;
+        ids.extend(files.offloaded.keys().filter_map(|file| file.as_segment()));
+        ids.sort_unstable();
+        ids.dedup();
+        let covered = files.read_checkpoints()?;
         let mut manifest = files.read_manifest()?;
         let mut live = files.read_headers(&ids, manifest.as_ref())?;
         let known =
@@ -113,25 +80,20 @@ impl LogFiles {
                     .seal_of(s.epoch)
                     .is_none_or(|seal| s.first_seq <= seal.last_seq)
             });
-            files.proven = files
+            files.inventory.proven = files
+                .inventory
                 .proven
                 .max(manifest.sealed_upto())
                 .max(manifest.dropped_upto());
         }
-        files.dropped_upto = manifest.as_ref().map_or(0, Manifest::dropped_upto);
-        if files.checkpoint.is_none() && files.dropped_upto > 0 {
+        files.inventory.dropped_upto = manifest.as_ref().map_or(0, Manifest::dropped_upto);
+        if files.checkpoint.is_none() && files.inventory.dropped_upto > 0 {
             files.found(&files.dir.clone(), "has no intact checkpoint");
         }
-        files.end_lost |= files.bad_headers.last() > live.last().map(|s| &s.header.id);
-        files.spans = spans(&live, manifest.as_ref());
+        files.inventory.end_lost |=
+            files.inventory.bad_segments.last() > live.last().map(|s| &s.header.id);
+        files.inventory.spans = spans(&live, manifest.as_ref());
         Ok(files)
-    }
-
-    /// The blocks of one of its segments, from number `from` on.
-    pub(crate) fn scan(&self, span: Span, from: u64) -> io::Result<Scan> {
-        let path = self.path(span.id());
-        let file = regular::open(&path).map_err(in_file(&path))?;
-        Ok(Scan::new(file, span, from))
     }
 
     /// The file of a segment.
@@ -139,26 +101,71 @@ impl LogFiles {
         segment_path(&self.dir, id)
     }
 
+    /// Notes damage with which no broker would start.
     fn found(&mut self, file: &Path, what: &str) {
-        self.damage.push(format!("{} {what}", file.display()));
+        (self.refusal).get_or_insert_with(|| corrupt(file, 0, 0, format!("it {what}")));
+        self.inventory
+            .damage
+            .push(format!("{} {what}", file.display()));
+    }
+
+    /// The backup stands in for a damaged stub, if it has the file.
+    fn read_stubs(&mut self) -> io::Result<()> {
+        let stubs = match stub::list(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            listed => listed.map_err(in_file(&self.dir))?,
+        };
+        for id in stubs {
+            let bucket = self.bucket(id).map_err(io::Error::other)?;
+            let (file, is_damaged) = match stub::load(&self.dir, id) {
+                Ok(file) => (Ok(Some(file)), false),
+                Err(WalError::Corrupt { .. }) => (bucket.find(self.inventory.shard, id), true),
+                Err(error) => (Err(error), false),
+            };
+            self.offloaded.insert(id, file.map_err(io::Error::other)?);
+            self.bad_stubs.extend(is_damaged.then_some(id));
+        }
+        if self.is_bucket_lost() && !self.offloaded.is_empty() {
+            self.found(
+                &self.dir.clone(),
+                "has lost its offloaded files with their bucket",
+            );
+        }
+        Ok(())
+    }
+
+    /// The size of a segment, and its header if that is intact.
+    fn read_header(&self, id: u64) -> io::Result<(u64, Option<SegmentHeader>)> {
+        Ok(match self.offloaded.get(&FileId::segment(id)) {
+            Some(Some(file)) => (
+                file.bytes(),
+                SegmentHeader::of_file(self.inventory.shard, file),
+            ),
+            Some(None) => (0, None),
+            None => {
+                let file = regular::open(&self.path(id))?;
+                (file.metadata()?.len(), SegmentHeader::read(&file).ok())
+            }
+        })
     }
 
     /// Returns the file of the checkpoint that a start would take, and the last block that it covers.
-    fn read_checkpoints(
-        &mut self,
-        decodes: impl Fn(&[u8]) -> bool,
-    ) -> io::Result<Option<(PathBuf, u64)>> {
+    fn read_checkpoints(&mut self) -> io::Result<Option<(PathBuf, u64)>> {
         let mut newest = None;
         for (_, path) in checkpoints::files(&self.dir).map_err(in_file(&self.dir))? {
             let raw = read_small(&path)?.unwrap_or_default();
-            match checkpoints::decode(raw.into(), self.shard) {
+            match checkpoints::decode(raw.into(), self.inventory.shard) {
                 Some(_) if newest.is_some() => {}
-                Some(checkpoint) if decodes(&checkpoint.data) => {
-                    self.proven = checkpoint.upto;
+                Some(checkpoint) if vela_log::checkpoint::decode(&checkpoint.data).is_ok() => {
+                    self.inventory.proven = checkpoint.upto;
+                    self.checkpoint = Some(CheckpointAt::Disk(path.clone()));
                     newest = Some((path, checkpoint.upto));
-                    self.checkpoint = Some(checkpoint);
                 }
-                _ => self.found(&path, "is damaged"),
+                // A start takes the other one.
+                _ => self
+                    .inventory
+                    .damage
+                    .push(format!("{} is damaged", path.display())),
             }
         }
         Ok(newest)
@@ -172,14 +179,14 @@ impl LogFiles {
         };
         let manifest = Manifest::decode(&raw);
         match &manifest {
-            Some(other) if other.shard != self.shard => {
+            Some(other) if other.shard != self.inventory.shard => {
                 return Err(misplaced(
                     &path,
                     &format!("the manifest of shard {}", other.shard),
                 ));
             }
             Some(manifest) => {
-                self.epoch = manifest.epoch;
+                self.inventory.epoch = manifest.epoch;
                 self.last_id = manifest
                     .holes
                     .last()
@@ -203,14 +210,13 @@ impl LogFiles {
             .filter(|id| !manifest.is_some_and(|m| m.dropped(**id)))
         {
             let path = self.path(id);
-            let file = regular::open(&path).map_err(in_file(&path))?;
-            let len = file.metadata().map_err(in_file(&path))?.len();
+            let (len, header) = self.read_header(id).map_err(in_file(&path))?;
             // A spare has the header of the segment that it was, and keeps it if the disk loses the new one.
             let is_stale = |h: &SegmentHeader| {
-                h.shard == self.shard && manifest.is_some_and(|m| m.dropped(h.id))
+                h.shard == self.inventory.shard && manifest.is_some_and(|m| m.dropped(h.id))
             };
-            let header = SegmentHeader::read(&file).ok().filter(|h| !is_stale(h));
-            if let Some(other) = header.filter(|h| (h.id, h.shard) != (id, self.shard)) {
+            let header = header.filter(|h| !is_stale(h));
+            if let Some(other) = header.filter(|h| (h.id, h.shard) != (id, self.inventory.shard)) {
                 let what = format!("segment {} of shard {}", other.id, other.shard);
                 return Err(misplaced(&path, &what));
             }
@@ -224,7 +230,7 @@ impl LogFiles {
                 Some(header) => Some(header),
                 None => {
                     self.found(&self.path(id), "has a damaged header");
-                    self.bad_headers.push(id);
+                    self.inventory.bad_segments.push(id);
                     let follows = |h: &SegmentHeader| {
                         before.is_none_or(|b| b.epoch <= h.epoch && b.first_seq < h.first_seq)
                     };
@@ -234,13 +240,13 @@ impl LogFiles {
                 }
             };
             if let Some(header) = header {
-                self.epoch = self.epoch.max(header.epoch);
+                self.inventory.epoch = self.inventory.epoch.max(header.epoch);
                 let last_seq = u64::MAX;
                 live.push(LiveSegment {
                     header,
                     last_seq,
                     len,
-                    is_offloaded: false,
+                    is_offloaded: self.offloaded.contains_key(&FileId::segment(id)),
                 });
             }
         }
@@ -256,18 +262,22 @@ impl LogFiles {
         others: &[SegmentHeader],
         epoch_max: u64,
     ) -> io::Result<Option<SegmentHeader>> {
+        if self.offloaded.contains_key(&FileId::segment(id)) {
+            return Ok(None);
+        }
         let file = regular::open(&self.path(id))?;
         let agrees = |block: &BlockHeader| {
             let mut same_epoch = others.iter().filter(|other| other.epoch == block.epoch);
             block.epoch <= epoch_max && same_epoch.all(|other| other.nonce == block.nonce)
         };
         for (pages, offset) in (0..).zip((PAGE as u64..len).step_by(PAGE)) {
-            if let Some((block, _)) = header_at(&file, offset)?
-                && block.shard == self.shard
+            if let Some((block, _)) =
+                header_in(&read_around_errors(&file, offset, HEADER_LEN)?.bytes)
+                && block.shard == self.inventory.shard
                 && (pages == 0 || agrees(&block))
             {
                 return Ok(Some(SegmentHeader {
-                    shard: self.shard,
+                    shard: self.inventory.shard,
                     id,
                     epoch: block.epoch,
                     // At least one block lies before one that is not on the first page.
@@ -297,13 +307,13 @@ impl LogFiles {
             return;
         };
         let what = match live.iter().find(|segment| segment.id == id) {
-            Some(segment) if segment.len >= len => return,
+            Some(segment) if segment.len >= len || segment.is_offloaded => return,
             Some(_) => "is cut short",
-            None if self.bad_headers.contains(&id) => return,
+            None if self.inventory.bad_segments.contains(&id) => return,
             None => "is missing",
         };
         self.found(&self.path(id), what);
-        self.end_lost = true;
+        self.inventory.end_lost = true;
     }
 
     /// Ends an epoch that was not closed where a start would. It stays open if that would cut off blocks that are
@@ -332,23 +342,18 @@ impl LogFiles {
         };
         let first_bad = end.last_seq + u64::from(end.cut.is_none());
         let spans = spans(last, None);
-        if let Some(span) = spans
-            .iter()
-            .rfind(|span| span.header.first_seq <= first_bad)
-        {
+        if let Some(span) = spans.iter().rfind(|span| span.first_seq <= first_bad) {
             let span = Span {
                 complete: false,
                 ..*span
             };
-            let bad = self
-                .scan(span, first_bad)?
-                .next()
-                .map_err(in_file(&self.path(span.id())))?;
+            let bad =
+                complete(Scan::new(self, span, first_bad).next()).map_err(io::Error::other)?;
             if bad.is_some_and(|bad| bad.one_byte) {
                 return Ok(());
             }
         }
-        self.torn = end.torn;
+        self.inventory.torn = end.torn;
         let (last_seq, cut) = (end.last_seq, end.cut);
         manifest.seal(Seal {
             epoch,
@@ -359,7 +364,7 @@ impl LogFiles {
     }
 }
 
-/// The numbers of the segment files, ascending.
+/// The numbers of the segment files.
 fn segment_ids(dir: &Path) -> io::Result<Vec<u64>> {
     let mut ids = Vec::new();
     let entries = match fs::read_dir(dir) {
@@ -369,12 +374,11 @@ fn segment_ids(dir: &Path) -> io::Result<Vec<u64>> {
     for entry in entries {
         ids.extend(numbered(&entry?.file_name().to_string_lossy(), ".seg"));
     }
-    ids.sort_unstable();
     Ok(ids)
 }
 
 /// A segment ends where the next one or a dropped one begins, or where its epoch ends. Empty ones are left out.
-fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Span> {
+pub(super) fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Span> {
     let mut spans = Vec::new();
     let mut next: Option<(u64, u64)> = None;
     for segment in live.iter().rev() {
@@ -390,13 +394,12 @@ fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Span> {
         let adjacent = next.is_some_and(|(id, _)| id == segment.id + 1);
         if segment.first_seq <= last_seq {
             spans.push(Span {
-                header: segment.header,
-                len: segment.len,
                 last_seq,
                 complete: end.is_some() && (manifest.is_some() || adjacent),
                 cut: seal
                     .filter(|seal| seal.last_seq == last_seq)
                     .and_then(|seal| seal.cut),
+                ..segment.span(segment.len, segment.is_offloaded)
             });
         }
         let first_seq = next.map_or(u64::MAX, |(_, first_seq)| first_seq);
@@ -404,4 +407,24 @@ fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Span> {
     }
     spans.reverse();
     spans
+}
+
+impl SegmentHeader {
+    /// The segment with a file of this size, as far as its first block.
+    pub(super) fn span(&self, bytes: u64, is_offloaded: bool) -> Span {
+        let (epoch, nonce) = (self.epoch, self.nonce);
+        Span {
+            id: self.id,
+            first_seq: self.first_seq,
+            last_seq: self.first_seq,
+            bytes,
+            complete: true,
+            cut: None,
+            framing: Framing::Padded {
+                epoch,
+                nonce,
+                is_offloaded,
+            },
+        }
+    }
 }

@@ -4,19 +4,20 @@
 //! The manifest is written last. Until then the new segments are of an epoch that it does not know, so a start refuses
 //! the shard and another repair finishes the job. Nothing is removed before all that it held is synced in another file.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use super::checkpoints::{self, Checkpoints};
-use super::inspect::{LogFiles, in_file};
+use super::inspect::in_file;
 use super::manifest::{Hole, Manifest, Seal};
-use super::random_nonce;
-use super::scan::Span;
 use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, sync_dir};
+use super::{StoredFiles, random_nonce, stub};
+use vela_base::invariant::broken;
 use vela_log::block::{Block, BlockBuilder, BufferPool, PAGE};
-use vela_log::sorted::FileId;
-use vela_log::wal::Checkpoint;
+use vela_log::repair::Repaired;
+use vela_log::stored::{Framing, Span};
 
 /// A new segment is closed at this size, in bytes.
 const SEGMENT_LEN: u64 = 64 << 20;
@@ -24,7 +25,7 @@ const SEGMENT_LEN: u64 = 64 << 20;
 /// A repair of one shard's files that is under way.
 #[derive(Debug)]
 pub(crate) struct Rewrite<'a> {
-    files: &'a LogFiles,
+    files: &'a StoredFiles,
     /// The header of the next new segment, whose first block is the next block.
     next: SegmentHeader,
     /// The new segments, under names that a start removes.
@@ -34,9 +35,9 @@ pub(crate) struct Rewrite<'a> {
 
 impl<'a> Rewrite<'a> {
     /// Continues the log in `epoch` with block `first_seq`.
-    pub(crate) fn new(files: &'a LogFiles, epoch: u64, first_seq: u64) -> Self {
+    pub(crate) fn new(files: &'a StoredFiles, epoch: u64, first_seq: u64) -> Self {
         let next = SegmentHeader {
-            shard: files.shard,
+            shard: files.inventory.shard,
             // The id that is left out gives the manifest a hole for blocks that are lost from the end.
             id: files.last_id + 2,
             epoch,
@@ -70,13 +71,8 @@ impl<'a> Rewrite<'a> {
             fs::create_dir_all(&self.files.dir)?;
             let file = File::create(self.unfinished(self.next.id))?;
             let file = self.open.insert(file);
-            self.written.push(Span {
-                header: self.next,
-                len: SEGMENT_HEADER_LEN as u64,
-                last_seq: 0,
-                complete: true,
-                cut: None,
-            });
+            self.written
+                .push(self.next.span(SEGMENT_HEADER_LEN as u64, false));
             let mut page = self.next.encode().to_vec();
             page.resize(SEGMENT_HEADER_LEN, 0);
             file.write_all(&page)?;
@@ -84,10 +80,10 @@ impl<'a> Rewrite<'a> {
         }
         if let (Some(file), Some(span)) = (&mut self.open, self.written.last_mut()) {
             file.write_all(block.bytes())?;
-            span.len += block.bytes().len() as u64;
+            span.bytes += block.bytes().len() as u64;
             span.last_seq = block.seq();
             self.next.first_seq = block.seq() + 1;
-            if span.len >= SEGMENT_LEN {
+            if span.bytes >= SEGMENT_LEN {
                 return self.close();
             }
         }
@@ -98,15 +94,9 @@ impl<'a> Rewrite<'a> {
         self.open.take().map_or(Ok(()), |file| file.sync_all())
     }
 
-    /// Ends the repair. `checkpoint` covers all appended blocks. `kept` are the intact segments, each with its last
-    /// block; the `replaced` files are moved into the folder `aside`, with the old manifest and checkpoints.
-    pub(crate) fn finish(
-        mut self,
-        checkpoint: &Checkpoint,
-        kept: &[(Span, u64)],
-        replaced: impl Iterator<Item = FileId>,
-        aside: &Path,
-    ) -> io::Result<()> {
+    /// Ends the repair. The replaced files and stubs are moved into the folder `aside`, with the old manifest and
+    /// checkpoints.
+    pub(crate) fn finish(mut self, repaired: &Repaired, aside: &Path) -> io::Result<()> {
         let SegmentHeader {
             shard,
             epoch,
@@ -118,24 +108,21 @@ impl<'a> Rewrite<'a> {
         self.append(&BlockBuilder::new(&pool, PAGE).seal(epoch, shard, first_seq, first_seq - 1))?;
         let (files, dir) = (self.files, &self.files.dir);
         self.close().map_err(in_file(dir))?;
-        let replaced: Vec<_> = replaced.map(|file| dir.join(file.to_string())).collect();
+        let replaced = replaced_paths(dir, repaired).map_err(in_file(dir))?;
         let mut old = checkpoints::files(dir).map_err(in_file(dir))?;
         old.push((0, Manifest::path(dir)));
         for file in old.iter().map(|(_, file)| file).chain(&replaced) {
             keep(file, aside)?;
         }
-        let kept = kept
-            .iter()
-            .map(|&(span, last_seq)| Span { last_seq, ..span });
-        let manifest = manifest_of(shard, kept.chain(self.written.iter().copied()));
+        let manifest = manifest_of(shard, repaired.kept.iter().chain(&self.written));
         let switch = || {
             for span in &self.written {
-                fs::rename(self.unfinished(span.id()), files.path(span.id()))?;
+                fs::rename(self.unfinished(span.id), files.path(span.id))?;
             }
             sync_dir(dir)?;
             let mut checkpoints = Checkpoints::new(dir, shard)?;
-            checkpoints.store(checkpoint, &File::sync_all)?;
-            checkpoints.store(checkpoint, &File::sync_all)?;
+            checkpoints.store(&repaired.checkpoint, &File::sync_all)?;
+            checkpoints.store(&repaired.checkpoint, &File::sync_all)?;
             // Before the manifest calls them dropped: a start would use them again, and the side folder has links to
             // them.
             replaced.iter().try_for_each(fs::remove_file)?;
@@ -151,9 +138,22 @@ impl Drop for Rewrite<'_> {
     fn drop(&mut self) {
         for span in &self.written {
             // Frees the space after an error; a leftover is removed at the next start.
-            let _ = fs::remove_file(self.unfinished(span.id()));
+            let _ = fs::remove_file(self.unfinished(span.id));
         }
     }
+}
+
+/// The files that a repair removes, and after them the stubs, since a file beside its stub may have been recycled.
+fn replaced_paths(dir: &Path, repaired: &Repaired) -> io::Result<Vec<PathBuf>> {
+    let mut stubs = stub::list(dir)?;
+    stubs.retain(|file| match file.as_segment() {
+        Some(id) => repaired.kept.binary_search_by_key(&id, |it| it.id).is_err(),
+        None => !repaired.state.tables.needs(*file),
+    });
+    let files: BTreeSet<_> = repaired.replaced.iter().chain(&stubs).collect();
+    let files = files.into_iter().map(|file| dir.join(file.to_string()));
+    let stubs = stubs.iter().map(|file| stub::path(dir, *file));
+    Ok(files.filter(|path| path.exists()).chain(stubs).collect())
 }
 
 /// Puts a link to a file into the folder `aside`, or a copy where links are not possible. A missing file is skipped.
@@ -178,26 +178,29 @@ pub fn keep(file: &Path, aside: &Path) -> io::Result<()> {
 }
 
 /// The manifest of a closed log that consists of these segments.
-fn manifest_of(shard: u32, spans: impl Iterator<Item = Span>) -> Manifest {
+fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a Span>) -> Manifest {
     let mut manifest = Manifest::new(shard);
-    let mut before: Option<Span> = None;
+    let mut before: Option<&Span> = None;
     for span in spans {
-        let SegmentHeader {
-            id,
-            epoch,
-            first_seq,
-            ..
-        } = span.header;
+        let (id, first_seq) = (span.id, span.first_seq);
         match before.replace(span) {
             None => (manifest.start_id, manifest.start_seq) = (id, first_seq),
-            Some(before) if before.id() + 1 < id => manifest.holes.push(Hole {
-                first_id: before.id() + 1,
+            Some(before) if before.id + 1 < id => manifest.holes.push(Hole {
+                first_id: before.id + 1,
                 last_id: id - 1,
                 first_seq: before.last_seq + 1,
                 last_seq: first_seq - 1,
             }),
             Some(_) => {}
         }
+        // An epoch keeps the numbers of its replaced blocks, or the directory would look older than its backup.
+        if let Some(seal) = manifest.seals.last_mut().filter(|seal| seal.cut.is_none()) {
+            seal.last_seq = first_seq - 1;
+        }
+        let Framing::Padded { epoch, .. } = span.framing else {
+            broken!("segment {id} of a directory is packed");
+            continue;
+        };
         manifest.epoch = epoch;
         manifest.seals.pop_if(|seal| seal.epoch == epoch);
         let (last_seq, cut) = (span.last_seq, span.cut);

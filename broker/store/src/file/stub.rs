@@ -81,14 +81,8 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<FileId>> {
 pub(super) fn load(dir: &Path, file: FileId) -> Result<File, WalError> {
     let path = path(dir, file);
     let raw = regular::read(&path).map_err(|e| wal_error("reading", &path, &e))?;
-    format::unseal(&place(dir, file), &raw).map_err(|_| {
-        corrupt(
-            &path,
-            0,
-            0,
-            "it does not match its checksum, and only `vela restore` can replace it".into(),
-        )
-    })
+    format::unseal(&place(dir, file), &raw)
+        .map_err(|_| corrupt(&path, 0, 0, "it does not match its checksum".into()))
 }
 
 impl SegmentHeader {

@@ -1,267 +1,86 @@
-//! Finds the damage in the log of a shard, and repairs it, while no broker runs.
-//!
-//! A check has four passes, none of which writes:
-//! 1. [`replay`]: the newest intact checkpoint and the records after it give the topics and their index.
-//! 2. [`verify`]: every block is read.
-//! 3. [`tables`]: every page of an index and every live piece is read.
-//! 4. [`search`]: if entries were not found intact, all files are searched for copies. An entry without one is lost.
-//!
-//! A repair ([`rescue`]) then copies the unsorted entries out of the damaged segments to the end of the log, and
-//! replaces the damaged tables ([`rebuild`]). For a lost entry it writes an empty one: positions and cursors stay valid,
-//! and dispatch skips it.
+//! [Checks and repairs](vela_log::repair) a shard of a data directory, while no broker runs.
 
-mod reader;
-mod rebuild;
-mod replay;
-mod rescue;
-mod search;
-mod tables;
 #[cfg(test)]
 mod tests;
-mod verify;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
-use self::reader::{Reader, Salts};
-use self::search::{Run, Search};
-use self::tables::Findings;
-use self::verify::Verified;
-use super::file::{LogFiles, PlainIo, Scanned, Span, Worker, in_file};
-use vela_log::salvage::Assumed;
-use vela_log::sorted::FileId;
-use vela_log::wal::TornTail;
-use vela_log::{Position, ShardState, TopicId, TopicState, checkpoint};
+use vela_log::TopicState;
+use vela_log::repair::{self, Target};
+pub use vela_log::repair::{Context, LOST_AND_FOUND, Lost, Report};
+use vela_log::sorted::complete;
+use vela_log::stored::StoredShard;
 
-/// The namespace of topics whose names are lost.
-pub const LOST_AND_FOUND: &str = "pulsar/lost-found";
-
-/// Consecutive lost entries of one ledger.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lost {
-    /// The name that the log has for their topic.
-    pub topic: String,
-    /// The first of them.
-    pub first: Position,
-    /// The last of them.
-    pub last: Position,
-    /// The subscriptions that have not acknowledged all of them.
-    pub waiting: Vec<String>,
-}
-
-/// What a check found in one shard.
-#[derive(Debug, Default)]
-pub struct Report {
-    /// What is wrong with its files, a sentence each.
-    pub damage: Vec<String>,
-    /// The entries that a repair gives up.
-    pub lost: Vec<Lost>,
-    /// What else a repair gives up or makes, a sentence each.
-    pub changes: Vec<String>,
-    /// An unfinished write at the end of the log. It is no damage: a start cuts it off.
-    pub torn: Option<TornTail>,
-    /// The entries that are intact.
-    pub entries: u64,
-}
-
-impl Report {
-    /// Whether there is nothing to repair.
-    pub fn is_sound(&self) -> bool {
-        self.damage.is_empty() && self.lost.is_empty() && self.changes.is_empty()
-    }
-}
-
-/// What a check needs to know beside the files.
-pub struct Context<'a> {
-    /// The wall clock, milliseconds since 1970.
-    pub now_ms: u64,
-    /// Maps a topic's name to its shard.
-    pub shard_of: &'a dyn Fn(&str) -> u32,
-    /// Receives a description of the work, the bytes done and the total bytes.
-    pub progress: &'a dyn Fn(&str, u64, u64),
-}
+use crate::file::{Offloaded, PlainIo, Rewrite, StoredFiles, Worker};
 
 /// A shard that was checked.
 #[derive(Debug)]
 pub struct Checked {
     /// What was found.
     pub report: Report,
-    shard: u32,
-    files: LogFiles,
-    state: ShardState,
-    verified: Verified,
-    findings: Findings,
-    salts: Salts,
-    /// The entries that are not intact where the index has them. Some may have copies.
-    missing: Vec<Run>,
+    files: StoredFiles,
+    checked: repair::Checked,
 }
 
 /// Reads all files of a shard of the data directory `data`, and changes none.
 ///
 /// # Errors
-/// If a file cannot be read for another reason than damage.
+/// If a file is offloaded, or cannot be read for another reason than damage.
 pub fn check(data: &Path, shard: u32, cx: &Context<'_>) -> io::Result<Checked> {
-    let mut files = LogFiles::inspect(data, shard, |data| checkpoint::decode(data).is_ok())?;
-    let mut report = Report {
-        damage: std::mem::take(&mut files.damage),
-        torn: files.torn.take(),
-        ..Report::default()
-    };
-    let (worker, dir) = (Worker::new(PlainIo), files.dir.clone());
-    let reader = &Reader::new(&worker, &dir, shard, Salts::default());
-    let salvage = replay::replay(&files, reader, cx, &mut report)?;
-    let has_lost = salvage.has_lost();
-    let (mut state, assumed) = salvage.finish();
-    files.checkpoint = None;
-    report
-        .changes
-        .extend(adopt_all(&mut state, assumed, shard, cx));
-    let mut verified = verify::verify(&files, &state, cx, &mut report)?;
-    let last = verified.segments.last().map_or(0, |(_, last)| *last);
-    let dir = dir.display();
-    if last.max(files.dropped_upto) < files.proven {
-        let proven = files.proven;
-        report.damage.push(format!(
-            "{dir} lacks the end of its log, which reached block {proven}"
-        ));
-    }
-    let mut findings = tables::check(reader, &state, &mut verified, cx, &mut report)?;
-    let is_index = |file: &FileId| matches!(file.as_part(), Some((_, 0)));
-    let are_gaps_explained = !has_lost && findings.bad.keys().any(is_index);
-    findings.contradict |= !findings.gaps.is_empty() && !are_gaps_explained;
-    let missing = verified.found.missing(&state);
-    if findings.contradict || (report.is_sound() && !missing.is_empty()) {
-        (report.damage).push(format!(
-            "{dir} does not have all entries where its log says"
-        ));
-    }
-    let search = Search {
-        files: &files,
-        reader,
-        state: &state,
-        missing: &missing,
-    };
-    search.run(&mut verified.found, cx, drop)?;
-    report.entries = verified.found.entries;
-    for (topic, first, last) in verified.found.missing(&state) {
-        let topic = state.topics.get(&topic);
-        (report.lost).extend(topic.map(|topic| describe(topic, first, last)));
-    }
+    check_with(data, shard, None, cx)
+}
+
+/// [`check`] for a directory that may have files in a `bucket`.
+///
+/// # Errors
+/// If a file cannot be read for another reason than damage.
+pub fn check_with(
+    data: &Path,
+    shard: u32,
+    bucket: Option<Arc<dyn Offloaded>>,
+    cx: &Context<'_>,
+) -> io::Result<Checked> {
+    let files = StoredFiles::inspect(data, shard, bucket)?;
+    let mut checked = complete(repair::check(&files, cx))?;
     Ok(Checked {
-        report,
-        shard,
+        report: std::mem::take(&mut checked.report),
         files,
-        state,
-        verified,
-        findings,
-        salts: reader.salts.take(),
-        missing,
+        checked,
     })
 }
 
 impl Checked {
     /// The highest epoch in the shard's files.
     pub fn epoch(&self) -> u64 {
-        self.files.epoch
+        self.files.inventory().epoch
     }
 
     /// The shard's topics as they are after a repair.
     pub fn topics(&self) -> impl Iterator<Item = &TopicState> {
-        self.state.topics.values()
+        self.checked.topics()
     }
 
-    /// Repairs the shard in `epoch`, which is above [`Self::epoch`]. The files that are replaced stay in the folder
-    /// `aside`.
+    /// Repairs the shard in `epoch`, which is above [`Self::epoch`]. The files and stubs that are replaced stay in the
+    /// folder `aside`. Nothing is written to a bucket.
     ///
     /// # Errors
-    /// Errors of the file system. They lose no data, and the repair can be run again.
+    /// Errors of the file system and the bucket. They lose no data, and the repair can be run again.
     pub fn repair(self, epoch: u64, aside: &Path, cx: &Context<'_>) -> io::Result<()> {
-        rescue::rescue(self, epoch, aside, cx)
+        let (files, first_seq, worker) =
+            (&self.files, self.checked.next_seq(), Worker::new(PlainIo));
+        let tables = &worker.offline(&files.dir, files.inventory().shard);
+        let mut rewrite = Rewrite::new(files, epoch, first_seq);
+        let to = Target {
+            tables,
+            epoch,
+            nonce: rewrite.nonce(),
+            first_seq,
+            first_table: 1,
+        };
+        let append = async |block| rewrite.append(&block);
+        let repaired = complete(self.checked.repair(files, to, append, cx));
+        rewrite.finish(&repaired.inspect_err(|_| tables.remove_new())?, aside)
     }
-}
-
-/// [`adopt`] for all that a replay has assumed.
-fn adopt_all(
-    state: &mut ShardState,
-    assumed: Vec<Assumed>,
-    shard: u32,
-    cx: &Context<'_>,
-) -> Vec<String> {
-    let names = state.topics.values().map(|topic| &topic.name);
-    let found = names.filter(|name| name.contains(LOST_AND_FOUND));
-    let taken: BTreeSet<_> = found.cloned().collect();
-    let free_name = |id: TopicId| {
-        (0..u32::MAX)
-            .map(|number| format!("persistent://{LOST_AND_FOUND}/topic-{id}-{number}"))
-            .find(|name| (cx.shard_of)(name) == shard && !taken.contains(name))
-    };
-    let changes = assumed.into_iter().map(|it| adopt(state, it, free_name));
-    changes.flatten().collect()
-}
-
-/// Describes a replay's assumption, and names a topic that has lost its name. `None` if the topic was deleted later.
-fn adopt(
-    state: &mut ShardState,
-    assumed: Assumed,
-    free_name: impl Fn(TopicId) -> Option<String>,
-) -> Option<String> {
-    let (id, subscription, why) = match assumed {
-        Assumed::Topic(id) => {
-            let name = free_name(id)?;
-            state.topics.get_mut(&id)?.name.clone_from(&name);
-            return Some(format!(
-                "the name of a topic is lost: its entries go to {name}"
-            ));
-        }
-        Assumed::Cursor(id, name) => (id, name, "stands for a subscription whose name is lost"),
-        Assumed::Hold(id, name) => (
-            id,
-            name,
-            "keeps the entries, in case a subscription was lost",
-        ),
-    };
-    let topic = state.topics.get(&id)?;
-    topic
-        .cursors
-        .values()
-        .find(|cursor| cursor.name == subscription)?;
-    let topic = topic.name.escape_debug();
-    Some(format!(
-        "{topic}: the new subscription {subscription} {why}"
-    ))
-}
-
-fn describe(topic: &TopicState, first: Position, last: Position) -> Lost {
-    let waiting = topic.cursors.values().filter(|cursor| {
-        let next = cursor.acks.next_unacked(&topic.ledgers, first.before());
-        next.is_some_and(|next| next <= last)
-    });
-    Lost {
-        topic: topic.name.clone(),
-        first,
-        last,
-        waiting: waiting.map(|cursor| cursor.name.clone()).collect(),
-    }
-}
-
-/// Calls `visit` for each block of these segments from number `from` on, and reports the progress of the `work`.
-fn each_block(
-    files: &LogFiles,
-    spans: &[Span],
-    (work, from): (&str, u64),
-    cx: &Context<'_>,
-    mut visit: impl FnMut(Span, Scanned) -> io::Result<()>,
-) -> io::Result<()> {
-    let spans = || spans.iter().filter(|span| *span.seqs().end() >= from);
-    let (mut done, all) = (0, spans().map(Span::bytes).sum());
-    for span in spans() {
-        let mut scan = files.scan(*span, from)?;
-        while let Some(block) = scan.next().map_err(in_file(&files.path(span.id())))? {
-            (cx.progress)(work, done + block.end.min(span.bytes()), all);
-            visit(*span, block)?;
-        }
-        done += span.bytes();
-    }
-    Ok(())
 }

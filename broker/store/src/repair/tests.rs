@@ -2,7 +2,7 @@
 
 mod tables;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
@@ -12,9 +12,9 @@ use tempfile::TempDir;
 use super::*;
 use crate::file::{FileWal, shard_dir};
 use crate::testing::{Served, Writer, options, served};
-use vela_log::Record;
 use vela_log::block::PAGE;
 use vela_log::wal::Wal;
+use vela_log::{Position, Record};
 
 const CX: Context<'static> = Context {
     now_ms: 99,

@@ -9,17 +9,17 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
-use super::Context;
 use super::reader::Reader;
 use super::search::Copies;
 use super::tables::{Findings, is_dead};
 use super::verify::Verified;
-use crate::file::random_nonce;
-use crate::rows::{MergedRows, numbers, sorted_part};
-use vela_log::sorted::{
-    Change, FileId, Output, Row, StoredEntry, Table, TableWriter, Tables, complete,
-};
-use vela_log::{Position, ShardState, TopicId};
+use super::{Context, Target};
+use crate::block::salt_of;
+use crate::sorted::{Change, Disk, FileId, Output, Row, StoredEntry, Table, TableWriter, Tables};
+use crate::stored::StoredShard;
+use crate::stored::rows::{MergedRows, numbers, sorted_part};
+use crate::wal::WalError;
+use crate::{Position, ShardState, TopicId};
 
 /// A new data file ends at this size, bytes.
 const FILE_BYTES: u64 = 64 << 20;
@@ -28,8 +28,9 @@ const FILE_BYTES: u64 = 64 << 20;
 pub(super) type SortedBytes = FxHashMap<(TopicId, i64), u64>;
 
 /// The rebuilding of one shard's tables.
-pub(super) struct Rebuild<'a> {
-    pub(super) reader: &'a Reader<'a>,
+pub(super) struct Rebuild<'a, S, D> {
+    pub(super) reader: &'a Reader<'a, S>,
+    pub(super) to: &'a Target<'a, D>,
     pub(super) state: &'a ShardState,
     pub(super) verified: &'a Verified,
     pub(super) findings: &'a Findings,
@@ -38,11 +39,11 @@ pub(super) struct Rebuild<'a> {
     pub(super) bytes: SortedBytes,
 }
 
-impl Rebuild<'_> {
+impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
     /// Writes the new tables. Returns all tables as they are afterwards.
-    pub(super) fn run(mut self, cx: &Context<'_>) -> io::Result<(Tables, SortedBytes)> {
+    pub(super) async fn run(mut self, cx: &Context<'_>) -> io::Result<(Tables, SortedBytes)> {
         let (old, mut new) = (self.state.tables.all(), self.state.tables.clone());
-        let ids = self.reader.list()?.into_iter().chain(new.files());
+        let ids = self.reader.list().await?.into_iter().chain(new.files());
         let last_id = ids.filter_map(|file| Some(file.as_part()?.0)).max();
         let (mut id, mut joined) = (last_id.unwrap_or(0), self.joined());
         let (mut index, mut done) = (0, 0);
@@ -59,11 +60,13 @@ impl Rebuild<'_> {
             index = range.end;
             let tables = old.get(range).unwrap_or_default();
             done += tables.iter().map(|table| table.live()).sum::<u64>();
-            if gaps.is_none() && self.keeps(tables)? {
+            if gaps.is_none() && self.keeps(tables).await? {
                 continue;
             }
-            id += 1;
-            let table = self.write(id, tables, gaps.unwrap_or_default(), sorts)?;
+            id = self.to.first_table.max(id + 1);
+            let table = self
+                .write(id, tables, gaps.unwrap_or_default(), sorts)
+                .await?;
             let change = Change {
                 removed: tables.iter().map(|table| table.id).collect(),
                 added: table.map(Arc::new),
@@ -101,7 +104,7 @@ impl Rebuild<'_> {
     }
 
     /// Whether the tables can stay as they are. If so, their bytes are counted.
-    fn keeps(&mut self, tables: &[Arc<Table>]) -> io::Result<bool> {
+    async fn keeps(&mut self, tables: &[Arc<Table>]) -> io::Result<bool> {
         let is_sound = |table: &Arc<Table>| {
             !self.findings.inexact.contains(&table.id) && table.files().all(|it| self.is_sound(it))
         };
@@ -109,7 +112,7 @@ impl Rebuild<'_> {
             return Ok(false);
         }
         let (mut rows, mut counted) = (MergedRows::new(tables), SortedBytes::default());
-        while let Some(row) = rows.next(self.reader).map_err(io::Error::other)? {
+        while let Some(row) = rows.next(self.reader).await.map_err(io::Error::other)? {
             if is_dead(self.state, &row) {
                 continue;
             }
@@ -125,7 +128,18 @@ impl Rebuild<'_> {
         Ok(true)
     }
 
-    fn write(
+    /// The next row of the intact pages. Damage that the check has not seen is an error: no gap stands for its rows.
+    async fn next_row(&self, rows: &mut MergedRows) -> io::Result<Option<Row>> {
+        loop {
+            match rows.next(self.reader).await {
+                Err(WalError::Corrupt { file, offset, .. })
+                    if self.findings.bad_pages.contains(&(file.clone(), offset)) => {}
+                row => return row.map_err(io::Error::other),
+            }
+        }
+    }
+
+    async fn write(
         &mut self,
         id: u64,
         tables: &[Arc<Table>],
@@ -134,12 +148,12 @@ impl Rebuild<'_> {
     ) -> io::Result<Option<Table>> {
         let output = Output {
             table: id,
-            salt: random_nonce() as u32,
+            salt: salt_of(self.to.epoch, self.to.nonce, FileId::index(id).0),
             file_bytes: FILE_BYTES,
         };
-        let mut writer = TableWriter::new(self.reader, output);
+        let mut writer = TableWriter::new(self.to.tables, output);
         let mut rows = MergedRows::new(tables);
-        let mut head = self.reader.next_row(&mut rows)?;
+        let mut head = self.next_row(&mut rows).await?;
         let mut end = (0, Position::EARLIEST);
         loop {
             let key = |row: &Row| (row.topic, row.start());
@@ -147,7 +161,7 @@ impl Rebuild<'_> {
             let row = match (gaps.first().is_some_and(is_next), head) {
                 (true, _) => gaps.split_off_first().copied().unwrap_or_default(),
                 (false, Some(row)) => {
-                    head = self.reader.next_row(&mut rows)?;
+                    head = self.next_row(&mut rows).await?;
                     row
                 }
                 (false, None) => break,
@@ -160,23 +174,27 @@ impl Rebuild<'_> {
             if !wanted.is_empty() {
                 end = (row.topic, Position::new(row.ledger, wanted.end));
                 let source = tables.iter().find_map(|table| table.source(row.file));
-                self.write_piece(&row, wanted, source.map(|it| it.bytes), &mut writer)?;
+                self.write_piece(&row, wanted, source.map(|it| it.bytes), &mut writer)
+                    .await?;
             }
         }
         let level = tables.iter().map(|table| table.level).max().unwrap_or(0);
-        let (table, _) = complete(writer.finish(sorts, level)).map_err(io::Error::other)?;
+        let (table, _) = writer
+            .finish(sorts, level)
+            .await
+            .map_err(io::Error::other)?;
         Ok(table)
     }
 
     /// Adds the `wanted` entries of a row. `file_bytes` is `None` if no table lists the row's file.
-    fn write_piece(
+    async fn write_piece(
         &mut self,
         row: &Row,
         wanted: Range<i64>,
         file_bytes: Option<u64>,
-        writer: &mut TableWriter<'_, Reader<'_>>,
+        writer: &mut TableWriter<'_, D>,
     ) -> io::Result<()> {
-        let (piece, trimmed) = (self.reader.piece(row)?, self.trimmed_bytes(row));
+        let (piece, trimmed) = (self.reader.piece(row).await?, self.trimmed_bytes(row));
         let stays = piece.is_whole && wanted == numbers(row) && self.is_sound(row.file);
         let bytes = self.bytes.entry((row.topic, row.ledger)).or_default();
         if let Some(file_bytes) = file_bytes.filter(|_| stays) {
@@ -186,16 +204,22 @@ impl Rebuild<'_> {
                 ..*row
             };
             *bytes += piece.bytes();
-            return complete(writer.keep(row, file_bytes)).map_err(io::Error::other);
+            return writer.keep(row, file_bytes).await.map_err(io::Error::other);
         }
         for entry in wanted {
             let (topic, at) = (row.topic, Position::new(row.ledger, entry));
             let data = &match piece.get(at) {
                 Some(data) => data.clone(),
-                None => (self.copies).get(self.reader, &self.verified.found, (topic, at))?,
+                None => {
+                    (self.copies)
+                        .get(self.reader, &self.verified.found, (topic, at))
+                        .await?
+                }
             };
             let entry = StoredEntry { topic, at, data };
-            complete(writer.copy(&entry, trimmed + *bytes, row.stored_ms))
+            writer
+                .copy(&entry, trimmed + *bytes, row.stored_ms)
+                .await
                 .map_err(io::Error::other)?;
             *bytes += data.len() as u64;
         }

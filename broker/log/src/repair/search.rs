@@ -4,12 +4,13 @@ use std::io;
 
 use bytes::Bytes;
 
+use super::Context;
 use super::reader::{Reader, Remains, row_of};
 use super::verify::Found;
-use super::{Context, each_block};
-use crate::file::LogFiles;
-use vela_log::sorted::{FileId, Row};
-use vela_log::{Position, ShardState, TopicId};
+use super::walk::Walk;
+use crate::sorted::Row;
+use crate::stored::StoredShard;
+use crate::{Position, ShardState, TopicId};
 
 /// Adjacent entries that were found are read together, up to about so many bytes.
 const RUN_BYTES: u32 = 128 << 10;
@@ -18,17 +19,16 @@ const RUN_BYTES: u32 = 128 << 10;
 pub(super) type Run = (TopicId, Position, Position);
 
 /// What a search goes through, and what it wants.
-pub(super) struct Search<'a> {
-    pub(super) files: &'a LogFiles,
-    pub(super) reader: &'a Reader<'a>,
+pub(super) struct Search<'a, S> {
+    pub(super) reader: &'a Reader<'a, S>,
     pub(super) state: &'a ShardState,
     /// In order.
     pub(super) missing: &'a [Run],
 }
 
-impl Search<'_> {
+impl<S: StoredShard> Search<'_, S> {
     /// Adds the missing entries that have an intact copy to `found`, and calls `visit` with a row for each.
-    pub(super) fn run(
+    pub(super) async fn run(
         &self,
         found: &mut Found,
         cx: &Context<'_>,
@@ -49,18 +49,21 @@ impl Search<'_> {
                 visit(row);
             }
         };
-        self.reader.each_entry(cx, &mut offer)?;
-        let files = self.files;
-        each_block(files, &files.spans, ("searching", 0), cx, |span, block| {
-            let base = (FileId::segment(span.id()), block.offset.cast_signed());
-            let rows = block.pieces.iter().map(|it| row_of(it, base, block.salt));
-            rows.flatten().for_each(&mut offer);
-            Ok(())
-        })
+        self.reader.each_entry(cx, &mut offer).await?;
+        let stored = self.reader.stored;
+        for spans in [&stored.inventory().spans, &stored.inventory().retired] {
+            let mut walk = Walk::new(stored, spans, "searching", 0);
+            while let Some((span, block)) = walk.next(cx).await? {
+                let base = (span.file(), block.offset.cast_signed());
+                let rows = block.pieces.iter().map(|it| row_of(it, base, block.salt));
+                rows.flatten().for_each(&mut offer);
+            }
+        }
+        Ok(())
     }
 
     /// Where the missing entries are.
-    pub(super) fn copies(&self, cx: &Context<'_>) -> io::Result<Copies> {
+    pub(super) async fn copies(&self, cx: &Context<'_>) -> io::Result<Copies> {
         let mut rows: Vec<Row> = Vec::new();
         self.run(&mut Found::default(), cx, |row| {
             let adjoins = |run: &&mut Row| {
@@ -73,7 +76,8 @@ impl Search<'_> {
                 Some(run) => (run.count, run.len) = (run.count + 1, run.len + row.len),
                 None => rows.push(row),
             }
-        })?;
+        })
+        .await?;
         rows.sort_unstable_by_key(|row| (row.topic, row.start()));
         Ok(Copies { rows, last: None })
     }
@@ -89,9 +93,9 @@ pub(super) struct Copies {
 
 impl Copies {
     /// The bytes of an entry that was missing; none if it is lost.
-    pub(super) fn get(
+    pub(super) async fn get(
         &mut self,
-        reader: &Reader<'_>,
+        reader: &Reader<'_, impl StoredShard>,
         found: &Found,
         (topic, at): (TopicId, Position),
     ) -> io::Result<Bytes> {
@@ -102,7 +106,7 @@ impl Copies {
         let row = self.rows.get(index).filter(|row| row.holds(topic, at));
         self.last.take_if(|(of, _)| *of != index || row.is_none());
         if let Some(row) = row.filter(|_| self.last.is_none()) {
-            self.last = Some((index, reader.piece(row)?));
+            self.last = Some((index, reader.piece(row).await?));
         }
         let data = self.last.as_ref().and_then(|(_, piece)| piece.get(at));
         data.cloned().ok_or_else(|| {

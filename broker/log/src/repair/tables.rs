@@ -2,22 +2,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::PathBuf;
 
 use rustc_hash::FxHashMap;
 
 use super::reader::Reader;
 use super::verify::{NAMED_MAX, Verified};
 use super::{Context, Report};
-use crate::rows::{numbers, sorted_part};
-use vela_log::sorted::{FileId, Row, Rows, Table, complete};
-use vela_log::wal::WalError;
-use vela_log::{Position, ShardState, TopicId, TopicState};
+use crate::sorted::{FileId, Row, Rows, Table};
+use crate::stored::StoredShard;
+use crate::stored::rows::{numbers, sorted_part};
+use crate::wal::WalError;
+use crate::{Position, ShardState, TopicId, TopicState};
 
 /// What is wrong with the tables of a shard.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// The files that are damaged or missing, each with the number of findings.
     pub(super) bad: BTreeMap<FileId, usize>,
+    /// The damaged pages of indexes: the name of the file and the offset.
+    pub(super) bad_pages: BTreeSet<(PathBuf, u64)>,
     /// The ids of tables whose rows are to be made anew, even if their files are intact.
     pub(super) inexact: BTreeSet<u64>,
     /// Rows without a location for the sorted entries that no intact row has, in order.
@@ -35,8 +39,8 @@ pub(super) fn is_dead(state: &ShardState, row: &Row) -> bool {
     oldest.is_some_and(|ledger| row.end() <= ledger.first())
 }
 
-pub(super) fn check(
-    reader: &Reader<'_>,
+pub(super) async fn check(
+    reader: &Reader<'_, impl StoredShard>,
     state: &ShardState,
     verified: &mut Verified,
     cx: &Context<'_>,
@@ -53,22 +57,36 @@ pub(super) fn check(
     };
     let (mut done, all) = (0, tables.iter().map(|table| table.live()).sum());
     for table in tables {
-        pass.check_files(table)?;
+        pass.check_files(table).await?;
         let mut rows = Rows::new(table);
         loop {
-            match complete(rows.next(reader)) {
+            match rows.next(reader).await {
                 Ok(None) => break,
                 Ok(Some(row)) if is_dead(state, &row) => {}
                 Ok(Some(row)) => {
                     done += row.stored_bytes();
                     (cx.progress)("reading tables", done.min(all), all);
-                    pass.check_row(table, &row)?;
+                    pass.check_row(table, &row).await?;
                 }
-                Err(WalError::Corrupt { offset, what, .. }) => {
+                Err(WalError::Corrupt {
+                    file, offset, what, ..
+                }) => {
+                    pass.findings.bad_pages.insert((file, offset));
                     pass.name(FileId::index(table.id), offset, &what);
                 }
                 Err(error) => return Err(io::Error::other(error)),
             }
+        }
+    }
+    let files: BTreeSet<_> = state
+        .tables
+        .files()
+        .filter(|it| it.as_part().is_some())
+        .collect();
+    for file in files {
+        for line in reader.verify(file).await? {
+            pass.findings.bad.entry(file).or_default();
+            pass.report.damage.push(line);
         }
     }
     for topic in state.topics.values() {
@@ -79,8 +97,8 @@ pub(super) fn check(
     Ok(findings)
 }
 
-struct Pass<'a> {
-    reader: &'a Reader<'a>,
+struct Pass<'a, S> {
+    reader: &'a Reader<'a, S>,
     state: &'a ShardState,
     verified: &'a mut Verified,
     report: &'a mut Report,
@@ -89,7 +107,7 @@ struct Pass<'a> {
     ends: FxHashMap<TopicId, (Position, u64)>,
 }
 
-impl Pass<'_> {
+impl<S: StoredShard> Pass<'_, S> {
     /// Notes damage at a place of a file.
     fn name(&mut self, file: FileId, offset: u64, what: &str) {
         let named = self.findings.bad.entry(file).or_default();
@@ -99,8 +117,7 @@ impl Pass<'_> {
         if file.as_segment().is_some_and(is_known) {
             return;
         }
-        let path = self.reader.path(file);
-        let path = path.display();
+        let path = self.reader.stored.name(file);
         self.report.damage.extend(match *named {
             ..=NAMED_MAX => Some(format!("{path}, byte {offset}: {what}")),
             _ => (*named == NAMED_MAX + 1).then(|| format!("{path} has more damage")),
@@ -110,33 +127,33 @@ impl Pass<'_> {
     /// Notes what is wrong with a file as a whole. No places in it are named afterwards.
     fn name_file(&mut self, file: FileId, what: &str) {
         self.findings.bad.insert(file, NAMED_MAX + 1);
-        let line = format!("{} {what}", self.reader.path(file).display());
+        let line = format!("{} {what}", self.reader.stored.name(file));
         if !self.report.damage.contains(&line) {
             self.report.damage.push(line);
         }
     }
 
-    fn check_files(&mut self, table: &Table) -> io::Result<()> {
+    async fn check_files(&mut self, table: &Table) -> io::Result<()> {
         let sources = table.sources.iter().map(|it| (it.file, it.bytes));
         for (file, bytes) in sources.chain([(FileId::index(table.id), table.index_bytes())]) {
             let segments = &self.verified.segments;
             let is_in_log = |id| {
                 self.verified.damaged.contains(&id)
-                    || (segments.binary_search_by_key(&id, |(span, _)| span.id())).is_ok()
+                    || (segments.binary_search_by_key(&id, |span| span.id)).is_ok()
             };
-            let size = self.reader.size(file)?;
+            let size = self.reader.size(file).await?;
             match size.filter(|_| file.as_segment().is_none_or(is_in_log)) {
                 None => self.name_file(file, "is missing"),
                 Some(size) if size < bytes => self.name_file(file, "is cut short"),
                 Some(_) if file.as_part().is_none_or(|(_, part)| part == 0) => {}
-                Some(_) if self.reader.has_header(file)? => {}
+                Some(_) if self.reader.has_header(file).await? => {}
                 Some(_) => self.name(file, 0, "the header does not match its checksum"),
             }
         }
         Ok(())
     }
 
-    fn check_row(&mut self, table: &Table, row: &Row) -> io::Result<()> {
+    async fn check_row(&mut self, table: &Table, row: &Row) -> io::Result<()> {
         let topic = self.state.topics.get(&row.topic);
         let ledger = topic.and_then(|topic| topic.ledgers.ledger(row.ledger));
         let (Some(topic), Some(ledger)) = (topic, ledger) else {
@@ -156,7 +173,7 @@ impl Pass<'_> {
         self.skip_to(topic, row.start(), row.stored_ms);
         self.ends.insert(row.topic, (row.end(), row.stored_ms));
         self.reader.learn_salt(row.file, row.salt);
-        let piece = self.reader.piece(row)?;
+        let piece = self.reader.piece(row).await?;
         match piece.is_whole {
             false if row.len == 0 => self.name(row.file, 0, "a sort has found entries damaged"),
             false => {

@@ -3,41 +3,44 @@
 use std::io;
 
 use super::reader::Reader;
-use super::{Context, Report, each_block};
-use crate::file::LogFiles;
-use vela_log::block::salvage::{Condition, Piece};
-use vela_log::record::entry_of;
-use vela_log::salvage::{LastEntries, Salvage};
-use vela_log::{Damage, Record, ShardState, checkpoint};
+use super::walk::Walk;
+use super::{Context, Report};
+use crate::block::salvage::{Condition, Piece};
+use crate::record::entry_of;
+use crate::salvage::{LastEntries, Salvage};
+use crate::stored::StoredShard;
+use crate::{Damage, Record, ShardState, checkpoint};
 
-pub(super) fn replay(
-    files: &LogFiles,
-    reader: &Reader<'_>,
+pub(super) async fn replay(
+    reader: &Reader<'_, impl StoredShard>,
     cx: &Context<'_>,
     report: &mut Report,
 ) -> io::Result<Salvage> {
-    let (mut salvage, mut notes) = once(files, LastEntries::new(), cx)?;
+    let (mut salvage, mut notes) = once(reader.stored, LastEntries::new(), cx).await?;
     let mut orphans = salvage.take_orphans();
     if salvage.has_lost() {
         // Sorted files may have ledgers, and whole topics, of which no record is left.
-        reader.each_entry(cx, |row| {
-            let last = orphans.entry((row.topic, row.ledger)).or_default();
-            *last = i64::from(row.first).max(*last);
-        })?;
+        reader
+            .each_entry(cx, |row| {
+                let last = orphans.entry((row.topic, row.ledger)).or_default();
+                *last = i64::from(row.first).max(*last);
+            })
+            .await?;
     }
     if !orphans.is_empty() {
-        (salvage, notes) = once(files, orphans, cx)?;
+        (salvage, notes) = once(reader.stored, orphans, cx).await?;
     }
     report.changes.extend(notes);
     Ok(salvage)
 }
 
-fn once(
-    files: &LogFiles,
+async fn once(
+    stored: &impl StoredShard,
     last_entries: LastEntries,
     cx: &Context<'_>,
 ) -> io::Result<(Salvage, Vec<String>)> {
-    let (mut last, state) = match &files.checkpoint {
+    let inventory = stored.inventory();
+    let (mut last, state) = match stored.checkpoint().await.map_err(io::Error::other)? {
         Some(checkpoint) => checkpoint::decode(&checkpoint.data).map_err(io::Error::other)?,
         None => (0, ShardState::default()),
     };
@@ -46,34 +49,28 @@ fn once(
         notes: Vec::new(),
         unknown: None,
     };
-    each_block(
-        files,
-        &files.spans,
-        ("replaying", last + 1),
-        cx,
-        |_, block| {
-            let seq = *block.seqs.end();
-            if block.has_gap || seq > last + 1 {
-                replay.lose(last + 1, if block.has_gap { seq } else { seq - 1 });
-            }
-            last = seq;
-            block
-                .pieces
-                .iter()
-                .for_each(|piece| replay.apply(piece, seq));
-            Ok(())
-        },
-    )?;
-    if last < files.proven {
-        replay.lose(last + 1, files.proven);
+    let mut walk = Walk::new(stored, &inventory.spans, "replaying", last + 1);
+    while let Some((_, block)) = walk.next(cx).await? {
+        let seq = *block.seqs.end();
+        if block.has_gap || seq > last + 1 {
+            replay.lose(last + 1, if block.has_gap { seq } else { seq - 1 });
+        }
+        last = seq;
+        block
+            .pieces
+            .iter()
+            .for_each(|piece| replay.apply(piece, seq));
     }
-    if files.end_lost {
+    if last < inventory.proven {
+        replay.lose(last + 1, inventory.proven);
+    }
+    if inventory.end_lost {
         replay.salvage.lose();
         replay.notes.push(format!(
             "all that the log had after block {last} is lost: entries and other records, of which nothing is known"
         ));
     }
-    if last == 0 && files.epoch == 0 {
+    if last == 0 && inventory.epoch == 0 {
         replay.salvage.lose();
         replay.notes.push(
             "no log is left: its topics and an unknown number of entries are lost, except what sorted files have".to_owned(),

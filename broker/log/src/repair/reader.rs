@@ -2,29 +2,26 @@
 
 use std::cell::RefCell;
 use std::io;
-use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
 use super::Context;
 use super::verify::intact_entry;
-use crate::file::{PlainIo, TableFiles, Worker, in_file, read_around_errors, table_files};
-use crate::regular;
-use crate::rows::{MergedRows, whole_piece};
-use vela_log::Position;
-use vela_log::block::salvage::{Piece, pieces};
-use vela_log::block::{FRAME_LEN, HEADER_LEN, u32_at};
-use vela_log::sorted::{DATA_HEADER_LEN, DataHeader, Disk, FileId, Row, complete};
-use vela_log::wal::WalError;
+use crate::Position;
+use crate::block::salvage::{Piece, pieces};
+use crate::block::{FRAME_LEN, HEADER_LEN, u32_at};
+use crate::sorted::{DATA_HEADER_LEN, DataHeader, Disk, FileId, Row};
+use crate::stored::rows::whole_piece;
+use crate::stored::{Intact, StoredShard};
+use crate::wal::WalError;
 
 /// The salt of each table's data files, as far as a row or a header has told it.
 pub(super) type Salts = FxHashMap<u64, u32>;
 
-/// The files of a shard. A missing one reads as an empty one, and a page that the disk cannot read as zeros.
-pub(super) struct Reader<'a> {
-    pub(super) files: TableFiles<'a, PlainIo>,
-    dir: &'a Path,
+/// The files of a shard. A missing one reads as an empty one, and what the disk or the bucket has lost as zeros.
+pub(super) struct Reader<'a, S> {
+    pub(super) stored: &'a S,
     pub(super) salts: RefCell<Salts>,
 }
 
@@ -67,52 +64,41 @@ pub(super) fn row_of(record: &Piece, (file, base): (FileId, i64), salt: u32) -> 
 
 /// The records in `bytes`, found as in a damaged block. Their offsets include the length of a block's header.
 fn records(bytes: &[u8], salt: u32) -> Vec<Piece> {
+    if bytes.iter().all(|byte| *byte == 0) {
+        return Vec::new();
+    }
     let block = Bytes::from([&[0; HEADER_LEN], bytes].concat());
     pieces(&block, block.len(), salt)
 }
 
-impl<'a> Reader<'a> {
-    pub(super) fn new(
-        worker: &'a Worker<PlainIo>,
-        dir: &'a Path,
-        shard: u32,
-        salts: Salts,
-    ) -> Self {
-        Self {
-            files: worker.offline(dir, shard),
-            dir,
-            salts: RefCell::new(salts),
-        }
+impl<'a, S: StoredShard> Reader<'a, S> {
+    pub(super) fn new(stored: &'a S, salts: Salts) -> Self {
+        let salts = RefCell::new(salts);
+        Self { stored, salts }
     }
 
-    pub(super) fn path(&self, file: FileId) -> PathBuf {
-        self.dir.join(file.to_string())
+    pub(super) async fn list(&self) -> io::Result<Vec<FileId>> {
+        self.stored.table_files().await.map_err(io::Error::other)
     }
 
-    /// The indexes and data files that exist, whether a table names them or not.
-    pub(super) fn list(&self) -> io::Result<Vec<FileId>> {
-        match table_files(self.dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            listed => listed.map_err(in_file(self.dir)),
-        }
+    pub(super) async fn size(&self, file: FileId) -> io::Result<Option<u64>> {
+        self.stored.size(file).await.map_err(io::Error::other)
     }
 
-    /// The size of a file; `None` if it is missing.
-    pub(super) fn size(&self, file: FileId) -> io::Result<Option<u64>> {
-        let path = self.path(file);
-        match path.metadata() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            found => Ok(Some(found.map_err(in_file(&path))?.len())),
-        }
+    /// What is wrong with the objects of a file, as lines of a report.
+    pub(super) async fn verify(&self, file: FileId) -> io::Result<Vec<String>> {
+        let found = self.stored.verify(file).await.map_err(io::Error::other)?;
+        let line = |what| format!("{}: {what}", self.stored.name(file));
+        Ok(found.into_iter().map(line).collect())
     }
 
-    fn bytes(&self, file: FileId, offset: u64, len: usize) -> io::Result<Bytes> {
-        complete(self.read(file, offset, len)).map_err(io::Error::other)
+    async fn bytes(&self, file: FileId, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.read(file, offset, len).await.map_err(io::Error::other)
     }
 
     /// Whether a data file has an intact header.
-    pub(super) fn has_header(&self, file: FileId) -> io::Result<bool> {
-        let header = DataHeader::decode(&self.bytes(file, 0, DATA_HEADER_LEN)?);
+    pub(super) async fn has_header(&self, file: FileId) -> io::Result<bool> {
+        let header = DataHeader::decode(&self.bytes(file, 0, DATA_HEADER_LEN).await?);
         let header = header.filter(|header| header.file == file);
         header.inspect(|header| self.learn_salt(file, header.salt));
         Ok(header.is_some())
@@ -124,20 +110,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The next row of the pages that are intact.
-    pub(super) fn next_row(&self, rows: &mut MergedRows) -> io::Result<Option<Row>> {
-        loop {
-            match rows.next(self) {
-                Err(WalError::Corrupt { .. }) => {}
-                row => return row.map_err(io::Error::other),
-            }
-        }
-    }
-
-    pub(super) fn piece(&self, row: &Row) -> io::Result<Remains> {
+    pub(super) async fn piece(&self, row: &Row) -> io::Result<Remains> {
         let raw = match row.len {
             0 => Bytes::new(),
-            len => self.bytes(row.file, row.offset.into(), len as usize)?,
+            len => {
+                self.bytes(row.file, row.offset.into(), len as usize)
+                    .await?
+            }
         };
         if let Some(entries) = whole_piece(row, &raw) {
             let entries = entries.iter().map(|it| (it.at, raw.slice_ref(it.data)));
@@ -160,16 +139,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Calls `visit` with a row for each intact entry of each data file. One file is in memory at a time.
-    pub(super) fn each_entry(
+    pub(super) async fn each_entry(
         &self,
         cx: &Context<'_>,
         mut visit: impl FnMut(Row),
     ) -> io::Result<()> {
         let mut files = Vec::new();
-        for file in self.list()? {
+        for file in self.list().await? {
             if let Some((table, 1..)) = file.as_part() {
-                self.has_header(file)?;
-                files.push((file, table, self.size(file)?.unwrap_or(0)));
+                self.has_header(file).await?;
+                files.push((file, table, self.size(file).await?.unwrap_or(0)));
             }
         }
         let (mut done, all) = (0, files.iter().map(|(.., size)| size).sum());
@@ -177,7 +156,9 @@ impl<'a> Reader<'a> {
             (cx.progress)("searching sorted files", done, all);
             done += size;
             // A row has 32 bits for an offset.
-            let raw = self.bytes(file, 0, size.min(u32::MAX.into()) as usize)?;
+            let raw = self
+                .bytes(file, 0, size.min(u32::MAX.into()) as usize)
+                .await?;
             let known = self.salts.borrow().get(&table).copied();
             // The damage of the header may have spared its salt.
             let salt = known.unwrap_or_else(|| u32_at(&raw, 8));
@@ -190,31 +171,24 @@ impl<'a> Reader<'a> {
     }
 }
 
-impl Disk for Reader<'_> {
+impl<S: StoredShard> Disk for Reader<'_, S> {
     fn shard(&self) -> u32 {
-        self.files.shard()
+        Intact(self.stored).shard()
     }
 
     async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
-        match self.files.read(file, offset, len).await {
-            Err(WalError::Corrupt { .. }) => Ok(Bytes::new()),
-            Err(error @ WalError::Unavailable(_)) => regular::open(&self.path(file))
-                .and_then(|file| read_around_errors(&file, offset, len))
-                .map(|(bytes, _)| bytes)
-                .or(Err(error)),
-            read => read,
-        }
+        Ok(self.stored.read(file, offset, len).await?.bytes)
     }
 
     async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
-        self.files.append(file, offset, data).await
+        Intact(self.stored).append(file, offset, data).await
     }
 
     async fn finish(&self, file: FileId) -> Result<(), WalError> {
-        self.files.finish(file).await
+        Intact(self.stored).finish(file).await
     }
 
     fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
-        self.files.damage(file, offset, what)
+        Intact(self.stored).damage(file, offset, what)
     }
 }

@@ -5,12 +5,14 @@ use std::io;
 
 use rustc_hash::FxHashMap;
 
+use super::reader::Reader;
 use super::search::Run;
-use super::{Context, Report, each_block};
-use crate::file::{LogFiles, Span};
-use vela_log::block::salvage::{Condition, Piece};
-use vela_log::record::{entry_data, entry_head, entry_of};
-use vela_log::{Position, ShardState, TopicId};
+use super::walk::Walk;
+use super::{Context, Report};
+use crate::block::salvage::{Condition, Piece};
+use crate::record::{entry_data, entry_head, entry_of};
+use crate::stored::{Framing, Span, StoredShard};
+use crate::{Position, ShardState, TopicId};
 
 /// Damaged places that are named for one file, at most.
 pub(super) const NAMED_MAX: usize = 10;
@@ -110,8 +112,8 @@ impl Found {
 pub(super) struct Verified {
     /// The later passes add to these.
     pub(super) found: Found,
-    /// The segments that have blocks, each with its last one.
-    pub(super) segments: Vec<(Span, u64)>,
+    /// The segments that have blocks, each up to its last one.
+    pub(super) segments: Vec<Span>,
     /// The ids of the segments with any damage.
     pub(super) damaged: BTreeSet<u64>,
 }
@@ -132,36 +134,47 @@ pub(super) fn is_live(state: &ShardState, topic: TopicId, at: Position, seq: u64
     place.is_some_and(|place| place.seq == seq)
 }
 
-pub(super) fn verify(
-    files: &LogFiles,
+pub(super) async fn verify(
+    reader: &Reader<'_, impl StoredShard>,
     state: &ShardState,
     cx: &Context<'_>,
     report: &mut Report,
 ) -> io::Result<Verified> {
+    let inventory = reader.stored.inventory();
     let mut verified = Verified {
-        damaged: files.bad_headers.iter().copied().collect(),
+        damaged: inventory.bad_segments.iter().copied().collect(),
         ..Verified::default()
     };
     let mut named = 0;
-    each_block(files, &files.spans, ("reading", 0), cx, |span, block| {
+    let mut walk = Walk::new(reader.stored, &inventory.spans, "reading", 0);
+    while let Some((span, block)) = walk.next(cx).await? {
         let (first, seq) = (*block.seqs.start(), *block.seqs.end());
         if verified
             .segments
-            .pop_if(|(last, _)| last.id() == span.id())
+            .pop_if(|last| last.id == span.id)
             .is_none()
         {
             named = 0;
         }
-        verified.segments.push((span, seq));
+        verified.segments.push(Span {
+            last_seq: seq,
+            ..span
+        });
         for (topic, at, data) in block.pieces.iter().filter_map(intact_entry) {
             if is_live(state, topic, at, seq) {
                 verified.found.add(state, topic, at, data.len());
+                // The record of the entry's sort is lost.
+                if let Framing::Padded {
+                    is_offloaded: true, ..
+                } = span.framing
+                {
+                    verified.damaged.insert(span.id);
+                }
             }
         }
-        if let Some(what) = &block.damage {
-            verified.damaged.insert(span.id());
-            let (file, offset) = (files.path(span.id()), block.offset);
-            let file = file.display();
+        if let Err(what) = &block.block {
+            verified.damaged.insert(span.id);
+            let (file, offset) = (reader.stored.name(span.file()), block.offset);
             named += 1;
             report.damage.extend(match named {
                 ..=NAMED_MAX if first == seq => {
@@ -173,7 +186,12 @@ pub(super) fn verify(
                 _ => (named == NAMED_MAX + 1).then(|| format!("{file} has more damaged blocks")),
             });
         }
-        Ok(())
-    })?;
+    }
+    for span in &inventory.spans {
+        for line in reader.verify(span.file()).await? {
+            verified.damaged.insert(span.id);
+            report.damage.push(line);
+        }
+    }
     Ok(verified)
 }

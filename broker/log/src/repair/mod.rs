@@ -1,0 +1,237 @@
+//! Finds the damage in a [stored shard](StoredShard), and makes the blocks, tables and checkpoint that replace it.
+//!
+//! A check has four passes, none of which writes:
+//! 1. [`replay`]: the newest intact checkpoint and the records after it give the topics and their index.
+//! 2. [`verify`]: every block is read.
+//! 3. [`tables`]: every page of an index and every live piece is read.
+//! 4. [`search`]: if entries were not found intact, all files are searched for copies. An entry without one is lost.
+//!
+//! A repair ([`rescue`]) then copies the unsorted entries out of the damaged segments to the end of the log, and
+//! replaces the damaged tables ([`rebuild`]). For a lost entry it writes an empty one: positions and cursors stay valid,
+//! and dispatch skips it.
+
+mod reader;
+mod rebuild;
+mod replay;
+mod rescue;
+mod search;
+mod tables;
+mod verify;
+mod walk;
+
+use std::collections::BTreeSet;
+use std::io;
+
+use self::reader::{Reader, Salts};
+pub use self::rescue::{Repaired, Target};
+use self::search::{Run, Search};
+use self::tables::Findings;
+use self::verify::Verified;
+use crate::salvage::Assumed;
+use crate::sorted::FileId;
+use crate::stored::StoredShard;
+use crate::wal::TornTail;
+use crate::{Position, ShardState, TopicId, TopicState};
+
+/// The namespace of topics whose names are lost.
+pub const LOST_AND_FOUND: &str = "pulsar/lost-found";
+
+/// Consecutive lost entries of one ledger.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lost {
+    /// The name that the log has for their topic.
+    pub topic: String,
+    /// The first of them.
+    pub first: Position,
+    /// The last of them.
+    pub last: Position,
+    /// The subscriptions that have not acknowledged all of them.
+    pub waiting: Vec<String>,
+}
+
+/// What a check found in one shard.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// What is wrong with its files, a sentence each.
+    pub damage: Vec<String>,
+    /// The entries that a repair gives up.
+    pub lost: Vec<Lost>,
+    /// What else a repair gives up or makes, a sentence each.
+    pub changes: Vec<String>,
+    /// An unfinished write at the end of the log. It is no damage: a start cuts it off.
+    pub torn: Option<TornTail>,
+    /// The entries that are intact.
+    pub entries: u64,
+}
+
+impl Report {
+    /// The number of entries that a repair gives up.
+    pub fn lost_entries(&self) -> u64 {
+        let count = |run: &Lost| run.last.entry.abs_diff(run.first.entry) + 1;
+        self.lost.iter().map(count).sum()
+    }
+
+    /// Whether there is nothing to repair.
+    pub fn is_sound(&self) -> bool {
+        self.damage.is_empty() && self.lost.is_empty() && self.changes.is_empty()
+    }
+}
+
+/// What a check needs to know beside the files.
+pub struct Context<'a> {
+    /// The wall clock, milliseconds since 1970.
+    pub now_ms: u64,
+    /// Maps a topic's name to its shard.
+    pub shard_of: &'a dyn Fn(&str) -> u32,
+    /// Receives a description of the work, the bytes done and the total bytes.
+    pub progress: &'a dyn Fn(&str, u64, u64),
+}
+
+/// A shard that was checked.
+#[derive(Debug)]
+pub struct Checked {
+    /// What was found.
+    pub report: Report,
+    next_seq: u64,
+    state: ShardState,
+    verified: Verified,
+    findings: Findings,
+    salts: Salts,
+    /// The entries that are not intact where the index has them. Some may have copies.
+    missing: Vec<Run>,
+}
+
+/// Reads all files of a shard, and changes none.
+///
+/// # Errors
+/// If a file cannot be read for another reason than damage.
+pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Checked> {
+    let inventory = stored.inventory();
+    let (shard, name, proven) = (inventory.shard, &inventory.name, inventory.proven);
+    let mut report = Report {
+        damage: inventory.damage.clone(),
+        torn: inventory.torn.clone(),
+        ..Report::default()
+    };
+    let reader = &Reader::new(stored, Salts::default());
+    let salvage = replay::replay(reader, cx, &mut report).await?;
+    let has_lost = salvage.has_lost();
+    let (mut state, assumed) = salvage.finish();
+    stored.learn_sizes(&state.tables);
+    report
+        .changes
+        .extend(adopt_all(&mut state, assumed, shard, cx));
+    let mut verified = verify::verify(reader, &state, cx, &mut report).await?;
+    let last = verified.segments.last().map_or(0, |span| span.last_seq);
+    if last.max(inventory.dropped_upto) < proven {
+        report.damage.push(format!(
+            "{name} lacks the end of its log, which reached block {proven}"
+        ));
+    }
+    let mut findings = tables::check(reader, &state, &mut verified, cx, &mut report).await?;
+    let is_index = |file: &FileId| matches!(file.as_part(), Some((_, 0)));
+    let are_gaps_explained = !has_lost && findings.bad.keys().any(is_index);
+    findings.contradict |= !findings.gaps.is_empty() && !are_gaps_explained;
+    let missing = verified.found.missing(&state);
+    if findings.contradict || (report.is_sound() && !missing.is_empty()) {
+        (report.damage).push(format!(
+            "{name} does not have all entries where its log says"
+        ));
+    }
+    let search = Search {
+        reader,
+        state: &state,
+        missing: &missing,
+    };
+    search.run(&mut verified.found, cx, drop).await?;
+    report.entries = verified.found.entries;
+    for (topic, first, last) in verified.found.missing(&state) {
+        let topic = state.topics.get(&topic);
+        (report.lost).extend(topic.map(|topic| describe(topic, first, last)));
+    }
+    Ok(Checked {
+        report,
+        next_seq: last.max(proven) + 1,
+        state,
+        verified,
+        findings,
+        salts: reader.salts.take(),
+        missing,
+    })
+}
+
+impl Checked {
+    /// A block number above all that the shard is known to have had.
+    pub fn next_seq(&self) -> u64 {
+        self.next_seq
+    }
+
+    /// The shard's topics as they are after a repair.
+    pub fn topics(&self) -> impl Iterator<Item = &TopicState> {
+        self.state.topics.values()
+    }
+}
+
+/// [`adopt`] for all that a replay has assumed.
+fn adopt_all(
+    state: &mut ShardState,
+    assumed: Vec<Assumed>,
+    shard: u32,
+    cx: &Context<'_>,
+) -> Vec<String> {
+    let names = state.topics.values().map(|topic| &topic.name);
+    let found = names.filter(|name| name.contains(LOST_AND_FOUND));
+    let taken: BTreeSet<_> = found.cloned().collect();
+    let free_name = |id: TopicId| {
+        (0..u32::MAX)
+            .map(|number| format!("persistent://{LOST_AND_FOUND}/topic-{id}-{number}"))
+            .find(|name| (cx.shard_of)(name) == shard && !taken.contains(name))
+    };
+    let changes = assumed.into_iter().map(|it| adopt(state, it, free_name));
+    changes.flatten().collect()
+}
+
+/// Describes a replay's assumption, and names a topic that has lost its name. `None` if the topic was deleted later.
+fn adopt(
+    state: &mut ShardState,
+    assumed: Assumed,
+    free_name: impl Fn(TopicId) -> Option<String>,
+) -> Option<String> {
+    let (id, subscription, why) = match assumed {
+        Assumed::Topic(id) => {
+            let name = free_name(id)?;
+            state.topics.get_mut(&id)?.name.clone_from(&name);
+            return Some(format!(
+                "the name of a topic is lost: its entries go to {name}"
+            ));
+        }
+        Assumed::Cursor(id, name) => (id, name, "stands for a subscription whose name is lost"),
+        Assumed::Hold(id, name) => (
+            id,
+            name,
+            "keeps the entries, in case a subscription was lost",
+        ),
+    };
+    let topic = state.topics.get(&id)?;
+    topic
+        .cursors
+        .values()
+        .find(|cursor| cursor.name == subscription)?;
+    let topic = topic.name.escape_debug();
+    Some(format!(
+        "{topic}: the new subscription {subscription} {why}"
+    ))
+}
+
+fn describe(topic: &TopicState, first: Position, last: Position) -> Lost {
+    let waiting = topic.cursors.values().filter(|cursor| {
+        let next = cursor.acks.next_unacked(&topic.ledgers, first.before());
+        next.is_some_and(|next| next <= last)
+    });
+    Lost {
+        topic: topic.name.clone(),
+        first,
+        last,
+        waiting: waiting.map(|cursor| cursor.name.clone()).collect(),
+    }
+}

@@ -1,0 +1,47 @@
+//! Goes through the blocks of several segments.
+
+use std::io;
+
+use super::Context;
+use crate::stored::{Scan, Scanned, Span, StoredShard};
+
+/// The blocks of some segments, in order. It reports the progress of its work.
+pub(super) struct Walk<'a, S> {
+    stored: &'a S,
+    /// The first is being scanned.
+    spans: &'a [Span],
+    scan: Option<Scan<'a, S>>,
+    work: &'a str,
+    /// Blocks below this number are skipped.
+    from: u64,
+    /// Bytes of the segments that are finished, and of all.
+    done: u64,
+    all: u64,
+}
+
+impl<'a, S: StoredShard> Walk<'a, S> {
+    pub(super) fn new(stored: &'a S, spans: &'a [Span], work: &'a str, from: u64) -> Self {
+        let (_, spans) = spans.split_at(spans.partition_point(|it| it.last_seq < from));
+        Self {
+            stored,
+            spans,
+            scan: None,
+            work,
+            from,
+            done: 0,
+            all: spans.iter().map(|it| it.bytes).sum(),
+        }
+    }
+
+    pub(super) async fn next(&mut self, cx: &Context<'_>) -> io::Result<Option<(Span, Scanned)>> {
+        while let Some((&span, rest)) = self.spans.split_first() {
+            let scan = (self.scan).get_or_insert_with(|| Scan::new(self.stored, span, self.from));
+            if let Some(block) = scan.next().await.map_err(io::Error::other)? {
+                (cx.progress)(self.work, self.done + block.end.min(span.bytes), self.all);
+                return Ok(Some((span, block)));
+            }
+            (self.spans, self.scan, self.done) = (rest, None, self.done + span.bytes);
+        }
+        Ok(None)
+    }
+}

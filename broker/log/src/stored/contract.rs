@@ -1,0 +1,85 @@
+//! What every [`StoredShard`] promises, for the tests of each layout.
+
+use super::{Blocks, StoredShard, recover};
+use crate::RecoverError;
+use crate::repair::{Context, check};
+use crate::sorted::FileId;
+use crate::wal::WalError;
+
+/// The promises that a small, undamaged shard breaks, a sentence each.
+///
+/// # Errors
+/// If it cannot be read.
+pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, RecoverError> {
+    let ((state, last), inventory) = (recover(stored).await?, stored.inventory());
+    let (spans, listed) = (&inventory.spans, stored.table_files().await?);
+    let mut broken = Vec::new();
+    let mut blocks = Blocks::new(stored);
+    for span in spans.iter().rev() {
+        for seq in span.seqs().chain([span.first_seq]) {
+            blocks.get(seq).await?;
+        }
+    }
+    for file in state.tables.files().chain(spans.iter().map(|it| it.file())) {
+        let is_listed = file.as_segment().is_some() || listed.contains(&file);
+        if !is_listed || !reads_right(stored, file).await? {
+            broken.push(format!(
+                "{} is listed and reads as a file",
+                stored.name(file)
+            ));
+        }
+    }
+    for file in [FileId::segment(1 << 62), FileId::index(1 << 42)] {
+        let read = stored.read(file, 0, 1).await?;
+        if stored.size(file).await?.is_some() || !read.bytes.is_empty() || read.damage.is_none() {
+            broken.push(format!("the missing {file} is empty and damaged"));
+        }
+    }
+    let cx = Context {
+        now_ms: 0,
+        shard_of: &|_| inventory.shard,
+        progress: &|_, _, _| {},
+    };
+    let checked = check(stored, &cx).await;
+    let checked = checked.map_err(|error| WalError::Unavailable(error.to_string()))?;
+    let promises = [
+        (
+            spans.is_sorted_by(|a, b| a.id < b.id && a.last_seq < b.first_seq),
+            "the segments are in order",
+        ),
+        (
+            listed.is_sorted_by(|a, b| a < b),
+            "the table files are in order",
+        ),
+        (inventory.proven == last, "the last block is proven"),
+        (checked.report.is_sound(), "a check finds nothing"),
+        (
+            checked.topics().eq(state.topics.values()),
+            "a check and a recovery agree",
+        ),
+    ];
+    broken.extend(promises.iter().filter(|it| !it.0).map(|it| it.1.to_owned()));
+    Ok(broken)
+}
+
+/// Whether ranges within a file, across its end and after it agree with its size and with each other.
+async fn reads_right(stored: &impl StoredShard, file: FileId) -> Result<bool, WalError> {
+    let size = stored.size(file).await?.unwrap_or(0) as usize;
+    let whole = stored.read(file, 0, size + 1).await?.bytes;
+    if size == 0 || whole.len() != size {
+        return Ok(false);
+    }
+    for (at, len) in [
+        (0, 0),
+        (size / 3, size / 2),
+        (size - 1, 9),
+        (size, 1),
+        (2 * size, 1),
+    ] {
+        let read = stored.read(file, at as u64, len).await?;
+        if read.damage.is_some() || read.bytes != whole.slice(at.min(size)..size.min(at + len)) {
+            return Ok(false);
+        }
+    }
+    Ok(stored.verify(file).await?.is_empty())
+}

@@ -1,0 +1,89 @@
+//! Finds the next block of a packed segment after a header was lost.
+//!
+//! A block may begin at any byte, and a message may look like one. The nonce tells them apart, since no client learns
+//! it. A packed segment has no header that states it, so it is taken from the blocks around the damage.
+
+use super::{Span, StoredShard, header_in};
+use crate::block::{BlockHeader, HEADER_LEN};
+use crate::wal::WalError;
+
+/// Bytes that are searched at a time.
+const WINDOW_BYTES: usize = 256 << 10;
+
+/// Bytes of a block without its padding.
+pub(super) fn len(header: &BlockHeader) -> usize {
+    HEADER_LEN + header.payload_len as usize
+}
+
+/// The header of block `seq` if it is at `offset`, and whether a byte of it had to be corrected.
+pub(super) async fn header_at(
+    stored: &impl StoredShard,
+    span: &Span,
+    (seq, offset): (u64, u64),
+) -> Result<Option<(BlockHeader, bool)>, WalError> {
+    let found = header_in(&stored.read(span.file(), offset, HEADER_LEN).await?.bytes);
+    Ok(found.filter(|(it, _)| (it.shard, it.seq) == (stored.inventory().shard, seq)))
+}
+
+/// The epochs and nonces with which the segments before and after this one begin.
+pub(super) async fn neighbours(
+    stored: &impl StoredShard,
+    span: &Span,
+) -> Result<Vec<(u64, u64)>, WalError> {
+    let (spans, mut nonces) = (&stored.inventory().spans, Vec::new());
+    let before = spans.iter().rfind(|it| it.id < span.id);
+    for other in before
+        .into_iter()
+        .chain(spans.iter().find(|it| it.id > span.id))
+    {
+        let found = header_at(stored, other, (other.first_seq, 0)).await?;
+        nonces.extend(found.map(|(it, _)| (it.epoch, it.nonce)));
+    }
+    Ok(nonces)
+}
+
+/// The first header after that of block `seq`, which should be at `offset`. One of an epoch whose nonce is not among
+/// the `known` counts only if the blocks from it on fill the rest of the segment exactly.
+pub(super) async fn search(
+    stored: &impl StoredShard,
+    span: &Span,
+    (seq, offset): (u64, u64),
+    known: &[(u64, u64)],
+) -> Result<Option<(u64, BlockHeader)>, WalError> {
+    let inventory = stored.inventory();
+    for start in (offset + HEADER_LEN as u64..span.bytes).step_by(WINDOW_BYTES) {
+        let window = stored
+            .read(span.file(), start, WINDOW_BYTES + HEADER_LEN - 1)
+            .await?;
+        for (at, raw) in (start..).zip(window.bytes.windows(HEADER_LEN)) {
+            if raw.first() != Some(&0)
+                && let Ok(header) = BlockHeader::decode(raw)
+                && header.shard == inventory.shard
+                && (seq + 1..=span.last_seq).contains(&header.seq)
+            {
+                let is_block = match known.iter().find(|(epoch, _)| *epoch == header.epoch) {
+                    Some((_, nonce)) => *nonce == header.nonce,
+                    None => {
+                        header.epoch <= inventory.epoch
+                            && fills(stored, span, (header.seq, at)).await?
+                    }
+                };
+                if is_block {
+                    return Ok(Some((at, header)));
+                }
+            }
+        }
+    }
+    Ok(None)
+}
+
+async fn fills(
+    stored: &impl StoredShard,
+    span: &Span,
+    mut next: (u64, u64),
+) -> Result<bool, WalError> {
+    while let Some((header, _)) = header_at(stored, span, next).await? {
+        next = (next.0 + 1, next.1 + len(&header) as u64);
+    }
+    Ok(next == (span.last_seq + 1, span.bytes))
+}

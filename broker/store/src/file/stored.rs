@@ -1,0 +1,300 @@
+//! The files of a single broker's shard as a [`StoredShard`]: on the disk, in a bucket, or some in each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::fs;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use vela_bucket::format::{CHECKPOINT, File, Shard};
+use vela_log::block::PAGE;
+use vela_log::sorted::FileId;
+use vela_log::stored::{Inventory, Salvaged, StoredShard};
+use vela_log::wal::{Checkpoint, WalError};
+
+use super::errors::{is_disk_failure, wal_error};
+use super::inspect::spans;
+use super::manifest::Manifest;
+use super::recover::{LiveSegment, corrupt};
+use super::segment::{SegmentHeader, read_at};
+use super::{checkpoints, table_files};
+use crate::regular;
+
+const BAD_STUB: &str = "its stub does not match its checksum";
+
+/// The files that a bucket has. The calls block. As with [`StoredShard`], an error is a failure to find out, and only
+/// what is confirmed counts as damage.
+pub trait Offloaded: Debug + Send + Sync {
+    /// A range of a file; less at its end.
+    fn read(&self, file: &File, range: Range<u64>) -> Result<Salvaged, WalError>;
+
+    /// The objects of a file that are missing or damaged, a sentence each.
+    fn verify(&self, file: &File) -> Result<Vec<String>, WalError>;
+
+    /// A file as the directory's newest restore point has it.
+    fn find(&self, _shard: u32, _file: FileId) -> Result<Option<File>, WalError> {
+        Ok(None)
+    }
+
+    /// Whether the whole bucket is lost, so that all its files are missing.
+    fn is_lost(&self) -> bool {
+        false
+    }
+}
+
+/// Where a checkpoint is. It is read when it is needed, since all shards may be open at once.
+#[derive(Debug)]
+pub(super) enum CheckpointAt {
+    Disk(PathBuf),
+    Bucket(File),
+}
+
+/// A shard of a data directory, or of a single broker's restore point. Its futures are never pending.
+#[derive(Debug)]
+pub struct StoredFiles {
+    /// Empty for a restore point.
+    pub(crate) dir: PathBuf,
+    pub(super) inventory: Inventory,
+    /// The newest checkpoint that is intact and could be decoded.
+    pub(super) checkpoint: Option<CheckpointAt>,
+    /// The files that are not on the disk; `None` if it is unknown which objects have one.
+    pub(super) offloaded: BTreeMap<FileId, Option<File>>,
+    /// Those of them whose stubs are damaged.
+    pub(super) bad_stubs: BTreeSet<FileId>,
+    /// The first damage with which no broker would start.
+    pub(super) refusal: Option<WalError>,
+    /// The highest segment id that the files name.
+    pub(super) last_id: u64,
+    bucket: Option<Arc<dyn Offloaded>>,
+    /// The file of the disk that was read last.
+    open: Mutex<Option<(FileId, fs::File)>>,
+}
+
+/// Up to `len` bytes at `offset`, with zeros for pages that the disk cannot read.
+pub(super) fn read_around_errors(file: &fs::File, offset: u64, len: usize) -> io::Result<Salvaged> {
+    let damage = match read_at(file, offset, len) {
+        Err(error) if is_disk_failure(&error) => Some(format!("the disk cannot read it: {error}")),
+        other => {
+            return other.map(|bytes| Salvaged {
+                bytes,
+                damage: None,
+            });
+        }
+    };
+    let mut raw = Vec::with_capacity(len);
+    for at in (0..len).step_by(PAGE) {
+        let len = PAGE.min(len - at);
+        match read_at(file, offset + at as u64, len) {
+            Err(error) if is_disk_failure(&error) => raw.resize(raw.len() + len, 0),
+            page => raw.extend_from_slice(&page?),
+        }
+    }
+    let bytes = raw.into();
+    Ok(Salvaged { bytes, damage })
+}
+
+fn nothing(why: &str) -> Salvaged {
+    Salvaged {
+        bytes: Bytes::new(),
+        damage: Some(why.to_owned()),
+    }
+}
+
+impl StoredFiles {
+    pub(super) fn new(dir: PathBuf, shard: u32, bucket: Option<Arc<dyn Offloaded>>) -> Self {
+        Self {
+            inventory: Inventory {
+                shard,
+                name: dir.display().to_string(),
+                ..Inventory::default()
+            },
+            dir,
+            checkpoint: None,
+            offloaded: BTreeMap::new(),
+            bad_stubs: BTreeSet::new(),
+            refusal: None,
+            last_id: 0,
+            bucket,
+            open: Mutex::default(),
+        }
+    }
+
+    /// A shard of the data directory `data`, whose lock the caller holds. Nothing is written: an unfinished write at the
+    /// end of the log is left out.
+    ///
+    /// # Errors
+    /// `Corrupt` if no broker would start on its files; otherwise if they cannot be read.
+    pub fn open(
+        data: &Path,
+        shard: u32,
+        bucket: Option<Arc<dyn Offloaded>>,
+    ) -> Result<Self, WalError> {
+        let mut files =
+            Self::inspect(data, shard, bucket).map_err(|e| wal_error("opening", data, &e))?;
+        files.refusal.take().map_or(Ok(files), Err)
+    }
+
+    /// Shard `number` of a restore point. A lost checkpoint goes into the inventory.
+    ///
+    /// # Errors
+    /// If the bucket cannot be read, or the point has no manifest for the shard.
+    pub fn of_point(
+        number: u32,
+        shard: &Shard,
+        bucket: Arc<dyn Offloaded>,
+    ) -> Result<Self, WalError> {
+        let name = format!("shard {number}");
+        let manifest = Manifest::decode(&shard.manifest)
+            .ok_or_else(|| corrupt(name.as_ref(), 0, 0, "its manifest cannot be read".into()))?;
+        let segment = |file: &File| {
+            Some(LiveSegment {
+                header: SegmentHeader::of_file(number, file)?,
+                last_seq: file.version,
+                len: file.bytes(),
+                is_offloaded: false,
+            })
+        };
+        let mut live: Vec<_> = shard.files.iter().filter_map(segment).collect();
+        live.retain(|it| !manifest.dropped(it.id));
+        let mut files = Self::new(PathBuf::new(), number, Some(Arc::clone(&bucket)));
+        files.inventory = Inventory {
+            shard: number,
+            name,
+            spans: spans(&live, Some(&manifest)),
+            epoch: manifest.epoch,
+            proven: manifest.sealed_upto().max(manifest.dropped_upto()),
+            dropped_upto: manifest.dropped_upto(),
+            ..Inventory::default()
+        };
+        for file in &shard.files {
+            if file.id != CHECKPOINT {
+                files.offloaded.insert(FileId(file.id), Some(file.clone()));
+                continue;
+            }
+            let read = bucket.read(file, 0..file.bytes())?;
+            let found = checkpoints::decode(read.bytes, number);
+            let is_intact = found.is_some_and(|it| vela_log::checkpoint::decode(&it.data).is_ok());
+            files.checkpoint = is_intact.then(|| CheckpointAt::Bucket(file.clone()));
+            let damage = read
+                .damage
+                .or_else(|| (!is_intact).then(|| "it is damaged".into()));
+            let line = |what| format!("the checkpoint of shard {number}: {what}");
+            files.inventory.damage.extend(damage.map(line));
+        }
+        Ok(files)
+    }
+
+    fn is_point(&self) -> bool {
+        self.dir.as_os_str().is_empty()
+    }
+
+    pub(super) fn is_bucket_lost(&self) -> bool {
+        self.bucket.as_ref().is_some_and(|it| it.is_lost())
+    }
+
+    /// The bucket, for an offloaded file.
+    pub(super) fn bucket(&self, file: FileId) -> Result<&dyn Offloaded, WalError> {
+        let lacking = || WalError::Bucket(format!("{}: none is named", self.name(file)));
+        self.bucket.as_deref().ok_or_else(lacking)
+    }
+
+    /// The outcome of a call for a file of the disk; `None` if there is no such file.
+    fn with_file<T>(
+        &self,
+        id: FileId,
+        call: impl FnOnce(&fs::File) -> io::Result<T>,
+    ) -> Result<Option<T>, WalError> {
+        let path = || self.dir.join(id.to_string());
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = match open.take() {
+            _ if self.is_point() => return Ok(None),
+            Some((last, file)) if last == id => Ok(file),
+            _ => regular::open(&path()),
+        };
+        match file.and_then(|file| call(&open.insert((id, file)).1)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            outcome => outcome
+                .map(Some)
+                .map_err(|e| wal_error("reading", &path(), &e)),
+        }
+    }
+}
+
+impl StoredShard for StoredFiles {
+    fn inventory(&self) -> &Inventory {
+        &self.inventory
+    }
+
+    fn name(&self, file: FileId) -> String {
+        match self.is_point() {
+            true => format!("{file} of {}", self.inventory.name),
+            false => format!("{}/{file}", self.inventory.name),
+        }
+    }
+
+    async fn checkpoint(&self) -> Result<Option<Checkpoint>, WalError> {
+        let raw = match &self.checkpoint {
+            None => return Ok(None),
+            Some(CheckpointAt::Disk(path)) => regular::read(path)
+                .map_err(|e| wal_error("reading", path, &e))?
+                .into(),
+            Some(CheckpointAt::Bucket(file)) => {
+                self.bucket(FileId(file.id))?
+                    .read(file, 0..file.bytes())?
+                    .bytes
+            }
+        };
+        let Inventory { shard, name, .. } = &self.inventory;
+        let changed = || {
+            WalError::Unavailable(format!(
+                "the checkpoint of {name} could be read once and not again"
+            ))
+        };
+        checkpoints::decode(raw, *shard)
+            .map(Some)
+            .ok_or_else(changed)
+    }
+
+    async fn table_files(&self) -> Result<Vec<FileId>, WalError> {
+        let mut files = match (!self.is_point()).then(|| table_files(&self.dir)) {
+            None => Vec::new(),
+            Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Some(listed) => listed.map_err(|e| wal_error("listing", &self.dir, &e))?,
+        };
+        files.extend(self.offloaded.keys().filter(|it| it.as_part().is_some()));
+        files.sort_unstable();
+        files.dedup();
+        Ok(files)
+    }
+
+    async fn size(&self, file: FileId) -> Result<Option<u64>, WalError> {
+        match self.offloaded.get(&file) {
+            Some(_) if self.is_bucket_lost() => Ok(None),
+            Some(stored) => Ok(stored.as_ref().map(File::bytes)),
+            None => self.with_file(file, |open| Ok(open.metadata()?.len())),
+        }
+    }
+
+    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError> {
+        match self.offloaded.get(&file) {
+            Some(Some(stored)) => self.bucket(file)?.read(stored, offset..offset + len as u64),
+            Some(None) => Ok(nothing(BAD_STUB)),
+            None => {
+                let read = self.with_file(file, |open| read_around_errors(open, offset, len))?;
+                Ok(read.unwrap_or_else(|| nothing("the file does not exist")))
+            }
+        }
+    }
+
+    async fn verify(&self, file: FileId) -> Result<Vec<String>, WalError> {
+        let mut found = match self.offloaded.get(&file) {
+            Some(Some(stored)) => self.bucket(file)?.verify(stored)?,
+            _ => Vec::new(),
+        };
+        found.extend(self.bad_stubs.contains(&file).then(|| BAD_STUB.into()));
+        Ok(found)
+    }
+}
