@@ -56,6 +56,23 @@ tests:
           - {labels: '{alertname="VelaBackupBehind", instance="a"}', value: 1}
           - {labels: '{alertname="VelaBucketDamaged", instance="b"}', value: 1}
 
+  - name: lost objects are reported for a while, and for as long as they are missing
+    interval: 5m
+    input_series:
+      - {series: 'vela_bucket_lost_objects_total{job="vela", instance="long ago"}', values: "0 1x40"}
+      - {series: 'vela_bucket_lost_objects_total{job="vela", instance="replaced"}', values: "0x30 1x10"}
+      - {series: 'vela_bucket_missing_objects{job="vela", instance="replaced"}', values: "0x40"}
+      - {series: 'vela_bucket_lost_objects_total{job="vela", instance="at the start"}', values: "_x30 1x10"}
+      - {series: 'vela_bucket_lost_objects_total{job="vela", instance="no copy"}', values: "0 2x40"}
+      - {series: 'vela_bucket_missing_objects{job="vela", instance="no copy"}', values: "0 2x40"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3h
+        exp_samples:
+          - {labels: '{alertname="VelaBucketLosesObjects", instance="replaced"}', value: 1}
+          - {labels: '{alertname="VelaBucketLosesObjects", instance="at the start"}', value: 1}
+          - {labels: '{alertname="VelaBucketObjectsMissing", instance="no copy"}', value: 1}
+
   - name: storage that fails, fills up or is damaged is reported
     interval: 30s
     input_series:

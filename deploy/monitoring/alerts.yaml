@@ -170,6 +170,25 @@ groups:
           summary: "The bucket of {{ $labels.instance }} has given wrong bytes"
           description: None reached a consumer. Run `vela check --storage-url` to see whether the backup is damaged.
 
+      - alert: VelaBucketLosesObjects
+        # A start finds losses before the first scrape, so a series that begins above 0 counts too.
+        expr: >-
+          increase(vela_bucket_lost_objects_total[2h]) > 0
+          or (vela_bucket_lost_objects_total > 0 unless vela_bucket_lost_objects_total offset 2h)
+        labels:
+          severity: warning
+        annotations:
+          summary: "The bucket of {{ $labels.instance }} has lost objects"
+          description: The log names them. Those with a copy are uploaded again. Find what deletes them, such as a lifecycle rule.
+
+      - alert: VelaBucketObjectsMissing
+        expr: vela_bucket_missing_objects > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} needs {{ $value }} objects that its bucket has lost"
+          description: There is no copy, so some messages cannot be read. `vela why` names the command that helps.
+
       - alert: VelaClusterShardsUnavailable
         expr: vela_cluster_shards_without_owner > 0 or vela_cluster_shards_failing > 0
         for: 1m

@@ -56,6 +56,12 @@ pub struct Status {
     pub checksum_errors: u64,
     /// Data objects that sweeps have deleted.
     pub swept_objects: u64,
+    /// Objects that were found lost or damaged, whether they could be uploaded again or not.
+    pub lost_objects: u64,
+    /// Lost objects that stored messages need now, and of which there is no copy.
+    pub missing_objects: u64,
+    /// While an object is lost without a copy: its name, and the command that helps.
+    pub loss: Option<String>,
 }
 
 impl Status {

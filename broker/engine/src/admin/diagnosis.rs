@@ -351,4 +351,6 @@ pub enum BucketCause {
     ReadFails(String),
     /// Deleting old backups has failed with this error.
     SweepFails(String),
+    /// Objects are lost, and there is no copy. The text names one, and the command that helps.
+    ObjectsLost(String),
 }

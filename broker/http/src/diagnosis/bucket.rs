@@ -3,7 +3,8 @@
 use super::sentences::amount;
 use crate::wall_ms;
 use vela_engine::admin::diagnosis::BucketCause::{
-    self, BackupBehind, BackupEnded, BackupFails, JournalBehind, Offloading, ReadFails, SweepFails,
+    self, BackupBehind, BackupEnded, BackupFails, JournalBehind, ObjectsLost, Offloading,
+    ReadFails, SweepFails,
 };
 use vela_engine::admin::diagnosis::{Cause, Finding, Severity, Subject, Unit, Wait};
 use vela_objects::Status;
@@ -25,7 +26,12 @@ pub(super) fn findings(status: &Status) -> impl Iterator<Item = Finding> {
     };
     let read = status.read_failure.clone();
     let read = read.filter(|(at, _)| status.now_ms < at + READ_FAILURE_MS);
+    let loss = match status.missing_objects {
+        0 => Severity::Waiting,
+        _ => Severity::Stopped,
+    };
     let waits = [
+        (status.loss.clone()).map(|what| (ObjectsLost(what), loss, 0)),
         backup.map(|(cause, severity)| (cause, severity, since_ms)),
         read.map(|(_, why)| (ReadFails(why), Severity::Stopped, 0)),
         (status.sweep_failure.clone()).map(|why| (SweepFails(why), Severity::Waiting, 0)),
@@ -53,6 +59,7 @@ pub(super) fn reason(cause: &BucketCause) -> &'static str {
         BackupBehind(_) => "backup-behind",
         ReadFails(_) => "bucket-read-fails",
         SweepFails(_) => "sweep-fails",
+        ObjectsLost(_) => "objects-lost",
     }
 }
 
@@ -62,6 +69,7 @@ pub(super) fn subject(cause: &BucketCause) -> &'static str {
         BackupFails(_) | BackupEnded(_) | BackupBehind(_) => "The backup to the bucket",
         ReadFails(_) => "Reading offloaded messages from the bucket",
         SweepFails(_) => "Deleting old backups from the bucket",
+        ObjectsLost(_) => "Reading a part of the bucket",
     }
 }
 
@@ -72,6 +80,7 @@ pub(super) fn cause(cause: &BucketCause) -> String {
         BackupBehind(0) => "the bucket is slow to answer".into(),
         BackupBehind(bytes) => format!("{} wait for their upload", amount(*bytes, Unit::Bytes)),
         BackupFails(why) | BackupEnded(why) | ReadFails(why) | SweepFails(why) => why.clone(),
+        ObjectsLost(what) => what.clone(),
     }
 }
 
@@ -82,6 +91,9 @@ pub(super) fn remedy(cause: &BucketCause) -> &'static str {
         }
         BackupFails(_) | ReadFails(_) | SweepFails(_) => {
             "it is tried again by itself: check the bucket, its credentials and the network"
+        }
+        ObjectsLost(_) => {
+            "put the objects back if the bucket keeps versions, and find what deletes them, such as a lifecycle rule"
         }
         BackupEnded(_) => {
             "this broker has no backup until it is restarted with a prefix of its own"

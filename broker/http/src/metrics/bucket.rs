@@ -7,6 +7,7 @@ use vela_objects::Status;
 
 const REQUESTS: &str = "vela_bucket_requests_total";
 const ERRORS: &str = "vela_bucket_errors_total";
+const MISSING: &str = "vela_bucket_missing_objects";
 
 /// A metric's name, its help, and its value.
 type Metric<T> = (&'static str, &'static str, fn(&Status) -> T);
@@ -44,7 +45,7 @@ const GAUGES: [Metric<f64>; 6] = [
     ),
 ];
 
-const COUNTERS: [Metric<u64>; 4] = [
+const COUNTERS: [Metric<u64>; 5] = [
     (
         "vela_bucket_uploaded_bytes_total",
         "Bytes that were stored in the bucket",
@@ -64,6 +65,11 @@ const COUNTERS: [Metric<u64>; 4] = [
         "vela_bucket_swept_objects_total",
         "Objects that were deleted because no restore point needs them",
         |it| it.swept_objects,
+    ),
+    (
+        "vela_bucket_lost_objects_total",
+        "Objects that were found lost or damaged, whether they could be uploaded again or not",
+        |it| it.lost_objects,
     ),
 ];
 
@@ -91,6 +97,11 @@ pub(super) fn record_requests(status: &Status) {
         describe_counter!(name, help);
         counter!(name).absolute(value(status));
     }
+    describe_gauge!(
+        MISSING,
+        "Lost objects that stored messages need, and of which there is no copy"
+    );
+    gauge!(MISSING).set(float(status.missing_objects));
     describe_counter!(REQUESTS, "Requests to the bucket, by kind");
     describe_counter!(ERRORS, "Requests to the bucket that failed, by kind");
     for (kind, requests) in [
