@@ -22,9 +22,14 @@ impl Default for Progress {
 impl Progress {
     /// The same stream, whose reads count as progress. So does its arrival.
     pub fn track<S>(&self, stream: S) -> Tracked<S> {
-        *self.last() = Instant::now();
+        self.note();
         let progress = self.clone();
         Tracked { stream, progress }
+    }
+
+    /// Counts this moment as progress.
+    pub fn note(&self) {
+        *self.last() = Instant::now();
     }
 
     /// The time since the last progress.
@@ -34,14 +39,28 @@ impl Progress {
 
     /// The output of `work`; `None` if it has waited for `limit` without any progress.
     pub async fn unless_silent<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
-        let (mut work, mut rest) = (pin!(work), limit);
+        self.unless_silent_for(|| limit, work).await.ok()
+    }
+
+    /// The same with a `limit` that is asked again whenever it is reached. Its largest value counts.
+    ///
+    /// # Errors
+    /// That value, when `work` was dropped.
+    pub async fn unless_silent_for<F: Future>(
+        &self,
+        limit: impl Fn() -> Duration,
+        work: F,
+    ) -> Result<F::Output, Duration> {
+        let mut most = limit();
+        let (mut work, mut rest) = (pin!(work), most);
         loop {
             if let Ok(output) = timeout(rest, &mut work).await {
-                return Some(output);
+                return Ok(output);
             }
             // If this thread has stood still, the connection's task has yet to read what came meanwhile.
             tokio::task::yield_now().await;
-            rest = limit.checked_sub(self.silence())?;
+            most = most.max(limit());
+            rest = most.checked_sub(self.silence()).ok_or(most)?;
         }
     }
 
@@ -66,7 +85,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
         let before = buffer.filled().len();
         let outcome = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if buffer.filled().len() > before {
-            *self.progress.last() = Instant::now();
+            self.progress.note();
         }
         outcome
     }

@@ -2,7 +2,6 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod activity;
 mod keys;
 mod location;
 mod objects;

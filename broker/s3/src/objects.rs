@@ -12,9 +12,8 @@ use object_store::{GetOptions, ObjectStore, PutMode};
 use url::Url;
 use vela_objects::{Bucket, Clock, Error, Requests, Status};
 
-use crate::activity::unless_silent;
 use crate::blocking;
-use crate::transport::Connector;
+use crate::transport::{Connector, unless_silent};
 
 /// Seconds for which a request may neither send nor receive a byte.
 const SILENCE_SECONDS: u64 = 10;

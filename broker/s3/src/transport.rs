@@ -12,8 +12,7 @@ use object_store::client::{
     HttpRequestBody, HttpResponse, HttpResponseBody, HttpService, ReqwestConnector,
 };
 use object_store::{Certificate, ClientConfigKey, ClientOptions, PutPayload};
-
-use crate::activity::Activity;
+use vela_net::Progress;
 
 /// An upload reports its progress in steps of so many bytes.
 const STEP_BYTES: usize = 64 << 10;
@@ -140,18 +139,38 @@ impl HttpService for Transport {
                 self.connector.reconnect();
             }
         })?;
-        Activity::current().note();
+        progress().note();
         Ok(response.map(|body| {
             HttpResponseBody::new(body.map_frame(|frame| {
-                Activity::current().note();
+                progress().note();
                 frame
             }))
         }))
     }
 }
 
+tokio::task_local! {
+    /// The only way through `object_store` to the transport: lists and deletions take no options.
+    static PROGRESS: Progress;
+}
+
+/// That of the request which is being polled; a new one outside of [`unless_silent`].
+pub(crate) fn progress() -> Progress {
+    PROGRESS.try_with(Progress::clone).unwrap_or_default()
+}
+
+/// The output of `request`, or else the time for which it has neither sent nor received a byte.
+pub(crate) async fn unless_silent<T>(
+    limit: impl Fn() -> Duration,
+    request: impl Future<Output = T>,
+) -> Result<T, Duration> {
+    let progress = Progress::default();
+    let request = PROGRESS.scope(progress.clone(), request);
+    progress.unless_silent_for(limit, request).await
+}
+
 /// A part of an upload. The connection drops it once it is written.
-struct Step(Bytes, Activity);
+struct Step(Bytes, Progress);
 
 impl AsRef<[u8]> for Step {
     fn as_ref(&self) -> &[u8] {
@@ -173,7 +192,7 @@ async fn in_steps(mut body: HttpRequestBody) -> Result<HttpRequestBody, HttpErro
     let mut steps = Vec::new();
     while let Some(frame) = body.frame().await {
         let data = frame?.into_data().unwrap_or_default();
-        let step = |part| Bytes::from_owner(Step(data.slice_ref(part), Activity::current()));
+        let step = |part| Bytes::from_owner(Step(data.slice_ref(part), progress()));
         steps.extend(data.chunks(STEP_BYTES).map(step));
     }
     Ok(PutPayload::from_iter(steps).into())

@@ -7,8 +7,8 @@ use object_store::aws::AmazonS3Builder;
 use vela_objects::Client;
 
 use super::*;
-use crate::activity::Activity;
 use crate::transport::POOL_AGE_MIN;
+use crate::transport::progress;
 
 const NO_NAMES: &str = "<ListBucketResult></ListBucketResult>";
 const ONE_NAME: &str = "<ListBucketResult><Contents><Key>data/17</Key><Size>1</Size>\
@@ -122,7 +122,7 @@ async fn an_upload_arrives_whole_and_is_active_before_its_answer() {
     let (objects, seen) = serve(&[SILENCE]);
     let data = Bytes::from_iter((0..200_000_u32).map(|n| (n % 251) as u8));
     let request = async {
-        let (path, began) = (Path::from("a"), *Activity::current().last());
+        let (path, began) = (Path::from("a"), Instant::now());
         let mut put = objects
             .store
             .put_opts(&path, data.clone().into(), PutMode::Create.into());
@@ -131,7 +131,7 @@ async fn an_upload_arrives_whole_and_is_active_before_its_answer() {
                 .await
                 .unwrap_err();
         }
-        Ok(*Activity::current().last() > began)
+        Ok(began.elapsed() > progress().silence())
     };
     assert_eq!(objects.within(|| 60, request).await, Ok(true));
     assert!(seen.lock().unwrap().pop().unwrap().2 == data);
@@ -141,7 +141,7 @@ async fn an_upload_arrives_whole_and_is_active_before_its_answer() {
 async fn an_active_request_outlasts_its_limit() {
     let request = async {
         for _ in 0..60 {
-            Activity::current().note();
+            progress().note();
             tokio::time::sleep(Duration::from_millis(25)).await;
         }
     };
