@@ -3,6 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod cache_file;
 mod check;
 mod offload;
 mod reads;

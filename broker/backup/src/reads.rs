@@ -1,54 +1,36 @@
 //! Reads of offloaded files, through a cache on the disk.
-//!
-//! The cache is one file without a name, so a start begins with an empty one. It holds the frames of objects as they
-//! are, and every read verifies them. So nothing has to keep a slot from being replaced while it is read.
 
-use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::cell::RefCell;
 use std::fs::File;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::future::{LocalBoxFuture, Shared, try_join_all};
+use futures_util::future::{LocalBoxFuture, try_join_all};
 use tokio::task::spawn_local;
-use vela_bucket::object::{CHUNK_BYTES, Chunk, stored_len};
-use vela_bucket::{Client, Error, ReadAhead, Slots};
-use vela_s3::{Objects, blocking};
+use tokio::time::timeout;
+use vela_objects::cache::{Origin, ReadAhead, ReadCache};
+use vela_objects::object::Chunk;
+use vela_objects::{Client, Error};
+use vela_s3::Objects;
 use vela_store::file::RemoteRead;
 use vela_system::RateLimitedWarning;
 
-const SLOT_BYTES: u64 = stored_len(CHUNK_BYTES);
+use crate::cache_file::CacheFile;
+
 /// A read waits no longer, since it keeps a place from the reads of files on the disk. Its requests go on.
 const READ_WAIT: Duration = Duration::from_secs(5);
 /// After a read has failed, others that need the bucket fail at once for this time.
 const FAIL_FOR: Duration = Duration::from_secs(1);
 
-type Load = Shared<LocalBoxFuture<'static, Result<Bytes, Error>>>;
-
 /// See the module.
 pub(crate) struct Reads {
     client: Rc<Client<Objects>>,
-    file: Arc<File>,
-    /// Bytes of the volume that the file leaves free, since offloading needs them on a full disk.
-    headroom: u64,
-    /// The file has no room to grow, so nothing is read ahead.
-    is_cramped: Cell<bool>,
-    slots: RefCell<Slots>,
-    ahead: RefCell<ReadAhead>,
-    /// The chunks that are being fetched. The shards bound those that a read waits for.
-    loads: RefCell<HashMap<Chunk, Load>>,
-    /// Nothing is read ahead while there are so many.
-    loads_max: usize,
+    cache: Rc<ReadCache<Chunk, CacheFile>>,
     /// While reads fail: when the next one may ask the bucket, and the last error.
     failure: RefCell<Option<(Instant, Error)>>,
     complaint: RefCell<RateLimitedWarning>,
-    /// A write to the cache has failed, and that was logged.
-    cannot_cache: Cell<bool>,
 }
 
 impl Reads {
@@ -59,18 +41,12 @@ impl Reads {
         headroom: u64,
         loads_max: usize,
     ) -> Rc<Self> {
+        let file = CacheFile::new(file, cache_bytes, headroom, client.0.report());
         Rc::new(Self {
             client,
-            file: Arc::new(file),
-            headroom,
-            is_cramped: Cell::new(false),
-            slots: RefCell::new(Slots::new((cache_bytes / SLOT_BYTES) as usize)),
-            ahead: RefCell::new(ReadAhead::new(cache_bytes)),
-            loads: RefCell::default(),
-            loads_max,
+            cache: ReadCache::new(file, ReadAhead::new(cache_bytes), loads_max),
             failure: RefCell::default(),
             complaint: RefCell::default(),
-            cannot_cache: Cell::new(false),
         })
     }
 
@@ -95,18 +71,12 @@ impl Reads {
     fn read_ahead(self: &Rc<Self>, read: &RemoteRead) {
         let (next, end) = (read.next.as_deref(), read.range.end);
         let next_id = next.map(|file| file.id);
-        let ahead =
-            (self.ahead.borrow_mut()).note(read.shard, read.file.id, next_id, read.range.clone());
+        let ahead = (self.cache).note(read.shard, read.file.id, next_id, read.range.clone());
         let beyond = (end + ahead).saturating_sub(read.file.bytes()).min(ahead);
         let later = next.into_iter().flat_map(|file| file.chunks(0..beyond));
-        for (_, chunk) in read.file.chunks(end..end + ahead).into_iter().chain(later) {
-            let is_busy = self.loads.borrow().len() >= self.loads_max;
-            if is_busy || self.is_cramped.get() || self.failure.borrow().is_some() {
-                break;
-            }
-            if self.slots.borrow().find(&chunk).is_none() {
-                drop(self.load(chunk));
-            }
+        if !self.cache.medium().is_cramped() && self.failure.borrow().is_none() {
+            let chunks = read.file.chunks(end..end + ahead).into_iter().chain(later);
+            self.cache.read_ahead(self, chunks.map(|(_, chunk)| chunk));
         }
     }
 
@@ -115,7 +85,9 @@ impl Reads {
         let frames = chunk.around(&range);
         let (whole, stored) = (chunk.stored(), frames.stored());
         let stored = stored.start - whole.start..stored.end - whole.start;
-        let cached = self.cached(chunk, stored.clone()).await;
+        let cached = self.cache.medium().read(chunk, stored.clone());
+        // Requests to a network file system that hangs may have taken all threads.
+        let cached = timeout(READ_WAIT, cached).await.unwrap_or_default();
         let content = match cached.and_then(|bytes| frames.decode(&bytes).ok()) {
             Some(content) => content,
             None => {
@@ -128,25 +100,10 @@ impl Reads {
         Ok(content.slice(skip..skip + (range.end - range.start) as usize))
     }
 
-    /// Bytes of the slot that had a chunk when the call began.
-    async fn cached(&self, chunk: Chunk, range: Range<u64>) -> Option<Vec<u8>> {
-        let (slot, file) = (self.slots.borrow().find(&chunk)?, Arc::clone(&self.file));
-        let read = blocking(move || {
-            let mut bytes = vec![0; (range.end - range.start) as usize];
-            let offset = slot as u64 * SLOT_BYTES + range.start;
-            file.read_exact_at(&mut bytes, offset).map(|()| bytes)
-        });
-        let warn =
-            |error: &Error| tracing::warn!("the cache of offloaded files cannot be read: {error}");
-        // Requests to a network file system that hangs may have taken all threads.
-        let read = tokio::time::timeout(READ_WAIT, read).await.ok()?;
-        read.inspect_err(warn).ok()
-    }
-
     /// The frames of a chunk, from the bucket.
     async fn fetch(self: &Rc<Self>, chunk: Chunk) -> Result<Bytes, Error> {
         if let Some((until, error)) = &mut *self.failure.borrow_mut()
-            && !self.loads.borrow().contains_key(&chunk)
+            && !self.cache.is_loading(&chunk)
         {
             if Instant::now() < *until {
                 return Err(error.clone());
@@ -154,7 +111,8 @@ impl Reads {
             *until = Instant::now() + READ_WAIT;
         }
         let late = |_| Err(Error::Failed(format!("no answer within {READ_WAIT:?}")));
-        let outcome = tokio::time::timeout(READ_WAIT, self.load(chunk)).await;
+        self.cache.begin(self, chunk);
+        let outcome = timeout(READ_WAIT, self.cache.load(self, chunk)).await;
         let outcome = outcome.unwrap_or_else(late);
         if let Err(error) = &outcome {
             self.note(Some(error));
@@ -178,57 +136,16 @@ impl Reads {
         report
             .change(|status| status.read_failure = error.map(|it| (status.now_ms, it.to_string())));
     }
+}
 
-    /// Has a chunk fetched and cached, whether anybody waits for it or not.
-    fn load(self: &Rc<Self>, chunk: Chunk) -> Load {
-        let mut loads = self.loads.borrow_mut();
-        let load = loads.entry(chunk).or_insert_with(|| {
-            let client = Rc::clone(&self.client);
-            let load = async move { Ok(client.chunk(chunk).await?.0) };
-            let (load, this) = (load.boxed_local().shared(), Rc::clone(self));
-            let outcome = load.clone();
-            spawn_local(async move {
-                if let Ok(stored) = outcome.await {
-                    this.note(None);
-                    this.cache(chunk, stored).await;
-                }
-                this.loads.borrow_mut().remove(&chunk);
-            });
-            load
-        });
-        load.clone()
+impl Origin<Chunk> for Reads {
+    async fn fetch_chunk(&self, chunk: Chunk) -> Result<Bytes, Error> {
+        let (stored, _) = self.client.chunk(chunk).await?;
+        self.note(None);
+        Ok(stored)
     }
 
-    /// The slot for the next chunk, if there is room for one.
-    fn take_slot(&self) -> Option<usize> {
-        let mut slots = self.slots.borrow_mut();
-        // The watch of the disk reports it if the free space is unknown.
-        let found = rustix::fs::fstatvfs(&*self.file)
-            .ok()
-            .filter(|it| it.f_blocks > 0);
-        let free = found.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
-        let is_cramped = !slots.is_full() && free < self.headroom + SLOT_BYTES;
-        self.is_cramped.set(is_cramped);
-        match is_cramped {
-            true => slots.take_used(),
-            false => Some(slots.take()),
-        }
-    }
-
-    async fn cache(&self, chunk: Chunk, stored: Bytes) {
-        let (Some(slot), file) = (self.take_slot(), Arc::clone(&self.file)) else {
-            return;
-        };
-        let written = blocking(move || file.write_all_at(&stored, slot as u64 * SLOT_BYTES)).await;
-        let mut slots = self.slots.borrow_mut();
-        match written {
-            Ok(()) => slots.set(slot, Some(chunk)),
-            Err(error) if !self.cannot_cache.replace(true) => {
-                tracing::warn!("the cache of offloaded files cannot be written: {error}");
-            }
-            Err(_) => {}
-        }
-        let report = self.client.0.report();
-        report.change(|status| status.cache_bytes = slots.used() as u64 * SLOT_BYTES);
+    fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
+        spawn_local(task);
     }
 }

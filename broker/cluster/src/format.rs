@@ -284,7 +284,7 @@ pub fn parse_journal_name(name: &str) -> Option<(BrokerId, u64)> {
 }
 
 /// A file of a shard. It is stored as one or more objects, its parts.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum File {
     /// The first and the last block.
     Segment(u64, u64),

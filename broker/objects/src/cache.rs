@@ -1,206 +1,214 @@
-//! What the cache of offloaded files keeps, and how far it reads ahead.
+//! The read cache of offloaded files and of a cluster's files.
+//!
+//! Readers of one chunk share one request, and readers in order are read ahead. A single broker keeps the chunks on its
+//! disk; a broker of a cluster has none, and keeps them in [`Memory`].
 
-use std::collections::VecDeque;
+mod ahead;
+mod memory;
+mod slots;
+
+use std::cell::RefCell;
+use std::hash::Hash;
 use std::ops::Range;
+use std::rc::Rc;
 
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{LocalBoxFuture, Shared, WeakShared};
 use rustc_hash::FxHashMap;
 
-use crate::object::{CHUNK_BYTES, Chunk};
+pub use self::ahead::ReadAhead;
+pub use self::memory::Memory;
+pub use self::slots::Slots;
+use crate::Error;
 
-/// Readers in order that are told apart. A further one replaces the one that has read longest ago.
-const STREAMS_MAX: usize = 128;
-/// Bytes that one of them is read ahead, at most.
-const AHEAD_MAX: u64 = 24 << 20;
-/// A read continues a stream if it begins no farther from the stream's end, bytes.
-const NEAR: u64 = 2 * CHUNK_BYTES;
-/// A stream shares the cache for so many reads after its last one.
-const ACTIVE_READS: u64 = 256;
+type Fetch = LocalBoxFuture<'static, Result<Bytes, Error>>;
 
-/// The chunks in a file of equal slots. The oldest is replaced first.
-#[derive(Debug)]
-pub struct Slots {
-    chunks: Vec<Option<Chunk>>,
-    slots: FxHashMap<Chunk, usize>,
-    capacity: usize,
-    next: usize,
+/// Where a cache keeps its chunks.
+#[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
+pub trait Medium<K>: 'static {
+    /// Whether it has a chunk.
+    fn contains(&self, key: &K) -> bool;
+
+    /// Keeps a chunk if it can, in the place of older ones.
+    async fn keep(&self, key: K, bytes: Bytes);
 }
 
-impl Slots {
-    /// For a file with so many slots, at least one.
-    pub fn new(capacity: usize) -> Self {
-        Self {
-            chunks: Vec::new(),
-            slots: FxHashMap::default(),
-            capacity: capacity.max(1),
-            next: 0,
-        }
-    }
+/// Where a cache gets its chunks.
+#[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
+pub trait Origin<K>: 'static {
+    /// Reads a chunk from the bucket, and verifies it.
+    async fn fetch_chunk(&self, key: K) -> Result<Bytes, Error>;
 
-    /// The slot that has a chunk.
-    pub fn find(&self, chunk: &Chunk) -> Option<usize> {
-        self.slots.get(chunk).copied()
-    }
+    /// Has a task run on this thread.
+    fn spawn(&self, task: LocalBoxFuture<'static, ()>);
+}
 
-    /// The number of slots that were ever taken.
-    pub fn used(&self) -> usize {
-        self.chunks.len()
-    }
+/// See the module.
+pub struct ReadCache<K, M> {
+    medium: M,
+    ahead: RefCell<ReadAhead>,
+    /// The chunks on their way into the medium. Callers bound those that a read waits for.
+    loads: RefCell<FxHashMap<K, WeakShared<Fetch>>>,
+    loads_max: usize,
+}
 
-    /// Whether the file has reached its size.
-    pub fn is_full(&self) -> bool {
-        self.used() == self.capacity
-    }
+/// Ends a load when it is dropped.
+struct Loading<K: Eq + Hash, M>(Rc<ReadCache<K, M>>, K);
 
-    /// Empties the next slot, and returns it.
-    pub fn take(&mut self) -> usize {
-        let slot = self.next;
-        self.next = (slot + 1) % self.capacity;
-        self.set(slot, None);
-        slot
-    }
-
-    /// [`Self::take`] for a file that must not grow. `None` if it is empty.
-    pub fn take_used(&mut self) -> Option<usize> {
-        self.next = self.next.checked_rem(self.used())?;
-        Some(self.take())
-    }
-
-    /// Notes what a slot has now.
-    pub fn set(&mut self, slot: usize, chunk: Option<Chunk>) {
-        if slot >= self.chunks.len() {
-            self.chunks.resize(slot + 1, None);
-        }
-        let old = (self.chunks.get_mut(slot)).and_then(|it| std::mem::replace(it, chunk));
-        if let Some(old) = old.filter(|old| self.find(old) == Some(slot)) {
-            self.slots.remove(&old);
-        }
-        self.slots.extend(chunk.map(|chunk| (chunk, slot)));
+impl<K: Eq + Hash, M> Drop for Loading<K, M> {
+    fn drop(&mut self) {
+        self.0.loads.borrow_mut().remove(&self.1);
     }
 }
 
-#[derive(Debug)]
-struct Stream {
-    shard: u32,
-    file: u64,
-    /// The file in which it probably continues.
-    next_file: Option<u64>,
-    end: u64,
-    /// Bytes by which it has moved forward.
-    passed: u64,
-    /// The number of its last read.
-    last_read: u64,
-}
+impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> ReadCache<K, M> {
+    /// Nothing is read ahead while `loads_max` chunks are being loaded.
+    pub fn new(medium: M, ahead: ReadAhead, loads_max: usize) -> Rc<Self> {
+        Rc::new(Self {
+            medium,
+            ahead: RefCell::new(ahead),
+            loads: RefCell::default(),
+            loads_max,
+        })
+    }
 
-/// Recognises readers that go through files in order.
-#[derive(Debug)]
-pub struct ReadAhead {
-    /// The one that has read last is last.
-    streams: VecDeque<Stream>,
-    reads: u64,
-    /// Bytes that all streams together are read ahead.
-    budget: u64,
-}
+    /// The chunks that it has.
+    pub fn medium(&self) -> &M {
+        &self.medium
+    }
 
-impl ReadAhead {
-    /// For a cache of this size.
-    pub fn new(cache_bytes: u64) -> Self {
-        Self {
-            streams: VecDeque::new(),
-            reads: 0,
-            budget: cache_bytes / 2,
+    /// Whether a chunk is on its way.
+    pub fn is_loading(&self, key: &K) -> bool {
+        self.loads.borrow().contains_key(key)
+    }
+
+    /// See [`ReadAhead::note`].
+    pub fn note(&self, shard: u32, file: u64, next_file: Option<u64>, range: Range<u64>) -> u64 {
+        self.ahead.borrow_mut().note(shard, file, next_file, range)
+    }
+
+    /// Begins to load the first of these chunks that it lacks.
+    pub fn read_ahead(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, keys: impl Iterator<Item = K>) {
+        let keys = keys.take_while(|_| self.loads.borrow().len() < self.loads_max);
+        (keys.filter(|key| !self.medium.contains(key))).for_each(|key| self.begin(origin, key));
+    }
+
+    /// Has a chunk loaded whether anybody waits for it or not. Whoever needs it after an error loads it again.
+    pub fn begin(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, key: K) {
+        if !self.is_loading(&key) {
+            origin.spawn(Box::pin(self.load(origin, key).map(drop)));
         }
     }
 
-    /// Notes a read. Returns the bytes after it that are worth fetching, which may continue in `next_file`.
-    pub fn note(
-        &mut self,
-        shard: u32,
-        file: u64,
-        next_file: Option<u64>,
-        range: Range<u64>,
-    ) -> u64 {
-        self.reads += 1;
-        let continues = |it: &Stream| match it.file == file {
-            true => it.shard == shard && it.end.abs_diff(range.start) <= NEAR,
-            false => it.shard == shard && it.next_file == Some(file) && range.start <= NEAR,
-        };
-        let known = self.streams.iter().rposition(continues);
-        let passed = match known.and_then(|index| self.streams.remove(index)) {
-            Some(it) if it.file == file => it.passed + range.end.saturating_sub(it.end),
-            Some(it) => it.passed,
-            None => 0,
-        };
-        if self.streams.len() >= STREAMS_MAX {
-            self.streams.pop_front();
-        }
-        let others = self.streams.iter().rev();
-        let others = others.take_while(|it| it.last_read + ACTIVE_READS > self.reads);
-        let share = self.budget / (1 + others.filter(|it| it.passed > 0).count() as u64);
-        self.streams.push_back(Stream {
-            shard,
-            file,
-            next_file,
-            end: range.end,
-            passed,
-            last_read: self.reads,
+    /// Fetches and keeps a chunk, or joins the load that does.
+    pub fn load(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, key: K) -> Shared<Fetch> {
+        self.join(&key).unwrap_or_else(|| {
+            let fetch = Loading(Rc::clone(self), key).run(Rc::clone(origin));
+            let load = fetch.boxed_local().shared();
+            (self.loads.borrow_mut()).extend(load.downgrade().map(|weak| (key, weak)));
+            load
+        })
+    }
+
+    fn join(&self, key: &K) -> Option<Shared<Fetch>> {
+        self.loads.borrow().get(key)?.upgrade()
+    }
+}
+
+impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> Loading<K, M> {
+    async fn run(self, origin: Rc<impl Origin<K>>) -> Result<Bytes, Error> {
+        let bytes = origin.fetch_chunk(self.1).await?;
+        // No reader waits for a disk to take the chunk: the finished load answers meanwhile.
+        let (load, kept) = (self.0.join(&self.1), bytes.clone());
+        let mut keep = Box::pin(async move {
+            self.0.medium.keep(self.1, kept).await;
+            drop((self, load));
         });
-        (4 * passed).min(share).min(AHEAD_MAX)
+        if keep.as_mut().now_or_never().is_none() {
+            origin.spawn(keep);
+        }
+        Ok(bytes)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::object::ObjectId;
 
-    const STEP: u64 = 512 << 10;
+    const ABSENT: u8 = 9;
 
-    #[test]
-    fn a_reader_in_order_is_read_ahead_into_the_next_file_and_a_seek_is_not() {
-        let mut ahead = ReadAhead::new(1 << 30);
-        let mut read = |file: u64, at: u64| ahead.note(0, file, Some(file + 1), at..at + STEP);
-        let depths: Vec<_> = (0..128).map(|step| read(1, step * STEP)).collect();
-        assert_eq!(depths[..3], [0, 4 * STEP, 8 * STEP]);
-        assert_eq!((depths[127], read(2, 4096)), (AHEAD_MAX, AHEAD_MAX));
-        assert_eq!((read(2, 30 << 20), read(7, 0)), (0, 0));
+    #[derive(Default)]
+    struct Counting {
+        fetched: RefCell<Vec<u8>>,
+        tasks: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
     }
 
-    #[test]
-    fn a_cache_that_must_not_grow_reuses_its_slots() {
-        let mut slots = Slots::new(4);
-        assert_eq!(slots.take_used(), None);
-        assert_eq!([slots.take(), slots.take()], [0, 1]);
-        assert_eq!([(); 3].map(|()| slots.take_used()), [0, 1, 0].map(Some));
-        assert_eq!([(); 4].map(|()| slots.take()), [1, 2, 3, 0]);
-        assert!(slots.is_full());
-    }
-
-    #[test]
-    fn readers_share_half_of_the_cache() {
-        let mut ahead = ReadAhead::new(64 << 20);
-        let mut last = 0;
-        for (step, file) in (0..20).flat_map(|step| (0..16).map(move |file| (step, file))) {
-            last = ahead.note(0, file, None, step * STEP..(step + 1) * STEP);
+    impl Origin<u8> for Counting {
+        async fn fetch_chunk(&self, key: u8) -> Result<Bytes, Error> {
+            self.fetched.borrow_mut().push(key);
+            match key {
+                ABSENT => Err(Error::Absent(key.to_string())),
+                _ => Ok(vec![key; 10_000].into()),
+            }
         }
-        assert_eq!(last, 2 << 20);
+
+        fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
+            self.tasks.borrow_mut().push(task);
+        }
+    }
+
+    struct HangingDisk;
+
+    impl Medium<u8> for HangingDisk {
+        fn contains(&self, _: &u8) -> bool {
+            false
+        }
+
+        async fn keep(&self, _: u8, _: Bytes) {
+            std::future::pending().await
+        }
+    }
+
+    fn cache<M: Medium<u8>>(medium: M) -> (Rc<ReadCache<u8, M>>, Rc<Counting>) {
+        (ReadCache::new(medium, ReadAhead::new(0), 2), Rc::default())
     }
 
     #[test]
-    fn the_oldest_chunk_makes_room() {
-        let chunk = |serial| Chunk {
-            object: ObjectId {
-                generation: 1,
-                serial,
-            },
-            start: 0,
-            len: 1,
-        };
-        let mut slots = Slots::new(2);
-        for serial in 0..3 {
-            let slot = slots.take();
-            slots.set(slot, Some(chunk(serial)));
+    fn reading_ahead_is_bounded_and_fetches_no_chunk_twice() {
+        let (cache, origin) = cache(Memory::new(25_000));
+        cache.read_ahead(&origin, 0..5);
+        cache.load(&origin, 1).now_or_never().unwrap().unwrap();
+        cache.read_ahead(&origin, 0..5);
+        for task in origin.tasks.take() {
+            task.now_or_never().unwrap();
         }
-        let found = [0, 1, 2].map(|serial| slots.find(&chunk(serial)));
-        assert_eq!((found, slots.used()), ([None, Some(1), Some(0)], 2));
+        assert_eq!(origin.fetched.take(), [1, 0, 2]);
+        assert_eq!(
+            [0, 1, 2].map(|it| cache.medium().has(&it)),
+            [true, false, true]
+        );
+    }
+
+    #[test]
+    fn a_load_that_fails_or_is_dropped_leaves_nothing_behind() {
+        let (cache, origin) = cache(Memory::new(25_000));
+        drop(cache.load(&origin, 1));
+        cache
+            .load(&origin, ABSENT)
+            .now_or_never()
+            .unwrap()
+            .unwrap_err();
+        assert!(!cache.is_loading(&1) && !cache.is_loading(&ABSENT));
+        assert_eq!(Rc::strong_count(&origin), 1);
+    }
+
+    #[test]
+    fn a_chunk_is_served_while_the_disk_has_yet_to_take_it() {
+        let (cache, origin) = cache(HangingDisk);
+        for _ in 0..2 {
+            cache.load(&origin, 1).now_or_never().unwrap().unwrap();
+        }
+        assert_eq!(origin.fetched.take(), [1]);
     }
 }

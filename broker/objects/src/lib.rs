@@ -4,7 +4,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
-mod cache;
+pub mod cache;
 mod client;
 pub mod format;
 pub mod object;

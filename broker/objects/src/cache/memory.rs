@@ -1,0 +1,89 @@
+//! Chunks in memory.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::Medium;
+
+/// What a chunk costs beside its bytes.
+const OVERHEAD: usize = 256;
+
+#[derive(Debug)]
+struct Chunks<K> {
+    /// With the time of the last use.
+    cached: BTreeMap<K, (u64, Bytes)>,
+    by_use: BTreeMap<u64, K>,
+    bytes: usize,
+    clock: u64,
+}
+
+impl<K: Ord> Chunks<K> {
+    fn remove(&mut self, key: &K) {
+        if let Some((used, bytes)) = self.cached.remove(key) {
+            self.by_use.remove(&used);
+            self.bytes -= bytes.len() + OVERHEAD;
+        }
+    }
+}
+
+/// Chunks by their keys. The one that was used longest ago makes room.
+#[derive(Debug)]
+pub struct Memory<K> {
+    chunks: RefCell<Chunks<K>>,
+    bytes_max: usize,
+}
+
+impl<K: Clone + Ord> Memory<K> {
+    /// For so many bytes.
+    pub fn new(bytes_max: usize) -> Self {
+        let chunks = RefCell::new(Chunks {
+            cached: BTreeMap::new(),
+            by_use: BTreeMap::new(),
+            bytes: 0,
+            clock: 0,
+        });
+        Self { chunks, bytes_max }
+    }
+
+    /// Whether it has a chunk. That is no use of the chunk.
+    pub fn has(&self, key: &K) -> bool {
+        self.chunks.borrow().cached.contains_key(key)
+    }
+
+    /// Uses a chunk.
+    pub fn get(&self, key: &K) -> Option<Bytes> {
+        let chunks = &mut *self.chunks.borrow_mut();
+        let (used, bytes) = chunks.cached.get_mut(key)?;
+        chunks.clock += 1;
+        chunks.by_use.remove(&std::mem::replace(used, chunks.clock));
+        chunks.by_use.insert(chunks.clock, key.clone());
+        Some(bytes.clone())
+    }
+
+    /// Adds or replaces a chunk.
+    pub fn insert(&self, key: K, bytes: Bytes) {
+        let chunks = &mut *self.chunks.borrow_mut();
+        chunks.remove(&key);
+        chunks.clock += 1;
+        chunks.bytes += bytes.len() + OVERHEAD;
+        chunks.by_use.insert(chunks.clock, key.clone());
+        chunks.cached.insert(key, (chunks.clock, bytes));
+        while chunks.bytes > self.bytes_max
+            && let Some((_, oldest)) = chunks.by_use.pop_first()
+        {
+            chunks.remove(&oldest);
+        }
+    }
+}
+
+impl<K: Clone + Ord + 'static> Medium<K> for Memory<K> {
+    fn contains(&self, key: &K) -> bool {
+        self.has(key)
+    }
+
+    async fn keep(&self, key: K, bytes: Bytes) {
+        self.insert(key, bytes);
+    }
+}
