@@ -1,7 +1,8 @@
 //! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`,
-//! `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela migrate`.
+//! `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela relocate`, `vela migrate`.
 
 mod backup;
+mod relocate;
 pub mod repair;
 mod web_client;
 pub mod why;
@@ -119,9 +120,11 @@ pub fn command() -> Command {
                         .action(ArgAction::SetTrue),
                 ),
         )
+        .subcommand(relocate::command())
         .subcommands(repair::commands())
         .subcommand(backup::command())
         .mut_subcommands(|command| command.args(&settings))
+        .mut_subcommand("relocate", showing(&["storage-url", "from", "salvage"]))
         .mut_subcommand("reshard", showing(&["shards", "segment-size-mb"]))
         .mut_subcommand("migrate", showing(&["storage-url", "metadata-store-url", "journal-url", "cluster-name", "shards"]))
         .mut_subcommand("check", showing(&["storage-url", "at"]))

@@ -46,6 +46,20 @@ def test_a_start_uploads_again_what_the_bucket_has_lost(rig):
     assert waiting(rig.start("second"), TOPIC) == numbers
 
 
+def test_a_running_broker_uploads_again_what_the_bucket_has_lost(rig):
+    broker = rig.start(backup_retention_seconds=4, segment_cleaning_interval_seconds=600)
+    numbers = publish(broker, 10 * MIB)
+    await_backup(broker)
+    keys = {whole_objects(rig)[0], *rig.objects("writers/")}
+    for key in keys:
+        rig.bucket.request("DELETE", key)
+    until(lambda: keys <= set(rig.objects()) and broker.figure("vela_bucket_lost_objects_total") >= 2, "the objects are back")
+    assert broker.figure("vela_bucket_missing_objects") == 0
+    rig.lose(broker)
+    rig.restore("second", "--copy")
+    assert waiting(rig.start("second", storage_url=None), TOPIC) == numbers
+
+
 def test_a_salvage_and_a_repair_keep_what_a_lost_object_did_not_have(rig):
     broker = rig.start(backup_interval_seconds=600, segment_cleaning_interval_seconds=600)
     numbers = publish(broker, 30 * MIB, sizes=[100_000])

@@ -7,6 +7,7 @@ mod cache_file;
 mod check;
 mod offload;
 mod reads;
+mod relocate;
 mod restore;
 mod service;
 mod source;
@@ -15,6 +16,7 @@ pub use vela_bucket::Error;
 pub use vela_s3::{Objects, Report, connect, run};
 
 pub use self::check::{Checked, check};
+pub use self::relocate::relocate;
 pub use self::restore::{Mode, Restored, list, restore};
 pub use self::service::{Limits, Service};
 pub use self::source::MetaHandle;

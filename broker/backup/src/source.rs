@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
-use vela_bucket::format::{Binding, CHECKPOINT, Entry, File, Metadata, Shard, Writer};
+use vela_bucket::format::{Binding, CHECKPOINT, Entry, File, Metadata, Run, Shard, Writer};
 use vela_bucket::{Directory, Error, Snapshot, Source, Status};
 use vela_log::LedgerIds;
 use vela_log::sorted::FileId;
@@ -161,7 +161,7 @@ impl Source for Broker {
         match (self.mirrors.get(shard as usize)).is_some_and(|it| it.lost(file)) {
             true => tracing::error!(
                 shard,
-                "the bucket has lost a part of {name}, which is offloaded: run `vela check --storage-url`"
+                "the bucket has lost a part of {name}, which is offloaded"
             ),
             false => tracing::warn!(
                 shard,
@@ -193,7 +193,13 @@ impl Source for Broker {
         let failures = |it: &Status| [it.failure.clone(), it.sweep_failure.clone()];
         let (before, after) = self.report.change(|status| {
             let (before, had_point) = (failures(status), status.backed_up_ms > 0);
+            let loss = status.loss.clone();
             change(status);
+            match status.loss.as_ref().filter(|_| status.loss != loss) {
+                Some(loss) if status.missing_objects > 0 => tracing::error!("{loss}"),
+                Some(loss) => tracing::warn!("{loss}"),
+                None => {}
+            }
             if !had_point && status.backed_up_ms > 0 {
                 tracing::info!("the backup at {} has a new restore point", status.url);
             }
@@ -224,6 +230,13 @@ impl Directory for Broker {
 
     fn has_offloaded(&self) -> bool {
         self.mirrors.iter().any(|it| it.offloaded_bytes() > 0)
+    }
+
+    fn offloaded(&self) -> Vec<Run> {
+        self.mirrors
+            .iter()
+            .flat_map(|it| it.offloaded_runs())
+            .collect()
     }
 
     fn lacks(&self, shard: u32, epoch: u64, block: u64) -> bool {

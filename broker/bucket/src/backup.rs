@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 use std::pin::pin;
 
@@ -11,8 +12,11 @@ use futures_util::{StreamExt, stream};
 use prost::Message;
 
 use crate::buffers::Buffers;
-use crate::format::{Catalog, File, Metadata, Point, Run, Shard};
-use crate::object::OBJECT_BYTES;
+use crate::claim::IF_GONE;
+use crate::format::{Catalog, File, Metadata, Point, Run, Shard, Writer};
+use crate::losses::{self, Losses};
+use crate::object::{OBJECT_BYTES, ObjectId};
+use crate::object_set::ObjectSet;
 use crate::sweep::{SWEEP_MAX, sweep};
 use crate::{Bucket, Client, Error, Fence, PointId, Status};
 
@@ -79,13 +83,24 @@ pub trait Source {
     fn report(&self, change: impl FnOnce(&mut Status));
 }
 
-/// A range of a file that is to be uploaded.
+/// What is to be uploaded of a file.
 #[derive(Debug)]
 struct Upload {
     shard: u32,
-    /// The file as it is afterwards: the last run is the new one.
+    /// The file as it is afterwards.
     file: File,
+    /// Its objects that are new or lost, each with its range of the file.
+    objects: Vec<(ObjectId, Range<u64>)>,
+}
+
+/// The metadata that is uploaded.
+#[derive(Copy, Clone, Debug)]
+struct StoredMetadata {
+    version: u64,
+    /// Of its bytes, which may be newer than the version.
+    hash: u64,
     run: Run,
+    ledger_end: u64,
 }
 
 /// The backup of one writer.
@@ -108,8 +123,11 @@ pub struct Backup<'a, B, S> {
     unreadable: BTreeMap<u32, (File, Range<u64>)>,
     /// The catalog of the last point, and its run if this writer has stored it.
     catalog: (Catalog, Option<Run>),
-    /// The version of the metadata that is uploaded, its run, and the end of its ledger ids.
-    metadata: Option<(u64, Run, u64)>,
+    metadata: Option<StoredMetadata>,
+    /// The object of this writer, as it was last read.
+    writer: Option<Writer>,
+    /// The objects that were known to be lost before the snapshot, which therefore keeps their files.
+    lost: ObjectSet,
 }
 
 impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
@@ -137,6 +155,8 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             files: files.collect(),
             catalog: (uploaded, None),
             metadata: None,
+            writer: None,
+            lost: ObjectSet::default(),
         }
     }
 
@@ -145,7 +165,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
     /// # Errors
     /// `Refused` when another process has taken over; any error of the last round.
     pub async fn run(mut self) -> Result<(), Error> {
-        let has_point = Cell::new(false);
+        let (has_point, losses) = (Cell::new(false), Losses::default());
         let (client, source, fence) = (self.client, self.source, self.fence);
         let retention_ms = self.config.retention_ms;
         let sweeps = async {
@@ -156,7 +176,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                     continue;
                 }
                 pause_ms = (retention_ms / 4).clamp(PAUSE_MS, SWEEP_EVERY_MS);
-                match sweep(client, fence, retention_ms).await {
+                match sweep(client, fence, retention_ms, &losses).await {
                     Err(refused @ Error::Refused(_)) => return Err(refused),
                     Err(error) => source.report(|it| it.sweep_failure = Some(error.to_string())),
                     Ok(swept) => source.report(|it| {
@@ -168,19 +188,22 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             }
         };
         let (Either::Left((outcome, _)) | Either::Right((outcome, _))) =
-            select(pin!(self.rounds(&has_point)), pin!(sweeps)).await;
+            select(pin!(self.rounds(&has_point, &losses)), pin!(sweeps)).await;
         source.release();
         outcome
     }
 
-    async fn rounds(&mut self, has_point: &Cell<bool>) -> Result<(), Error> {
+    async fn rounds(&mut self, has_point: &Cell<bool>, losses: &Losses) -> Result<(), Error> {
         let mut pause_ms = PAUSE_MS;
         loop {
             let (began, is_last) = (self.client.0.now_ms(), self.source.has_stopped());
-            let outcome = self.round(is_last).await;
+            let outcome = self.round(is_last, losses).await;
             self.source.release();
             let failure = outcome.as_ref().err().map(Error::to_string);
-            self.source.report(|status| status.failure = failure);
+            self.source.report(|status| {
+                status.failure = failure;
+                status.lost_objects += losses.take_count();
+            });
             match outcome {
                 Err(Error::Refused(_)) => return outcome,
                 _ if is_last => return outcome,
@@ -198,53 +221,71 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         }
     }
 
-    async fn check_fence(&mut self) -> Result<(), Error> {
-        let fenced = self.fence.glance(self.client).await;
+    async fn check_fence(&mut self, losses: &Losses) -> Result<(), Error> {
+        let mut fenced = self.fence.glance(self.client).await;
+        self.is_in_doubt |= matches!(fenced, Err(Error::Absent(_)));
+        if let (Err(error), Some(writer), (catalog, Some(run))) =
+            (&fenced, &self.writer, &self.catalog)
+        {
+            let put = (self.fence).put_back(self.client, writer, (catalog, *run), error.clone());
+            fenced = match put.await {
+                Ok(name) => {
+                    losses.count([name], "it is stored again");
+                    self.fence.glance(self.client).await
+                }
+                Err(error) => Err(error),
+            };
+        }
         if !matches!(fenced, Err(Error::Failed(_))) {
             (self.source).report(|status| status.is_distrusted = fenced.is_err());
         }
-        self.is_in_doubt |= matches!(fenced, Err(Error::Absent(_)));
-        fenced
+        self.writer = Some(fenced.map_err(|error| match error {
+            Error::Absent(_) => Error::Local(format!(
+                "{error}, and may have lost the whole backup. {IF_GONE}"
+            )),
+            other => other,
+        })?);
+        Ok(())
     }
 
-    async fn round(&mut self, is_last: bool) -> Result<(), Error> {
+    async fn round(&mut self, is_last: bool, losses: &Losses) -> Result<(), Error> {
         // First, so that a bucket that is away keeps no file on the disk.
-        self.check_fence().await?;
+        self.check_fence(losses).await?;
+        self.find_lost(losses).await?;
         let first_serial = self.next_serial;
-        self.forget_lost().await?;
-        let (now_ms, wall_ms) = (self.client.0.now_ms(), self.client.0.wall_ms());
-        let known = self.metadata.map(|(version, ..)| version);
-        let mut snapshot = self.source.snapshot(known).await?;
-        if let Some((metadata, ledger_end)) = snapshot.metadata.take() {
-            let run = self.store(&metadata).await?;
-            self.metadata = Some((snapshot.metadata_version, run, ledger_end));
+        if let Some(run) = self.catalog.1.filter(|run| self.lost.meets(*run)) {
+            self.store(encode(&self.catalog.0), Some(run), losses)
+                .await?;
         }
+        let (now_ms, wall_ms) = (self.client.0.now_ms(), self.client.0.wall_ms());
+        let known = self.metadata.filter(|it| !self.lost.meets(it.run));
+        let mut snapshot = self.source.snapshot(known.map(|it| it.version)).await?;
+        let metadata = self.store_metadata(&mut snapshot, losses).await?;
         let uploads = self.plan(&mut snapshot.shards).await;
-        let outcome = self.upload(&uploads, &mut snapshot.shards).await;
+        let outcome = self.upload(&uploads, &mut snapshot.shards, losses).await;
         self.uploads = match outcome {
             Ok(()) => (self.uploads + 1).min(self.config.uploads),
             Err(_) => self.uploads.div_ceil(2),
         };
         outcome?;
+        (self.source).report(|status| losses::describe(&self.lost, &snapshot.shards, status));
         let (catalog, unreadable) = self.catalog(snapshot.shards)?;
         let run = match self.catalog.1.filter(|_| catalog == self.catalog.0) {
             Some(run) => run,
-            None => self.store(&catalog).await?,
+            None => self.store(encode(&catalog), None, losses).await?,
         };
         if self.next_serial > first_serial {
             // A file system that was unmounted meanwhile has let the uploads go to its mount point.
-            self.check_fence().await?;
+            self.check_fence(losses).await?;
         }
         self.catalog = (catalog, Some(run));
-        let (_, metadata, ledger_end) = (self.metadata)
-            .ok_or_else(|| Error::Local("the snapshot has no metadata".to_owned()))?;
         let point = Point {
             catalog: run,
-            metadata,
+            metadata: metadata.run,
             next_serial: self.next_serial,
             is_partial: unreadable.is_some(),
             is_last,
-            ledger_end,
+            ledger_end: metadata.ledger_end,
         };
         self.next_point += 1;
         let id = PointId {
@@ -253,28 +294,33 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             wall_ms,
         };
         (self.client.put_sealed(&id.to_string(), &point, false)).await?;
+        losses.stored_point(id, &point, &self.catalog.0);
         unreadable.map_or(Ok(()), Err)?;
         (self.source).report(|status| status.backed_up_ms = now_ms);
         Ok(())
     }
 
-    /// Forgets the uploads that the bucket no longer has, so that they are made again.
-    async fn forget_lost(&mut self) -> Result<(), Error> {
+    /// Gathers the objects that this round is to upload again, and keeps their files on the disk.
+    async fn find_lost(&mut self, losses: &Losses) -> Result<(), Error> {
         if self.is_in_doubt {
             let runs = self.files.values().flat_map(|it| it.runs.iter().copied());
-            let missing = self.client.missing(runs).await?;
-            let is_lost = |_: &_, file: &mut File| {
-                let mut objects = file.runs.iter().flat_map(|run| run.objects());
-                objects.any(|chunk| missing.contains(&chunk.object))
-            };
-            for ((shard, id), _) in self.files.extract_if(.., is_lost) {
-                self.source.lost(shard, id);
-            }
-            (self.metadata, self.catalog.1, self.is_in_doubt) = (None, None, false);
+            let runs = runs
+                .chain(self.catalog.1)
+                .chain(self.metadata.map(|it| it.run));
+            losses.found(self.client.missing(runs).await?);
+            self.is_in_doubt = false;
         }
-        for (shard, id) in self.source.take_unverified() {
-            self.files.remove(&(shard, id));
-            self.source.lost(shard, id);
+        let unverified = self.source.take_unverified();
+        (unverified.iter()).for_each(|(shard, id)| self.source.lost(*shard, *id));
+        for file in unverified.iter().filter_map(|key| self.files.get(key)) {
+            losses.found_unverified(&self.fence.unverified(self.client, file).await?);
+        }
+        let known = std::mem::replace(&mut self.lost, losses.lost());
+        let new: ObjectSet = self.lost.iter().filter(|id| !known.has(*id)).collect();
+        for (key, file) in &self.files {
+            if file.runs.iter().any(|run| new.meets(*run)) && !unverified.contains(key) {
+                self.source.lost(key.0, key.1);
+            }
         }
         Ok(())
     }
@@ -289,15 +335,46 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         run
     }
 
-    async fn store(&mut self, message: &impl Message) -> Result<Run, Error> {
-        let content = Bytes::from(message.encode_length_delimited_to_vec());
-        let run = self.new_run(content.len() as u64);
-        self.client.put_run(run, content).await.map(|()| run)
+    /// Stores bytes as a new run, or as the `lost` one that has had them.
+    async fn store(
+        &mut self,
+        content: Bytes,
+        lost: Option<Run>,
+        losses: &Losses,
+    ) -> Result<Run, Error> {
+        let run = lost.unwrap_or_else(|| self.new_run(content.len() as u64));
+        self.client.put_run(run, content).await?;
+        for chunk in run.objects() {
+            self.lost.remove(chunk.object);
+            losses.replaced(chunk.object);
+        }
+        Ok(run)
+    }
+
+    async fn store_metadata(
+        &mut self,
+        snapshot: &mut Snapshot,
+        losses: &Losses,
+    ) -> Result<StoredMetadata, Error> {
+        if let Some((metadata, ledger_end)) = snapshot.metadata.take() {
+            let (content, version) = (encode(&metadata), snapshot.metadata_version);
+            let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&content);
+            let lost = (self.metadata).filter(|it| (it.version, it.hash) == (version, hash));
+            let run = self.store(content, lost.map(|it| it.run), losses).await?;
+            self.metadata = Some(StoredMetadata {
+                version,
+                hash,
+                run,
+                ledger_end,
+            });
+        }
+        (self.metadata).ok_or_else(|| Error::Local("the snapshot has no metadata".to_owned()))
     }
 
     /// Finds what is new in the snapshot, and forgets the files that are gone.
     async fn plan(&mut self, shards: &mut [Result<Shard, Error>]) -> Vec<Upload> {
         let mut uploads = Vec::new();
+        self.files.split_off(&(shards.len() as u32, 0));
         for (number, outcome) in (0..).zip(shards) {
             let Ok(shard) = outcome else { continue };
             let ids: BTreeSet<_> = shard.files.iter().map(|file| file.id).collect();
@@ -324,7 +401,9 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         }
         let known = self.files.get(&(shard, file.id));
         let known = known.filter(|it| it.identity == file.identity && it.version <= file.version);
-        if let Some(known) = known.filter(|it| it.version == file.version) {
+        let has_grown = known.is_none_or(|it| it.version < file.version);
+        let is_whole = |it: &&File| !it.runs.iter().any(|run| self.lost.meets(*run));
+        if let Some(known) = known.filter(|_| !has_grown).filter(is_whole) {
             self.source.uploaded(shard, known);
             return Ok(None);
         }
@@ -337,8 +416,28 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             runs: known.map(|it| it.runs.clone()).unwrap_or_default(),
             ..file.clone()
         };
-        file.runs.pop_if(|last| last.bytes < SHORT_RUN);
-        let length = self.source.length(shard, &file).await?;
+        let mut wanted = self.lost.within(&file.runs);
+        if has_grown {
+            wanted.add(self.grow(shard, &mut file).await?);
+        }
+        let (mut objects, mut end) = (Vec::new(), 0);
+        for chunk in file.runs.iter().flat_map(|run| run.objects()) {
+            end += chunk.len;
+            if wanted.has(chunk.object) {
+                objects.push((chunk.object, end - chunk.len..end));
+            }
+        }
+        Ok(Some(Upload {
+            shard,
+            file,
+            objects,
+        }))
+    }
+
+    /// Gives a file a run for its new bytes.
+    async fn grow(&mut self, shard: u32, file: &mut File) -> Result<Run, Error> {
+        (file.runs).pop_if(|last| last.bytes < SHORT_RUN && !self.lost.meets(*last));
+        let length = self.source.length(shard, file).await?;
         let Some(new @ 1..) = length.checked_sub(file.bytes()) else {
             let id = file.id;
             return Err(Error::Local(format!(
@@ -348,7 +447,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         };
         let run = self.new_run(new);
         file.runs.push(run);
-        Ok(Some(Upload { shard, file, run }))
+        Ok(run)
     }
 
     /// Uploads the objects. A file that cannot be read fails its shard only.
@@ -356,24 +455,24 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         &mut self,
         uploads: &[Upload],
         shards: &mut [Result<Shard, Error>],
+        losses: &Losses,
     ) -> Result<(), Error> {
         let (client, source, buffers) = (self.client, self.source, &self.buffers);
-        let pending = uploads.iter().map(|upload| upload.run.bytes).sum();
+        let objects = (uploads.iter()).flat_map(|it| it.objects.iter().map(move |part| (it, part)));
+        let pending = objects.clone().map(|(_, (_, it))| it.end - it.start).sum();
         source.report(|status| status.pending_bytes = pending);
-        let objects = (uploads.iter()).flat_map(|it| it.run.objects().map(move |part| (it, part)));
-        let put = stream::iter(objects).map(|(upload, chunk)| async move {
-            let before = (chunk.object.serial - upload.run.first) * OBJECT_BYTES;
-            let start = upload.file.bytes() - upload.run.bytes + before;
-            let range = start..start + chunk.len;
+        let put = stream::iter(objects).map(|(upload, (object, range))| async move {
             let read = |part| source.read(upload.shard, upload.file.id, part);
-            let outcome = buffers
-                .upload(client, chunk.object, range.clone(), read)
-                .await;
-            (upload, range, outcome)
+            let outcome = buffers.upload(client, *object, range.clone(), read).await;
+            (upload, *object, range, outcome)
         });
         let mut outcomes = pin!(put.buffered(self.uploads));
         let mut is_whole = true;
-        while let Some((upload, range, outcome)) = outcomes.next().await {
+        while let Some((upload, object, range, outcome)) = outcomes.next().await {
+            if outcome.is_ok() {
+                self.lost.remove(object);
+                losses.replaced(object);
+            }
             match (outcome, shards.get_mut(upload.shard as usize)) {
                 (Ok(()), _) => source.report(|status| {
                     status.pending_bytes -= range.end - range.start;
@@ -388,7 +487,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                 }
                 (Err(error), _) => return Err(error),
             }
-            let is_last = range.end == upload.file.bytes();
+            let is_last = upload.objects.last().is_some_and(|it| it.0 == object);
             if is_last && std::mem::replace(&mut is_whole, true) {
                 source.uploaded(upload.shard, &upload.file);
                 (self.files).insert((upload.shard, upload.file.id), upload.file.clone());
@@ -427,4 +526,8 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         }
         Ok((catalog, unreadable))
     }
+}
+
+fn encode(message: &impl Message) -> Bytes {
+    message.encode_length_delimited_to_vec().into()
 }

@@ -3,11 +3,11 @@
 //! A process becomes the writer by creating the object of the next generation. It names everything that it writes
 //! after that generation, so two writers never write the same name. Only deleting needs the fence, see `sweep.rs`.
 
-use std::future::ready;
+use futures_util::{StreamExt, stream};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
-
-use crate::format::{BUCKET_FORMAT, Binding, CLUSTER, Catalog, File, Writer};
+use crate::fence::{Fence, VERIFIED_MAX};
+use crate::format::{BUCKET_FORMAT, Binding, CLUSTER, Catalog, Run, Writer};
+use crate::object_set::name_some;
 use crate::records::{Records, writer_name};
 use crate::{Bucket, Client, Error};
 
@@ -15,10 +15,14 @@ use crate::{Bucket, Client, Error};
 const SILENT_INTERVALS: u64 = 3;
 /// Milliseconds between two looks at a writer that may still run.
 const WATCH_MS: u64 = 1000;
-/// Objects of a file, or writers, that are verified at once.
-const VERIFIED_MAX: usize = 16;
 /// Tokens that a directory remembers of attempts with an unknown outcome.
-const TOKENS_MAX: usize = 64;
+pub(crate) const TOKENS_MAX: usize = 64;
+/// The end of an error: how a directory gets a prefix of its own.
+pub(crate) const RELOCATE: &str =
+    "`vela relocate --data-dir DIR --storage-url NEW` moves the data directory to a new prefix";
+/// The same after the loss of a whole prefix.
+pub(crate) const IF_GONE: &str = "If that is gone for good, give the broker a new prefix. Offloaded files must be given up \
+    first, with `vela repair --data-dir DIR --bucket-is-lost`";
 
 /// A process that wants to write.
 #[derive(Clone, Debug)]
@@ -27,13 +31,6 @@ pub struct Applicant {
     pub url: String,
     /// What the process says of itself. The format and the time are filled in.
     pub writer: Writer,
-}
-
-/// The right to write.
-#[derive(Copy, Clone, Debug)]
-pub struct Fence {
-    pub(crate) generation: u64,
-    token: u64,
 }
 
 /// What a broker's claim needs of its data directory.
@@ -47,6 +44,11 @@ pub trait Directory {
 
     /// Whether it has files that are only in a bucket.
     fn has_offloaded(&self) -> bool;
+
+    /// The objects of those files.
+    fn offloaded(&self) -> Vec<Run> {
+        Vec::new()
+    }
 
     /// Whether the log of a shard has ended in this epoch before it reached this block.
     fn lacks(&self, shard: u32, epoch: u64, block: u64) -> bool;
@@ -66,7 +68,9 @@ pub async fn claim(
     let generation = loop {
         let mut binding = directory.binding();
         let last = match client.last_writer().await {
-            Err(Error::Damaged(_)) => Some(own_damaged(client, &binding, applicant).await?),
+            Err(Error::Absent(_) | Error::Damaged(_)) => {
+                Some(own_damaged(client, &binding, applicant).await?)
+            }
             last => last?,
         };
         let next = match last {
@@ -79,30 +83,17 @@ pub async fn claim(
                     await_silence(client, generation, &last).await?;
                 }
                 check_not_older(client, directory, generation).await?;
+                check_whole_copy(client, directory, url).await?;
                 generation + 1
             }
             Some((_, last)) => {
                 return Err(Error::Refused(format!(
                     "{url} belongs to another broker ({}). Give each broker a prefix of its own, or use `vela restore` \
-                     to take the other's place",
+                     to take the other's place. {RELOCATE}",
                     last.description
                 )));
             }
-            // It may be a file system that is not mounted.
-            None if binding.url == *url => {
-                return Err(Error::Local(format!(
-                    "{url} is empty, but had this directory's backup. If that is gone for good, give the broker a new prefix"
-                )));
-            }
-            None if directory.has_offloaded() => {
-                return Err(Error::Refused(format!(
-                    "{url} is empty, but the data directory has files that were offloaded to {}",
-                    Some(&*binding.url)
-                        .filter(|it| !it.is_empty())
-                        .unwrap_or("another prefix")
-                )));
-            }
-            None => check_no_cluster(client, url).await.map(|()| 1)?,
+            None => check_vacant(client, directory, url).await.map(|()| 1)?,
         };
         // Before the object exists, so that the next start knows it as its own.
         if !binding.tokens.contains(&token) {
@@ -127,8 +118,54 @@ pub async fn claim(
     Ok((Fence { generation, token }, or_nothing(uploaded)?))
 }
 
+/// Whether a directory may begin a backup at a prefix without writers.
+async fn check_vacant(
+    client: &Client<impl Bucket>,
+    directory: &impl Directory,
+    url: &str,
+) -> Result<(), Error> {
+    let own = directory.binding().url;
+    // It may be a file system that is not mounted.
+    if own == url {
+        return Err(Error::Local(format!(
+            "{url} is empty, but had this directory's backup. {IF_GONE}"
+        )));
+    }
+    if directory.has_offloaded() {
+        let own = if own.is_empty() {
+            "another prefix"
+        } else {
+            &own
+        };
+        return Err(Error::Refused(format!(
+            "{url} is empty, but the data directory has files that were offloaded to {own}. Correct the URL, or copy them \
+             with `vela relocate --data-dir DIR --storage-url {url}`"
+        )));
+    }
+    check_no_cluster(client, url).await
+}
+
+/// Refuses a copy of the directory's prefix that lacks offloaded files: after the claim there is no way back to them.
+async fn check_whole_copy(
+    client: &Client<impl Bucket>,
+    directory: &impl Directory,
+    url: &str,
+) -> Result<(), Error> {
+    let own = directory.binding().url;
+    if own == url || !directory.has_offloaded() {
+        return Ok(());
+    }
+    match name_some(client.missing(directory.offloaded().into_iter()).await?) {
+        Some(names) => Err(Error::Refused(format!(
+            "{url} is an incomplete copy of {own}: it lacks {names}, which offloaded files need. \
+             `vela relocate --data-dir DIR --storage-url {url}` completes it"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// A broker that was meant to join a cluster would else confirm messages which that cluster never has.
-async fn check_no_cluster(client: &Client<impl Bucket>, url: &str) -> Result<(), Error> {
+pub(crate) async fn check_no_cluster(client: &Client<impl Bucket>, url: &str) -> Result<(), Error> {
     match client.retry(async || client.get(CLUSTER, None).await).await {
         Err(Error::Absent(_)) => Ok(()),
         Err(error) => Err(error),
@@ -139,7 +176,7 @@ async fn check_no_cluster(client: &Client<impl Bucket>, url: &str) -> Result<(),
     }
 }
 
-/// The number of the last writer, whose object is damaged.
+/// The number of the last writer, whose object is damaged or lost.
 ///
 /// # Errors
 /// Those of the requests; `Local` if it does not follow another, so that a claim after it would fence nobody.
@@ -149,6 +186,8 @@ pub(crate) async fn damaged_generation(client: &Client<impl Bucket>) -> Result<u
     match client.writer(generation).await {
         Err(Error::Damaged(_)) => {}
         Err(error) => return Err(error),
+        // Only its points name it.
+        Ok(None) => return Ok(generation),
         Ok(_) => return Err(Error::Failed(format!("the answers about {name} differ"))),
     }
     match client.writer(generation.saturating_sub(1)).await {
@@ -160,22 +199,30 @@ pub(crate) async fn damaged_generation(client: &Client<impl Bucket>) -> Result<u
     }
 }
 
-/// Stands in for the last writer, whose object is damaged, if that was this directory. Writers are never deleted, so the
+/// Stands in for the last writer, whose object is damaged or lost, if that was this directory. Writers are never deleted, so the
 /// directory's last claim is in that object if it is in no other.
 async fn own_damaged(
     client: &Client<impl Bucket>,
     binding: &Binding,
     applicant: &Applicant,
 ) -> Result<(u64, Writer), Error> {
+    check_no_cluster(client, &applicant.url).await?;
     let generation = damaged_generation(client).await?;
     let unknown = || {
         Error::Local(format!(
-            "object {} of the bucket is damaged, and may be another broker's. `vela restore --force` takes the prefix over",
+            "object {} of the bucket is damaged or lost, and may be another broker's. `vela restore --force` takes the prefix \
+             over, and {RELOCATE}",
             writer_name(generation)
         ))
     };
     let token = (binding.tokens.first()).filter(|_| binding.url == applicant.url);
     let token = *token.ok_or_else(unknown)?;
+    // With no earlier writer to show it, a whole point tells the bucket from a mount point that has taken a last upload.
+    if generation == 1
+        && let Some(newest) = client.points().await?.last()
+    {
+        client.catalog(*newest).await?;
+    }
     let earlier = stream::iter((1..generation).rev()).map(|it| client.writer(it));
     let mut earlier = earlier.buffered(VERIFIED_MAX);
     while let Some(writer) = earlier.next().await {
@@ -196,7 +243,7 @@ async fn own_damaged(
 }
 
 /// The binding after a claim. The prefix before this one is remembered, since the new one may be a mistake.
-fn confirmed(mut binding: Binding, url: &str, token: u64) -> Binding {
+pub(crate) fn confirmed(mut binding: Binding, url: &str, token: u64) -> Binding {
     let tokens = std::mem::replace(&mut binding.tokens, vec![token]);
     if std::mem::replace(&mut binding.url, url.to_owned()) != url {
         (binding.earlier).extend(tokens.into_iter().filter(|it| *it != token));
@@ -285,60 +332,9 @@ async fn check_not_older(
     let mut shards = (0..).zip(&catalog.shards);
     match shards.find(|(number, it)| directory.lacks(*number, it.epoch, it.last_block)) {
         Some((number, _)) => Err(Error::Refused(format!(
-            "the backup has messages of shard {number} that the data directory lacks. Use `vela restore` to get them, \
-             or give the broker a new prefix"
+            "the backup has messages of shard {number} that the data directory lacks. Use `vela restore` to get them. \
+             To go on without them, {RELOCATE}"
         ))),
         None => Ok(()),
-    }
-}
-
-impl Fence {
-    /// To be called before a file leaves the disk: reads the end of each of its objects. False if one is missing or
-    /// damaged.
-    ///
-    /// # Errors
-    /// If a request fails, or the bucket is not this writer's.
-    pub async fn verify(self, client: &Client<impl Bucket>, file: &File) -> Result<bool, Error> {
-        let objects = stream::iter(file.runs.iter().flat_map(|run| run.objects()));
-        let ends = objects.map(|it| client.chunk(it.around(&(it.len - 1..it.len))));
-        let read = ends
-            .buffer_unordered(VERIFIED_MAX)
-            .try_for_each(|_| ready(Ok(())))
-            .await;
-        // Afterwards, since a directory that was unmounted during an upload has been made anew by that.
-        self.check(client).await?;
-        match read {
-            Err(Error::Absent(_) | Error::Damaged(_)) => Ok(false),
-            read => read.map(|()| true),
-        }
-    }
-
-    /// Fails if this is not the last writer any more, or if the bucket is not the one that it has claimed.
-    pub(crate) async fn check(self, client: &Client<impl Bucket>) -> Result<(), Error> {
-        self.check_with(client, client.writer(self.generation + 1))
-            .await
-    }
-
-    /// The same for a round, which deletes nothing, and so may overlook the next writer once.
-    pub(crate) async fn glance(self, client: &Client<impl Bucket>) -> Result<(), Error> {
-        self.check_with(client, client.glance_at_writer(self.generation + 1))
-            .await
-    }
-
-    async fn check_with(
-        self,
-        client: &Client<impl Bucket>,
-        next: impl Future<Output = Result<Option<Writer>, Error>>,
-    ) -> Result<(), Error> {
-        let (own, next) = futures_util::try_join!(client.writer(self.generation), next)?;
-        // Whatever was uploaded may be gone, too.
-        let own = own.ok_or_else(|| Error::Absent(writer_name(self.generation)))?;
-        match next.or(Some(own).filter(|own| own.token != self.token)) {
-            Some(other) => Err(Error::Refused(format!(
-                "another broker ({}) has taken the prefix over, so this one makes no backups any more",
-                other.description
-            ))),
-            None => Ok(()),
-        }
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! writers/G        one for each start of the broker, created only if it is absent and never deleted: the fence
 //! points/G-N-TIME  a restore point, which names a catalog and a copy of the metadata
-//! data/G-SERIAL    up to 4 MiB of a file, a catalog or the metadata. No name is used twice
+//! data/G-SERIAL    up to 4 MiB of a file, a catalog or the metadata. No name gets a second content
 //! ```
 //!
 //! This crate has no IO and no clock. Each procedure is an `async` function over a [`Bucket`] and a [`Source`], so the
@@ -14,9 +14,13 @@
 mod backup;
 mod buffers;
 mod claim;
+mod fence;
 pub mod format;
+mod losses;
+mod object_set;
 mod pressure;
 mod records;
+mod relocate;
 mod restore;
 mod sweep;
 
@@ -25,6 +29,8 @@ pub use vela_objects::{
 };
 
 pub use self::backup::{Backup, Config, Snapshot, Source};
-pub use self::claim::{Applicant, Directory, Fence, claim};
+pub use self::claim::{Applicant, Directory, claim};
+pub use self::fence::Fence;
 pub use self::pressure::{Pressure, Volume};
+pub use self::relocate::{Relocated, Relocation, check_origin};
 pub use self::restore::{Restore, choose, take_over};

@@ -20,7 +20,7 @@ pub(crate) trait Records {
     /// The same without the price of a list, for a writer that is expected to be absent. It may overlook one.
     async fn glance_at_writer(&self, generation: u64) -> Result<Option<Writer>, Error>;
 
-    /// The number of the last writer, if there ever was one.
+    /// The number of the last writer, if there ever was one. Its points tell that too, in case its object is lost.
     async fn last_generation(&self) -> Result<Option<u64>, Error>;
 
     /// The last writer and its number, if there ever was one.
@@ -69,7 +69,8 @@ impl<B: Bucket> Records for Client<B> {
         };
         self.retry(async || self.0.list(WRITERS, &mut found).await)
             .await?;
-        Ok(last)
+        // A generation that was used a second time would give its names other contents.
+        Ok(last.max(self.points().await?.last().map(|it| it.generation)))
     }
 
     async fn last_writer(&self) -> Result<Option<(u64, Writer)>, Error> {

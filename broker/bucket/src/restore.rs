@@ -10,6 +10,8 @@ use crate::{Bucket, Client, Error, PointId};
 
 /// Ledger ids that a restore leaves out: a broker may have used some after it last reached the bucket.
 const LEDGER_MARGIN: u64 = 1 << 26;
+/// Milliseconds between the points of a writer whose object is lost: the default of the setting.
+const USUAL_INTERVAL_MS: u64 = 10_000;
 
 /// A restore point, and what a broker needs to continue from it.
 #[derive(Clone, Debug)]
@@ -31,7 +33,7 @@ pub struct Restore {
 pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Restore, Error> {
     // Damage to it is no reason to give up the points.
     let writer = match client.last_writer().await {
-        Err(Error::Damaged(_)) => None,
+        Err(Error::Absent(_) | Error::Damaged(_)) => None,
         writer => writer?,
     };
     let points = client.points().await?;
@@ -102,6 +104,14 @@ pub async fn take_over(
     let last = match client.last_writer().await {
         Err(Error::Damaged(_)) if force => {
             Some((damaged_generation(client).await?, Writer::default()))
+        }
+        Err(Error::Absent(_)) => {
+            let lost = Writer {
+                interval_ms: USUAL_INTERVAL_MS,
+                description: "unknown".into(),
+                ..Writer::default()
+            };
+            Some((damaged_generation(client).await?, lost))
         }
         Err(error @ Error::Damaged(_)) => {
             return Err(Error::Refused(format!(

@@ -1,4 +1,4 @@
-//! Deletes expired restore points, and the objects that no other point needs.
+//! Deletes expired restore points, and the objects that no other point needs. Its lists also show what is lost.
 //!
 //! The order makes this safe against a process that takes over, however long either is paused. The sweep deletes points,
 //! then checks the fence, and then deletes objects. A new writer first claims, and then chooses a point. So a point that
@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_base::invariant::{broken, invariant};
 
 use crate::format::Run;
+use crate::losses::{Audit, Losses};
 use crate::object::{DATA, ObjectId};
+use crate::object_set::ObjectSet;
 use crate::records::Records;
 use crate::{Bucket, Client, Error, Fence, PointId};
 
@@ -18,21 +20,49 @@ pub(crate) const SWEEP_MAX: usize = 100_000;
 /// Objects in one request to delete.
 const DELETE_BATCH: usize = 1000;
 
-/// Ranges of objects, by their first.
+/// What the kept points need.
 #[derive(Debug, Default)]
-struct Needed(BTreeMap<ObjectId, u64>);
+struct Needed {
+    /// The objects of each writer's oldest point.
+    objects: ObjectSet,
+    /// By generation: the serial number from which on later points may need all.
+    from: BTreeMap<u64, u64>,
+    /// Such a point is partial or cannot be read, so anything may be needed until it expires.
+    is_unknown: bool,
+    /// The error of a point that is damaged itself.
+    damage: Option<Error>,
+}
 
 impl Needed {
-    fn add(&mut self, run: Run) {
-        let (generation, serial) = (run.generation, run.first);
-        // Two runs are equal or apart.
-        self.0
-            .insert(ObjectId { generation, serial }, run.serials().end);
+    async fn read(
+        client: &Client<impl Bucket>,
+        kept: &[PointId],
+        audit: &mut Audit,
+    ) -> Result<Self, Error> {
+        let mut needed = Self::default();
+        let writers = kept.chunk_by(|a, b| a.generation == b.generation);
+        for oldest in writers.filter_map(<[PointId]>::first) {
+            match client.catalog(*oldest).await {
+                Ok((point, catalog)) => {
+                    let runs = catalog.runs().chain([point.catalog, point.metadata]);
+                    runs.for_each(|run| needed.objects.add(run));
+                    needed.from.insert(oldest.generation, point.next_serial);
+                    needed.is_unknown |= point.is_partial;
+                }
+                Err(error @ (Error::Absent(_) | Error::Damaged(_))) => {
+                    needed.damage = needed.damage.or(audit.absorb(error).err());
+                    needed.is_unknown = true;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        audit.require(&needed.objects);
+        Ok(needed)
     }
 
     fn has(&self, id: ObjectId) -> bool {
-        let before = self.0.range(..=id).next_back();
-        before.is_some_and(|(first, end)| first.generation == id.generation && id.serial < *end)
+        let is_later = (self.from.get(&id.generation)).is_some_and(|from| id.serial >= *from);
+        self.is_unknown || is_later || self.objects.has(id)
     }
 }
 
@@ -41,9 +71,12 @@ pub(crate) async fn sweep(
     client: &Client<impl Bucket>,
     fence: Fence,
     retention_ms: u64,
+    losses: &Losses,
 ) -> Result<usize, Error> {
-    let (generation, mut points) = (fence.generation, client.points().await?);
-    fence.check(client).await?;
+    let (generation, mut points) = (
+        fence.generation,
+        losses.audit_points(fence.points(client)).await?,
+    );
     let Some(own) = points.iter().rposition(|it| it.generation == generation) else {
         return Ok(0);
     };
@@ -55,34 +88,38 @@ pub(crate) async fn sweep(
         broken!("a sweep keeps no point of generation {generation}");
         return Err(refuse());
     };
+    losses.expire(&points);
     delete_points(client, &points).await?;
     fence.check(client).await?;
 
-    let (mut needed, mut needed_from) = (Needed::default(), BTreeMap::new());
-    let writers = kept.chunk_by(|a, b| a.generation == b.generation);
-    for oldest in writers.filter_map(<[PointId]>::first) {
-        let (point, catalog) = client.catalog(*oldest).await?;
-        if point.is_partial {
-            return Ok(0);
-        }
-        let runs = catalog.runs().chain([point.catalog, point.metadata]);
-        runs.for_each(|run| needed.add(run));
-        needed_from.insert(oldest.generation, point.next_serial);
+    let mut audit = losses.begin_audit();
+    // Many points share them, and nothing else reads them before a restore does.
+    if let Err(error) = client.download(&losses.heads(), |_| Ok(())).await {
+        audit.absorb(error)?;
     }
+    let needed = Needed::read(client, &kept, &mut audit).await?;
+    let is_garbage = |id: &ObjectId| id.generation <= generation && !needed.has(*id);
     let mut garbage = BTreeSet::new();
     let mut found = |name: &str| {
-        let is_garbage = |id: &ObjectId| {
-            let is_later = (needed_from.get(&id.generation)).is_some_and(|from| id.serial >= *from);
-            id.generation <= generation && !is_later && !needed.has(*id)
+        let Some(id) = ObjectId::parse(name) else {
+            return;
         };
-        if garbage.len() < SWEEP_MAX {
-            garbage.extend(ObjectId::parse(name).filter(is_garbage));
+        audit.see(id);
+        if garbage.len() < SWEEP_MAX && is_garbage(&id) {
+            garbage.insert(id);
         }
     };
     (client.retry(async || client.0.list(DATA, &mut found).await)).await?;
+    if !audit.has_seen_all() {
+        // A file system may have been unmounted, or the next writer may have swept.
+        fence.check(client).await?;
+    }
+    losses.end_audit(&audit, is_garbage);
+    needed.damage.map_or(Ok(()), Err)?;
     if !garbage.is_empty() {
         check_spared(client, *newest, &garbage).await?;
     }
+    garbage.iter().for_each(|id| losses.discard(*id));
     delete(client, garbage.iter()).await?;
     Ok(garbage.len())
 }

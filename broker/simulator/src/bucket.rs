@@ -123,7 +123,10 @@ impl Store {
         let mut objects = self.objects.borrow_mut();
         match objects.get(&name) {
             Some(_) if only_new => return Err(Error::Exists(name)),
-            Some(old) => assert!(*old == data, "{name} is written again with other bytes"),
+            Some(old) => assert!(
+                *old == data || vela_bucket::object::decode(&name, 0, old).is_err(),
+                "{name} is written again with other bytes"
+            ),
             None => {}
         }
         let generation = |name: &str| name.split(['/', '-']).nth(1).map(str::to_owned);

@@ -46,6 +46,7 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
         (name @ "restore", flags) => (name, backup::restore(settings, flags)),
         (name @ "repair", flags) => (name, repair(settings, flags.get_flag("yes"))),
         (name @ "migrate", _) => (name, migrate(settings)),
+        (name @ "relocate", flags) => (name, super::relocate::run(settings, flags)),
         _ => return None,
     };
     Some(match outcome {

@@ -69,6 +69,7 @@ use self::segment::{SEGMENT_HEADER_LEN, STEP, SegmentFile, SegmentHeader};
 use self::shared::{Attachment, Completion, Shared, WriteJob};
 use self::spares::{BUSY_AFTER, Demand, Spares};
 pub use self::stored::{Offloaded, StoredFiles};
+pub use self::stub::offloaded_files;
 pub use self::table_files::{FileIo, OPEN_FOR, PlainIo, TableFiles, Worker, table_files};
 pub use self::threads::DiskThreads;
 use self::threads::Job;

@@ -96,7 +96,8 @@ pub(super) fn remedy(cause: &BucketCause) -> &'static str {
             "put the objects back if the bucket keeps versions, and find what deletes them, such as a lifecycle rule"
         }
         BackupEnded(_) => {
-            "this broker has no backup until it is restarted with a prefix of its own"
+            "stop this broker before its offloaded files expire, run `vela relocate --data-dir DIR --storage-url NEW`, and \
+             start it with that prefix"
         }
     }
 }

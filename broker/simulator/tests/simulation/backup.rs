@@ -2,6 +2,8 @@
 //! replaced. After every change of the bucket, all restore points and all offloaded files must be whole.
 
 mod directory;
+mod losses;
+mod relocation;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -52,6 +54,10 @@ struct World {
     store: Rc<Store>,
     processes: Vec<Process>,
     started: u64,
+    /// The name of the store.
+    url: &'static str,
+    /// A test has taken objects away, so points need not be whole.
+    has_losses: bool,
     /// The directory whose offloaded files must be readable.
     owner: Option<Rc<Dir>>,
     /// The changes of the bucket at the last check, and the files and points whose bytes were compared.
@@ -65,6 +71,8 @@ impl World {
             store: Store::new(seed),
             processes: Vec::new(),
             started: 0,
+            url: URL,
+            has_losses: false,
             owner: None,
             checked: Default::default(),
         }
@@ -102,7 +110,7 @@ impl World {
 
     fn start(&mut self, dir: &Rc<Dir>) -> (u64, Outcome<()>) {
         dir.open();
-        let (client, url, writer) = (self.client(false), URL.into(), self.writer(dir));
+        let (client, url, writer) = (self.client(false), self.url.into(), self.writer(dir));
         let (dir, link, applicant) = (Rc::clone(dir), client.0.clone(), Applicant { url, writer });
         self.spawn(async move {
             let broker = Broker { dir, link };
@@ -138,6 +146,7 @@ impl World {
             });
             if std::mem::replace(&mut self.checked.0, self.store.changes.get())
                 != self.store.changes.get()
+                && !self.has_losses
             {
                 self.check();
             }
@@ -173,7 +182,7 @@ impl World {
         killed_after: Option<u64>,
     ) -> Result<(Restore, Rc<Dir>), Error> {
         let (client, writer) = (self.client(false), self.writer(&Dir::default()));
-        let (url, tokens) = (URL.into(), vec![writer.token]);
+        let (url, tokens) = (self.url.into(), vec![writer.token]);
         let (id, outcome) = self.spawn(async move { take_over(&client, &writer, at, force).await });
         if let Some(ms) = killed_after {
             self.pass(ms);
@@ -262,6 +271,7 @@ impl World {
         self.pass(40_000 + LATE_MS + 4 * CONFIG.retention_ms);
         let client = self.client(true);
         assert_eq!(dir.status.borrow().failure, None);
+        assert_eq!(dir.status.borrow().loss, None);
         let newest = complete(choose(&client, None)).unwrap();
         let files = newest.catalog.shards.iter().flat_map(|it| &it.files);
         assert_eq!(summary(files), summary(dir.files.borrow().values()));
@@ -327,6 +337,7 @@ fn no_order_of_requests_and_failures_damages_a_backup_or_leaves_an_orphan() {
         for _ in 0..12 {
             world.work(&dir, store.below(60));
             assert_eq!(*outcome.borrow(), None, "the owner has ended");
+            assert_eq!(dir.status.borrow().missing_objects, 0);
             if store.below(3) == 0 {
                 store.not_found_until.set(store.now() + store.below(30_000));
             }
@@ -434,6 +445,11 @@ fn a_bucket_that_has_lost_its_objects_is_distrusted_and_never_shared() {
     world.pass(5000);
     assert!(!dir.status.borrow().is_distrusted, "it was not mounted");
 
+    // Between two rounds: one that has passed the fence still stores its point.
+    let last = dir.status.borrow().backed_up_ms;
+    while dir.status.borrow().backed_up_ms == last {
+        world.pass(10);
+    }
     world.pause(broker, 20_000);
     world.pass(500);
     world.store.objects.take();

@@ -155,7 +155,7 @@ const GIVES_UP: [&str; 5] = [
 const NO_LAPSE: [&str; 8] = [
     // Caches and reports.
     "security/authentication/basic.rs REMEMBERED",
-    "objects/cache.rs STREAMS_MAX",
+    "objects/cache/ahead.rs STREAMS_MAX",
     "net/resolver.rs NAMES_MAX",
     "engine/authorization/refusals.rs REFUSALS_MAX",
     "http/page/messages/scan.rs READ_AHEAD",

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use vela_bucket::Pressure;
-use vela_bucket::format::{File, Shard};
+use vela_bucket::format::{File, Run, Shard};
 use vela_log::sorted::{FileId, Table};
 use vela_log::wal::{LedgerMark, OffloadState, Offloadable, Segment, WalError};
 
@@ -209,6 +209,13 @@ impl Mirror {
     /// Bytes of the files that are only in the bucket.
     pub fn offloaded_bytes(&self) -> u64 {
         self.lock().offloaded_bytes
+    }
+
+    /// The objects of those files.
+    pub fn offloaded_runs(&self) -> Vec<Run> {
+        let state = self.lock();
+        let runs = state.offloaded.values().flat_map(|file| &file.runs);
+        runs.copied().collect()
     }
 
     /// A file of the current snapshot is in the bucket.

@@ -85,6 +85,20 @@ pub(super) fn load(dir: &Path, file: FileId) -> Result<File, WalError> {
         .map_err(|_| corrupt(&path, 0, 0, "it does not match its checksum".into()))
 }
 
+/// The offloaded files of all shards of a data directory.
+///
+/// # Errors
+/// If a stub is damaged or cannot be read.
+pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<File>, WalError> {
+    let mut files = Vec::new();
+    for dir in (0..shards).map(|shard| super::shard_dir(data, shard)) {
+        for file in list(&dir).map_err(|e| wal_error("listing", &dir, &e))? {
+            files.push(load(&dir, file)?);
+        }
+    }
+    Ok(files)
+}
+
 impl SegmentHeader {
     /// The segment as a file of a snapshot, up to this block.
     pub(super) fn as_file(&self, last_seq: u64) -> File {

@@ -22,9 +22,13 @@ pub(super) const STAGING: &str = "restoring";
 /// # Errors
 /// Those of the file system.
 pub fn bind(dir: &Path, shards: u32, binding: &Binding) -> Result<(), DataDirError> {
-    let stored = write_atomically(dir, BUCKET, &[&format::seal(BUCKET, binding)]);
-    stored.map_err(io_at(&dir.join(BUCKET)))?;
+    write_binding(dir, binding)?;
     write_version(dir, FORMAT_VERSION, shards)
+}
+
+fn write_binding(dir: &Path, binding: &Binding) -> Result<(), DataDirError> {
+    let stored = write_atomically(dir, BUCKET, &[&format::seal(BUCKET, binding)]);
+    stored.map_err(io_at(&dir.join(BUCKET)))
 }
 
 impl DataDir {
@@ -41,6 +45,14 @@ impl DataDir {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Binding::default()),
             Err(error) => Err(DataDirError::Io { path, error }),
         }
+    }
+
+    /// Replaces that. The directory keeps its format, since it may be meant for an earlier release.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn rebind(&self, binding: &Binding) -> Result<(), DataDirError> {
+        write_binding(&self.path, binding)
     }
 
     /// Whether a broker has had a bucket with this directory.

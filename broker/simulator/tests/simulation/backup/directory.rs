@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_bucket::format::{Binding, Entry, File, Metadata, Shard};
+use vela_bucket::format::{Binding, Entry, File, Metadata, Run, Shard};
 use vela_bucket::{Clock, Directory, Error, Restore, Snapshot, Source, Status};
 use vela_simulator::bucket::{Link, Store};
 
@@ -27,8 +27,10 @@ pub(super) struct Dir {
     /// The file that grows in each shard.
     open: RefCell<BTreeMap<u32, u64>>,
     /// Whole files that the running broker has uploaded.
-    uploaded: RefCell<BTreeMap<(u32, u64), File>>,
+    pub(super) uploaded: RefCell<BTreeMap<(u32, u64), File>>,
     snapshot: RefCell<BTreeMap<(u32, u64), File>>,
+    /// Files that were not found whole when they were to leave the disk.
+    pub(super) unverified: RefCell<Vec<(u32, u64)>>,
     pub(super) epoch: Cell<u64>,
     /// Blocks written so far, and their number at the end of each earlier epoch.
     blocks: Cell<u64>,
@@ -73,6 +75,11 @@ impl Dir {
                 .unwrap(),
         );
         dir
+    }
+
+    pub(super) fn offloaded(&self) -> Vec<Run> {
+        let files = self.files.borrow();
+        files.values().flat_map(|it| it.runs.clone()).collect()
     }
 
     /// A broker starts.
@@ -189,7 +196,7 @@ impl Source for Broker {
     }
 
     fn take_unverified(&self) -> Vec<(u32, u64)> {
-        Vec::new()
+        self.dir.unverified.take()
     }
 
     fn lost(&self, shard: u32, file: u64) {
@@ -230,6 +237,10 @@ impl Directory for Broker {
             .borrow()
             .values()
             .any(|it| !it.runs.is_empty())
+    }
+
+    fn offloaded(&self) -> Vec<Run> {
+        self.dir.offloaded()
     }
 
     fn lacks(&self, _: u32, epoch: u64, block: u64) -> bool {

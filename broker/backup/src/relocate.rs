@@ -1,0 +1,93 @@
+//! `vela relocate`: moves the data directory of a stopped broker to another prefix.
+
+use std::cell::RefCell;
+use std::path::Path;
+
+use vela_bucket::format::{Binding, File, Run};
+use vela_bucket::{Applicant, Directory, Error, Relocated, Relocation};
+use vela_config::Settings;
+use vela_s3::{connect, local, prepare, run};
+use vela_store::file::offloaded_files;
+use vela_store::lock::DataDir;
+
+use crate::Progress;
+use crate::source::writer;
+
+struct Stopped {
+    data: DataDir,
+    binding: RefCell<Binding>,
+    offloaded: Vec<File>,
+}
+
+impl Directory for Stopped {
+    fn binding(&self) -> Binding {
+        self.binding.borrow().clone()
+    }
+
+    async fn bind(&self, binding: Binding) -> Result<(), Error> {
+        self.data.rebind(&binding).map_err(local)?;
+        self.binding.replace(binding);
+        Ok(())
+    }
+
+    fn has_offloaded(&self) -> bool {
+        !self.offloaded.is_empty()
+    }
+
+    fn offloaded(&self) -> Vec<Run> {
+        let runs = self.offloaded.iter().flat_map(|file| &file.runs);
+        runs.copied().collect()
+    }
+
+    /// The logs are not open. The next start compares them with the backup.
+    fn lacks(&self, _: u32, _: u64, _: u64) -> bool {
+        false
+    }
+}
+
+/// Moves the data directory of the settings to their prefix. Its offloaded files are copied `from` a copy of its old
+/// prefix, or else from that prefix itself. If it `salvages`, lost objects are left out.
+///
+/// # Errors
+/// As [`Relocation::run`], and if the directory is in use or damaged.
+pub fn relocate(
+    settings: &Settings,
+    from: Option<&str>,
+    salvages: bool,
+    progress: Progress<'_>,
+) -> Result<Relocated, Error> {
+    let (to, dir) = (connect(settings)?, Path::new(&settings.data_dir));
+    let (data, damage) = DataDir::inspect(dir, true).map_err(local)?;
+    if let Some(damage) = damage {
+        return Err(local(format!("{damage}. Run `vela repair` first")));
+    }
+    let binding = data.binding().map_err(local)?;
+    let offloaded = offloaded_files(dir, data.shards()).map_err(local)?;
+    if binding.url.is_empty() && !offloaded.is_empty() {
+        return Err(local(
+            "the data directory has lost the file `bucket`, which says whose objects its offloaded files are. Use `vela restore`",
+        ));
+    }
+    let mut old = settings.clone();
+    if !offloaded.is_empty() {
+        old.storage_url = Some(from.unwrap_or(&binding.url).to_owned());
+    }
+    let from = connect(&old)?;
+    let (url, writer) = (to.0.report().status().url, writer(dir)?);
+    if url != binding.url {
+        prepare(settings, dir).map_err(Error::Refused)?;
+    }
+    let binding = RefCell::new(binding);
+    let relocation = Relocation {
+        directory: &Stopped {
+            data,
+            binding,
+            offloaded,
+        },
+        from: (&from, &from.0.report().status().url),
+        to: &to,
+        applicant: &Applicant { url, writer },
+        salvages,
+    };
+    run(relocation.run(|done, all| progress("copying", done, all)))
+}

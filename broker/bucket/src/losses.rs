@@ -1,0 +1,182 @@
+//! What a bucket should have, and what it has lost of that.
+//!
+//! The rounds say what they have stored. A sweep compares that with the lists that it needs anyway, and the next round
+//! uploads again what it can. An object gets its old name and content, which makes earlier points whole too.
+
+use std::cell::{Cell, RefCell};
+
+use crate::format::{Catalog, Point, Run, Shard};
+use crate::object::ObjectId;
+use crate::object_set::{ObjectSet, name_some};
+use crate::{Error, PointId, Status};
+
+/// Shared by the rounds and the sweeps of one writer.
+#[derive(Debug, Default)]
+pub(crate) struct Losses {
+    /// The objects that its points have named, until they are garbage.
+    named: RefCell<ObjectSet>,
+    /// The numbers of its points, until they expire.
+    points: RefCell<ObjectSet>,
+    /// The catalog and the metadata of its newest point.
+    heads: Cell<[Run; 2]>,
+    lost: RefCell<ObjectSet>,
+    /// Those of them that a read has found. They may be damaged, so a list does not show that they are back.
+    unverified: RefCell<ObjectSet>,
+    /// Losses that the status does not have yet.
+    uncounted: Cell<u64>,
+}
+
+/// A comparison with a list. It begins before the list does, so that what is uploaded meanwhile is not missed in it.
+#[derive(Debug)]
+pub(crate) struct Audit {
+    unseen: ObjectSet,
+    was_lost: ObjectSet,
+    damaged: ObjectSet,
+}
+
+impl Audit {
+    pub(crate) fn require(&mut self, objects: &ObjectSet) {
+        self.unseen.add_all(objects);
+    }
+
+    /// Takes the error of a read if it says that a data object is absent or damaged.
+    pub(crate) fn absorb(&mut self, error: Error) -> Result<(), Error> {
+        let (Error::Absent(name) | Error::Damaged(name)) = &error else {
+            return Err(error);
+        };
+        let id = ObjectId::parse(name).ok_or(error)?;
+        self.unseen.insert(id);
+        self.damaged.insert(id);
+        Ok(())
+    }
+
+    pub(crate) fn see(&mut self, id: ObjectId) {
+        if !self.damaged.has(id) {
+            self.unseen.remove(id);
+        }
+    }
+
+    pub(crate) fn has_seen_all(&self) -> bool {
+        self.unseen.is_empty()
+    }
+}
+
+fn number(point: &PointId) -> ObjectId {
+    let (generation, serial) = (point.generation, point.number);
+    ObjectId { generation, serial }
+}
+
+impl Losses {
+    pub(crate) fn stored_point(&self, id: PointId, point: &Point, catalog: &Catalog) {
+        self.points.borrow_mut().insert(number(&id));
+        self.heads.set([point.catalog, point.metadata]);
+        let mut named = self.named.borrow_mut();
+        (catalog.runs().chain(self.heads.get())).for_each(|run| named.add(run));
+    }
+
+    pub(crate) fn heads(&self) -> [Run; 2] {
+        self.heads.get()
+    }
+
+    /// Awaits a list of the points, and counts those of this writer that it lacks.
+    pub(crate) async fn audit_points(
+        &self,
+        list: impl Future<Output = Result<Vec<PointId>, Error>>,
+    ) -> Result<Vec<PointId>, Error> {
+        let mut unseen = self.points.borrow().clone();
+        let listed = list.await?;
+        listed.iter().for_each(|it| unseen.remove(number(it)));
+        (unseen.iter()).for_each(|it| self.points.borrow_mut().remove(it));
+        let name = |it: ObjectId| format!("points/{:08}-{:010}-*", it.generation, it.serial);
+        self.count(
+            unseen.iter().map(name),
+            "`vela restore --list` shows the restore points that are left",
+        );
+        Ok(listed)
+    }
+
+    /// To be called before points are deleted.
+    pub(crate) fn expire(&self, points: &[PointId]) {
+        (points.iter()).for_each(|it| self.points.borrow_mut().remove(number(it)));
+    }
+
+    /// To be called before an object is deleted.
+    pub(crate) fn discard(&self, id: ObjectId) {
+        self.named.borrow_mut().remove(id);
+        self.replaced(id);
+    }
+
+    pub(crate) fn begin_audit(&self) -> Audit {
+        let (mut unseen, was_lost) = (self.named.borrow().clone(), self.lost());
+        unseen.add_all(&was_lost);
+        Audit {
+            unseen,
+            was_lost,
+            damaged: self.unverified.borrow().clone(),
+        }
+    }
+
+    /// To be called when the list has ended, and is known to be that of this writer's bucket.
+    pub(crate) fn end_audit(&self, audit: &Audit, is_garbage: impl Fn(&ObjectId) -> bool) {
+        let back = audit.was_lost.iter().filter(|id| !audit.unseen.has(*id));
+        back.for_each(|id| self.replaced(id));
+        (audit.unseen.iter().filter(&is_garbage)).for_each(|id| self.discard(id));
+        self.found((audit.unseen.iter()).filter(|id| !is_garbage(id) && !audit.was_lost.has(*id)));
+    }
+
+    /// These data objects are absent or damaged.
+    pub(crate) fn found(&self, objects: impl IntoIterator<Item = ObjectId>) {
+        let mut lost = self.lost.borrow_mut();
+        let new: ObjectSet = objects.into_iter().filter(|id| !lost.has(*id)).collect();
+        lost.add_all(&new);
+        self.count(new.iter(), "what the disk still has is uploaded again");
+    }
+
+    /// These objects of a file on the disk could not be read.
+    pub(crate) fn found_unverified(&self, objects: &ObjectSet) {
+        self.unverified.borrow_mut().add_all(objects);
+        self.found(objects.iter());
+    }
+
+    /// Counts and logs lost objects of any kind.
+    pub(crate) fn count(&self, objects: impl IntoIterator<Item = impl ToString>, then: &str) {
+        let objects = (objects.into_iter()).inspect(|_| self.uncounted.update(|n| n + 1));
+        if let Some(names) = name_some(objects) {
+            tracing::warn!("the bucket has lost {names}: {then}");
+        }
+    }
+
+    pub(crate) fn take_count(&self) -> u64 {
+        self.uncounted.take()
+    }
+
+    /// The bucket has an object again.
+    pub(crate) fn replaced(&self, id: ObjectId) {
+        self.lost.borrow_mut().remove(id);
+        self.unverified.borrow_mut().remove(id);
+    }
+
+    pub(crate) fn lost(&self) -> ObjectSet {
+        self.lost.borrow().clone()
+    }
+}
+
+/// Reports the objects that are still `lost` after the uploads of a round with this snapshot.
+pub(crate) fn describe(lost: &ObjectSet, shards: &[Result<Shard, Error>], status: &mut Status) {
+    let files = shards.iter().flatten().flat_map(|it| &it.files);
+    let missing = lost.within(files.flat_map(|it| &it.runs));
+    status.missing_objects = missing.iter().count() as u64;
+    status.loss = match name_some(missing.iter()) {
+        Some(names) => Some(format!(
+            "the bucket has lost {names}, which offloaded files need. To give up their messages, stop the broker and run \
+             `vela repair` with its --data-dir and --storage-url"
+        )),
+        None => name_some(lost.iter()).map(|names| {
+            format!(
+                "the bucket has lost {names}, which earlier restore points need until they expire. \
+                 `vela check --storage-url {} --at TIME` says whether a point is whole",
+                status.url
+            )
+        }),
+    };
+}

@@ -1,0 +1,139 @@
+//! A set of objects that takes memory only for its gaps.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use crate::format::Run;
+use crate::object::ObjectId;
+
+/// Ranges of serial numbers that do not touch, by their first object.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ObjectSet(BTreeMap<ObjectId, u64>);
+
+impl ObjectSet {
+    /// The last range of its generation that begins no later than an object.
+    fn before(&self, id: ObjectId) -> Option<(ObjectId, u64)> {
+        let (first, end) = self.0.range(..=id).next_back()?;
+        (first.generation == id.generation).then_some((*first, *end))
+    }
+
+    fn add_range(&mut self, generation: u64, mut range: Range<u64>) {
+        let id = |serial| ObjectId { generation, serial };
+        while let Some((first, end)) = self.before(id(range.end))
+            && end >= range.start
+        {
+            self.0.remove(&first);
+            range = range.start.min(first.serial)..range.end.max(end);
+        }
+        if !range.is_empty() {
+            self.0.insert(id(range.start), range.end);
+        }
+    }
+
+    pub(crate) fn add(&mut self, run: Run) {
+        self.add_range(run.generation, run.serials());
+    }
+
+    pub(crate) fn add_all(&mut self, other: &Self) {
+        for (first, end) in &other.0 {
+            self.add_range(first.generation, first.serial..*end);
+        }
+    }
+
+    pub(crate) fn insert(&mut self, id: ObjectId) {
+        self.add_range(id.generation, id.serial..id.serial + 1);
+    }
+
+    pub(crate) fn remove(&mut self, id: ObjectId) {
+        if let Some((first, end)) = self.before(id).filter(|(_, end)| id.serial < *end) {
+            self.0.remove(&first);
+            self.add_range(id.generation, first.serial..id.serial);
+            self.add_range(id.generation, id.serial + 1..end);
+        }
+    }
+
+    pub(crate) fn has(&self, id: ObjectId) -> bool {
+        self.before(id).is_some_and(|(_, end)| id.serial < end)
+    }
+
+    /// Whether it has any object of a run.
+    pub(crate) fn meets(&self, run: Run) -> bool {
+        let generation = run.generation;
+        let last = run.serials().next_back();
+        let before = last.and_then(|serial| self.before(ObjectId { generation, serial }));
+        before.is_some_and(|(_, end)| end > run.first)
+    }
+
+    /// Those of its objects that are in these runs.
+    pub(crate) fn within<'a>(&self, runs: impl IntoIterator<Item = &'a Run>) -> Self {
+        let runs = runs.into_iter().filter(|run| self.meets(**run));
+        let objects = runs.flat_map(|run| run.objects()).map(|it| it.object);
+        objects.filter(|id| self.has(*id)).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = ObjectId> {
+        (self.0.iter()).flat_map(|(first, end)| {
+            (first.serial..*end).map(|serial| ObjectId { serial, ..*first })
+        })
+    }
+}
+
+impl FromIterator<ObjectId> for ObjectSet {
+    fn from_iter<I: IntoIterator<Item = ObjectId>>(objects: I) -> Self {
+        let mut set = Self::default();
+        objects.into_iter().for_each(|id| set.insert(id));
+        set
+    }
+}
+
+/// Names the first of some objects, and counts the others. `None` if there is none.
+pub(crate) fn name_some(objects: impl IntoIterator<Item = impl ToString>) -> Option<String> {
+    let mut objects = objects.into_iter();
+    let first = objects.next()?.to_string();
+    Some(match objects.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::object::OBJECT_BYTES;
+
+    #[test]
+    fn the_set_agrees_with_a_plain_one_and_joins_its_ranges() {
+        let (mut set, mut model) = (ObjectSet::default(), BTreeSet::new());
+        for n in (0..2000_u64).map(|n| (n * n).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) {
+            let run = Run {
+                generation: n % 2,
+                first: n % 31,
+                bytes: n % 5 * OBJECT_BYTES,
+            };
+            let ids = || run.objects().map(|it| it.object);
+            assert_eq!(set.meets(run), ids().any(|id| model.contains(&id)));
+            assert!(ids().all(|id| set.has(id) == model.contains(&id)));
+            if n % 7 < 3 {
+                set.add(run);
+                model.extend(ids());
+            } else {
+                ids().for_each(|id| set.remove(id));
+                model.retain(|it| ids().all(|id| id != *it));
+            }
+            assert!(set.iter().eq(model.iter().copied()));
+            let is_last = |id: &ObjectId| {
+                !set.has(ObjectId {
+                    serial: id.serial + 1,
+                    ..*id
+                })
+            };
+            assert_eq!(set.0.len(), set.iter().filter(is_last).count());
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Moves a data directory to another prefix.
+//!
+//! The objects of its offloaded files are copied under their own names, so no stub changes. The new prefix first gets a
+//! writer for each generation in those names, which keeps other brokers out and the names from being used again. The
+//! directory stays with the old prefix, which is only read, until one write of its binding at the end.
+
+use std::collections::BTreeSet;
+
+use futures_util::{StreamExt, stream};
+
+use crate::claim::{IF_GONE, TOKENS_MAX, check_no_cluster, confirmed, create};
+use crate::fence::VERIFIED_MAX;
+use crate::format::{Binding, Run, Writer};
+use crate::object::{Chunk, DATA, ObjectId};
+use crate::object_set::name_some;
+use crate::records::Records;
+use crate::{Applicant, Bucket, Client, Directory, Error};
+
+/// Objects that are copied at once; the rest waits.
+const COPIES_MAX: usize = 8;
+
+/// Makes sure that the objects at `url` are those that a directory's stubs name. Each prefix has the same names, and
+/// another's objects would pass their checksums.
+///
+/// # Errors
+/// Those of the requests; `Refused` unless the directory was a writer there. The prefix that it remembers also passes if
+/// that writer may be lost.
+pub async fn check_origin(
+    client: &Client<impl Bucket>,
+    url: &str,
+    binding: &Binding,
+) -> Result<(), Error> {
+    let last = client.last_generation().await?.unwrap_or(0);
+    let writers = stream::iter((1..=last).rev()).map(|it| client.writer(it));
+    let (mut writers, is_remembered) = (writers.buffered(VERIFIED_MAX), binding.url == url);
+    while let Some(writer) = writers.next().await {
+        match writer {
+            Ok(Some(writer)) if binding.tokens.contains(&writer.token) => return Ok(()),
+            Ok(None) | Err(Error::Damaged(_)) if is_remembered => return Ok(()),
+            Ok(_) | Err(Error::Damaged(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    match is_remembered {
+        true if last == 0 => Ok(()),
+        true => Err(Error::Refused(format!(
+            "{url} has another broker's objects in the place of this directory's backup. {IF_GONE}"
+        ))),
+        false => Err(Error::Refused(format!(
+            "{url} is neither the prefix of this data directory ({}) nor a copy of it",
+            binding.url
+        ))),
+    }
+}
+
+/// The outcome of a [`Relocation`].
+#[derive(Debug, Default)]
+pub struct Relocated {
+    /// Bytes that this run has copied.
+    pub copied: u64,
+    /// The objects that the old prefix has lost, and that were left out.
+    pub lost: BTreeSet<ObjectId>,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct Relocation<'a, B, D> {
+    /// The directory, which no broker uses meanwhile.
+    pub directory: &'a D,
+    /// Its prefix or a copy of that, and the URL.
+    pub from: (&'a Client<B>, &'a str),
+    /// An empty prefix, or a copy of the directory's.
+    pub to: &'a Client<B>,
+    /// This process at that prefix.
+    pub applicant: &'a Applicant,
+    /// Objects that are absent or damaged are left out.
+    pub salvages: bool,
+}
+
+/// What the new prefix has.
+enum Target {
+    /// Nothing but so many writers with this token, and objects that an earlier run has copied.
+    New { writers: u64, token: u64 },
+    /// The directory's own writers.
+    Copy,
+}
+
+impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
+    /// Moves the directory. `progress` gets the bytes that are copied, and all that are to be.
+    ///
+    /// # Errors
+    /// `Refused` if a prefix is another's, or an object is lost; those of the requests. The directory then belongs to
+    /// the old prefix as before, and another call continues.
+    pub async fn run(&self, progress: impl Fn(u64, u64)) -> Result<Relocated, Error> {
+        let (runs, url) = (self.directory.offloaded(), &self.applicant.url);
+        let target = self.target().await?;
+        let lacking = self.to.missing(runs.iter().copied()).await?;
+        if !lacking.is_empty() {
+            self.check_source(&target, &runs, &lacking).await?;
+        }
+        if let Target::New { writers, token } = target {
+            let last = runs.iter().map(|run| run.generation).max().unwrap_or(0);
+            self.reserve(writers + 1..=last + 1, token).await?;
+        }
+        let objects = || {
+            let all = runs.iter().flat_map(|run| run.objects());
+            all.filter(|it| lacking.contains(&it.object))
+        };
+        let (mut relocated, bytes) = (Relocated::default(), objects().map(|it| it.len).sum());
+        let copies = stream::iter(objects()).map(async |it| (it, self.copy(it).await));
+        let mut copies = copies.buffer_unordered(COPIES_MAX);
+        while let Some((chunk, is_copied)) = copies.next().await {
+            match is_copied? {
+                true => relocated.copied += chunk.len,
+                false => relocated.lost.extend([chunk.object]),
+            }
+            progress(relocated.copied, bytes);
+        }
+        let lacking = self.to.missing(runs.iter().copied()).await?;
+        if let Some(names) = name_some(lacking.difference(&relocated.lost)) {
+            return Err(Error::Failed(format!("{url} has not kept {names}")));
+        }
+        let mut binding = self.directory.binding();
+        match target {
+            Target::New { token, .. } => {
+                binding.earlier.retain(|it| *it != token);
+                binding = confirmed(binding, url, token);
+            }
+            Target::Copy => binding.url.clone_from(url),
+        }
+        self.directory.bind(binding).await.map(|()| relocated)
+    }
+
+    /// Marks the writers of this move. A name has one content only among the objects of one prefix.
+    fn place(&self) -> String {
+        format!("relocation from {}", self.directory.binding().url)
+    }
+
+    async fn target(&self) -> Result<Target, Error> {
+        let (binding, url, to) = (self.directory.binding(), &self.applicant.url, self.to);
+        check_no_cluster(to, url).await?;
+        let refuse = |why: &str| Err(Error::Refused(format!("{url} {why}. Name a new prefix")));
+        match to.last_writer().await? {
+            Some((_, last)) if binding.tokens.contains(&last.token) => Ok(Target::Copy),
+            Some((writers, Writer { token, place, .. }))
+                if binding.earlier.contains(&token) && place == self.place() =>
+            {
+                Ok(Target::New { writers, token })
+            }
+            Some((_, last)) => refuse(&format!("has a backup of {}", last.description)),
+            None if binding.url == *url => refuse("is empty, but had this directory's backup"),
+            None => {
+                let (mut is_empty, token) = (true, self.applicant.writer.token);
+                let mut found = |name: &str| is_empty &= ObjectId::parse(name).is_none();
+                (to.retry(async || to.0.list(DATA, &mut found).await)).await?;
+                match is_empty {
+                    true => Ok(Target::New { writers: 0, token }),
+                    false => refuse("has objects of an unknown broker"),
+                }
+            }
+        }
+    }
+
+    /// A move that cannot succeed ends before it has written anything.
+    async fn check_source(
+        &self,
+        target: &Target,
+        runs: &[Run],
+        lacking: &BTreeSet<ObjectId>,
+    ) -> Result<(), Error> {
+        let (from, url) = self.from;
+        check_origin(from, url, &self.directory.binding()).await?;
+        let absent = from.missing(runs.iter().copied()).await?;
+        let Some(names) = name_some(absent.intersection(lacking)) else {
+            return Ok(());
+        };
+        // It may be a file system that is not mounted.
+        if matches!(target, Target::New { .. }) && from.last_generation().await?.is_none() {
+            return Err(Error::Refused(format!(
+                "{url} is empty, but had this directory's backup; --from names a copy of it. {IF_GONE}"
+            )));
+        }
+        self.leave_out(&names)
+    }
+
+    fn leave_out(&self, names: &str) -> Result<(), Error> {
+        match self.salvages {
+            true => Ok(()),
+            false => Err(Error::Refused(format!(
+                "{0} has lost {names}, which offloaded files need. Give up their messages with \
+                 `vela repair --data-dir DIR --storage-url {0}`, or leave them out with --salvage",
+                self.from.1
+            ))),
+        }
+    }
+
+    async fn reserve(
+        &self,
+        generations: impl Iterator<Item = u64>,
+        token: u64,
+    ) -> Result<(), Error> {
+        // Among the earlier tokens it outlasts a start at the old prefix, and allows none at the new one.
+        let mut binding = self.directory.binding();
+        if !binding.earlier.contains(&token) {
+            binding.earlier.push(token);
+            (binding.earlier).drain(..binding.earlier.len().saturating_sub(TOKENS_MAX));
+            self.directory.bind(binding).await?;
+        }
+        let writer = Writer {
+            token,
+            place: self.place(),
+            description: format!("`vela relocate` of {}", self.applicant.writer.description),
+            ..Writer::default()
+        };
+        for generation in generations {
+            if !create(self.to, generation, &writer).await? {
+                let url = &self.applicant.url;
+                return Err(Error::Local(format!(
+                    "another process has just written to {url}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// False if the object is left out.
+    async fn copy(&self, chunk: Chunk) -> Result<bool, Error> {
+        let name = chunk.object.to_string();
+        match self.from.0.chunk(chunk).await.map(|(stored, _)| stored) {
+            Ok(stored) => self.to.put_frames(&name, stored).await.map(|()| true),
+            Err(Error::Absent(_) | Error::Damaged(_)) => self.leave_out(&name).map(|()| false),
+            Err(error) => Err(error),
+        }
+    }
+}
