@@ -54,6 +54,17 @@ def test_a_restored_broker_without_its_key_is_refused_and_can_make_a_new_one(res
     assert status(broker) == 401 and accepts(broker, (data / "auth/admin.token").read_text())
 
 
+def test_a_repair_that_rebuilds_the_metadata_opens_nothing(restart, data, tmp_path, vela_binary):
+    flags = ("--authentication-enabled", "--authentication-providers=token", f"--token-secret-key={SecretKey(tmp_path).path}")
+    restart(*flags).stop()
+    for file in data.glob("meta*.redb"):
+        file.unlink()
+    assert offline(vela_binary, "repair", data, "--yes").returncode == 0
+    with pytest.raises(RuntimeError, match='authenticationEnabled was "true"'):
+        restart()
+    assert status(restart(*flags)) == 401
+
+
 def test_bootstrap_brings_back_no_replaced_key_or_super_user(restart, data, tmp_path):
     restart("--authentication-bootstrap")
     restart(f"--token-secret-key={SecretKey(tmp_path).path}", "--super-user-roles=ops")

@@ -1,25 +1,13 @@
 //! `vela check --storage-url`: reads every object of a restore point, and replays its logs. It writes nothing to the bucket.
 
-use std::path::Path;
-use std::pin::pin;
-use std::sync::Arc;
-
-use futures_util::{StreamExt, stream};
-use vela_bucket::format::CHECKPOINT;
-use vela_bucket::{Client, Error, Restore, choose};
+use vela_bucket::Error;
 use vela_config::Settings;
-use vela_log::sorted::FileId;
-use vela_log::{RecoverError, recover_shard};
-use vela_s3::{Objects, local};
-use vela_store::file::{FileOptions, FileWal, Mirror};
+use vela_log::repair::{self, Context, Report};
+use vela_log::sorted::complete;
+use vela_log::stored::StoredShard;
+use vela_s3::local;
 
-use crate::restore::{Mode, fetch};
-use crate::{Progress, connect, run};
-
-/// Objects that are read at once.
-const READS_MAX: usize = 8;
-/// Damaged objects after which a check ends.
-const DAMAGE_MAX: usize = 100;
+use crate::{Progress, StoredPoint};
 
 /// The outcome of a check.
 #[derive(Debug, Default)]
@@ -34,10 +22,6 @@ pub struct Checked {
     pub entries: u64,
 }
 
-fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::Absent(_) | Error::Damaged(_))
-}
-
 /// Checks the newest restore point, or the last one up to `at`.
 ///
 /// # Errors
@@ -47,95 +31,68 @@ pub fn check(
     at: Option<u64>,
     progress: Progress<'_>,
 ) -> Result<Checked, Error> {
-    let (client, mut checked) = (connect(settings)?, Checked::default());
-    let outcome = run(async {
-        let restore = choose(&client, at).await?;
-        checked.wall_ms = restore.id.wall_ms;
-        read_objects(&client, &restore, &mut checked, progress).await?;
-        if checked.damage.is_empty() {
-            return replay(&client, &restore, &mut checked, progress).await;
+    check_with(settings, at, progress, &mut |_, _| {})
+}
+
+/// As [`check`]. `damaged` also gets the number of each damaged shard, and the rest of its report: the lost
+/// entries and what else a repair would change.
+///
+/// # Errors
+/// As `check`.
+pub fn check_with(
+    settings: &Settings,
+    at: Option<u64>,
+    progress: Progress<'_>,
+    damaged: &mut dyn FnMut(u32, Report),
+) -> Result<Checked, Error> {
+    let mut checked = Checked::default();
+    let Some(point) = checked.note(StoredPoint::open(settings, at))? else {
+        return Ok(checked);
+    };
+    checked.wall_ms = point.restore.id.wall_ms;
+    checked.bytes = point.restore.catalog.runs().map(|run| run.bytes).sum();
+    checked.note(point.metadata())?;
+    for shard in 0..point.restore.catalog.shards.len() as u32 {
+        let cx = Context {
+            now_ms: checked.wall_ms,
+            shard_of: &|_| shard,
+            progress: &|work, done, all| progress(&format!("shard {shard}, {work}"), done, all),
+        };
+        let mut report = complete(check_shard(&point.shard(shard).map_err(local)?, &cx))?;
+        checked.entries += report.entries;
+        if !report.is_sound() {
+            let unexplained = || format!("the log of shard {shard} cannot be replayed");
+            checked
+                .damage
+                .extend(report.damage.is_empty().then(unexplained));
+            checked.damage.append(&mut report.damage);
+            damaged(shard, report);
         }
-        match client.points().await?.contains(&restore.id) {
-            true => Ok(()),
-            false => Err(local("the restore point has expired during the check")),
-        }
-    });
-    match outcome {
-        Err(error) if is_damage(&error) => checked.damage.push(error.to_string()),
-        other => other?,
     }
     Ok(checked)
 }
 
-async fn read_objects(
-    client: &Client<Objects>,
-    restore: &Restore,
-    checked: &mut Checked,
-    progress: Progress<'_>,
-) -> Result<(), Error> {
-    let all = restore.catalog.runs().map(|run| run.bytes).sum();
-    let shards = (0..).zip(&restore.catalog.shards);
-    let files = shards.flat_map(|(number, it)| it.files.iter().map(move |file| (number, file)));
-    let objects = files.flat_map(|(number, file): (u32, _)| {
-        let objects = file.runs.iter().flat_map(|run| run.objects());
-        objects.map(move |chunk| (number, file.id, chunk))
-    });
-    let reads = stream::iter(objects).map(async |(shard, file, chunk)| {
-        (shard, file, client.chunk(chunk).await.map(|_| chunk.len))
-    });
-    let mut outcomes = pin!(reads.buffered(READS_MAX));
-    while checked.damage.len() < DAMAGE_MAX
-        && let Some((shard, file, outcome)) = outcomes.next().await
-    {
-        match outcome {
-            Err(error) if is_damage(&error) => checked.damage.push(match file {
-                CHECKPOINT => format!("the checkpoint of shard {shard}: {error}"),
-                id => format!("{} of shard {shard}: {error}", FileId(id)),
-            }),
-            read => checked.bytes += read?,
+impl Checked {
+    /// `None` if the outcome is damage, which is noted.
+    fn note<T>(&mut self, outcome: Result<T, Error>) -> Result<Option<T>, Error> {
+        if let Err(error @ (Error::Absent(_) | Error::Damaged(_))) = &outcome {
+            self.damage.push(error.to_string());
+            return Ok(None);
         }
-        progress("reading", checked.bytes, all);
+        outcome.map(Some)
     }
-    Ok(())
 }
 
-/// Does in a temporary directory what a restore and the start after it would.
-async fn replay(
-    client: &Client<Objects>,
-    restore: &Restore,
-    checked: &mut Checked,
-    progress: Progress<'_>,
-) -> Result<(), Error> {
-    let dir = tempfile::tempdir().map_err(|e| local(format!("a temporary directory: {e}")))?;
-    fetch(
-        client,
-        restore,
-        dir.path(),
-        Mode::TakeOver { force: false },
-        progress,
-    )
-    .await?;
-    for (number, shard) in (0..).zip(&restore.catalog.shards) {
-        match entries(dir.path(), number, shard.epoch + 1) {
-            Ok(entries) => checked.entries += entries,
-            Err(RecoverError::Log(error)) if error.heals() => return Err(local(error)),
-            Err(error) => checked
-                .damage
-                .push(format!("the log of shard {number}: {error}")),
+async fn check_shard(stored: &impl StoredShard, cx: &Context<'_>) -> Result<Report, Error> {
+    let mut report = repair::check(stored, cx).await.map_err(local)?.report;
+    // A restore also fetches the files that no table names.
+    for file in stored.table_files().await.map_err(local)? {
+        for what in stored.verify(file).await.map_err(local)? {
+            let line = format!("{}: {what}", stored.name(file));
+            if !report.damage.contains(&line) {
+                report.damage.push(line);
+            }
         }
     }
-    Ok(())
-}
-
-fn entries(data: &Path, shard: u32, epoch: u64) -> Result<u64, RecoverError> {
-    let options = FileOptions {
-        mirror: Some(Mirror::new(data, shard, Arc::new(drop))),
-        // The log is not written, and needs no spare.
-        segment_bytes: 0,
-        ..FileOptions::default()
-    };
-    let (mut wal, mut recovery) = FileWal::open(data, shard, epoch, options)?;
-    let (state, _) = recover_shard(&mut recovery)?;
-    wal.keep_only(&state.tables)?;
-    Ok(state.topics.values().map(|it| it.ledgers.entries()).sum())
+    Ok(report)
 }

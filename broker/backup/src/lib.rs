@@ -8,18 +8,21 @@ mod check;
 mod offload;
 mod reads;
 mod relocate;
+mod remote;
 mod restore;
 mod service;
 mod source;
+mod stored;
 
 pub use vela_bucket::Error;
 pub use vela_s3::{Objects, Report, connect, run};
 
-pub use self::check::{Checked, check};
 pub use self::relocate::relocate;
+pub use self::check::{Checked, check, check_with};
 pub use self::restore::{Mode, Restored, list, restore};
 pub use self::service::{Limits, Service};
 pub use self::source::MetaHandle;
+pub use self::stored::{StoredPoint, offloaded, offloaded_or_lost};
 
 /// Receives a description of the work, the bytes done and the total bytes.
 pub type Progress<'a> = &'a dyn Fn(&str, u64, u64);

@@ -23,6 +23,7 @@ mod records;
 mod relocate;
 mod restore;
 mod sweep;
+mod witness;
 
 pub use vela_objects::{
     Bucket, Client, Clock, Error, PointId, ReadAhead, Requests, Slots, Status, object,
@@ -34,3 +35,4 @@ pub use self::fence::Fence;
 pub use self::pressure::{Pressure, Volume};
 pub use self::relocate::{Relocated, Relocation, check_origin};
 pub use self::restore::{Restore, choose, take_over};
+pub use self::witness::{Witness, own_catalog};

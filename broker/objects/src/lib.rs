@@ -8,6 +8,7 @@ pub mod cache;
 mod client;
 pub mod format;
 pub mod object;
+pub mod salvage;
 mod status;
 
 use std::ops::Range;

@@ -10,7 +10,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::backup;
 use super::why::printable;
-use crate::runtime::{Examined, examine};
+use crate::runtime::repair::{Examined, examine_with};
 use vela_config::Settings;
 use vela_store::lock::DataDirError;
 
@@ -26,6 +26,10 @@ pub(super) fn commands() -> [Command; 2] {
         .long("yes")
         .help("Repair without asking")
         .action(ArgAction::SetTrue);
+    let lost = Arg::new("bucket-is-lost")
+        .long("bucket-is-lost")
+        .help("Give up the offloaded files of --data-dir if their bucket is empty, cannot be reached or is not named")
+        .action(ArgAction::SetTrue);
     [
         Command::new("check")
             .about("Read the whole --data-dir of a stopped broker, the backup at --storage-url, or both, and list what is damaged")
@@ -34,6 +38,7 @@ pub(super) fn commands() -> [Command; 2] {
         Command::new("repair")
             .about("Check the --data-dir of a stopped broker, and give up what is damaged so that the rest can be served")
             .after_help("Exit code: 0 if no damage is left, 1 if the repair was declined, 2 if it could not be done.")
+            .arg(lost)
             .arg(yes),
     ]
 }
@@ -44,7 +49,7 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
     let (name, outcome) = match matches.subcommand()? {
         (name @ "check", flags) => (name, check(settings, matches, flags)),
         (name @ "restore", flags) => (name, backup::restore(settings, flags)),
-        (name @ "repair", flags) => (name, repair(settings, flags.get_flag("yes"))),
+        (name @ "repair", flags) => (name, repair(settings, flags)),
         (name @ "migrate", _) => (name, migrate(settings)),
         (name @ "relocate", flags) => (name, super::relocate::run(settings, flags)),
         _ => return None,
@@ -90,16 +95,16 @@ fn check(
     }
 }
 
-/// A backup is also checked with all flags of its broker: while that runs, has offloaded files, or is lost.
+/// A backup is also checked with all flags of its broker: while that runs, or is lost.
 fn is_out_of_reach(error: &DataDirError) -> bool {
     matches!(
         error,
-        DataDirError::InUse { .. } | DataDirError::Offloaded { .. } | DataDirError::NoData { .. }
+        DataDirError::InUse { .. } | DataDirError::NoData { .. }
     )
 }
 
 fn check_directory(settings: &Settings) -> Result<bool, Box<dyn Error>> {
-    let sound = examine_and_report(settings, false)?.is_sound();
+    let sound = examine_and_report(settings, false, false)?.is_sound();
     if !sound {
         let dir = &settings.data_dir;
         say(&format!(
@@ -109,12 +114,12 @@ fn check_directory(settings: &Settings) -> Result<bool, Box<dyn Error>> {
     Ok(sound)
 }
 
-fn repair(settings: &Settings, yes: bool) -> Result<bool, Box<dyn Error>> {
-    let examined = examine_and_report(settings, true)?;
+fn repair(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
+    let examined = examine_and_report(settings, true, flags.get_flag("bucket-is-lost"))?;
     if examined.is_sound() {
         return Ok(true);
     }
-    if !yes && !confirmed()? {
+    if !flags.get_flag("yes") && !confirmed()? {
         say("Nothing was changed. To repair, answer yes or pass --yes.")?;
         return Ok(false);
     }
@@ -128,8 +133,12 @@ fn repair(settings: &Settings, yes: bool) -> Result<bool, Box<dyn Error>> {
     Ok(true)
 }
 
-fn examine_and_report(settings: &Settings, to_repair: bool) -> Result<Examined, Box<dyn Error>> {
-    let examined = examine(settings, to_repair, &progress())?;
+fn examine_and_report(
+    settings: &Settings,
+    to_repair: bool,
+    is_bucket_lost: bool,
+) -> Result<Examined, Box<dyn Error>> {
+    let examined = examine_with(settings, to_repair, is_bucket_lost, &progress())?;
     examined.report().iter().try_for_each(|line| say(line))?;
     if examined.is_sound() {
         say("Nothing is damaged.")?;

@@ -91,6 +91,10 @@ pub(super) fn open_metadata(
         path: dir.to_path_buf(),
         cause,
     })?;
+    copy_record(
+        dir,
+        record.as_deref().or(stored.as_deref()).unwrap_or_default(),
+    );
     if let Some(record) = record {
         match meta.put(record::KEY, record.into(), None) {
             // Only a running broker can make room.
@@ -103,6 +107,23 @@ pub(super) fn open_metadata(
     }
     let epochs = meta.new_epochs(data.shards()).map_err(fail)?.collect();
     Ok((Opened { meta, epochs, used }, overrides))
+}
+
+/// The file of a data directory with a copy of the [`Record`], for a repair that has to rebuild the metadata.
+pub(super) const RECORD_COPY: &str = "settings-record";
+
+/// A failure does not stop the start, since only a running broker can make room.
+fn copy_record(dir: &Path, record: &[u8]) {
+    let file = dir.join(RECORD_COPY);
+    let is_current = file.is_file() && std::fs::read(&file).is_ok_and(|it| it == record);
+    if !is_current
+        && let Err(error) = vela_store::file::write_atomically(dir, RECORD_COPY, &[record])
+    {
+        tracing::warn!(
+            "{} is not written until the next start: {error}",
+            file.display()
+        );
+    }
 }
 
 /// Loads the metadata that every engine keeps. All shards must be open: the bootstrap marker tells the next start that

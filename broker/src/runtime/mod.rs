@@ -33,7 +33,7 @@ mod queues;
 mod raw;
 mod reactor;
 mod reading;
-mod repair;
+pub(crate) mod repair;
 mod reshard;
 mod shards;
 mod start;

@@ -14,7 +14,7 @@ use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
 use vela_engine::unclaimed_views;
 use vela_store::file::{keep, shard_dir};
 use vela_store::lock::DataDir;
-use vela_store::repair::{self, Checked, Context, Lost};
+use vela_store::repair::{self, Checked, Context, Lost, Report};
 use vela_store::reshard::staging;
 
 /// The folder of the data directory in which each repair keeps what it has replaced.
@@ -33,6 +33,7 @@ pub struct Examined {
     /// The shards that need a repair. Of the others only the counts are kept.
     damaged: Vec<(u32, Checked)>,
     notes: Vec<String>,
+    is_bucket_lost: bool,
     topics: usize,
     entries: u64,
 }
@@ -47,17 +48,28 @@ pub fn examine(
     to_repair: bool,
     progress: Progress<'_>,
 ) -> Result<Examined, Box<dyn Error>> {
+    examine_with(settings, to_repair, false, progress)
+}
+
+/// [`examine`]. With `is_bucket_lost`, offloaded files whose bucket cannot be reached count as missing.
+pub(crate) fn examine_with(
+    settings: &Settings,
+    to_repair: bool,
+    is_bucket_lost: bool,
+    progress: Progress<'_>,
+) -> Result<Examined, Box<dyn Error>> {
     let path = Path::new(&settings.data_dir);
     if to_repair {
         super::reshard::check_owner(path)?;
     }
     let (data, format) = DataDir::inspect(path, to_repair)?;
-    data.check_nothing_offloaded()?;
+    let bucket = vela_backup::offloaded_or_lost(settings, &data, is_bucket_lost)?;
     let mut examined = Examined {
         metadata: Metadata::inspect(path, &settings.cluster_name)?,
         format,
         damaged: Vec::new(),
         notes: Vec::new(),
+        is_bucket_lost: bucket.as_ref().is_some_and(|it| it.is_lost()),
         topics: 0,
         entries: 0,
         data,
@@ -67,8 +79,9 @@ pub fn examine(
         if !examined.metadata.has_had_logs() && !shard_dir(path, shard).exists() {
             continue;
         }
-        let mut checked =
-            with_context(shard, shards, progress, |cx| repair::check(path, shard, cx))?;
+        let mut checked = with_context(shard, shards, progress, |cx| {
+            repair::check_with(path, shard, bucket.clone(), cx)
+        })?;
         examined.metadata.learn(&checked);
         let served = |name: &String| !name.starts_with(COMPANION_PREFIX);
         examined.topics += checked.topics().filter(|topic| served(&topic.name)).count();
@@ -135,22 +148,14 @@ impl Examined {
         lines.extend(self.metadata.report());
         let mut lost = 0;
         for (shard, checked) in &self.damaged {
-            let report = &checked.report;
-            lines.extend(report.damage.iter().map(|what| format!("damaged: {what}")));
-            lines.extend(report.lost.iter().map(describe));
-            lines.extend(
-                report
-                    .changes
-                    .iter()
-                    .map(|what| format!("change: shard {shard}: {what}")),
-            );
-            lost += report
-                .lost
-                .iter()
-                .map(|run| run.last.entry - run.first.entry + 1)
-                .sum::<i64>();
+            lines.extend(self::lines(*shard, &checked.report));
+            lost += checked.report.lost_entries();
         }
-        if !self.is_sound() && self.data.has_used_bucket() {
+        if self.is_bucket_lost {
+            lines.push(
+                "note: the bucket is lost: after a repair, give the broker a new prefix".into(),
+            );
+        } else if !self.is_sound() && self.data.has_used_bucket() {
             lines.push("note: this directory has a backup: `vela restore` may lose less".into());
         }
         lines.push(format!(
@@ -183,6 +188,16 @@ impl Examined {
         }
         Ok(aside)
     }
+}
+
+/// The report of a shard, a line for each finding.
+pub(crate) fn lines(shard: u32, report: &Report) -> Vec<String> {
+    let damage = report.damage.iter().map(|what| format!("damaged: {what}"));
+    let changes = (report.changes.iter()).map(|what| format!("change: shard {shard}: {what}"));
+    damage
+        .chain(report.lost.iter().map(describe))
+        .chain(changes)
+        .collect()
 }
 
 fn describe(lost: &Lost) -> String {

@@ -89,8 +89,8 @@ pub enum DataDirError {
     },
     /// Some of its files are only in a bucket.
     #[error(
-        "the data directory {} has files that are only in a bucket. A broker needs `--storage-url {url}` for them. Other \
-         commands need a directory with all files, which `vela restore --copy` makes",
+        "the data directory {} has files that are only in a bucket. A broker needs `--storage-url {url}` for them. If \
+         the bucket is gone for good, `vela repair --bucket-is-lost` gives them up",
         dir.display()
     )]
     Offloaded {

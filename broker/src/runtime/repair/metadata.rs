@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::super::bootstrap::BOOTSTRAPPED;
+use super::super::bootstrap::{BOOTSTRAPPED, RECORD_COPY};
+use vela_config::record::{self, Record};
 use vela_engine::metadata::grace::{GRACE, GRACE_OVER};
 use vela_engine::metadata::{NAMESPACE, PARTITIONED, PartitionedTopic, TENANT};
 use vela_engine::name::TopicName;
 use vela_log::LedgerIds;
 use vela_store::file::keep;
+use vela_store::lock::AUTH_FOLDER;
 use vela_store::meta::{self, Contents, Inspection, MetaError, Versioned};
 use vela_store::repair::{Checked, LOST_AND_FOUND};
 use vela_store::reshard::LEDGER_FLOOR;
@@ -89,6 +91,17 @@ impl Metadata {
         self.found.damage.is_empty() && !self.is_incomplete()
     }
 
+    /// The record that keeps a start from opening or deleting the data of an incomplete store.
+    fn settings_record(&self) -> Option<Vec<u8>> {
+        let copy = self.file.with_file_name(RECORD_COPY);
+        if copy.is_file() {
+            // With a record that cannot be read, a start has the settings confirmed.
+            return Some(std::fs::read(copy).unwrap_or_default());
+        }
+        let has_keys = self.file.with_file_name(AUTH_FOLDER).is_dir();
+        (has_keys && !self.has(record::KEY)).then(|| Record::of_bootstrap().encode())
+    }
+
     /// The namespaces that a repair makes.
     fn missing_namespaces(&self) -> impl Iterator<Item = &String> {
         let wanted = |name: &&String| self.is_incomplete() || *name == LOST_AND_FOUND;
@@ -115,6 +128,9 @@ impl Metadata {
                 lines.push("change: the metadata is restored from its other file, with nothing lost".to_owned());
             }
             Some(_) => {}
+        }
+        if self.is_incomplete() && self.settings_record().is_none() {
+            lines.push("change: the record of the settings is lost or outdated, so the next start cannot check them: give it those for authentication and retention again".to_owned());
         }
         let made = |name| format!("change: the namespace {name} is made, with unlimited retention");
         lines.extend(self.missing_namespaces().map(made));
@@ -156,6 +172,10 @@ impl Metadata {
             let mut topic = stored.unwrap_or_default();
             topic.count = topic.count.max(*count);
             add(contents, key.clone(), topic.write());
+        }
+        if let Some(stored) = self.settings_record() {
+            contents.entries.remove(record::KEY);
+            add(contents, record::KEY.to_owned(), stored);
         }
         add(contents, GRACE.to_owned(), GRACE_OVER);
         let mut take = |key: &str| {

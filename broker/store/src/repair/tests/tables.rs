@@ -36,7 +36,7 @@ fn sample_of(data: &Path, mut shard: Writer) -> Sample {
 }
 
 /// [`Writer::with_tables`], and a round of entries that are not sorted.
-fn sample() -> &'static Sample {
+pub(super) fn sample() -> &'static Sample {
     static SAMPLE: OnceLock<Sample> = OnceLock::new();
     SAMPLE.get_or_init(|| {
         let data = tempfile::tempdir().unwrap();

@@ -1,0 +1,293 @@
+//! Reads files that are stored as objects, whatever is lost of them, for the commands that check, repair or copy.
+//!
+//! A broker fails a read at the first bad frame. Here a bad frame is passed on, since the records in it have their own
+//! checksums, and a lost one reads as zeros. Reading ahead is part of a read that has to wait anyway, so no request is
+//! under way between two calls.
+
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
+use std::hash::BuildHasher;
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rustc_hash::{FxBuildHasher, FxHashMap};
+
+use crate::cache::{Memory, ReadAhead};
+use crate::object::{self, CHUNK_BYTES, FRAME_BYTES, stored_len};
+use crate::{Bucket, Client, Error};
+
+/// Requests that one read has under way, each for at most a chunk.
+const REQUESTS_MAX: usize = 24;
+
+/// An object that holds a part of a file.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Part {
+    /// Its name.
+    pub name: String,
+    /// Bytes of its content.
+    pub len: u64,
+}
+
+/// What is known of a frame.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum State {
+    Unread,
+    Intact,
+    Damaged,
+    Absent,
+}
+
+impl State {
+    fn loss(self, part: &Part) -> Option<Error> {
+        match self {
+            Self::Unread | Self::Intact => None,
+            Self::Damaged => Some(Error::Damaged(part.name.clone())),
+            Self::Absent => Some(Error::Absent(part.name.clone())),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Frame<'a> {
+    part: &'a Part,
+    /// Its number in the part.
+    number: u64,
+    /// Where its content begins in the file.
+    offset: u64,
+}
+
+impl Frame<'_> {
+    fn key(&self) -> (String, u64) {
+        (self.part.name.clone(), self.number)
+    }
+
+    /// Its content in the part.
+    fn content(&self) -> Range<u64> {
+        self.number * FRAME_BYTES..self.part.len.min((self.number + 1) * FRAME_BYTES)
+    }
+
+    /// What is left of its content, given its `stored` bytes.
+    fn salvage(&self, stored: &[u8]) -> (State, Bytes) {
+        let len = (self.content().end - self.content().start) as usize;
+        match object::decode(&self.part.name, self.number, stored) {
+            Ok(content) if content.len() == len => (State::Intact, content),
+            _ => (
+                State::Damaged,
+                Bytes::copy_from_slice(stored.get(..len).unwrap_or(stored)),
+            ),
+        }
+    }
+}
+
+/// The frames that have a range of the file that consists of these parts.
+fn frames<'a>(parts: impl IntoIterator<Item = &'a Part>, range: Range<u64>) -> Vec<Frame<'a>> {
+    let (mut frames, mut start) = (Vec::new(), 0);
+    for part in parts {
+        let [from, to] = [range.start, range.end].map(|at| at.saturating_sub(start).min(part.len));
+        let numbers = (from / FRAME_BYTES..to.div_ceil(FRAME_BYTES)).filter(|_| from < to);
+        frames.extend(numbers.map(|number| Frame {
+            part,
+            number,
+            offset: start + number * FRAME_BYTES,
+        }));
+        start += part.len;
+    }
+    frames
+}
+
+/// See the module. Beside its cache it keeps a byte for each frame of the objects that it has read.
+#[derive(Debug)]
+pub struct Reader {
+    cache: Memory<(String, u64)>,
+    ahead: RefCell<ReadAhead>,
+    states: RefCell<FxHashMap<String, Vec<State>>>,
+}
+
+impl Reader {
+    /// With so many bytes of memory for what it has read.
+    pub fn new(cache_bytes: usize) -> Self {
+        Self {
+            cache: Memory::new(cache_bytes),
+            ahead: RefCell::new(ReadAhead::new(cache_bytes as u64)),
+            states: RefCell::default(),
+        }
+    }
+
+    /// A range of the file that consists of `parts`, less at its end, and the first confirmed loss in it: `Absent` or
+    /// `Damaged`. Reading ahead may continue in the `following` parts.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn read(
+        &self,
+        client: &Client<impl Bucket>,
+        parts: &[Part],
+        following: &[Part],
+        range: Range<u64>,
+    ) -> Result<(Bytes, Option<Error>), Error> {
+        let end = range.end.min(parts.iter().map(|it| it.len).sum());
+        let start = range.start.min(end);
+        let id = |parts: &[Part]| parts.first().map(|it| FxBuildHasher.hash_one(&it.name));
+        let ahead =
+            (self.ahead.borrow_mut()).note(0, id(parts).unwrap_or(0), id(following), start..end);
+        let mut content = vec![0; (end - start) as usize];
+        let mut take = |frame: &Frame<'_>, bytes: &[u8]| {
+            let (from, to) = (
+                start.max(frame.offset),
+                end.min(frame.offset + bytes.len() as u64),
+            );
+            let within = |base: u64| (from - base) as usize..to.saturating_sub(base) as usize;
+            if let Some((target, source)) = content
+                .get_mut(within(start))
+                .zip(bytes.get(within(frame.offset)))
+            {
+                target.copy_from_slice(source);
+            }
+        };
+        let (wanted, mut missing) = (frames(parts, start..end), Vec::new());
+        for frame in &wanted {
+            match self.cache.get(&frame.key()) {
+                Some(bytes) => take(frame, &bytes),
+                None => missing.push(*frame),
+            }
+        }
+        if !missing.is_empty() {
+            let later = frames(parts.iter().chain(following), end..end + ahead).into_iter();
+            missing.extend(later.filter(|it| it.offset >= end && !self.cache.has(&it.key())));
+            self.load(client, missing, take).await?;
+        }
+        let loss = wanted.iter().find_map(|it| self.state(it).loss(it.part));
+        Ok((content.into(), loss))
+    }
+
+    /// The loss of each part that has any. Only the frames are fetched that no read has seen.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn verify(
+        &self,
+        client: &Client<impl Bucket>,
+        parts: &[Part],
+    ) -> Result<Vec<Error>, Error> {
+        let mut unread = frames(parts, 0..u64::MAX);
+        unread.retain(|it| self.state(it) == State::Unread);
+        self.load(client, unread, |_, _| {}).await?;
+        let states = self.states.borrow();
+        let loss = |part: &Part| states.get(&part.name)?.iter().max()?.loss(part);
+        Ok(parts.iter().filter_map(loss).collect())
+    }
+
+    fn state(&self, frame: &Frame<'_>) -> State {
+        let states = self.states.borrow();
+        let known = states
+            .get(&frame.part.name)
+            .and_then(|it| it.get(frame.number as usize));
+        known.copied().unwrap_or(State::Unread)
+    }
+
+    fn note(&self, frame: &Frame<'_>, state: State) {
+        let mut states = self.states.borrow_mut();
+        let states = states.entry(frame.part.name.clone()).or_default();
+        let count = frame.part.len.div_ceil(FRAME_BYTES) as usize;
+        states.resize(count.max(states.len()), State::Unread);
+        match states.get_mut(frame.number as usize) {
+            Some(known) if state != State::Absent => *known = state,
+            _ => states.fill(state),
+        }
+    }
+
+    /// Fetches frames, which are in order, and gives each to the cache and to `take`.
+    async fn load(
+        &self,
+        client: &Client<impl Bucket>,
+        mut frames: Vec<Frame<'_>>,
+        mut take: impl FnMut(&Frame<'_>, &[u8]),
+    ) -> Result<(), Error> {
+        frames.retain(|it| self.state(it) != State::Absent);
+        let runs = frames.chunk_by(|a, b| a.part == b.part && a.number + 1 == b.number);
+        let runs = runs.flat_map(|run| run.chunks((CHUNK_BYTES / FRAME_BYTES) as usize));
+        let mut answers = stream::iter(runs)
+            .map(|run| fetch(client, run))
+            .buffered(REQUESTS_MAX);
+        let mut frames = frames.iter();
+        while let Some(answer) = answers.try_next().await? {
+            for ((state, bytes), frame) in answer.into_iter().zip(&mut frames) {
+                take(frame, &bytes);
+                self.note(frame, state);
+                self.cache.insert(frame.key(), bytes);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What is left of consecutive frames of one object. Damage counts only if the last two answers agree on it.
+async fn fetch(
+    client: &Client<impl Bucket>,
+    run: &[Frame<'_>],
+) -> Result<Vec<(State, Bytes)>, Error> {
+    let Some((first, last)) = run.first().zip(run.last()) else {
+        return Ok(Vec::new());
+    };
+    let name = &first.part.name;
+    let range = stored_len(first.content().start)..stored_len(last.content().end);
+    let (mut found, mut is_repeated) = (Vec::new(), false);
+    let attempt = async || {
+        let stored = client.get(name, Some(range.clone())).await?;
+        let mut stored = stored.chunks(stored_len(FRAME_BYTES) as usize);
+        let answer = Vec::from_iter(
+            run.iter()
+                .map(|it| it.salvage(stored.next().unwrap_or_default())),
+        );
+        (is_repeated, found) = (answer == found, answer);
+        let loss = found.iter().find_map(|(state, _)| state.loss(first.part));
+        loss.map_or(Ok(()), Err)
+    };
+    let state = match client.retry(attempt).await {
+        Ok(()) => return Ok(found),
+        Err(Error::Damaged(_)) if is_repeated => return Ok(found),
+        Err(Error::Damaged(_)) => {
+            return Err(Error::Failed(format!("the answers about {name} differ")));
+        }
+        Err(Error::Absent(_)) => State::Absent,
+        // A store fails a range that begins after the end of its object.
+        Err(error) => match size(client, name, range.end).await {
+            Ok(size) if size <= range.start => State::Damaged,
+            _ => return Err(error),
+        },
+    };
+    Ok(vec![(state, Bytes::new()); run.len()])
+}
+
+/// The size of an object, or at least `most`. An empty one has no range, and a large one is not given without one.
+async fn size(client: &Client<impl Bucket>, name: &str, most: u64) -> Result<u64, Error> {
+    let stored = match client.get(name, None).await {
+        Err(Error::Damaged(_)) => client.get(name, Some(0..most)).await,
+        small => small,
+    };
+    Ok(stored?.len() as u64)
+}
+
+/// Bytes of content in an object that has at most so many; `None` if it is absent. The object is downloaded.
+///
+/// # Errors
+/// If a request fails.
+pub async fn content_len(
+    client: &Client<impl Bucket>,
+    name: &str,
+    most: u64,
+) -> Result<Option<u64>, Error> {
+    let stored = match client
+        .retry(async || size(client, name, stored_len(most)).await)
+        .await
+    {
+        Err(Error::Absent(_)) => return Ok(None),
+        stored => stored?,
+    };
+    let frame = stored_len(FRAME_BYTES);
+    let checksums = stored.div_ceil(frame) * (frame - FRAME_BYTES);
+    Ok(Some(stored.saturating_sub(checksums).min(most)))
+}
