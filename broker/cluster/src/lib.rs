@@ -21,6 +21,7 @@ mod monitor;
 mod moves;
 mod node;
 mod owner;
+pub mod repair;
 mod replica;
 mod rounds;
 mod shard;

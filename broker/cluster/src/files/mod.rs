@@ -73,7 +73,9 @@ impl<B: 'static> Lane<B> {
 
 /// One thread's access to the files of all shards.
 pub struct Files<B> {
-    bucket: Client<B>,
+    pub(crate) bucket: Client<B>,
+    /// Only commands read through it, in place of the cache.
+    pub(crate) salvage: vela_objects::salvage::Reader,
     cache: Cache,
     pages: PageCache,
     uploads: Limit,
@@ -87,6 +89,7 @@ impl<B: Bucket + 'static> Files<B> {
     pub fn new(bucket: B, cache_bytes: usize) -> Rc<Self> {
         Rc::new(Self {
             bucket: Client(bucket),
+            salvage: vela_objects::salvage::Reader::new(cache_bytes),
             cache: Cache::new(cache_bytes),
             pages: PageCache::new(cache_bytes / 8),
             uploads: Limit::default(),

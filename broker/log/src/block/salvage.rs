@@ -40,7 +40,7 @@ pub struct Piece {
 
 /// Undoes the one wrong byte that explains why `bytes` have the checksum `computed` instead of `stored`. `Some(true)`
 /// if it was in `bytes`, `Some(false)` if it is in the stored checksum, `None` if no single byte explains it.
-fn correct(bytes: &mut [u8], computed: u32, stored: u32) -> Option<bool> {
+pub fn correct(bytes: &mut [u8], computed: u32, stored: u32) -> Option<bool> {
     let mut syndrome = computed ^ stored;
     if syndrome.to_le_bytes().iter().filter(|b| **b != 0).count() <= 1 {
         return Some(false);

@@ -1,0 +1,46 @@
+//! Reads an object whose frames do not match their checksums.
+
+use bytes::Bytes;
+use vela_log::block::salvage::correct;
+use vela_objects::object::{self, FRAME_BYTES, stored_len};
+use vela_objects::salvage::content_len;
+use vela_objects::{Bucket, Client, Error};
+
+/// What is left of an object.
+pub(super) struct Corrected {
+    pub(super) content: Bytes,
+    /// One wrong byte has explained each damaged frame. Other damage passes for that once in 1,000 cases at most.
+    pub(super) is_whole: bool,
+}
+
+/// Reads an object that has at most so many bytes of content. An absent one is empty.
+pub(super) async fn read(
+    bucket: &Client<impl Bucket>,
+    name: &str,
+    most: u64,
+) -> Result<Corrected, Error> {
+    let get = async || bucket.get(name, Some(0..stored_len(most))).await;
+    let stored = match content_len(bucket, name, most).await? {
+        Some(1..) => bucket.retry(get).await?,
+        _ => Bytes::new(),
+    };
+    Ok(corrected(name, &stored))
+}
+
+/// The content and the checksum of each frame.
+fn frames(stored: &[u8]) -> impl Iterator<Item = (&[u8], u32)> {
+    let frames = stored.chunks(stored_len(FRAME_BYTES) as usize);
+    let frames = frames.filter_map(<[u8]>::split_last_chunk);
+    frames.map(|(content, sum)| (content, u32::from_le_bytes(*sum)))
+}
+
+fn corrected(name: &str, stored: &[u8]) -> Corrected {
+    let mut content = Vec::from_iter(frames(stored).map(|(content, _)| content)).concat();
+    let (encoded, mut is_whole) = (object::encode(name, &content), !content.is_empty());
+    let sums = frames(&encoded).zip(frames(stored));
+    for (frame, (computed, stored)) in content.chunks_mut(FRAME_BYTES as usize).zip(sums) {
+        is_whole &= correct(frame, computed.1, stored.1).is_some();
+    }
+    let content = content.into();
+    Corrected { content, is_whole }
+}

@@ -1,0 +1,330 @@
+//! A shard of a cluster as a [`StoredShard`].
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use vela_log::TopicState;
+use vela_log::sorted::{FileId, Tables};
+use vela_log::stored::{Inventory, Salvaged, Span, StoredShard};
+use vela_log::wal::{Checkpoint, WalError};
+use vela_objects::{Bucket, Error};
+
+use super::folder::{BLOCKS_SKIPPED, Base, Folder, READS_AT_ONCE};
+use crate::files::{Files, PART_BYTES, ShardDisk};
+use crate::format::{File, Manifest, SegmentRef};
+
+/// What etcd and the journals know of a shard.
+#[derive(Clone, Debug, Default)]
+pub struct Log {
+    /// Its newest manifest.
+    pub manifest: Manifest,
+    /// Packed blocks from a journal, by number. Some may be damaged, and some missing.
+    pub blocks: BTreeMap<u64, Bytes>,
+    /// A later manifest may be lost, so the files that this one does not name count too.
+    pub is_open_ended: bool,
+}
+
+/// See the module. Whoever reads it beside brokers keeps its files with a hold.
+pub struct ClusterShard<B> {
+    folder: Folder<B>,
+    inventory: Inventory,
+    checkpoint: Option<Checkpoint>,
+    /// All that are known, by id.
+    segments: BTreeMap<u64, SegmentRef>,
+    /// Consecutive blocks that only a journal has, as if they were segments.
+    in_journal: BTreeMap<u64, Bytes>,
+    /// Of the tables' files, as far as they are known.
+    sizes: RefCell<BTreeMap<FileId, u64>>,
+    /// Tables with higher ids are of a later time.
+    last_table: u64,
+}
+
+fn span(segment: &SegmentRef) -> Span {
+    Span::packed(segment.first, segment.last, segment.bytes)
+}
+
+fn failed(error: Error) -> WalError {
+    WalError::Bucket(format!("a shard's file: {error}"))
+}
+
+impl<B: Bucket + 'static> ClusterShard<B> {
+    /// The shard as of a manifest. `files` need not be served.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn open(files: Rc<Files<B>>, manifest: &Manifest) -> Result<Self, Error> {
+        let manifest = manifest.clone();
+        Self::of_log(
+            files,
+            &Log {
+                manifest,
+                ..Log::default()
+            },
+        )
+        .await
+    }
+
+    /// The shard with what a journal has of it.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn of_log(files: Rc<Files<B>>, log: &Log) -> Result<Self, Error> {
+        let manifest = &log.manifest;
+        let or_all = |known| if log.is_open_ended { u64::MAX } else { known };
+        let mut shard = Self {
+            folder: Folder::list(files, manifest.shard).await?,
+            inventory: Inventory {
+                shard: manifest.shard,
+                name: format!("shard {}", manifest.shard),
+                // A shard that never had an owner has lost no log.
+                epoch: manifest.epoch.max(1),
+                ..Inventory::default()
+            },
+            checkpoint: None,
+            segments: BTreeMap::new(),
+            in_journal: BTreeMap::new(),
+            sizes: RefCell::default(),
+            last_table: or_all(manifest.last_table),
+        };
+        let (checkpoint, older) = shard.choose_checkpoint(log).await?.unzip();
+        let (upto, end) = (
+            checkpoint.as_ref().map_or(0, |it| it.upto),
+            or_all(manifest.last),
+        );
+        let mut next = 1;
+        for segment in older.iter().flatten().chain(&manifest.segments) {
+            if segment.first >= next && segment.last <= end {
+                shard.segments.insert(segment.first, *segment);
+                next = segment.last + 1;
+            }
+        }
+        shard.add_unnamed(upto + 1, manifest.last).await?;
+        shard.add_unnamed(upto.max(manifest.last) + 1, end).await?;
+        // A segment before the checkpoint is deleted once no entry needs it.
+        let counts = |it: &&SegmentRef| it.last > upto || shard.folder.has((**it).into());
+        shard.inventory.spans = shard.segments.values().filter(counts).map(span).collect();
+        shard.add_blocks(&log.blocks, upto);
+        let last = shard.inventory.spans.last().map_or(0, |it| it.last_seq);
+        shard.inventory.proven = last.max(upto).max(manifest.last);
+        (shard.inventory.dropped_upto, shard.checkpoint) = (upto, checkpoint);
+        Ok(shard)
+    }
+
+    /// The manifest's checkpoint, or else the newest one that loads. Each that an owner has stored is a true state.
+    async fn choose_checkpoint(&mut self, log: &Log) -> Result<Option<Base>, Error> {
+        let (folder, manifest, mut named) = (&self.folder, &log.manifest, None);
+        if let Some(it) = manifest.checkpoint {
+            let (base, damage) = folder.checkpoint(it.into(), it.bytes).await?;
+            self.inventory
+                .damage
+                .extend(damage.map(|it| it.to_string()));
+            named = base;
+        }
+        if !log.is_open_ended && named.is_some() == manifest.checkpoint.is_some() {
+            return Ok(named);
+        }
+        for file in folder.all().rev() {
+            let is_named = manifest.checkpoint.map(File::from) == Some(file);
+            match file {
+                _ if is_named && named.is_some() => break,
+                // Of a repair that did not end.
+                File::Checkpoint(_, first @ BLOCKS_SKIPPED..) if first > manifest.last + 1 => {}
+                File::Checkpoint(epoch, _)
+                    if !is_named && (log.is_open_ended || epoch <= manifest.epoch) =>
+                {
+                    let (base, _) = folder.checkpoint(file, folder.measure(file).await?).await?;
+                    if let Some(base) =
+                        base.filter(|it| log.is_open_ended || it.0.upto <= manifest.last)
+                    {
+                        return Ok(Some(base));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(named)
+    }
+
+    /// Adds the listed segments that fit between the known ones, from block `next` to `end`. Returns them.
+    async fn add_unnamed(&mut self, mut next: u64, end: u64) -> Result<Vec<SegmentRef>, Error> {
+        let mut found = Vec::new();
+        for known in self.segments.values().take_while(|it| it.first <= end) {
+            found.extend(self.folder.segments(next..=known.first - 1).await?);
+            next = next.max(known.last + 1);
+        }
+        found.extend(self.folder.segments(next..=end).await?);
+        self.segments.extend(found.iter().map(|it| (it.first, *it)));
+        Ok(found)
+    }
+
+    /// Adds the blocks after `upto` that no segment has.
+    fn add_blocks(&mut self, blocks: &BTreeMap<u64, Bytes>, upto: u64) {
+        let later = blocks
+            .range(upto + 1..)
+            .map(|(seq, block)| (*seq, &**block));
+        let new = Vec::from_iter(later.filter(|(seq, _)| self.segment_with(*seq).is_none()));
+        for run in new.chunk_by(|a, b| a.0 + 1 == b.0) {
+            let content = Vec::from_iter(run.iter().map(|it| it.1)).concat();
+            let first = run.first().map_or(0, |it| it.0);
+            let span = Span::packed(first, first + run.len() as u64 - 1, content.len() as u64);
+            self.inventory.spans.push(span);
+            self.inventory.bad_segments.push(first);
+            self.in_journal.insert(first, content.into());
+        }
+        self.inventory.spans.sort_by_key(|it| it.id);
+    }
+
+    fn segment_with(&self, seq: u64) -> Option<SegmentRef> {
+        let (_, segment) = self.segments.range(..=seq).next_back()?;
+        (seq <= segment.last).then_some(*segment)
+    }
+
+    /// Has the dropped segments searched too, which are kept for restore points. False if there are none.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn add_retired(&mut self) -> Result<bool, Error> {
+        let found = self.add_unnamed(1, self.inventory.dropped_upto).await?;
+        self.inventory.retired.extend(found.iter().map(span));
+        Ok(!found.is_empty())
+    }
+
+    /// The segments before the checkpoint that are absent although these topics have entries in them, a sentence each.
+    pub fn absent<'a>(&self, topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
+        let ledgers = topics.flat_map(|topic| topic.ledgers.unsorted());
+        let extents = ledgers.flat_map(|ledger| ledger.extents.iter());
+        let needed = extents.filter_map(|extent| self.segment_with(extent.seq));
+        let covered = needed.filter(|it| it.last <= self.inventory.dropped_upto);
+        let absent = covered.map(File::from).filter(|it| !self.folder.has(*it));
+        let sentence = |it: File| Error::Absent(it.name(self.folder.shard, 0)).to_string();
+        BTreeSet::from_iter(absent)
+            .into_iter()
+            .map(sentence)
+            .collect()
+    }
+
+    /// All files in the shard's folder, of any time.
+    pub fn listed(&self) -> impl Iterator<Item = File> {
+        self.folder.all()
+    }
+
+    /// The file with this id, and its size if that is known.
+    fn known(&self, id: FileId) -> (File, Option<u64>) {
+        match id.as_segment().and_then(|id| self.segments.get(&id)) {
+            Some(segment) => ((*segment).into(), Some(segment.bytes)),
+            None => (File::Table(id), self.sizes.borrow().get(&id).copied()),
+        }
+    }
+
+    async fn sized(&self, id: FileId) -> Result<(File, u64), WalError> {
+        let (file, known) = self.known(id);
+        if let Some(size) = known {
+            return Ok((file, size));
+        }
+        let size = self.folder.measure(file).await.map_err(failed)?;
+        self.sizes.borrow_mut().insert(id, size);
+        Ok((file, size))
+    }
+
+    fn blocks_of_journal(&self, id: FileId) -> Option<&Bytes> {
+        self.in_journal.get(&id.as_segment()?)
+    }
+}
+
+impl<B: Bucket + 'static> StoredShard for ClusterShard<B> {
+    fn inventory(&self) -> &Inventory {
+        &self.inventory
+    }
+
+    fn name(&self, id: FileId) -> String {
+        let (shard, (file, size)) = (self.folder.shard, self.known(id));
+        let name = file.name(shard, 0);
+        match (id.as_segment(), file) {
+            _ if self.blocks_of_journal(id).is_some() => {
+                format!("the journal's blocks of shard {shard}")
+            }
+            (Some(first), File::Table(_)) => {
+                format!("the segment of shard {shard} from block {first}")
+            }
+            _ if size > Some(PART_BYTES) => format!("{}*", name.trim_end_matches('0')),
+            _ => name,
+        }
+    }
+
+    async fn checkpoint(&self) -> Result<Option<Checkpoint>, WalError> {
+        Ok(self.checkpoint.clone())
+    }
+
+    async fn table_files(&self) -> Result<Vec<FileId>, WalError> {
+        let of_table = |file| match file {
+            File::Table(id) => (id.as_part()?.0 <= self.last_table).then_some(id),
+            File::Segment(..) | File::Checkpoint(..) => None,
+        };
+        Ok(self.folder.all().filter_map(of_table).collect())
+    }
+
+    async fn size(&self, id: FileId) -> Result<Option<u64>, WalError> {
+        if let Some(blocks) = self.blocks_of_journal(id) {
+            return Ok(Some(blocks.len() as u64));
+        }
+        let (file, size) = self.sized(id).await?;
+        Ok(self.folder.has(file).then_some(size))
+    }
+
+    async fn read(&self, id: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError> {
+        let (folder, range) = (&self.folder, offset..offset + len as u64);
+        if let Some(blocks) = self.blocks_of_journal(id) {
+            let [from, to] = [range.start, range.end].map(|at| blocks.len().min(at as usize));
+            let (bytes, damage) = (blocks.slice(from..to), None);
+            return Ok(Salvaged { bytes, damage });
+        }
+        let (file, size) = self.sized(id).await?;
+        let (bytes, loss) = if folder.has(file) {
+            let later = id
+                .as_segment()
+                .into_iter()
+                .flat_map(|id| self.segments.range(id + 1..));
+            let later = later
+                .take(READS_AT_ONCE)
+                .map(|(_, it)| (File::from(*it), it.bytes));
+            let later = later
+                .filter(|it| folder.has(it.0))
+                .flat_map(|it| folder.parts(it.0, it.1));
+            let (files, parts, later) = (
+                &folder.files,
+                folder.parts(file, size),
+                Vec::from_iter(later),
+            );
+            (files
+                .salvage
+                .read(&files.bucket, &parts, &later, range)
+                .await)
+                .map_err(failed)?
+        } else {
+            (Bytes::new(), Some(Error::Absent(self.name(id))))
+        };
+        let damage = loss.map(|it| it.to_string());
+        Ok(Salvaged { bytes, damage })
+    }
+
+    async fn verify(&self, id: FileId) -> Result<Vec<String>, WalError> {
+        let ((file, size), files) = (self.sized(id).await?, &self.folder.files);
+        let parts = self.folder.parts(file, size);
+        let losses = files.salvage.verify(&files.bucket, &parts).await;
+        Ok(losses
+            .map_err(failed)?
+            .iter()
+            .map(Error::to_string)
+            .collect())
+    }
+
+    fn learn_sizes(&self, tables: &Tables) {
+        let sizes = tables
+            .all()
+            .iter()
+            .flat_map(|it| ShardDisk::<B>::sizes_of(it));
+        self.sizes.borrow_mut().extend(sizes);
+    }
+}
