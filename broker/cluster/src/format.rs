@@ -1,4 +1,4 @@
-//! What a cluster stores: format 1.
+//! What a cluster stores: format 2.
 //!
 //! ```text
 //! bucket  cluster                              the cluster's id, which etcd must have too
@@ -8,6 +8,7 @@
 //!         shards/S/TABLE.index.PART, ...       the files of tables, as in a data directory
 //! etcd    cluster, starts                      a ClusterRecord; the last BrokerId
 //!         brokers/B, applied/B, loads/B, lock  with the lease of broker B
+//!         stamp                                empty; set with each change that a broker makes to a key without a lease
 //!         migration                            names the copy of a data directory that the cluster was filled from
 //!         journals/B                           a JournalRecord, until the journal is no longer needed
 //!         shards/S                             a ShardRecord
@@ -16,6 +17,9 @@
 //!
 //! Every object has the checksums of [`vela_objects::object`]. Only committed blocks are uploaded, and those have one
 //! content for ever, so a segment's name determines its bytes, whoever writes it.
+//!
+//! Format 2 only adds fields and names. Brokers write the fields in a cluster of format 1 too, where earlier versions
+//! ignore them. The cluster's format decides who deletes objects, and whether there are restore points.
 
 use bytes::Bytes;
 use prost::Message;
@@ -26,13 +30,14 @@ use vela_objects::{Error, object};
 use crate::BrokerId;
 
 /// The format of a cluster's bucket and of its keys in etcd.
-pub const CLUSTER_FORMAT: u32 = 1;
+pub const CLUSTER_FORMAT: u32 = 2;
 /// Shards of a new cluster, unless another number is asked for.
 pub const DEFAULT_SHARDS: u32 = 64;
 
 /// The key and the object that name the cluster.
 pub const CLUSTER: &str = vela_objects::format::CLUSTER;
 pub(crate) const STARTS: &str = "starts";
+pub(crate) const STAMP: &str = "stamp";
 pub(crate) const LOCK: &str = "lock";
 pub(crate) const BROKERS: &str = "brokers/";
 pub(crate) const APPLIED: &str = "applied/";
@@ -53,11 +58,24 @@ pub fn key(prefix: &str, number: impl Into<u64>) -> String {
     format!("{prefix}{}", number.into())
 }
 
-/// What never changes in a cluster.
+/// Follows the number in `starts` once a cluster was upgraded, which keeps brokers of format 1 from registering.
+pub(crate) const UPGRADED: &str = " upgraded";
+
+/// The last broker id, from the value of the key `starts`.
+pub fn parse_starts(value: &[u8]) -> Option<BrokerId> {
+    let text = std::str::from_utf8(value).ok()?;
+    text.strip_suffix(UPGRADED).unwrap_or(text).parse().ok()
+}
+
+pub(crate) fn starts_value(last: BrokerId, is_upgraded: bool) -> Bytes {
+    format!("{last}{}", if is_upgraded { UPGRADED } else { "" }).into()
+}
+
+/// What only an upgrade or a restore changes in a cluster.
 #[derive(Clone, Eq, Message, PartialEq)]
 #[prost(skip_debug)]
 pub struct ClusterRecord {
-    /// [`CLUSTER_FORMAT`].
+    /// [`CLUSTER_FORMAT`] at most. The copy in the bucket keeps the format that the cluster was made with.
     #[prost(uint32, tag = 1)]
     pub format: u32,
     /// A random number.
@@ -75,6 +93,16 @@ pub struct ClusterRecord {
     /// The URL of the bucket that has the journals. A take-over that looked elsewhere would find them empty.
     #[prost(string, tag = 6)]
     pub journal_url: String,
+    /// Rises with each restore in place.
+    #[prost(uint64, tag = 7)]
+    pub generation: u64,
+}
+
+impl ClusterRecord {
+    /// Whether the cluster has restore points, so that only the leader deletes objects.
+    pub fn has_points(&self) -> bool {
+        self.format >= 2
+    }
 }
 
 impl std::fmt::Debug for ClusterRecord {
@@ -108,6 +136,22 @@ pub struct JournalRecord {
     /// A take-over has begun. The broker can no longer register, or change `first`.
     #[prost(bool, tag = 3)]
     pub taken: bool,
+    /// The highest format that the broker knows; 0 stands for format 1.
+    #[prost(uint32, tag = 4)]
+    pub format: u32,
+    /// The objects before this one were committed at the end of the last round.
+    #[prost(uint64, tag = 5)]
+    pub committed: u64,
+    /// The manifests of the broker's shards as of those objects, by shard.
+    #[prost(message, repeated, tag = 6)]
+    pub manifests: Vec<Manifest>,
+    /// The broker deletes no file that its manifests in etcd need: it knew of format 2 when it registered, or when that
+    /// round began.
+    #[prost(bool, tag = 7)]
+    pub keeps_files: bool,
+    /// A restore has kept the journal for a repair. Its stamps and its metadata are those of another etcd.
+    #[prost(bool, tag = 12)]
+    pub restored: bool,
 }
 
 /// Shards, each with the bytes per second that it writes.
@@ -126,7 +170,7 @@ pub struct ShardRecord {
     /// The broker that is to get it; 0: none.
     #[prost(uint64, tag = 2)]
     pub next: BrokerId,
-    /// The shard as its owner has got it. Later manifests are in the owner's journal.
+    /// The shard as its owner has got it. Later manifests are in the owner's journal and its record.
     #[prost(message, required, tag = 3)]
     pub manifest: Manifest,
     /// Balancing does not move it before this time, milliseconds since 1970.
@@ -135,6 +179,13 @@ pub struct ShardRecord {
 }
 
 impl ShardRecord {
+    /// The newest manifest that etcd has, given the record of the owner's journal.
+    pub fn newest<'a>(&'a self, journal: Option<&'a JournalRecord>) -> &'a Manifest {
+        let own = &self.manifest;
+        let mut published = journal.into_iter().flat_map(|it| &it.manifests);
+        (published.find(|it| (it.shard, it.epoch) == (own.shard, own.epoch))).unwrap_or(own)
+    }
+
     /// The record with which a broker gets the shard, or nobody has it.
     pub(crate) fn given_to(&self, owner: Option<BrokerId>) -> Self {
         let mut record = self.clone();
@@ -232,6 +283,40 @@ pub enum Kind {
     Fence = 2,
 }
 
+/// The state of a key of metadata.
+#[derive(Clone, Eq, Message, PartialEq)]
+pub struct MetadataChange {
+    /// The key, without [`META`].
+    #[prost(string, tag = 1)]
+    pub key: String,
+    /// `None`: it was deleted.
+    #[prost(bytes = "bytes", optional, tag = 2)]
+    pub value: Option<Bytes>,
+    /// The revision of the change.
+    #[prost(uint64, tag = 3)]
+    pub revision: u64,
+}
+
+/// A part of a *batch*: the keys of metadata that have changed between two revisions. A large batch takes several objects.
+#[derive(Clone, Eq, Message, PartialEq)]
+pub struct MetadataPart {
+    /// The batch has the changes after this revision. 0: it has all keys that exist.
+    #[prost(uint64, tag = 1)]
+    pub after: u64,
+    /// The keys are as of this revision.
+    #[prost(uint64, tag = 2)]
+    pub upto: u64,
+    /// The number of changes in the earlier parts.
+    #[prost(uint64, tag = 3)]
+    pub offset: u64,
+    /// The changes in this one.
+    #[prost(message, repeated, tag = 4)]
+    pub changes: Vec<MetadataChange>,
+    /// The batch ends here.
+    #[prost(bool, tag = 5)]
+    pub is_last: bool,
+}
+
 /// One write of a journal.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct JournalObject {
@@ -241,19 +326,31 @@ pub struct JournalObject {
     /// Blocks without their padding; those of one shard are in order.
     #[prost(bytes = "bytes", repeated, tag = 2)]
     pub blocks: Vec<Bytes>,
+    /// The objects before this number were committed when this one was built.
+    #[prost(uint64, tag = 3)]
+    pub committed: u64,
+    /// No shard needed the objects before this number any more.
+    #[prost(uint64, tag = 4)]
+    pub first: u64,
+    /// The highest revision of the key `stamp` that the broker knew.
+    #[prost(uint64, tag = 5)]
+    pub stamp: u64,
+    /// What the broker has seen of the metadata. No block is in an earlier object than a change that was seen before it.
+    #[prost(message, repeated, tag = 6)]
+    pub metadata: Vec<MetadataPart>,
     /// A [`Kind`].
     #[prost(enumeration = "Kind", tag = 15)]
     pub kind: i32,
 }
 
 impl JournalObject {
-    /// The stored bytes of a fence with this name.
-    pub(crate) fn fence(name: &str) -> Bytes {
-        let fence = Self {
+    pub(crate) fn fence(committed: u64, stamp: u64) -> Self {
+        Self {
+            committed,
+            stamp,
             kind: Kind::Fence.into(),
             ..Self::default()
-        };
-        object::encode(name, &fence.encode_to_vec())
+        }
     }
 
     /// The object that is stored under this name.

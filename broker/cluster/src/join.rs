@@ -7,16 +7,18 @@ use vela_objects::{Bucket, Client, Error, object};
 
 use crate::etcd::{Check, Etcd, EtcdError, Op};
 use crate::format::{
-    CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNAL, META, STARTS, journal_folder,
-    parse_journal_name,
+    CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts,
 };
-use crate::replica::number;
+use crate::rollback;
 
 /// Names for which writers race, and the writers for each.
 const RACES: u64 = 4;
 const RACERS: u8 = 4;
 /// The folder of a backup's writers.
 const BACKUP_WRITERS: &str = "writers";
+/// Why a start is refused if etcd has no record of the bucket's cluster.
+const UNKNOWN: &str = "the bucket belongs to a cluster that etcd does not know: check metadataStoreUrl and clusterName, \
+                       or give a new cluster an empty prefix. If etcd has lost its data, fill it with `vela restore`";
 
 /// What a cluster is made with if there is none yet.
 #[derive(Clone, Debug)]
@@ -76,17 +78,30 @@ async fn read_key(etcd: &impl Etcd, key: &str) -> Result<Option<Bytes>, Error> {
         .and_then(|entry| entry.value))
 }
 
-async fn read_starts(etcd: &impl Etcd) -> Result<u64, Error> {
+pub(crate) async fn read_starts(etcd: &impl Etcd) -> Result<u64, Error> {
     let value = read_key(etcd, STARTS).await?;
-    Ok(value.and_then(|value| number(&value)).unwrap_or(0))
+    Ok(value.and_then(|value| parse_starts(&value)).unwrap_or(0))
 }
 
-/// The last broker that has a journal; `known` if there is none after that one.
-async fn last_broker_after(journal: &Client<impl Bucket>, known: u64) -> Result<u64, Error> {
-    let (after, mut last) = (journal_folder(known + 1), known);
-    let mut note = |name: &str| last = last.max(parse_journal_name(name).map_or(0, |(id, _)| id));
-    (journal.retry(async || journal.0.list_after(JOURNAL, &after, &mut note).await)).await?;
-    Ok(last)
+/// The cluster's record in etcd.
+///
+/// # Errors
+/// `Refused` if there is none, or this build does not know its format.
+pub(crate) async fn read_record(etcd: &impl Etcd) -> Result<ClusterRecord, Error> {
+    match read_key(etcd, CLUSTER).await?.map(ClusterRecord::decode) {
+        Some(Ok(record)) if (1..=CLUSTER_FORMAT).contains(&record.format) => Ok(record),
+        Some(Ok(record)) => Err(Error::Refused(format!(
+            "the cluster has format {}, this build reads formats 1 to {CLUSTER_FORMAT}: use the build that wrote it",
+            record.format
+        ))),
+        _ => Err(Error::Refused(UNKNOWN.into())),
+    }
+}
+
+async fn has_objects(bucket: &Client<impl Bucket>, folder: &str) -> Result<bool, Error> {
+    let mut has_any = false;
+    (bucket.retry(async || bucket.0.list(folder, &mut |_| has_any = true).await)).await?;
+    Ok(has_any)
 }
 
 /// The id of the cluster that a bucket belongs to.
@@ -118,20 +133,17 @@ async fn mark(bucket: &Client<impl Bucket>, record: &ClusterRecord) -> Result<()
     }
 }
 
-async fn found(
+/// Makes the cluster, unless the buckets have the data of one whose marks are lost.
+async fn found<B: Bucket>(
     etcd: &impl Etcd,
-    storage: &Client<impl Bucket>,
+    storage: &Client<B>,
+    journal: &Client<B>,
     founding: &Founding,
 ) -> Result<(), Error> {
-    let mut has_backup = false;
-    (storage.retry(async || {
-        storage
-            .0
-            .list(BACKUP_WRITERS, &mut |_| has_backup = true)
-            .await
-    }))
-    .await?;
-    if has_backup {
+    if has_objects(journal, JOURNAL).await? || has_objects(storage, SHARD_FOLDERS).await? {
+        return Ok(());
+    }
+    if has_objects(storage, BACKUP_WRITERS).await? {
         return Err(Error::Refused(
             "storageUrl has the backup of a single broker: give the cluster another prefix".into(),
         ));
@@ -160,25 +172,11 @@ pub async fn found_or_read<B: Bucket>(
 ) -> Result<ClusterRecord, Error> {
     // The buckets first: whatever they have, etcd had before.
     let mut ids = [read_id(storage).await?, read_id(journal).await?];
-    let last_broker = last_broker_after(journal, read_starts(etcd).await?).await?;
     let refuse = |text: &str| Err(Error::Refused(text.into()));
-    let mut stored = read_key(etcd, CLUSTER).await?;
-    if stored.is_none() && ids == [None; 2] {
-        found(etcd, storage, founding).await?;
-        stored = read_key(etcd, CLUSTER).await?;
+    if ids == [None; 2] && read_key(etcd, CLUSTER).await?.is_none() {
+        found(etcd, storage, journal, founding).await?;
     }
-    let Some(Ok(record)) = stored.map(ClusterRecord::decode) else {
-        return refuse(
-            "the bucket belongs to a cluster that etcd does not know: check metadataStoreUrl and clusterName, or give a \
-             new cluster an empty prefix",
-        );
-    };
-    if record.format != CLUSTER_FORMAT {
-        return refuse(&format!(
-            "the cluster has format {}, this build reads format {CLUSTER_FORMAT}: use the build that wrote it",
-            record.format
-        ));
-    }
+    let record = read_record(etcd).await?;
     let starts = read_starts(etcd).await?;
     for (id, bucket) in ids.iter_mut().zip([storage, journal]) {
         // A broker registers only after it has seen both marks.
@@ -203,10 +201,9 @@ pub async fn found_or_read<B: Bucket>(
                 "journalUrl of this cluster is {url}, and cannot be changed"
             ))
         }
-        _ if last_broker > starts => refuse(
-            "etcd is older than the bucket, as after a restore from a snapshot: its records may name objects that \
-             were deleted since, and lack acknowledged messages",
-        ),
-        _ => Ok(record),
+        _ => {
+            rollback::check_journals(etcd, journal).await?;
+            Ok(record)
+        }
     }
 }

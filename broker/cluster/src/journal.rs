@@ -2,23 +2,30 @@
 //!
 //! An object is created only if it is absent, and counts when it and all before it are stored. So once somebody has put
 //! a fence at a number, nothing from that number on is ever committed.
+//!
+//! The journal also has the metadata, for a restore without etcd. Changes go ahead of all blocks that wait, even when the
+//! journal is full, so no message is committed before its schema.
 
+mod changes;
 mod upload;
 
 use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message;
 use vela_base::invariant::{invariant, subtract};
 use vela_log::block::Block;
-use vela_objects::Clock;
+use vela_objects::{Clock, Error};
 
+use self::changes::Changes;
 use self::upload::Attempts;
 use crate::files::packed;
-use crate::format::{JournalObject, Kind};
+use crate::format::{JournalObject, Kind, Manifest};
 use crate::node::{End, Host, Node};
+use crate::reader::create_fence;
+use crate::rounds::Rounds;
 use crate::shard::Shard;
 use crate::tasks::{Signal, within};
 
@@ -32,6 +39,9 @@ pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
 const GATHER_MS: u64 = 2;
 /// Time between two empty objects that look for a fence.
 pub(crate) const PROBE_MS: u64 = 1000;
+/// Within this time an object follows a change of metadata or a commit of blocks, milliseconds. Only a later object
+/// shows that one was committed, so until then its loss would look like the journal's end.
+const FOLLOW_MS: u64 = 1000;
 
 /// An object that is not committed.
 struct Write {
@@ -39,6 +49,9 @@ struct Write {
     attempts: Attempts,
     is_stored: bool,
     blocks: Vec<(Rc<Shard>, Bytes)>,
+    manifests: Vec<Manifest>,
+    /// With it the journal has the metadata up to this revision; 0 if it ends no batch.
+    revision: u64,
 }
 
 #[derive(Default)]
@@ -50,6 +63,17 @@ struct State {
     changed: BTreeSet<u32>,
     /// The next object is wanted even if it is empty.
     is_wanted: bool,
+    /// It does not wait for the beat.
+    is_urgent: bool,
+    /// It is wanted from this time on.
+    due_ms: Option<u64>,
+    /// No further object is written.
+    is_closed: bool,
+    metadata: Changes,
+    /// The committed objects have the metadata up to this revision.
+    revision: u64,
+    /// The last committed manifest of each shard.
+    manifests: BTreeMap<u32, Manifest>,
     probed_ms: u64,
     /// The objects before this one are committed.
     committed: u64,
@@ -102,8 +126,9 @@ pub(crate) struct Journal {
     state: RefCell<State>,
     /// There may be something to write.
     work: Signal,
-    /// Objects were committed, or let go.
+    /// Objects were committed, or let go, or a round was asked for or published.
     pub(crate) progress: Signal,
+    pub(crate) rounds: Rounds,
 }
 
 impl Journal {
@@ -131,6 +156,40 @@ impl Journal {
             .await;
     }
 
+    /// The number of committed objects, and the last manifests in them of the shards that the broker still has.
+    pub(crate) fn committed_manifests(&self, has: impl Fn(u32) -> bool) -> (u64, Vec<Manifest>) {
+        let mut state = self.state.borrow_mut();
+        state.manifests.retain(|shard, _| has(*shard));
+        (state.committed, state.manifests.values().cloned().collect())
+    }
+
+    /// These keys of the replica's metadata have changed at these revisions. `is_whole`: any other may have, too.
+    pub(crate) fn note_metadata<'a>(
+        &self,
+        keys: impl Iterator<Item = (&'a str, u64)>,
+        is_whole: bool,
+        now_ms: u64,
+    ) {
+        let mut state = self.state.borrow_mut();
+        match is_whole {
+            true => state.metadata.note_all(),
+            false => keys.for_each(|(key, revision)| state.metadata.note(key, revision)),
+        }
+        state.due_ms.get_or_insert(now_ms + FOLLOW_MS);
+        self.work.notify();
+    }
+
+    /// Returns when a change of metadata that was noted is committed. An admin call makes its changes one after another,
+    /// so they do not wait for the beat.
+    pub(crate) async fn commit_metadata(&self, revision: u64) {
+        if !self.state.borrow().metadata.is_empty() {
+            self.state.borrow_mut().is_urgent = true;
+            self.note_manifests([]);
+        }
+        let is_committed = || self.state.borrow().revision >= revision;
+        self.progress.until(is_committed).await;
+    }
+
     /// Has an object written now and then, although there may be nothing to write.
     pub(crate) fn probe(&self, now_ms: u64) {
         let mut state = self.state.borrow_mut();
@@ -146,11 +205,6 @@ impl Journal {
 
     pub(crate) fn first(&self) -> u64 {
         self.state.borrow().first
-    }
-
-    /// The number of the next object.
-    pub(crate) fn next(&self) -> u64 {
-        self.state.borrow().next()
     }
 
     pub(crate) fn wait_ms(&self, now_ms: u64) -> u64 {
@@ -224,19 +278,23 @@ pub(crate) async fn write<H: Host>(node: Rc<Node<H>>) {
         let has_blocks = !state.waiting.is_empty() && takes_blocks(&state);
         (has_blocks || state.is_wanted) && (state.writes.len() as u64) < WINDOW
     };
-    let is_full = || {
+    let is_urgent = || {
         let state = journal.state.borrow();
-        state.waiting_bytes >= object_bytes && takes_blocks(&state)
+        state.is_urgent || (state.waiting_bytes >= object_bytes && takes_blocks(&state))
     };
     let (beat, mut due) = (config.beat_ms.max(1), 0_u64);
     node.spawn(upload::watch);
+    node.spawn(follow_up);
     loop {
         journal.work.until(has_work).await;
         if let wait @ 1.. = due.saturating_sub(node.now()) {
-            within(node.clock(), wait, journal.work.until(is_full)).await;
+            within(node.clock(), wait, journal.work.until(is_urgent)).await;
         }
-        let most = u64::from(takes_blocks(&journal.state.borrow())) * object_bytes;
-        let (number, content) = build(&node, most);
+        if journal.state.borrow().is_closed {
+            return;
+        }
+        let has_room = takes_blocks(&journal.state.borrow());
+        let (number, content) = build(&node, object_bytes, has_room);
         let end = journal.cut().number + WINDOW;
         if !invariant!(
             number < end,
@@ -250,8 +308,37 @@ pub(crate) async fn write<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Begins the next object, with about so many bytes of blocks. Returns its number and its content.
-fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
+/// Asks for an object when one is due, and none has been written for another reason.
+async fn follow_up<H: Host>(node: Rc<Node<H>>) {
+    let journal = &node.journal;
+    let due = || journal.state.borrow().due_ms;
+    loop {
+        match due().map(|due| due.saturating_sub(node.now())) {
+            None => journal.work.until(|| due().is_some()).await,
+            Some(0) => {
+                journal.state.borrow_mut().due_ms = None;
+                journal.note_manifests([]);
+            }
+            Some(wait) => node.sleep(wait).await,
+        }
+    }
+}
+
+/// Ends the journal of a broker that has no shards any more. Returns the number of its fence.
+pub(crate) async fn close<H: Host>(node: &Node<H>) -> Result<u64, Error> {
+    let journal = &node.journal;
+    journal.state.borrow_mut().is_closed = true;
+    let is_quiet = || journal.state.borrow().writes.is_empty();
+    journal.progress.until(is_quiet).await;
+    let end = journal.cut().number;
+    let fence = JournalObject::fence(end, node.etcd.guard().stamp());
+    create_fence(&node.bucket, node.me.get(), end, &fence).await?;
+    Ok(end)
+}
+
+/// Begins the next object, with about so many bytes of metadata, and as many of blocks if the journal has room. Returns
+/// its number and its content.
+fn build<H: Host>(node: &Node<H>, most: u64, has_room: bool) -> (u64, Bytes) {
     let (mut state, shards) = (node.journal.state.borrow_mut(), node.shards.borrow());
     let changed = std::mem::take(&mut state.changed);
     let mut object = JournalObject {
@@ -261,10 +348,17 @@ fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
             .filter_map(|shard| Some(shards.get(shard)?.manifest()))
             .collect(),
         blocks: Vec::new(),
+        committed: state.committed,
+        first: state.first,
+        stamp: node.etcd.guard().stamp(),
+        metadata: state.metadata.take(&node.replica.borrow(), most),
         kind: Kind::Data.into(),
     };
     let (mut owners, mut bytes) = (Vec::new(), 0);
-    while bytes < most
+    let is_behind = !state.metadata.is_empty();
+    while has_room
+        && !is_behind
+        && bytes < most
         && let Some((shard, block)) = state.waiting.pop_front()
     {
         state.waiting_bytes -= u64::from(block.payload_len());
@@ -285,8 +379,11 @@ fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
         attempts: Attempts::new(began_ms),
         is_stored: false,
         blocks,
+        manifests: object.manifests,
+        revision: (object.metadata.iter().rfind(|it| it.is_last)).map_or(0, |it| it.upto),
     });
-    (state.is_wanted, state.held) = (false, state.held + bytes);
+    (state.is_wanted, state.is_urgent, state.due_ms) = (is_behind, is_behind, None);
+    state.held += bytes;
     if state.held >= node.config.held_bytes {
         state.full_since_ms.get_or_insert(began_ms);
     }
@@ -310,6 +407,12 @@ fn commit<H: Host>(node: &Node<H>, number: u64) -> bool {
     while let Some(write) = state.writes.pop_front_if(|write| write.is_stored) {
         state.committed += 1;
         state.progress_ms = node.now();
+        state.revision = state.revision.max(write.revision);
+        let manifests = write.manifests.into_iter();
+        state.manifests.extend(manifests.map(|it| (it.shard, it)));
+        if !write.blocks.is_empty() {
+            state.due_ms.get_or_insert(node.now() + FOLLOW_MS);
+        }
         for (shard, block) in write.blocks {
             state.held_committed += block.len() as u64;
             state.held_since_ms.get_or_insert(write.began_ms);

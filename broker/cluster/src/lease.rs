@@ -7,13 +7,18 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use prost::Message;
+use vela_objects::Error;
 
 use crate::etcd::{self, Check, Etcd, EtcdError, Op};
-use crate::format::{APPLIED, BROKERS, BrokerRecord, JOURNALS, JournalRecord, STARTS, key};
+use crate::format::{
+    APPLIED, BROKERS, BrokerRecord, CLUSTER_FORMAT, JOURNALS, JournalRecord, STARTS, UPGRADED, key,
+    parse_starts, starts_value,
+};
+use crate::join::read_record;
 use crate::node::{Config, End, Host, Node, RETRY_MS, note};
-use crate::replica::{Replica, number};
+use crate::replica::Replica;
 use crate::tasks::Limit;
-use crate::{BrokerId, metadata};
+use crate::{BrokerId, metadata, rollback};
 
 /// Renewals in the time of a lease.
 const RENEWALS: u64 = 5;
@@ -78,44 +83,62 @@ fn put_record<H: Host>(node: &Node<H>, id: BrokerId) -> Op {
     )
 }
 
-/// Takes the next broker id. An attempt whose outcome is unknown may leave a broker without a process, which is then
-/// treated as a predecessor.
-pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
-    let attempt = async || {
-        grant(node).await?;
-        let (found, _) = node.etcd.read(STARTS).await?;
-        let last = found
-            .first()
-            .and_then(|it| Some((number(it.value.as_ref()?)?, it.revision)));
-        let (id, revision) = last.map_or((1, 0), |(last, revision)| (last + 1, revision));
-        let journal = JournalRecord {
-            name: node.config.name.clone(),
-            ..JournalRecord::default()
-        };
-        let ops = [
-            Op::Put(STARTS.into(), id.to_string().into(), None),
-            Op::Put(key(JOURNALS, id), journal.encode_to_vec().into(), None),
-            put_record(node, id),
-        ];
-        let outcome = node
-            .etcd
-            .commit(&[Check::Revision(STARTS.into(), revision)], &ops)
-            .await?;
-        Ok(outcome.map(|_| id))
+/// Takes the next broker id. `None`: another broker was first. An attempt whose outcome is unknown may leave a broker
+/// without a process, which is then treated as a predecessor.
+async fn take_id<H: Host>(
+    node: &Node<H>,
+    keeps_files: bool,
+) -> Result<Option<BrokerId>, EtcdError> {
+    grant(node).await?;
+    let (found, _) = node.etcd.read(STARTS).await?;
+    let value = found.first().and_then(|it| it.value.as_deref());
+    let last = value.and_then(parse_starts).zip(found.first());
+    let (id, revision) = last.map_or((1, 0), |(last, it)| (last + 1, it.revision));
+    let is_upgraded = value.is_some_and(|it| it.ends_with(UPGRADED.as_bytes()));
+    let journal = JournalRecord {
+        name: node.config.name.clone(),
+        format: CLUSTER_FORMAT,
+        keeps_files,
+        ..JournalRecord::default()
     };
-    loop {
+    let ops = [
+        Op::Put(STARTS.into(), starts_value(id, is_upgraded), None),
+        Op::Put(key(JOURNALS, id), journal.encode_to_vec().into(), None),
+        put_record(node, id),
+    ];
+    let checks = [Check::Revision(STARTS.into(), revision)];
+    Ok(node.etcd.commit(&checks, &ops).await?.map(|_| id))
+}
+
+/// Returns when the broker has an id.
+pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
+    let attempt = async |was_away: bool| {
+        let cluster = read_record(&node.etcd).await?;
+        // It may have been restored since the start has checked it.
+        if was_away {
+            rollback::check_journals(&node.etcd, &node.bucket).await?;
+        }
         let began = node.now();
-        match attempt().await {
+        let outcome = take_id(node, cluster.has_points()).await;
+        outcome.map_err(|error| match error {
+            // After a slow attempt etcd may only have refused the lease, which has ended.
+            EtcdError::Refused(_) if node.now() - began < node.config.lease_ms => {
+                Error::Refused(error.to_string())
+            }
+            _ => Error::Local(error.to_string()),
+        })
+    };
+    let mut was_away = false;
+    loop {
+        match attempt(was_away).await {
             Ok(Some(id)) => {
                 node.me.set(id);
                 return Ok(());
             }
             Ok(None) => {}
-            // After a slow attempt etcd may only have refused the lease, which has ended.
-            Err(error @ EtcdError::Refused(_)) if node.now() - began < node.config.lease_ms => {
-                return Err(error.to_string());
-            }
+            Err(Error::Refused(text)) => return Err(text),
             Err(error) => {
+                was_away = true;
                 note(
                     &mut node.status.borrow_mut().etcd_error,
                     "reach etcd",

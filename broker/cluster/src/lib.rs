@@ -21,13 +21,16 @@ mod monitor;
 mod moves;
 mod node;
 mod owner;
+pub mod reader;
 pub mod repair;
 mod replica;
+mod rollback;
 mod rounds;
 mod shard;
 mod status;
 mod take_over;
 mod tasks;
+mod upgrade;
 mod wal;
 
 pub use self::etcd::Etcd;

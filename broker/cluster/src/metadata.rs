@@ -1,4 +1,5 @@
 //! Metadata in etcd: read from the replica, changed by compare-and-set, and in force everywhere before it is answered.
+//! By then it is in this broker's journal too.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -121,19 +122,25 @@ pub(crate) struct Metadata {
     held: RefCell<Option<Rc<Held>>>,
 }
 
-/// Tells the host of the changes of metadata among `entries`. `is_whole`: they end a read of everything.
+/// Tells the journal and then the host of the changes of metadata among `entries`.
+/// `is_whole`: they end a read of everything.
 pub(crate) fn announce<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64, is_whole: bool) {
     let changes = entries
         .iter()
-        .filter_map(|it| Some((it.key.strip_prefix(META)?, it.value.as_ref())));
+        .filter_map(|it| Some((it.key.strip_prefix(META)?, it)));
     if !is_whole && changes.clone().next().is_none() {
         return;
     }
+    let keys = changes.clone().map(|(key, it)| (key, it.revision));
+    node.journal.note_metadata(keys, is_whole, node.now());
     let (sender, receiver) = oneshot::channel();
     let applied = Applied {
         _pending: Arc::new(sender),
     };
-    changes.for_each(|(key, value)| node.host.metadata_changed(key, value, applied.clone()));
+    changes.for_each(|(key, it)| {
+        node.host
+            .metadata_changed(key, it.value.as_ref(), applied.clone())
+    });
     node.metadata
         .announced
         .borrow_mut()
@@ -292,6 +299,11 @@ async fn change<H: Host>(
         });
     };
     drop(held);
+    spread(node, revision).await
+}
+
+/// Waits until a change is in the journal, and in force on all brokers.
+async fn spread<H: Host>(node: &Node<H>, revision: u64) -> Outcome {
     let me = node.me.get();
     let is_everywhere = |replica: &Replica| {
         let goes_by_it = |id: &u64| {
@@ -303,15 +315,19 @@ async fn change<H: Host>(
         };
         node.metadata.applied.get() >= revision && replica.brokers.keys().all(goes_by_it)
     };
-    match node
-        .until_within(SPREAD_MS.max(2 * node.config.lease_ms), is_everywhere)
-        .await
-    {
-        true => Ok(MetadataReply::Changed(revision)),
-        false => Err(MetadataError::Unavailable(
-            "the change is stored, but not all brokers have applied it".into(),
-        )),
-    }
+    let steps = async {
+        node.until(|replica| replica.revision >= revision).await;
+        node.journal.commit_metadata(revision).await;
+        node.until(is_everywhere).await;
+    };
+    let cause = match within(node.clock(), SPREAD_MS.max(2 * node.config.lease_ms), steps).await {
+        Some(()) => return Ok(MetadataReply::Changed(revision)),
+        None if is_everywhere(&node.replica.borrow()) => "the bucket does not have it yet",
+        None => "not all brokers have applied it",
+    };
+    Err(MetadataError::Unavailable(format!(
+        "the change is stored, but {cause}"
+    )))
 }
 
 /// Takes the cluster's lock, and holds it until the one who asked drops it. It ends with the lease, too.

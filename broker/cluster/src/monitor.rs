@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use crate::etcd::{Check, Entry, Etcd, EtcdError, Lease, Op};
+use crate::rollback::Guard;
 
 /// A failure is forgotten after so many milliseconds unless it recurs: not every request is tried again.
 const MEMORY_MS: u64 = 15_000;
@@ -18,18 +19,22 @@ struct Failure {
 /// An etcd, and the last failure of each kind of request. One kind says nothing about another: an etcd that is full
 /// still reads, deletes and renews.
 pub(crate) struct Monitor<E> {
-    etcd: E,
+    etcd: Guard<E>,
     now_ms: Cell<u64>,
     failures: RefCell<BTreeMap<String, Failure>>,
 }
 
-impl<E> Monitor<E> {
+impl<E: Etcd> Monitor<E> {
     pub(crate) fn new(etcd: E) -> Self {
         Self {
-            etcd,
+            etcd: Guard::new(etcd),
             now_ms: Cell::new(0),
             failures: RefCell::default(),
         }
+    }
+
+    pub(crate) fn guard(&self) -> &Guard<E> {
+        &self.etcd
     }
 
     /// Why some kind of request is failing.

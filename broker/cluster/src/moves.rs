@@ -5,12 +5,11 @@ use vela_objects::Clock;
 use crate::balance::Scales;
 use crate::etcd::{Check, Etcd, Op};
 use crate::format::{JOURNALS, ShardRecord, key};
-use crate::journal::WINDOW;
 use crate::leader::{candidates, commit_records, items};
 use crate::node::{Host, Node, RETRY_MS};
 use crate::replica::Replica;
 use crate::tasks::within;
-use crate::{BrokerId, lease, take_over};
+use crate::{BrokerId, journal, lease, reader, take_over};
 
 /// How long a move on request may take, milliseconds.
 const MOVE_MS: u64 = 9000;
@@ -113,8 +112,7 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
     // A shard that a leader gives it from now on is passed on untouched, or is free once the record has gone.
     node.lease.has_closed.set(true);
     let remove = async {
-        let fence = node.journal.next() + WINDOW;
-        take_over::create_fence(&node.bucket, me, fence)
+        let fence = journal::close(node)
             .await
             .map_err(|error| error.to_string())?;
         let stored = node.replica.borrow().journals.get(&me).cloned();
@@ -135,7 +133,7 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
             .await
             .map_err(|error| error.to_string())?;
         if outcome.is_some() && revision > 0 {
-            let mut objects = take_over::list(&node.bucket, me, 0)
+            let mut objects = reader::list(&node.bucket, me, 0)
                 .await
                 .map_err(|error| error.to_string())?;
             objects.remove(&fence);

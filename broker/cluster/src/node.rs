@@ -21,7 +21,9 @@ use crate::monitor::Monitor;
 use crate::replica::{self, Replica};
 use crate::shard::{self, Shard};
 use crate::tasks::{Limit, Signal, Spawner, within};
-use crate::{BrokerId, BucketWal, Handle, Status, View, leader, moves, owner, rounds};
+use crate::{
+    BrokerId, BucketWal, Handle, Status, View, leader, moves, owner, rollback, rounds, upgrade,
+};
 
 /// The pause before something that has failed is tried again, milliseconds.
 pub(crate) const RETRY_MS: u64 = 250;
@@ -207,6 +209,7 @@ impl<H: Host> Node<H> {
 
     async fn begin(self: &Rc<Self>) {
         self.spawn(replica::follow);
+        self.spawn(rollback::watch);
         self.spawn(lease::keep);
         self.spawn(journal::write);
         self.spawn(metadata::report_applied);
@@ -216,6 +219,8 @@ impl<H: Host> Node<H> {
         self.host.joined();
         self.spawn(lease::end_predecessors);
         self.spawn(rounds::upload);
+        self.spawn(rounds::publish);
+        self.spawn(upgrade::run);
         self.spawn(rounds::trim);
         self.spawn(owner::own_all);
         self.spawn(owner::report_load);

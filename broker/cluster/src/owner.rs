@@ -97,6 +97,10 @@ async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {
         node.status.borrow_mut().shards_released += 1;
     }
     hand_over(node, manifest).await;
+    // The last manifest lets a reader of the journal drop the shard's blocks, and the object has the hand-over's stamp.
+    if node.shards.borrow().contains_key(&number) {
+        node.journal.commit_manifests([number]).await;
+    }
     // Only now: until etcd has the manifest, a take-over must find it in the journal.
     node.shards.borrow_mut().remove(&number);
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::etcd::{Entry, Etcd, EtcdError};
-use crate::format::{self, BrokerRecord, JournalRecord, LoadRecord, ShardRecord};
+use crate::format::{self, BrokerRecord, ClusterRecord, JournalRecord, LoadRecord, ShardRecord};
 use crate::node::{End, Host, Node, RETRY_MS};
 use crate::{BrokerId, Member, Placement, View, metadata};
 
@@ -19,6 +19,7 @@ pub(crate) type Stored<T> = (T, u64);
 pub(crate) struct Replica {
     /// It has all changes up to this revision; 0 until it was read.
     pub(crate) revision: u64,
+    pub(crate) cluster: Stored<ClusterRecord>,
     /// The highest id that a broker has taken.
     pub(crate) starts: BrokerId,
     pub(crate) brokers: BTreeMap<BrokerId, BrokerRecord>,
@@ -44,6 +45,12 @@ pub(crate) fn record<M: Message + Default>(entry: &Entry) -> Option<M> {
     let record = M::decode(entry.value.clone()?);
     let complain = |error: &_| tracing::error!(key = entry.key, %error, "a key of the cluster in etcd cannot be read");
     record.inspect_err(complain).ok()
+}
+
+/// The last broker id, from the entry of `starts`.
+pub(crate) fn starts_in(entry: &Entry) -> BrokerId {
+    let value = entry.value.as_deref();
+    value.and_then(format::parse_starts).unwrap_or(0)
 }
 
 fn set<T>(map: &mut BTreeMap<BrokerId, T>, id: BrokerId, value: Option<T>) {
@@ -75,7 +82,8 @@ impl Replica {
             (format::META, _) => {
                 self.set_metadata(rest, entry.value.clone().map(|value| (value, revision)))
             }
-            (format::STARTS, _) => self.starts = value.unwrap_or(0),
+            (format::CLUSTER, _) => self.cluster = (record(entry).unwrap_or_default(), revision),
+            (format::STARTS, _) => self.starts = starts_in(entry),
             (format::LOCK, _) => self.lock = value.map(|holder| (holder, revision)),
             (format::BROKERS, Ok(id)) => set(&mut self.brokers, id, record(entry)),
             (format::JOURNALS, Ok(id)) => set(
@@ -143,6 +151,11 @@ impl Replica {
         };
         entries.extend(deletions);
         entries
+    }
+
+    /// See [`ClusterRecord::has_points`].
+    pub(crate) fn has_points(&self) -> bool {
+        self.cluster.0.has_points()
     }
 
     pub(crate) fn shard(&self, number: u32) -> Option<&Stored<ShardRecord>> {
@@ -216,29 +229,34 @@ impl Replica {
     }
 }
 
+/// Whether a watch may go on where it broke. etcd may have been restored meanwhile, and would then skip changes. A read
+/// of the stamp fails in that case, unless a broker that has started since has set a new one.
+async fn can_resume<H: Host>(node: &Node<H>) -> Result<bool, EtcdError> {
+    node.etcd.read(format::STAMP).await?;
+    let (starts, _) = node.etcd.read(format::STARTS).await?;
+    Ok(starts.first().map(starts_in) == Some(node.replica.borrow().starts))
+}
+
 /// Keeps the replica current, and tells the host of its changes.
 pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
     let (mut view, mut is_current) = (View::default(), false);
     loop {
-        let error = if is_current {
+        let attempt = async {
+            if !is_current || !can_resume(&node).await? {
+                let (entries, revision) = node.etcd.read("").await?;
+                let entries = node.replica.borrow_mut().reset(entries, revision);
+                apply(&node, &entries, revision, &mut view);
+                is_current = true;
+            }
             let from = node.replica.borrow().revision + 1;
             let mut changed = |entries: Vec<Entry>| {
                 if let Some(revision) = entries.last().map(|entry| entry.revision) {
                     apply(&node, &entries, revision, &mut view);
                 }
             };
-            node.etcd.watch(from, &mut changed).await
-        } else {
-            match node.etcd.read("").await {
-                Ok((entries, revision)) => {
-                    let entries = node.replica.borrow_mut().reset(entries, revision);
-                    apply(&node, &entries, revision, &mut view);
-                    is_current = true;
-                    continue;
-                }
-                Err(error) => error,
-            }
+            Ok(node.etcd.watch(from, &mut changed).await)
         };
+        let (Ok(error) | Err(error)) = attempt.await;
         is_current &= error != EtcdError::Compacted;
         node.sleep(RETRY_MS).await;
     }

@@ -1,5 +1,6 @@
-//! Rounds, which make the beginning of the journal needless, and deleting it.
+//! Rounds, which make the beginning of the journal needless, and tell etcd of the shards' manifests.
 
+use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -9,9 +10,10 @@ use vela_base::invariant::invariant;
 use vela_objects::Bucket;
 
 use crate::etcd::{Check, Etcd, Op};
-use crate::format::{JOURNALS, JournalRecord, journal_name, key};
+use crate::format::{JOURNALS, JournalRecord, Manifest, journal_name, key};
 use crate::journal::PROBE_MS;
 use crate::node::{Host, Node, RETRY_MS, note};
+use crate::replica::Replica;
 use crate::shard;
 use crate::tasks::within;
 
@@ -20,29 +22,72 @@ const OBJECTS_MAX: u64 = 256;
 /// Objects that one request deletes.
 const DELETIONS_MAX: u64 = 1000;
 
-/// Uploads the committed blocks of all shards as segments, whenever the journal is large or old enough.
-pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
+/// A round that has ended well. See [`JournalRecord`].
+#[derive(Clone, Default)]
+struct Round {
+    number: u64,
+    first: u64,
+    committed: u64,
+    manifests: Vec<Manifest>,
+    keeps_files: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Rounds {
+    /// The number of the last round that has begun.
+    begun: Cell<u64>,
+    /// The next one was asked to begin by this time.
+    asked_ms: Cell<Option<u64>>,
+    last: RefCell<Round>,
+    /// The number of the last round that the replica has, and its revision.
+    published: Cell<(u64, u64)>,
+}
+
+/// Has a round begin within this time, even if there is nothing to upload. Returns when the replica has it, with its
+/// revision. No take-over needs an object any more that was committed before the call.
+pub(crate) async fn published<H: Host>(node: &Node<H>, within_ms: u64) -> u64 {
+    let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
+    let (before, due) = (rounds.begun.get(), node.now().saturating_add(within_ms));
+    (rounds.asked_ms).update(|asked| Some(asked.map_or(due, |it| it.min(due))));
+    progress.notify();
+    progress.until(|| rounds.published.get().0 > before).await;
+    rounds.published.get().1
+}
+
+/// Returns when the journal is large or old enough for a round, or one was asked for.
+async fn until_due<H: Host>(node: &Node<H>) {
     let (journal, config) = (&node.journal, &node.config);
     let is_large = || {
         let cut = journal.cut();
         let is_full = cut.bytes > 0 && journal.held() >= config.held_bytes;
         is_full || cut.bytes >= config.held_bytes / 2 || cut.number - journal.first() >= OBJECTS_MAX
     };
-    loop {
-        (journal
-            .progress
-            .until(|| is_large() || journal.held_since_ms().is_some()))
-        .await;
-        let due = journal
-            .held_since_ms()
-            .map_or(0, |since| since + config.round_ms);
-        within(
-            node.clock(),
-            due.saturating_sub(node.now()),
-            journal.progress.until(is_large),
-        )
-        .await;
+    let due = || {
+        let by_age = journal.held_since_ms().map(|it| it + config.round_ms);
+        by_age
+            .into_iter()
+            .chain(journal.rounds.asked_ms.get())
+            .min()
+    };
+    while !is_large() {
+        let known = due();
+        let change = journal.progress.until(|| is_large() || due() != known);
+        match known.map(|due| due.saturating_sub(node.now())) {
+            None => change.await,
+            Some(0) => return,
+            Some(wait) => drop(within(node.clock(), wait, change).await),
+        }
+    }
+}
 
+/// Uploads the committed blocks of all shards as segments, whenever that is due.
+pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
+    let (journal, rounds, config) = (&node.journal, &node.journal.rounds, &node.config);
+    loop {
+        until_due(&node).await;
+        rounds.asked_ms.set(None);
+        rounds.begun.update(|it| it + 1);
+        let keeps_files = node.replica.borrow().has_points();
         let (cut, began_ms) = (journal.cut(), node.now());
         let shards: Vec<_> = node.shards.borrow().values().cloned().collect();
         let mut uploads = pin!(join_all(shards.iter().map(|it| shard::upload(&node, it))));
@@ -66,47 +111,68 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
         if error.is_some() {
             node.sleep(RETRY_MS).await;
             journal.note_failed_round(began_ms, node.now());
+            rounds.asked_ms.set(Some(began_ms));
             continue;
         }
         // Also those that have not changed: their last manifest may be before the cut.
         let all: Vec<_> = node.shards.borrow().keys().copied().collect();
         journal.commit_manifests(all).await;
+        let (committed, manifests) =
+            journal.committed_manifests(|shard| node.shards.borrow().contains_key(&shard));
+        rounds.last.replace(Round {
+            number: rounds.begun.get(),
+            first: cut.number,
+            committed,
+            manifests,
+            keeps_files,
+        });
         journal.let_go(cut, began_ms);
         node.host.holds(journal.held());
         node.status.borrow_mut().rounds += 1;
     }
 }
 
-/// Deletes the needless objects of the journal, once etcd says that a take-over begins after them. That cannot be said
-/// after one has begun, so it never finds a gap. While etcd is away the journal grows, and nothing else happens.
-pub(crate) async fn trim<H: Host>(node: Rc<Node<H>>) {
-    let (me, mut deleted) = (node.me.get(), 0);
+/// Writes the last round into the journal's record. That fails once a take-over has begun, so the objects that it reads
+/// stay. While etcd is away the journal grows, and nothing else happens.
+pub(crate) async fn publish<H: Host>(node: Rc<Node<H>>) {
+    let (me, rounds, progress) = (node.me.get(), &node.journal.rounds, &node.journal.progress);
+    let stored = || node.replica.borrow().journals.get(&me).cloned();
     loop {
-        node.journal
-            .progress
-            .until(|| node.journal.first() > deleted)
-            .await;
-        let (seen, stored) = {
-            let replica = node.replica.borrow();
-            (replica.revision, replica.journals.get(&me).cloned())
-        };
-        let Some((record, revision)) = stored.filter(|(record, _)| !record.taken) else {
+        let is_behind = || rounds.published.get().0 < rounds.last.borrow().number;
+        progress.until(is_behind).await;
+        let is_open = !node.lease.has_closed.get();
+        let Some((record, revision)) = stored().filter(|(it, _)| is_open && !it.taken) else {
             return;
         };
-        if record.first <= deleted {
-            let record = JournalRecord {
-                first: node.journal.first(),
-                ..record
-            };
-            let put = Op::Put(key(JOURNALS, me), record.encode_to_vec().into(), None);
-            let outcome = node
-                .etcd
-                .commit(&[Check::Revision(key(JOURNALS, me), revision)], &[put])
-                .await;
-            node.settle(seen, &outcome).await;
-            continue;
+        let (seen, round) = (node.replica.borrow().revision, rounds.last.borrow().clone());
+        let record = JournalRecord {
+            first: round.first,
+            committed: round.committed,
+            manifests: round.manifests,
+            keeps_files: round.keeps_files,
+            ..record
+        };
+        let check = Check::Revision(key(JOURNALS, me), revision);
+        let put = Op::Put(key(JOURNALS, me), record.encode_to_vec().into(), None);
+        let outcome = node.etcd.commit(&[check], &[put]).await;
+        node.settle(seen, &outcome).await;
+        if let Some((_, revision)) = stored().filter(|(it, _)| it.committed >= round.committed) {
+            rounds.published.set((round.number, revision));
+            progress.notify();
         }
-        let end = record.first.min(deleted + DELETIONS_MAX);
+    }
+}
+
+/// In format 1, deletes the objects of the journal that etcd says are needless. In format 2 the leader does that.
+pub(crate) async fn trim<H: Host>(node: Rc<Node<H>>) {
+    let (me, mut deleted) = (node.me.get(), 0);
+    let recorded = |replica: &Replica| replica.journals.get(&me).map_or(0, |(it, _)| it.first);
+    loop {
+        node.until(|replica| recorded(replica) > deleted).await;
+        if node.replica.borrow().has_points() {
+            return;
+        }
+        let end = recorded(&node.replica.borrow()).min(deleted + DELETIONS_MAX);
         let first = node.journal.first();
         if !invariant!(
             end <= first,

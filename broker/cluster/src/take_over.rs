@@ -2,35 +2,40 @@
 //!
 //! Any number of brokers may do this at once, and the old one may still be running. They all find the same end, and
 //! compare-and-set picks one outcome. Nothing of the journal is deleted before its record in etcd is.
+//!
+//! A journal that has a gap, or knows more than etcd, is neither fenced nor deleted. Its shards wait.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use bytes::Bytes;
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use vela_base::invariant;
-use vela_log::block::BlockHeader;
 use vela_objects::{Bucket, Client, Error};
 
 use crate::BrokerId;
-use crate::etcd::{Check, Entry, Etcd, EtcdError, Op};
+use crate::etcd::{Check, Etcd, EtcdError, Op};
 use crate::files::Files;
 use crate::format::{
-    BROKERS, JOURNAL, JOURNALS, JournalObject, JournalRecord, Kind, Manifest, SHARDS, ShardRecord,
-    journal_folder, journal_name, key, parse_journal_name,
+    BROKERS, JOURNAL, JOURNALS, JournalRecord, Kind, SHARDS, ShardRecord, journal_name, key,
+    parse_journal_name,
 };
-use crate::journal::{OBJECT_BYTES_MAX, WINDOW};
 use crate::leader::commit_records;
 use crate::lease::RECOVERY_MS;
 use crate::node::{Host, Node};
-use crate::replica::{Stored, record};
+use crate::reader::{Found, Loss, Reader, get, list};
+use crate::replica::{Replica, Stored, record};
+use crate::rollback::too_old;
 
-/// Objects of a journal that are read at once, if they are small. The first ones tell.
-const READS_MAX: u64 = 64;
 /// Until a take-over that has failed is tried again, milliseconds.
 const RETRY_MS: u64 = 500;
+/// The same after a failure that only an operator can mend, unless the lost object is back or was given up.
+const BLOCKED_MS: u64 = 30_000;
+/// Time between two looks for a lost object, milliseconds.
+const LOOK_MS: u64 = 1000;
+
+/// The records of all shards that etcd has, by number.
+type Records = BTreeMap<u32, Stored<ShardRecord>>;
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
@@ -38,12 +43,15 @@ enum Failure {
     Bucket(#[from] Error),
     #[error(transparent)]
     Etcd(#[from] EtcdError),
+    #[error("its journal has a gap: {0}. Put that back, or give it up with `vela repair`")]
+    Gap(Loss),
+    #[error("its journal lacks block {1} of shard {0}. Give that up with `vela repair`")]
+    MissingBlock(u32, u64),
+    #[error("{}", too_old(&format!("the journal has a later state of shard {}", .0)))]
+    Outdated(u32),
     #[error(
-        "the journal lacks {0}: an object was lost, or etcd was restored from an older snapshot"
-    )]
-    Gap(String),
-    #[error(
-        "the journal is kept, because the record of shard {0} in etcd is damaged or older than it"
+        "the journal is kept, because the record of shard {0} in etcd is missing or damaged. Stop all brokers, and fill \
+         an empty etcd with `vela restore`"
     )]
     Unrecorded(u32),
     #[error("an invariant is broken, which the log names")]
@@ -51,22 +59,6 @@ enum Failure {
     /// Somebody else was first, or the replica lags.
     #[error("etcd has changed meanwhile")]
     Conflict,
-}
-
-/// What a journal has of one epoch of a shard.
-#[derive(Default)]
-struct Found {
-    manifest: Option<Manifest>,
-    /// The blocks that no manifest covers, with their numbers: no more than their broker had in memory.
-    blocks: VecDeque<(u64, Bytes)>,
-}
-
-impl Found {
-    /// The last block that was committed.
-    fn last(&self) -> u64 {
-        let uploaded = self.manifest.as_ref().map_or(0, |it| it.last);
-        uploaded.max(self.blocks.back().map_or(0, |(seq, _)| *seq))
-    }
 }
 
 /// One attempt. After a failure it has waited.
@@ -77,18 +69,15 @@ pub(crate) async fn attempt<H: Host>(node: &Node<H>, dead: BrokerId, name: &str)
     let has_record = [Check::Exists(key(JOURNALS, dead))];
     if matches!(
         outcome,
-        Err(Failure::Gap(_) | Failure::Unrecorded(_) | Failure::Bucket(Error::Absent(_)))
+        Err(Failure::Gap(_) | Failure::MissingBlock(..) | Failure::Unrecorded(_))
     ) && node.etcd.commit(&has_record, &[]).await == Ok(None)
     {
         outcome = Err(Failure::Conflict);
     }
     {
         let mut status = node.status.borrow_mut();
-        let has_failed = status
-            .take_over_errors
-            .extract_if(.., |(of, _)| of == name)
-            .count()
-            > 0;
+        let errors = &mut status.take_over_errors;
+        let before = errors.extract_if(.., |(of, _)| of == name).last();
         match &outcome {
             Ok(shards) => {
                 tracing::info!(
@@ -101,7 +90,8 @@ pub(crate) async fn attempt<H: Host>(node: &Node<H>, dead: BrokerId, name: &str)
             }
             Err(Failure::Conflict) => {}
             Err(error) => {
-                if !has_failed {
+                let is_passing = matches!(error, Failure::Bucket(_) | Failure::Etcd(_));
+                if before.is_none_or(|(_, text)| !is_passing && text != error.to_string()) {
                     tracing::error!(
                         broker = name,
                         "cannot take over from a broker, which is tried again: {error}"
@@ -115,14 +105,36 @@ pub(crate) async fn attempt<H: Host>(node: &Node<H>, dead: BrokerId, name: &str)
             }
         }
     }
-    if node
-        .until_within(RETRY_MS, |replica| !replica.journals.contains_key(&dead))
-        .await
-    {
+    match &outcome {
+        Err(Failure::Gap(loss)) => await_remedy(node, dead, Some(loss)).await,
+        Err(Failure::MissingBlock(..) | Failure::Outdated(_)) => {
+            await_remedy(node, dead, None).await
+        }
+        _ => {}
+    }
+    let is_over = |replica: &Replica| !replica.journals.contains_key(&dead);
+    if node.until_within(RETRY_MS, is_over).await {
         node.status
             .borrow_mut()
             .take_over_errors
             .retain(|(of, _)| of != name);
+    }
+}
+
+/// Returns when it is worth reading the whole journal again.
+async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Loss>) {
+    let is_repaired = |replica: &Replica| {
+        let is_needless = loss.is_some() && replica.records().all(|(it, _)| it.owner != dead);
+        is_needless || !replica.journals.contains_key(&dead)
+    };
+    let until_ms = node.now() + BLOCKED_MS;
+    while node.now() < until_ms && !node.until_within(LOOK_MS, is_repaired).await {
+        if let Some(loss) = loss
+            && let Ok(object) = get(&node.bucket, dead, loss.numbers.start).await
+            && (object.kind() == Kind::Data || loss.is_damaged)
+        {
+            return;
+        }
     }
 }
 
@@ -141,8 +153,8 @@ async fn is_gone<H: Host>(node: &Node<H>, name: &str) -> bool {
     !is_back && !node.lease.is_cautious(node.now())
 }
 
-/// Marks a journal as taken, which ends its broker. Returns its first object, and the revision of its record.
-async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<(u64, u64), Failure> {
+/// Marks a journal as taken, which ends its broker. Returns its record.
+async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<Stored<JournalRecord>, Failure> {
     require(invariant!(
         dead != node.me.get(),
         "broker {dead} takes itself over"
@@ -150,7 +162,6 @@ async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<(u64, u64), Fai
     let journal_key = key(JOURNALS, dead);
     let stored = node.replica.borrow().journals.get(&dead).cloned();
     let (journal, mut revision) = stored.ok_or(Failure::Conflict)?;
-    let first = journal.first;
     if !journal.taken {
         let has_successor = node.replica.borrow().has_broker(&journal.name);
         if !has_successor && !is_gone(node, &journal.name).await {
@@ -162,7 +173,7 @@ async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<(u64, u64), Fai
         ];
         let taken = JournalRecord {
             taken: true,
-            ..journal
+            ..journal.clone()
         }
         .encode_to_vec()
         .into();
@@ -172,195 +183,91 @@ async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<(u64, u64), Fai
             .await?;
         revision = outcome.ok_or(Failure::Conflict)?;
     }
-    Ok((first, revision))
+    Ok((journal, revision))
 }
 
 fn require(holds: bool) -> Result<(), Failure> {
     holds.then_some(()).ok_or(Failure::Broken)
 }
 
-/// Checks that etcd has all that a journal has of the shards that its broker no longer owns.
-fn check_handed_over(rest: &BTreeMap<(u32, u64), Found>, entries: &[Entry]) -> Result<(), Failure> {
-    let records = entries.iter().filter_map(record::<ShardRecord>);
-    let recorded = BTreeMap::from_iter(records.map(|it| (it.manifest.shard, it.manifest.last)));
-    let lacks = |shard, found: &Found| recorded.get(shard).is_none_or(|last| *last < found.last());
-    match rest.iter().find(|((shard, _), found)| lacks(shard, found)) {
-        Some(((shard, _), _)) => Err(Failure::Unrecorded(*shard)),
-        None => Ok(()),
-    }
-}
-
-/// Returns the number of shards that it has freed.
-async fn take_over<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<usize, Failure> {
-    let journal_key = key(JOURNALS, dead);
-    let (first, revision) = mark(node, dead).await?;
-    let (fence, mut objects) = put_fence(&node.bucket, dead, first).await?;
-    let (end, mut found) = read(node, dead, first..fence).await?;
-    for number in objects.range(end + WINDOW..) {
-        if get(&node.bucket, dead, *number).await?.kind() == Kind::Data {
-            return Err(Failure::Gap(journal_name(dead, end)));
-        }
-    }
-
-    // Read after the fence, so that it has every shard of which the broker can have committed anything.
+/// Reads the shards' records, and checks that what was read of the journal is whole and fits them. They are read after
+/// the journal, so they have every epoch in which its broker has committed anything.
+async fn check<H: Host>(
+    node: &Node<H>,
+    dead: BrokerId,
+    reader: &Reader,
+) -> Result<Records, Failure> {
     let (entries, _) = node.etcd.read(SHARDS).await?;
     let records = entries
         .iter()
         .filter_map(|it| Some((record::<ShardRecord>(it)?, it.revision)));
-    let free = records
-        .filter(|(record, _)| record.owner == dead)
-        .map(|stored| {
-            let manifest = &stored.0.manifest;
-            let found = found
-                .remove(&(manifest.shard, manifest.epoch))
-                .unwrap_or_default();
-            free(node, stored, found)
-        });
-    let records = try_join_all(free).await?;
-    commit_records(&node.etcd, &records)
+    let records = Records::from_iter(records.map(|it| (it.0.manifest.shard, it)));
+    let mut missing = None;
+    for (shard, found) in &reader.contents().shards {
+        let Some((
+            ShardRecord {
+                owner, manifest, ..
+            },
+            _,
+        )) = records.get(shard)
+        else {
+            continue;
+        };
+        if (*owner, manifest.epoch) == (dead, found.epoch) {
+            let block = found.missing_block(manifest);
+            missing = missing.or(block.map(|it| Failure::MissingBlock(*shard, it)));
+        } else if manifest.epoch < found.epoch || manifest.last < found.last() {
+            return Err(Failure::Outdated(*shard));
+        }
+    }
+    // A gap does not matter once all shards are handed over or repaired.
+    let is_needed = records.values().any(|(it, _)| it.owner == dead);
+    let gap = reader.gaps().next().filter(|_| is_needed).cloned();
+    gap.map(Failure::Gap).or(missing).map_or(Ok(records), Err)
+}
+
+/// Returns the number of shards that it has freed.
+async fn take_over<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<usize, Failure> {
+    let (journal, revision) = mark(node, dead).await?;
+    let mut reader = Reader::new(dead, &journal, node.config.held_bytes);
+    reader.read(&node.bucket).await?;
+    if !reader.is_fenced() {
+        check(node, dead, &reader).await?;
+        reader.fence_at_end(&node.bucket).await?;
+    }
+    let records = check(node, dead, &reader).await?;
+    let (end, mut found) = (reader.end(), reader.finish().shards);
+    let unrecorded = found.keys().find(|it| !records.contains_key(it)).copied();
+    let own = records.into_iter().filter(|(_, it)| it.0.owner == dead);
+    let freed = own.map(|(shard, stored)| {
+        let found = found.remove(&shard);
+        let found = found.filter(|it| it.epoch == stored.0.manifest.epoch);
+        free(node, stored, found.unwrap_or_default())
+    });
+    let freed = try_join_all(freed).await?;
+    commit_records(&node.etcd, &freed)
         .await?
         .ok_or(Failure::Conflict)?;
-    check_handed_over(&found, &entries)?;
-    require(invariant!(
-        (first..=fence).contains(&end) && objects.contains(&end),
-        "journal {dead} from {first} to its fence {fence} ends at {end}"
-    ))?;
-    let (check, delete) = (
-        Check::Revision(journal_key.clone(), revision),
-        Op::Delete(journal_key),
-    );
-    node.etcd
-        .commit(&[check], &[delete])
-        .await?
-        .ok_or(Failure::Conflict)?;
-
-    // The fence at the end stays for ever: the broker may wake up at any time.
-    objects.remove(&end);
-    delete_objects(&node.bucket, dead, objects).await;
-    Ok(records.len())
-}
-
-/// The numbers of the objects of a journal from `first` on, and perhaps earlier ones.
-pub(crate) async fn list(
-    bucket: &Client<impl Bucket>,
-    broker: BrokerId,
-    first: u64,
-) -> Result<BTreeSet<u64>, Error> {
-    let (folder, mut numbers) = (journal_folder(broker), BTreeSet::new());
-    let mut found = |name: &str| numbers.extend(parse_journal_name(name).map(|(_, number)| number));
-    let after = match first.checked_sub(1) {
-        Some(before) => journal_name(broker, before),
-        None => format!("{folder}/0"),
-    };
-    bucket
-        .retry(async || bucket.0.list_after(&folder, &after, &mut found).await)
-        .await?;
-    Ok(numbers)
-}
-
-/// Creates a fence. False if the number is taken, perhaps by an earlier attempt.
-pub(crate) async fn create_fence(
-    bucket: &Client<impl Bucket>,
-    broker: BrokerId,
-    number: u64,
-) -> Result<bool, Error> {
-    let name = journal_name(broker, number);
-    match bucket
-        .retry(async || bucket.0.put(&name, JournalObject::fence(&name), true).await)
-        .await
-    {
-        Err(Error::Exists(_)) => Ok(false),
-        outcome => outcome.map(|()| true),
+    if let Some(shard) = unrecorded {
+        return Err(Failure::Unrecorded(shard));
     }
-}
+    let unchanged = Check::Revision(key(JOURNALS, dead), revision);
+    let delete = Op::Delete(key(JOURNALS, dead));
+    let outcome = node.etcd.commit(&[unchanged], &[delete]).await?;
+    let ended = outcome.ok_or(Failure::Conflict)?;
 
-/// Puts a fence that has no free number between `first` and itself. Returns its number, and all numbers that are taken.
-///
-/// A writer that is still running takes numbers as fast as they are tried. So a whole window is tried at once, and a
-/// further fence is put ever farther ahead, where the writer has to stop.
-async fn put_fence(
-    bucket: &Client<impl Bucket>,
-    broker: BrokerId,
-    first: u64,
-) -> Result<(u64, BTreeSet<u64>), Error> {
-    let (mut taken, mut ahead) = (BTreeSet::new(), WINDOW + 1);
-    loop {
-        taken.extend(list(bucket, broker, first).await?);
-        let free = (first..u64::MAX)
-            .find(|number| !taken.contains(number))
-            .unwrap_or(first);
-        let numbers = (free..=free + WINDOW).chain([free + ahead]);
-        let created = try_join_all(
-            numbers
-                .clone()
-                .map(|number| create_fence(bucket, broker, number)),
-        )
-        .await?;
-        taken.extend(numbers);
-        if let Some((fence, _)) = (free..=free + WINDOW)
-            .zip(created)
-            .find(|(_, created)| *created)
-        {
-            return Ok((fence, taken));
+    node.until(|replica| replica.revision >= ended).await;
+    if !node.replica.borrow().has_points() {
+        match list(&node.bucket, dead, journal.first).await {
+            Ok(mut objects) => {
+                // The fence at the end stays for ever: the broker may wake up at any time.
+                objects.remove(&end);
+                delete_objects(&node.bucket, dead, objects).await;
+            }
+            Err(error) => tracing::warn!(%error, "a journal stays until the next sweep"),
         }
-        ahead = ahead.saturating_mul(2).min(1 << 20);
     }
-}
-
-async fn get(
-    bucket: &Client<impl Bucket>,
-    broker: BrokerId,
-    number: u64,
-) -> Result<JournalObject, Error> {
-    let name = journal_name(broker, number);
-    let get =
-        async || JournalObject::read(&name, &bucket.get(&name, Some(0..OBJECT_BYTES_MAX)).await?);
-    bucket.retry(get).await
-}
-
-/// Reads objects up to the first fence, which is at the end of `numbers` at the latest. Returns its number, and what
-/// they have by shard and epoch.
-async fn read<H: Host>(
-    node: &Node<H>,
-    broker: BrokerId,
-    numbers: std::ops::Range<u64>,
-) -> Result<(u64, BTreeMap<(u32, u64), Found>), Failure> {
-    let mut found = BTreeMap::<_, Found>::new();
-    let (mut number, mut at_once, mut largest) = (numbers.start, WINDOW, 1);
-    while number < numbers.end {
-        // Far enough that few pauses are left, and near enough to follow a change of the sizes.
-        let batch = stream::iter(number..numbers.end.min(number + 4 * at_once));
-        let mut objects = batch
-            .map(|number| get(&node.bucket, broker, number))
-            .buffered(at_once as usize);
-        while let Some(object) = objects.try_next().await? {
-            if object.kind() == Kind::Fence {
-                return Ok((number, found));
-            }
-            largest = largest.max(object.encoded_len() as u64);
-            for manifest in object.manifests {
-                let found = found.entry((manifest.shard, manifest.epoch)).or_default();
-                while found
-                    .blocks
-                    .pop_front_if(|(seq, _)| *seq <= manifest.last)
-                    .is_some()
-                {}
-                found.manifest = Some(manifest);
-            }
-            for block in object.blocks {
-                let header = BlockHeader::decode(&block)
-                    .map_err(|_| Error::Damaged(journal_name(broker, number)))?;
-                found
-                    .entry((header.shard, header.epoch))
-                    .or_default()
-                    .blocks
-                    .push_back((header.seq, block));
-            }
-            number += 1;
-        }
-        at_once = (node.config.held_bytes / 2 / largest).clamp(WINDOW / 2, READS_MAX);
-    }
-    Ok((numbers.end, found))
+    Ok(freed.len())
 }
 
 /// Uploads the blocks of a shard that only the journal has, and returns the record that frees it.
@@ -369,35 +276,15 @@ async fn free<H: Host>(
     (mut record, revision): Stored<ShardRecord>,
     found: Found,
 ) -> Result<Stored<ShardRecord>, Failure> {
-    let committed = found.last().max(record.manifest.last);
-    let mut manifest = found.manifest.unwrap_or(record.manifest);
-    let (shard, first, segment_bytes) =
-        (manifest.shard, manifest.last + 1, node.config.segment_bytes);
-    let mut blocks = Vec::new();
-    for (wanted, (seq, block)) in
-        (first..).zip(found.blocks.into_iter().filter(|(seq, _)| *seq >= first))
-    {
-        if seq != wanted {
-            return Err(Failure::Gap(format!("block {wanted} of shard {shard}")));
-        }
-        manifest.last = seq;
-        blocks.push(block);
-    }
-    let put = async move |files: Rc<Files<_>>| {
-        files
-            .put_segments(shard, first, &blocks, segment_bytes)
-            .await
-    };
-    let segments = node.writes.run(put).await?;
-    let next = segments
-        .iter()
-        .try_fold(first, |next, it| (it.first == next).then_some(it.last + 1));
+    let (recorded, segment_bytes) = (record.manifest, node.config.segment_bytes);
+    let committed = found.last().max(recorded.last);
+    let upload =
+        async move |files: Rc<Files<_>>| found.upload(&files, &recorded, segment_bytes).await;
+    record.manifest = node.writes.run(upload).await?;
     require(invariant!(
-        next == Some(committed + 1) && manifest.last == committed,
-        "blocks {first} to {committed} of shard {shard} are uploaded as {segments:?}"
+        record.manifest.last == committed,
+        "block {committed} is committed, and a take-over hands on {record:?}"
     ))?;
-    manifest.segments.extend(segments);
-    record.manifest = manifest;
     Ok((record.given_to(None), revision))
 }
 

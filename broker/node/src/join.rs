@@ -78,6 +78,7 @@ pub(crate) fn founding(
         secret: random::<32>()?.to_vec().into(),
         migrating: false,
         journal_url: buckets.journal_url.clone(),
+        generation: 0,
     };
     Ok(Founding { record, metadata })
 }

@@ -1,0 +1,80 @@
+//! The changes of metadata that a broker has seen, on their way into its journal.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::format::{MetadataChange, MetadataPart};
+use crate::metadata::KEYS_MAX;
+use crate::replica::{Replica, Stored};
+
+/// It has each key once, and shares the values with the replica.
+#[derive(Default)]
+pub(super) struct Changes {
+    /// The keys that have changed since the last batch began, each with the revision.
+    changed: BTreeMap<String, u64>,
+    /// The next batch has all keys instead.
+    wants_all: bool,
+    /// The next part of the last batch, without changes.
+    batch: MetadataPart,
+    /// The changes of that batch that are in no object yet.
+    rest: VecDeque<MetadataChange>,
+}
+
+impl Changes {
+    pub(super) fn is_empty(&self) -> bool {
+        !self.wants_all && self.changed.is_empty() && self.rest.is_empty()
+    }
+
+    pub(super) fn note(&mut self, key: &str, revision: u64) {
+        match self.wants_all || self.changed.len() >= KEYS_MAX {
+            true => self.note_all(),
+            false => drop(self.changed.insert(key.to_owned(), revision)),
+        }
+    }
+
+    pub(super) fn note_all(&mut self) {
+        self.wants_all = true;
+        self.changed.clear();
+    }
+
+    fn begin_batch(&mut self, replica: &Replica) {
+        let change = |(key, revision): (String, u64)| MetadataChange {
+            value: replica.metadata.get(&key).map(|(value, _)| value.clone()),
+            key,
+            revision,
+        };
+        let existing = |(key, it): (&String, &Stored<Bytes>)| change((key.clone(), it.1));
+        let changed = std::mem::take(&mut self.changed).into_iter();
+        (self.batch.after, self.rest) = match std::mem::take(&mut self.wants_all) {
+            true => (0, replica.metadata.iter().map(existing).collect()),
+            false => (self.batch.upto, changed.map(change).collect()),
+        };
+        (self.batch.upto, self.batch.offset) = (replica.revision, 0);
+    }
+
+    /// The parts for the next object, with about so many bytes at most.
+    pub(super) fn take(&mut self, replica: &Replica, most: u64) -> Vec<MetadataPart> {
+        let (mut parts, mut bytes) = (Vec::new(), 0);
+        while bytes < most && !self.is_empty() {
+            if self.rest.is_empty() {
+                self.begin_batch(replica);
+            }
+            let mut part = self.batch.clone();
+            while bytes < most
+                && let Some(change) = self.rest.pop_front()
+            {
+                bytes += change.encoded_len() as u64;
+                part.changes.push(change);
+            }
+            self.batch.offset += part.changes.len() as u64;
+            part.is_last = self.rest.is_empty();
+            parts.push(part);
+        }
+        if self.rest.is_empty() {
+            self.rest.shrink_to_fit();
+        }
+        parts
+    }
+}

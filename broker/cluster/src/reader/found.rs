@@ -1,0 +1,83 @@
+//! What a journal has of a shard, and how that becomes segments and a manifest.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use vela_base::invariant;
+use vela_objects::{Bucket, Error};
+
+use crate::files::Files;
+use crate::format::Manifest;
+
+/// What a journal has of one epoch of a shard. In its methods, `recorded` stands in if the journal has no manifest.
+#[derive(Clone, Debug, Default)]
+pub struct Found {
+    /// The epoch.
+    pub epoch: u64,
+    /// The newest manifest.
+    pub manifest: Option<Manifest>,
+    /// The later blocks with their numbers, in order and without padding. After a loss some may be missing.
+    pub blocks: VecDeque<(u64, Bytes)>,
+}
+
+impl Found {
+    pub(super) fn set_manifest(&mut self, manifest: &Manifest) {
+        let covered = self.blocks.partition_point(|it| it.0 <= manifest.last);
+        self.blocks.drain(..covered);
+        self.manifest = Some(Manifest {
+            // A slice would keep the whole object in memory.
+            ledger_mark: Bytes::copy_from_slice(&manifest.ledger_mark),
+            ..manifest.clone()
+        });
+    }
+
+    /// The last block that is known to be committed.
+    pub fn last(&self) -> u64 {
+        let uploaded = self.manifest.as_ref().map_or(0, |it| it.last);
+        uploaded.max(self.blocks.back().map_or(0, |(seq, _)| *seq))
+    }
+
+    /// The blocks that follow block `last` without a gap.
+    fn consecutive(&self, last: u64) -> impl Iterator<Item = &Bytes> {
+        let later = self.blocks.iter().filter(move |(seq, _)| *seq > last);
+        let numbered = later.zip(last + 1..);
+        numbered.map_while(|((seq, block), wanted)| (*seq == wanted).then_some(block))
+    }
+
+    /// The first block that is missing although a later one is there.
+    pub fn missing_block(&self, recorded: &Manifest) -> Option<u64> {
+        let last = self.manifest.as_ref().unwrap_or(recorded).last;
+        Some(last + self.consecutive(last).count() as u64 + 1).filter(|next| *next < self.last())
+    }
+
+    /// Uploads the blocks before the first missing one as segments, and returns the manifest that has them.
+    ///
+    /// # Errors
+    /// That of a request.
+    pub async fn upload<B: Bucket + 'static>(
+        &self,
+        files: &Files<B>,
+        recorded: &Manifest,
+        segment_bytes: u64,
+    ) -> Result<Manifest, Error> {
+        let mut manifest = self.manifest.as_ref().unwrap_or(recorded).clone();
+        let blocks = Vec::from_iter(self.consecutive(manifest.last).cloned());
+        let (shard, first) = (manifest.shard, manifest.last + 1);
+        let segments = (files.put_segments(shard, first, &blocks, segment_bytes)).await?;
+        let last = manifest.last + blocks.len() as u64;
+        let next = segments
+            .iter()
+            .try_fold(first, |next, it| (it.first == next).then_some(it.last + 1));
+        if !invariant!(
+            next == Some(last + 1),
+            "blocks {first} to {last} of shard {shard} are uploaded as {segments:?}"
+        ) {
+            return Err(Error::Refused(
+                "an invariant is broken, which the log names".into(),
+            ));
+        }
+        manifest.last = last;
+        manifest.segments.extend(segments);
+        Ok(manifest)
+    }
+}

@@ -1,0 +1,203 @@
+//! Notices an etcd that has lost changes, as after a restore from a snapshot.
+//!
+//! etcd's own revision does not tell for long: it catches up when leases end or others write, and a restore can raise
+//! it. So each transaction of a broker that changes a lasting key also sets the key `stamp`, after it has checked that
+//! key. The *stamp* is that key's revision. Each journal object states the highest one that its writer knew.
+//!
+//! Only linearizable reads are judged, and only by what was known before they began. A member that lags raises no alarm.
+
+use std::cell::{Cell, OnceCell};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use vela_objects::{Bucket, Client, Error};
+
+use crate::etcd::{Check, Entry, Etcd, EtcdError, Lease, Op};
+use crate::format::{JOURNALS, JournalRecord, META, STAMP};
+use crate::join::{etcd_error, read_starts};
+use crate::node::{End, Host, Node};
+use crate::reader;
+use crate::replica::record;
+use crate::tasks::Signal;
+
+/// Journals whose last objects a start reads at once.
+const JOURNALS_AT_ONCE: usize = 4;
+/// Objects of one journal that it tries, if they cannot be read.
+const TRIES: usize = 3;
+
+/// What the operator is told.
+pub(crate) fn too_old(evidence: &str) -> String {
+    format!(
+        "etcd is older than the bucket, as after a restore from a snapshot: {evidence}. Its records would lose \
+         acknowledged messages. Stop all brokers, and fill an empty etcd with `vela restore`"
+    )
+}
+
+fn stamp_in(entries: &[Entry]) -> u64 {
+    let stamp = entries.iter().rfind(|it| it.key == STAMP);
+    stamp.map_or(0, |it| it.revision)
+}
+
+/// The stamp in the last object of the journal with this record.
+async fn last_stamp(bucket: &Client<impl Bucket>, entry: &Entry) -> Result<u64, Error> {
+    let id = entry.key.strip_prefix(JOURNALS);
+    let id = id.and_then(|it| it.parse().ok());
+    let Some((id, record)) = id.zip(record::<JournalRecord>(entry).filter(|it| !it.restored))
+    else {
+        return Ok(0);
+    };
+    let numbers = reader::list(bucket, id, record.first).await?;
+    for number in numbers.into_iter().rev().take(TRIES) {
+        match reader::get(bucket, id, number).await {
+            // It was deleted just now, or the journal's take-over reports it.
+            Err(Error::Absent(_) | Error::Damaged(_)) => {}
+            outcome => return outcome.map(|object| object.stamp),
+        }
+    }
+    Ok(0)
+}
+
+/// Compares etcd with the journals. They are read first: whatever they know, etcd had before.
+///
+/// # Errors
+/// `Refused` if etcd is older; otherwise those of the requests.
+pub(crate) async fn check_journals(
+    etcd: &impl Etcd,
+    bucket: &Client<impl Bucket>,
+) -> Result<(), Error> {
+    let refuse = |evidence: String| Err(Error::Refused(too_old(&evidence)));
+    let later = reader::brokers_after(bucket, read_starts(etcd).await?).await?;
+    if let Some(last) = later.last()
+        && *last > read_starts(etcd).await?
+    {
+        return refuse(format!("it does not know journal {last}"));
+    }
+    let (journals, _) = etcd.read(JOURNALS).await.map_err(etcd_error)?;
+    let stamps = stream::iter(&journals).map(|it| last_stamp(bucket, it));
+    let stamps: Vec<_> = stamps.buffered(JOURNALS_AT_ONCE).try_collect().await?;
+    let stated = stamps.into_iter().max().unwrap_or(0);
+    if stated > 0 && stamp_in(&etcd.read(STAMP).await.map_err(etcd_error)?.0) < stated {
+        return refuse(format!(
+            "it lacks the change of revision {stated}, which a journal names"
+        ));
+    }
+    Ok(())
+}
+
+/// The etcd of a running broker. Once that has gone back, nothing is read from it or committed to it any more.
+pub(crate) struct Guard<E> {
+    etcd: E,
+    /// The highest revision and the highest stamp that etcd has shown.
+    revision: Cell<u64>,
+    stamp: Cell<u64>,
+    refusal: OnceCell<String>,
+    has_refused: Signal,
+}
+
+impl<E: Etcd> Guard<E> {
+    pub(crate) fn new(etcd: E) -> Self {
+        Self {
+            etcd,
+            revision: Cell::new(0),
+            stamp: Cell::new(0),
+            refusal: OnceCell::new(),
+            has_refused: Signal::default(),
+        }
+    }
+
+    pub(crate) fn stamp(&self) -> u64 {
+        self.stamp.get()
+    }
+
+    fn note(&self, revision: u64, stamp: u64) {
+        self.revision.update(|it| it.max(revision));
+        self.stamp.update(|it| it.max(stamp));
+    }
+
+    fn refuse(&self, evidence: &str) {
+        self.refusal.get_or_init(|| too_old(evidence));
+        self.has_refused.notify();
+    }
+
+    fn verdict(&self) -> Result<(), EtcdError> {
+        let refusal = self.refusal.get().cloned();
+        refusal.map_or(Ok(()), |text| Err(EtcdError::Refused(text)))
+    }
+}
+
+/// Whether a change is of a key that has no lease.
+fn is_lasting(op: &Op) -> bool {
+    match op {
+        Op::Put(_, _, lease) => lease.is_none(),
+        Op::Delete(key) => key.starts_with(META) || key.starts_with(JOURNALS),
+    }
+}
+
+impl<E: Etcd> Etcd for Guard<E> {
+    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), EtcdError> {
+        let (known, stamp) = (self.revision.get(), self.stamp.get());
+        let (entries, revision) = self.etcd.read(prefix).await?;
+        let found = stamp_in(&entries);
+        if revision < known {
+            self.refuse(&format!(
+                "its revision has fallen from {known} to {revision}"
+            ));
+        } else if STAMP.starts_with(prefix) && found < stamp {
+            self.refuse(&format!("it has lost the change of revision {stamp}"));
+        }
+        self.verdict()?;
+        self.note(revision, found);
+        Ok((entries, revision))
+    }
+
+    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, EtcdError> {
+        self.verdict()?;
+        if !ops.iter().any(is_lasting) {
+            return self.etcd.commit(checks, ops).await;
+        }
+        // A new stamp in an old etcd would hide its age from everybody.
+        if self.stamp.get() > 0 {
+            self.read(STAMP).await?;
+        }
+        let ops = [ops, &[Op::Put(STAMP.into(), Bytes::new(), None)]].concat();
+        let outcome = self.etcd.commit(checks, &ops).await?;
+        Ok(outcome.inspect(|revision| self.note(*revision, *revision)))
+    }
+
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> EtcdError {
+        let mut apply = |entries: Vec<Entry>| {
+            let revision = entries.last().map_or(0, |it| it.revision);
+            self.note(revision, stamp_in(&entries));
+            apply(entries);
+        };
+        self.etcd.watch(from, &mut apply).await
+    }
+
+    async fn grant(&self, seconds: u64) -> Result<Lease, EtcdError> {
+        self.etcd.grant(seconds).await
+    }
+
+    async fn renew(&self, lease: Lease) -> Result<bool, EtcdError> {
+        self.etcd.renew(lease).await
+    }
+
+    async fn revoke(&self, lease: Lease) -> Result<(), EtcdError> {
+        self.etcd.revoke(lease).await
+    }
+}
+
+/// Ends the node when etcd has gone back. It also looks once in each lease, since a watch behind a proxy may not break.
+pub(crate) async fn watch<H: Host>(node: Rc<Node<H>>) {
+    node.spawn(async |node| {
+        loop {
+            node.sleep(node.config.lease_ms).await;
+            // The lease's task reports that etcd is away.
+            drop(node.etcd.guard().read(STAMP).await);
+        }
+    });
+    let guard = node.etcd.guard();
+    let refusal = || guard.refusal.get().cloned();
+    guard.has_refused.until(|| refusal().is_some()).await;
+    node.end(End::Fenced(refusal().unwrap_or_default()));
+}
