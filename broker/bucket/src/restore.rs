@@ -40,11 +40,7 @@ pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Res
     if points.is_empty() {
         return Err(Error::Refused("there is no backup at this prefix".into()));
     }
-    let chosen = points
-        .iter()
-        .rfind(|it| at.is_none_or(|at| it.wall_ms <= at));
-    let too_early = "no restore point is as old as that time: `vela restore --list` shows them";
-    let id = *chosen.ok_or_else(|| Error::Refused(too_early.into()))?;
+    let id = PointId::choose(&points, at)?;
     let (point, catalog) = client.catalog(id).await?;
     let mut ledger_end = writer
         .map_or(0, |(_, it)| it.ledger_end)

@@ -80,10 +80,8 @@ pub(crate) async fn sweep(
     let Some(own) = points.iter().rposition(|it| it.generation == generation) else {
         return Ok(0);
     };
-    // The last point before the retention stays: it is the state at the beginning of that time.
     let since = client.0.wall_ms().saturating_sub(retention_ms);
-    let expired = points.iter().take_while(|it| it.wall_ms <= since).count();
-    let kept = points.split_off(expired.saturating_sub(1).min(own));
+    let kept = points.split_off(PointId::expired(&points, since).min(own));
     let Some(newest) = kept.iter().rfind(|it| it.generation == generation) else {
         broken!("a sweep keeps no point of generation {generation}");
         return Err(refuse());

@@ -15,6 +15,8 @@
 //!         meta/KEY                             metadata, with the keys and values of a data directory
 //! ```
 //!
+//! [`points`](crate::points) has the names of restore points.
+//!
 //! Every object has the checksums of [`vela_objects::object`]. Only committed blocks are uploaded, and those have one
 //! content for ever, so a segment's name determines its bytes, whoever writes it.
 //!
@@ -176,6 +178,9 @@ pub struct ShardRecord {
     /// Balancing does not move it before this time, milliseconds since 1970.
     #[prost(uint64, tag = 4)]
     pub pinned_until_ms: u64,
+    /// The epoch of its last repair. That may have gone back to older files, so inventories of earlier epochs are void.
+    #[prost(uint64, tag = 9)]
+    pub repaired: u64,
 }
 
 impl ShardRecord {

@@ -9,7 +9,7 @@ use crate::etcd::{Check, Etcd, EtcdError, Op};
 use crate::format::{
     CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts,
 };
-use crate::rollback;
+use crate::{points, rollback};
 
 /// Names for which writers race, and the writers for each.
 const RACES: u64 = 4;
@@ -203,6 +203,7 @@ pub async fn found_or_read<B: Bucket>(
         }
         _ => {
             rollback::check_journals(etcd, journal).await?;
+            points::refuse_older_etcd(etcd, storage).await?;
             Ok(record)
         }
     }

@@ -21,6 +21,7 @@ mod monitor;
 mod moves;
 mod node;
 mod owner;
+pub mod points;
 pub mod reader;
 pub mod repair;
 mod replica;

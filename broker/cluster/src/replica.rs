@@ -10,6 +10,7 @@ use prost::Message;
 use crate::etcd::{Entry, Etcd, EtcdError};
 use crate::format::{self, BrokerRecord, ClusterRecord, JournalRecord, LoadRecord, ShardRecord};
 use crate::node::{End, Host, Node, RETRY_MS};
+use crate::points::{COUNTER, Counter};
 use crate::{BrokerId, Member, Placement, View, metadata};
 
 /// A record, and the revision of its last change.
@@ -20,6 +21,7 @@ pub(crate) struct Replica {
     /// It has all changes up to this revision; 0 until it was read.
     pub(crate) revision: u64,
     pub(crate) cluster: Stored<ClusterRecord>,
+    pub(crate) counter: Stored<Counter>,
     /// The highest id that a broker has taken.
     pub(crate) starts: BrokerId,
     pub(crate) brokers: BTreeMap<BrokerId, BrokerRecord>,
@@ -74,7 +76,7 @@ impl Replica {
         }
     }
 
-    fn apply(&mut self, entry: &Entry) {
+    pub(crate) fn apply(&mut self, entry: &Entry) {
         let (key, revision) = (&entry.key, entry.revision);
         let (prefix, rest) = key.split_at(key.find('/').map_or(key.len(), |slash| slash + 1));
         let value = entry.value.as_deref().and_then(number);
@@ -83,6 +85,7 @@ impl Replica {
                 self.set_metadata(rest, entry.value.clone().map(|value| (value, revision)))
             }
             (format::CLUSTER, _) => self.cluster = (record(entry).unwrap_or_default(), revision),
+            (COUNTER, _) => self.counter = (record(entry).unwrap_or_default(), revision),
             (format::STARTS, _) => self.starts = starts_in(entry),
             (format::LOCK, _) => self.lock = value.map(|holder| (holder, revision)),
             (format::BROKERS, Ok(id)) => set(&mut self.brokers, id, record(entry)),

@@ -131,8 +131,13 @@ impl Shard {
 
     pub(crate) fn ask_for_checkpoint_if_due(&self) {
         if self.state.borrow().manifest.segments.len() >= SEGMENTS_MAX {
-            self.report(WalEvent::CheckpointDue);
+            self.ask_for_checkpoint();
         }
+    }
+
+    /// Has the engine write one from memory, unless one is under way.
+    pub(crate) fn ask_for_checkpoint(&self) {
+        self.report(WalEvent::CheckpointDue);
     }
 
     /// What makes the shard's files, as they are now, readable on another thread.

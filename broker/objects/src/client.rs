@@ -30,6 +30,23 @@ pub struct PointId {
 }
 
 impl PointId {
+    /// The newest of `points`, which are in order, or the last one whose time is not after `at`.
+    ///
+    /// # Errors
+    /// `Refused` if there is none.
+    pub fn choose(points: &[Self], at: Option<u64>) -> Result<Self, Error> {
+        let is_early = |it: &Self| at.is_none_or(|at| it.wall_ms <= at);
+        let too_early = "no restore point is as old as that time: `vela restore --list` shows them";
+        (points.iter().copied().rfind(is_early)).ok_or_else(|| Error::Refused(too_early.into()))
+    }
+
+    /// How many of the oldest `points` a retention that begins at `since_ms` does not need. The last point before that
+    /// time stays: it is the state at the beginning.
+    pub fn expired(points: &[Self], since_ms: u64) -> usize {
+        let earlier = points.iter().take_while(|it| it.wall_ms <= since_ms);
+        earlier.count().saturating_sub(1)
+    }
+
     fn parse(name: &str) -> Option<Self> {
         let mut numbers = name.strip_prefix("points/")?.split('-').map(str::parse);
         let mut next = || numbers.next()?.ok();
@@ -199,6 +216,18 @@ impl<B: Bucket> Client<B> {
         let mut points = BTreeSet::new();
         let mut found = |name: &str| points.extend(PointId::parse(name));
         self.retry(async || self.0.list(POINTS, &mut found).await)
+            .await?;
+        Ok(points.into_iter().collect())
+    }
+
+    /// The restore points after this one, oldest first.
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn points_after(&self, id: PointId) -> Result<Vec<PointId>, Error> {
+        let (after, mut points) = (id.to_string(), BTreeSet::new());
+        let mut found = |name: &str| points.extend(PointId::parse(name).filter(|it| *it > id));
+        self.retry(async || self.0.list_after(POINTS, &after, &mut found).await)
             .await?;
         Ok(points.into_iter().collect())
     }

@@ -1,0 +1,164 @@
+//! How a command that has only the bucket keeps a point from deletion.
+//!
+//! The command stores a hold, and then reads the point. The leader deletes points, then lists the holds, and then deletes
+//! files. So either the command finds the point gone, or the leader finds the hold. A clock only says when the leader
+//! removes a hold, and the command notices that.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::pin::pin;
+
+use futures_util::future::{Either, select};
+use vela_objects::{Bucket, Client, Error, PointId};
+
+use super::{Counter, Point, delete, has};
+
+const HOLDS: &str = "holds";
+/// How long a hold lasts without a renewal, milliseconds.
+const HOLD_MS: u64 = 900_000;
+/// Time between two renewals, milliseconds.
+const RENEW_MS: u64 = 60_000;
+
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct Name {
+    from: Counter,
+    until_ms: u64,
+    nonce: u64,
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Counter { generation, number } = self.from;
+        let (until_ms, nonce) = (self.until_ms, self.nonce);
+        write!(f, "{HOLDS}/{generation:08}-{number:010}-{until_ms}-{nonce}")
+    }
+}
+
+/// See the module. One that is dropped lapses after a quarter of an hour.
+#[derive(Debug)]
+pub struct Hold {
+    /// `None`: it keeps everything.
+    point: Option<PointId>,
+    nonce: u64,
+    /// The last renewals, oldest first. Two stay, since a list may miss both an object that comes and one that goes.
+    stored: Vec<Name>,
+    tried_ms: u64,
+    has_lapsed: bool,
+}
+
+impl Hold {
+    fn new(point: Option<PointId>, nonce: u64) -> Self {
+        Self {
+            point,
+            nonce,
+            stored: Vec::new(),
+            tried_ms: 0,
+            has_lapsed: false,
+        }
+    }
+
+    /// Keeps a point and all later ones, and reads it. `nonce` is a random number. If the hold cannot be stored, as with
+    /// credentials that only read, the command goes on at the risk that [`Self::release`] fails.
+    ///
+    /// # Errors
+    /// Those of reading the point.
+    pub async fn take(
+        bucket: &Client<impl Bucket>,
+        id: PointId,
+        nonce: u64,
+    ) -> Result<(Self, Point), Error> {
+        let mut hold = Self::new(Some(id), nonce);
+        if let Err(error) = hold.extend(bucket).await {
+            tracing::warn!(%error, "{id} is not held, and may expire while it is read");
+        }
+        match Point::load(bucket, id).await {
+            Ok(point) => Ok((hold, point)),
+            Err(error) => {
+                hold.remove(bucket).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Keeps all points and all files of shards from the next sweep on.
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn all(bucket: &Client<impl Bucket>, nonce: u64) -> Result<Self, Error> {
+        let mut hold = Self::new(None, nonce);
+        hold.extend(bucket).await.map(|()| hold)
+    }
+
+    async fn extend(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+        self.tried_ms = bucket.0.now_ms();
+        let name = Name {
+            from: self.point.map(Counter::from).unwrap_or_default(),
+            until_ms: bucket.0.wall_ms() + HOLD_MS,
+            nonce: self.nonce,
+        };
+        bucket.put_sealed(&name.to_string(), &(), false).await?;
+        if let Some(last) = self.stored.last() {
+            self.has_lapsed |= !has(bucket, &last.to_string()).await?;
+        }
+        self.stored.push(name);
+        let surplus = self.stored.len().saturating_sub(2);
+        delete(bucket, self.stored.drain(..surplus)).await.map(drop)
+    }
+
+    /// To be called often: it makes requests only once a minute.
+    pub async fn renew(&mut self, bucket: &Client<impl Bucket>) {
+        let is_due = !self.stored.is_empty() && bucket.0.now_ms() >= self.tried_ms + RENEW_MS;
+        if is_due && let Err(error) = self.extend(bucket).await {
+            tracing::warn!(%error, "cannot renew the hold on a restore point, which is tried again");
+        }
+    }
+
+    async fn remove(self, bucket: &Client<impl Bucket>) {
+        if let Err(error) = delete(bucket, self.stored).await {
+            tracing::warn!(%error, "the hold on a restore point stays until it lapses");
+        }
+    }
+
+    /// Ends the hold.
+    ///
+    /// # Errors
+    /// `Refused` if objects may have been deleted in spite of it; those of the requests.
+    pub async fn release(self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+        let own = self.stored.last().filter(|_| !self.has_lapsed);
+        let witnesses = [
+            own.map(Name::to_string),
+            self.point.map(|it| it.to_string()),
+        ];
+        let mut was_kept = false;
+        for name in witnesses.iter().flatten() {
+            was_kept = was_kept || has(bucket, name).await?;
+        }
+        self.remove(bucket).await;
+        let lapsed = "the restore point has expired while it was read, so what seemed lost may not be: run the command \
+                      again, with credentials that may write to the bucket";
+        (was_kept.then_some(())).ok_or_else(|| Error::Refused(lapsed.into()))
+    }
+
+    /// Renews the hold while `work` is done, and then ends it.
+    ///
+    /// # Errors
+    /// As [`Self::release`].
+    pub async fn during<T>(
+        mut self,
+        bucket: &Client<impl Bucket>,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        let output = match select(pin!(work), pin!(self.keep(bucket))).await {
+            Either::Left((output, _)) => output,
+            Either::Right((never, _)) => match never {},
+        };
+        self.release(bucket).await.map(|()| output)
+    }
+
+    async fn keep(&mut self, bucket: &Client<impl Bucket>) -> Infallible {
+        loop {
+            bucket.0.sleep(RENEW_MS).await;
+            self.renew(bucket).await;
+        }
+    }
+}

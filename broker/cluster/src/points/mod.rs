@@ -1,0 +1,70 @@
+//! Restore points of a cluster, and the deletion of what they no longer need.
+//!
+//! ```text
+//! bucket  points/G-N-TIME       a Point: etcd as of one revision
+//!         metadata/G-N-I.COPY   a range of the keys of metadata, twice. Later points share it while it is unchanged
+//!         inventories/G-R-B     the files that the shards of broker B still needed at revision R
+//!         holds/G-N-UNTIL-NONCE a command reads point N
+//! etcd    points                a Counter
+//! ```
+
+mod hold;
+mod parts;
+mod point;
+
+use std::collections::BTreeSet;
+
+use vela_objects::{Bucket, Client, Error};
+
+pub use self::hold::Hold;
+pub use self::parts::{Key, Part};
+pub(crate) use self::point::refuse_older_etcd;
+pub use self::point::{COUNTER, Counter, Point, choose, newest_after};
+
+/// Objects that one request deletes.
+const DELETIONS_MAX: usize = 1000;
+
+/// The numbers in a name such as `folder/1-2.3`.
+fn numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
+    let numbers = name.split_once('/')?.1.split(['-', '.']);
+    let numbers: Option<Vec<_>> = numbers.map(|it| it.parse().ok()).collect();
+    numbers?.try_into().ok()
+}
+
+/// What `parse` makes of the names in a folder.
+async fn list<T: Ord>(
+    bucket: &Client<impl Bucket>,
+    folder: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<BTreeSet<T>, Error> {
+    let mut all = BTreeSet::new();
+    let mut found = |name: &str| all.extend(parse(name));
+    (bucket.retry(async || bucket.0.list(folder, &mut found).await)).await?;
+    Ok(all)
+}
+
+/// Deletes objects, and returns their number.
+async fn delete(
+    bucket: &Client<impl Bucket>,
+    names: impl IntoIterator<Item = impl ToString>,
+) -> Result<u64, Error> {
+    let (mut names, mut count) = (names.into_iter().map(|it| it.to_string()).peekable(), 0);
+    while names.peek().is_some() {
+        let batch: Vec<_> = names.by_ref().take(DELETIONS_MAX).collect();
+        bucket.retry(async || bucket.0.delete(&batch).await).await?;
+        count += batch.len() as u64;
+    }
+    Ok(count)
+}
+
+async fn has(bucket: &Client<impl Bucket>, name: &str) -> Result<bool, Error> {
+    bucket.retry(async || bucket.0.has(name).await).await
+}
+
+/// `None` for an object that is lost or damaged. Other errors say nothing about it.
+fn intact<T>(outcome: Result<T, Error>) -> Result<Option<T>, Error> {
+    match outcome {
+        Err(Error::Absent(_) | Error::Damaged(_)) => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}

@@ -1,0 +1,103 @@
+//! The metadata of points, in ranges of keys. Many points share a part, so it has two copies.
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use prost::Message;
+use vela_objects::{Bucket, Client, Error};
+
+use super::{Counter, intact};
+use crate::replica::Stored;
+
+/// The folder of all parts.
+pub(super) const PARTS: &str = "metadata";
+/// Bytes in a part, about.
+const PART_BYTES: usize = 512 << 10;
+/// Parts that are stored or read at once.
+pub(super) const PARTS_AT_ONCE: usize = 8;
+
+/// A key of metadata.
+#[derive(Clone, Eq, Message, PartialEq)]
+pub struct Key {
+    /// Without the prefix that it has in etcd.
+    #[prost(string, tag = 1)]
+    pub key: String,
+    /// Its value.
+    #[prost(bytes = "bytes", tag = 2)]
+    pub value: Bytes,
+    /// The revision of its last change.
+    #[prost(uint64, tag = 3)]
+    pub version: u64,
+}
+
+impl Key {
+    pub(super) fn of((key, (value, version)): (&String, &Stored<Bytes>)) -> Self {
+        Self {
+            key: key.clone(),
+            value: value.clone(),
+            version: *version,
+        }
+    }
+}
+
+#[derive(Message)]
+struct Content {
+    #[prost(message, repeated, tag = 1)]
+    keys: Vec<Key>,
+}
+
+/// Names a stored range of keys.
+#[derive(Clone, Copy, Eq, Message, Ord, PartialEq, PartialOrd)]
+pub struct Part {
+    /// The first point that had it.
+    #[prost(message, required, tag = 1)]
+    pub(super) point: Counter,
+    #[prost(uint64, tag = 2)]
+    index: u64,
+}
+
+impl Part {
+    /// The objects that have it.
+    pub fn names(&self) -> [String; 2] {
+        let (Counter { generation, number }, index) = (self.point, self.index);
+        [0, 1].map(|copy| format!("{PARTS}/{generation:08}-{number:010}-{index}.{copy}"))
+    }
+
+    pub(super) async fn put(
+        self,
+        bucket: &Client<impl Bucket>,
+        keys: Vec<Key>,
+    ) -> Result<(), Error> {
+        let (content, names) = (Content { keys }, self.names());
+        let puts = names
+            .iter()
+            .map(|it| bucket.put_sealed(it, &content, false));
+        try_join_all(puts).await.map(drop)
+    }
+
+    pub(super) async fn load(self, bucket: &Client<impl Bucket>) -> Result<Vec<Key>, Error> {
+        let [first, second] = self.names();
+        match intact(bucket.get_sealed::<Content>(&first).await)? {
+            Some(content) => Ok(content.keys),
+            None => Ok(bucket.get_sealed::<Content>(&second).await?.keys),
+        }
+    }
+}
+
+/// Divides keys into new parts of about equal size, numbered from `first` on.
+pub(super) fn divide(point: Counter, first: u64, keys: Vec<Key>) -> Vec<(Part, Vec<Key>)> {
+    let total: usize = keys.iter().map(Key::encoded_len).sum();
+    let most = total.div_ceil(total.div_ceil(PART_BYTES).max(1));
+    let (mut parts, mut bytes) = (Vec::<(Part, Vec<Key>)>::new(), 0);
+    for key in keys {
+        let (index, len) = (first + parts.len() as u64, key.encoded_len());
+        match parts.last_mut().filter(|_| bytes < most) {
+            Some((_, open)) => open.push(key),
+            None => {
+                parts.push((Part { point, index }, vec![key]));
+                bytes = 0;
+            }
+        }
+        bytes += len;
+    }
+    parts
+}
