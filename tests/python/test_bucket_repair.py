@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from bucket_rig import MIB, PREFIX, SEGMENT, TOPIC, await_backup, await_offload, publish
+from bucket_rig import MIB, PREFIX, TOPIC, await_backup, publish, until
 from harness.bucket_broker import environment
 from numbered import waiting
 
@@ -18,9 +18,8 @@ def offloaded(rig):
     """A stopped broker whose first segment is only in the bucket, and the numbers of its messages."""
     broker = rig.start(offload_disk_percent=0)
     numbers = publish(broker, 18 * MIB, sizes=[100_000])
-    await_offload(broker, SEGMENT)
+    until((broker.data / "lane-0/00000001.seg.offloaded").exists, "the first segment is offloaded")
     assert broker.stop() == 0
-    assert (broker.data / "lane-0/00000001.seg.offloaded").exists()
     return broker, numbers
 
 

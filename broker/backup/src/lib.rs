@@ -17,8 +17,8 @@ mod stored;
 pub use vela_bucket::Error;
 pub use vela_s3::{Objects, Report, connect, run};
 
-pub use self::relocate::relocate;
 pub use self::check::{Checked, check, check_with};
+pub use self::relocate::relocate;
 pub use self::restore::{Mode, Restored, list, restore};
 pub use self::service::{Limits, Service};
 pub use self::source::MetaHandle;

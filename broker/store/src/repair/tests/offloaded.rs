@@ -196,9 +196,9 @@ fn no_unsorted_entry_stays_offloaded_after_the_checkpoint_is_lost() {
     let stored = StoredFiles::open(data.path(), 0, Some(backup)).unwrap();
     let (state, _) = complete(vela_log::stored::recover(&stored)).unwrap();
     let ledgers = state.topics.values().flat_map(|it| it.ledgers.ledgers());
-    for extent in ledgers.flat_map(|it| it.extents.iter()) {
+    for seq in ledgers.flat_map(|it| it.extents.iter()).map(|it| it.seq) {
         let mut spans = stored.inventory().spans.iter();
-        let span = spans.find(|it| it.seqs().contains(&extent.seq)).unwrap();
+        let span = spans.find(|it| it.seqs().contains(&seq)).unwrap();
         assert!(!offloaded.contains(&span.file()));
     }
 }
