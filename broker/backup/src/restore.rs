@@ -4,24 +4,29 @@ use std::cell::Cell;
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use vela_bucket::format::{Binding, CHECKPOINT, File, Metadata};
-use vela_bucket::{Client, Error, Restore, choose, take_over};
+use vela_bucket::{Error, Restore, choose, take_over};
 use vela_config::Settings;
 use vela_log::LedgerIds;
-use vela_s3::{Objects, local};
+use vela_log::sorted::{FileId, complete};
+use vela_log::stored::StoredShard;
+use vela_log::wal::WalError;
+use vela_s3::local;
 use vela_store::file::RestoredShard;
 use vela_store::lock::Vacancy;
 use vela_store::meta::{self, Contents, Versioned};
 use vela_store::reshard::LEDGER_FLOOR;
 
 use crate::source::writer;
-use crate::{Progress, connect, run};
+use crate::{Progress, StoredPoint, connect, run};
 
 /// Starts of the lost broker whose epochs are not used again. Generated producer names have the epoch in them.
 const LOST_STARTS: u64 = 16;
+/// Bytes of a file that are fetched together.
+const STEP_BYTES: usize = 24 << 20;
 
 /// What a restored directory is for.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
@@ -33,7 +38,7 @@ pub enum Mode {
     },
     /// It gets all files, and has nothing to do with the bucket afterwards.
     Copy,
-    /// As `Copy`, with zeros for the objects that are missing or damaged. `vela repair` then gives up what they had.
+    /// As `Copy`, with zeros for missing objects, and damaged ones as they are. `vela repair` then gives up what is lost.
     Salvage,
 }
 
@@ -70,40 +75,36 @@ pub fn restore(
     mode: Mode,
     progress: Progress<'_>,
 ) -> Result<Restored, Error> {
-    let (client, dir) = (connect(settings)?, Path::new(&settings.data_dir));
+    let (url, dir) = (
+        connect(settings)?.0.report().status().url,
+        Path::new(&settings.data_dir),
+    );
     let vacancy = Vacancy::lock(dir).map_err(local)?;
-    run(async {
-        let (restore, binding) = match mode {
-            Mode::Copy => (Restore::whole(&client, at).await?, None),
-            Mode::Salvage => (choose(&client, at).await?, None),
-            Mode::TakeOver { force } => {
-                let note = tokio::task::spawn_local(async {
-                    tokio::time::sleep(Duration::from_secs(2)).await;
-                    tracing::info!(
-                        "the restore verifies the backup, and may wait to see whether its broker still runs"
-                    );
-                });
-                let (writer, url) = (writer(dir)?, client.0.report().status().url);
-                let (restore, tokens) =
-                    (take_over(&client, &writer, at, force), vec![writer.token]);
-                let restore = restore.await;
-                note.abort();
-                (
-                    restore?,
-                    Some(Binding {
-                        url,
-                        tokens,
-                        earlier: Vec::new(),
-                    }),
-                )
-            }
-        };
-        let staging = vacancy.staging();
-        let restored = fetch(&client, &restore, &staging, mode, progress).await?;
-        let shards = restore.catalog.shards.len() as u32;
-        vacancy.fill(shards, binding.as_ref()).map_err(local)?;
-        Ok(restored)
-    })
+    let writer = writer(dir)?;
+    let binding = matches!(mode, Mode::TakeOver { .. }).then(|| Binding {
+        url,
+        tokens: vec![writer.token],
+        earlier: Vec::new(),
+    });
+    let point = StoredPoint::of(settings, async move |client| match mode {
+        Mode::Copy => Restore::whole(client, at).await,
+        Mode::Salvage => choose(client, at).await,
+        Mode::TakeOver { force } => {
+            let note = tokio::task::spawn_local(async {
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                tracing::info!(
+                    "the restore verifies the backup, and may wait to see whether its broker still runs"
+                );
+            });
+            let restore = take_over(client, &writer, at, force).await;
+            note.abort();
+            restore
+        }
+    })?;
+    let restored = complete(fetch(&point, &vacancy.staging(), mode, progress))?;
+    let shards = point.restore.catalog.shards.len() as u32;
+    vacancy.fill(shards, binding.as_ref()).map_err(local)?;
+    Ok(restored)
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> Error {
@@ -111,40 +112,44 @@ fn at(path: &Path) -> impl Fn(io::Error) -> Error {
 }
 
 /// Writes the metadata and the shards of a point into `dir`: all files, or those that a start needs.
-pub(crate) async fn fetch(
-    client: &Client<Objects>,
-    restore: &Restore,
+async fn fetch(
+    point: &StoredPoint,
     dir: &Path,
     mode: Mode,
     progress: Progress<'_>,
 ) -> Result<Restored, Error> {
-    let contents = contents(client.load(restore.point.metadata).await?, restore);
+    let restore = &point.restore;
+    let contents = contents(point.metadata()?, restore);
     meta::rebuild(&dir.join("meta.redb"), &contents).map_err(local)?;
     let (mut wanted, mut offloaded, mut checkpoints) = (Vec::new(), 0, 0);
     for (number, shard) in (0..).zip(&restore.catalog.shards) {
+        let stored = Rc::new(point.shard(number).map_err(failed)?);
         let restored = RestoredShard::create(dir, number, shard).map_err(at(dir))?;
         if let Some(file) = restored.checkpoint() {
-            download(client, file, &restored.path(file), mode, &|_| {}).await?;
+            download(&*stored, file, &restored.path(file), mode, &|_| {}).await?;
             checkpoints += file.bytes();
         }
         let only = matches!(mode, Mode::TakeOver { .. }).then(|| restored.unsorted_segments());
         let only = only.transpose().map_err(at(dir))?;
         for file in shard.files.iter().filter(|file| file.id != CHECKPOINT) {
             if only.as_ref().is_none_or(|only| only.contains(&file.id)) {
-                wanted.push((file, restored.path(file)));
+                wanted.push((Rc::clone(&stored), file, restored.path(file)));
             } else {
                 restored.leave_offloaded(file).map_err(at(dir))?;
                 offloaded += file.bytes();
             }
         }
     }
-    let (done, bytes) = (Cell::new(0), wanted.iter().map(|(it, _)| it.bytes()).sum());
+    let (done, bytes) = (
+        Cell::new(0),
+        wanted.iter().map(|(_, it, _)| it.bytes()).sum(),
+    );
     let count = |more: u64| {
         done.update(|done| done + more);
         progress("fetching", done.get(), bytes);
     };
-    for (file, path) in wanted {
-        download(client, file, &path, mode, &count).await?;
+    for (stored, file, path) in wanted {
+        download(&*stored, file, &path, mode, &count).await?;
     }
     Ok(Restored {
         wall_ms: restore.id.wall_ms,
@@ -155,30 +160,41 @@ pub(crate) async fn fetch(
 }
 
 async fn download(
-    client: &Client<Objects>,
+    stored: &impl StoredShard,
     file: &File,
     path: &Path,
     mode: Mode,
     count: &dyn Fn(u64),
 ) -> Result<(), Error> {
     let mut out = fs::File::create_new(path).map_err(at(path))?;
-    let mut write = |bytes: Bytes| {
-        count(bytes.len() as u64);
-        out.write_all(&bytes).map_err(at(path))
-    };
-    if mode != Mode::Salvage {
-        return client.download(&file.runs, write).await;
+    let id = FileId(file.id);
+    for offset in (0..file.bytes()).step_by(STEP_BYTES) {
+        let read = stored.read(id, offset, STEP_BYTES).await.map_err(failed)?;
+        if let Some(damage) = read.damage.filter(|_| mode != Mode::Salvage) {
+            return Err(loss(file, &damage));
+        }
+        count(read.bytes.len() as u64);
+        out.write_all(&read.bytes).map_err(at(path))?;
     }
-    for chunk in file.runs.iter().flat_map(|run| run.objects()) {
-        write(match client.chunk(chunk).await {
-            Err(error @ (Error::Absent(_) | Error::Damaged(_))) => {
-                tracing::warn!("{} gets {} zeros: {error}", path.display(), chunk.len);
-                vec![0; chunk.len as usize].into()
-            }
-            read => read?.1,
-        })?;
+    for damage in stored.verify(id).await.map_err(failed)? {
+        tracing::warn!("{} gets zeros or wrong bytes: {damage}", path.display());
     }
     Ok(())
+}
+
+fn failed(error: WalError) -> Error {
+    match error {
+        WalError::Bucket(why) => Error::Failed(why),
+        other => local(other),
+    }
+}
+
+/// The error for the object that the `damage` of a file names.
+fn loss(file: &File, damage: &str) -> Error {
+    let objects = file.runs.iter().flat_map(|run| run.objects());
+    let names = objects.map(|it| it.object.to_string());
+    let mut losses = names.flat_map(|it| [Error::Absent(it.clone()), Error::Damaged(it)]);
+    (losses.find(|it| it.to_string() == damage)).unwrap_or_else(|| local(damage))
 }
 
 /// The metadata store of the restored directory: ledger ids and epochs continue above all that may have been used.

@@ -254,6 +254,7 @@ impl Thread {
             binding: RefCell::new(self.binding),
             signals: self.signals,
             report: client.0.report(),
+            snapshots: RefCell::default(),
             unverified: RefCell::default(),
         });
         let fence = Cell::new(None);

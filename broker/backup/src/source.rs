@@ -1,6 +1,7 @@
 //! The running broker as the [`Source`] of its backup.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,14 +10,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
 use vela_bucket::format::{Binding, CHECKPOINT, Entry, File, Metadata, Run, Shard, Writer};
 use vela_bucket::{Directory, Error, Snapshot, Source, Status};
 use vela_log::LedgerIds;
 use vela_log::sorted::FileId;
+use vela_log::stored::StoredShard;
+use vela_log::wal::WalError;
 use vela_s3::{Report, blocking, local};
-use vela_store::file::{Mirror, random_nonce};
+use vela_store::file::{Mirror, StoredSnapshot, random_nonce};
 use vela_store::lock;
 use vela_store::meta::{MetaReply, MetaRequest, MetaService};
 use vela_store::reshard::LEDGER_FLOOR;
@@ -40,6 +44,8 @@ pub(crate) struct Broker {
     pub(crate) mirrors: Vec<Arc<Mirror>>,
     pub(crate) meta: MetaHandle,
     pub(crate) binding: RefCell<Binding>,
+    /// Those of the current round, by shard.
+    pub(crate) snapshots: RefCell<BTreeMap<u32, Arc<StoredSnapshot>>>,
     /// Files that were not found whole before they were to leave the disk.
     pub(crate) unverified: RefCell<Vec<(u32, u64)>>,
     pub(crate) signals: Arc<Signals>,
@@ -114,7 +120,30 @@ impl Broker {
         let mirror = self.mirror(number)?;
         let away = || local(format!("shard {number} is out of service"));
         let shard = mirror.snapshot().await.ok_or_else(away)?;
+        let stored = StoredSnapshot::new(Arc::clone(&mirror), shard.clone());
+        self.snapshots.borrow_mut().insert(number, Arc::new(stored));
         blocking(move || mirror.sync()).await.map(|()| shard)
+    }
+
+    /// Asks a shard's snapshot about a file on the disk, on a thread that may wait for that.
+    async fn stored<T: Send + 'static>(
+        &self,
+        shard: u32,
+        ask: impl AsyncFnOnce(&StoredSnapshot) -> Result<Option<T>, WalError> + Send + 'static,
+    ) -> Result<T, Error> {
+        let gone = || {
+            local(format!(
+                "a file of shard {shard} has left the disk during the round"
+            ))
+        };
+        let stored = self
+            .snapshots
+            .borrow()
+            .get(&shard)
+            .cloned()
+            .ok_or_else(gone)?;
+        let answer = blocking(move || ask(&stored).now_or_never().unwrap_or(Ok(None)));
+        answer.await?.ok_or_else(gone)
     }
 }
 
@@ -135,13 +164,18 @@ impl Source for Broker {
     }
 
     async fn length(&self, shard: u32, file: &File) -> Result<u64, Error> {
-        let (mirror, file) = (self.mirror(shard)?, file.clone());
-        blocking(move || mirror.length(&file)).await
+        let file = FileId(file.id);
+        self.stored(shard, async move |it| it.size(file).await)
+            .await
     }
 
     async fn read(&self, shard: u32, file: u64, range: Range<u64>) -> Result<Bytes, Error> {
-        let mirror = self.mirror(shard)?;
-        blocking(move || mirror.read(file, range)).await
+        let len = (range.end - range.start) as usize;
+        let read = self.stored(shard, async move |it| {
+            let read = it.read(FileId(file), range.start, len).await?;
+            Ok(Some(read.bytes).filter(|it| it.len() == len))
+        });
+        read.await
     }
 
     fn uploaded(&self, shard: u32, file: &File) {
@@ -171,6 +205,7 @@ impl Source for Broker {
     }
 
     fn release(&self) {
+        self.snapshots.take();
         self.mirrors.iter().for_each(|mirror| mirror.release());
     }
 

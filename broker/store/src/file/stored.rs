@@ -96,7 +96,37 @@ pub(super) fn read_around_errors(file: &fs::File, offset: u64, len: usize) -> io
     Ok(Salvaged { bytes, damage })
 }
 
-fn nothing(why: &str) -> Salvaged {
+/// The inventory of a snapshot or a restore point, whose segments have at most these sizes.
+pub(super) fn inventory_of(
+    number: u32,
+    shard: &Shard,
+    size: impl Fn(&File) -> u64,
+) -> Result<Inventory, WalError> {
+    let name = format!("shard {number}");
+    let manifest = Manifest::decode(&shard.manifest)
+        .ok_or_else(|| corrupt(name.as_ref(), 0, 0, "its manifest cannot be read".into()))?;
+    let segment = |file: &File| {
+        Some(LiveSegment {
+            header: SegmentHeader::of_file(number, file)?,
+            last_seq: file.version,
+            len: size(file),
+            is_offloaded: false,
+        })
+    };
+    let mut live: Vec<_> = shard.files.iter().filter_map(segment).collect();
+    live.retain(|it| !manifest.dropped(it.id));
+    Ok(Inventory {
+        shard: number,
+        name,
+        spans: spans(&live, Some(&manifest)),
+        epoch: manifest.epoch,
+        proven: manifest.sealed_upto().max(manifest.dropped_upto()),
+        dropped_upto: manifest.dropped_upto(),
+        ..Inventory::default()
+    })
+}
+
+pub(super) fn nothing(why: &str) -> Salvaged {
     Salvaged {
         bytes: Bytes::new(),
         damage: Some(why.to_owned()),
@@ -137,7 +167,8 @@ impl StoredFiles {
         files.refusal.take().map_or(Ok(files), Err)
     }
 
-    /// Shard `number` of a restore point. A lost checkpoint goes into the inventory.
+    /// Shard `number` of a restore point. A lost checkpoint goes into the inventory. The checkpoint can
+    /// also be read as the file [`CHECKPOINT`].
     ///
     /// # Errors
     /// If the bucket cannot be read, or the point has no manifest for the shard.
@@ -146,32 +177,11 @@ impl StoredFiles {
         shard: &Shard,
         bucket: Arc<dyn Offloaded>,
     ) -> Result<Self, WalError> {
-        let name = format!("shard {number}");
-        let manifest = Manifest::decode(&shard.manifest)
-            .ok_or_else(|| corrupt(name.as_ref(), 0, 0, "its manifest cannot be read".into()))?;
-        let segment = |file: &File| {
-            Some(LiveSegment {
-                header: SegmentHeader::of_file(number, file)?,
-                last_seq: file.version,
-                len: file.bytes(),
-                is_offloaded: false,
-            })
-        };
-        let mut live: Vec<_> = shard.files.iter().filter_map(segment).collect();
-        live.retain(|it| !manifest.dropped(it.id));
         let mut files = Self::new(PathBuf::new(), number, Some(Arc::clone(&bucket)));
-        files.inventory = Inventory {
-            shard: number,
-            name,
-            spans: spans(&live, Some(&manifest)),
-            epoch: manifest.epoch,
-            proven: manifest.sealed_upto().max(manifest.dropped_upto()),
-            dropped_upto: manifest.dropped_upto(),
-            ..Inventory::default()
-        };
+        files.inventory = inventory_of(number, shard, File::bytes)?;
         for file in &shard.files {
+            files.offloaded.insert(FileId(file.id), Some(file.clone()));
             if file.id != CHECKPOINT {
-                files.offloaded.insert(FileId(file.id), Some(file.clone()));
                 continue;
             }
             let read = bucket.read(file, 0..file.bytes())?;

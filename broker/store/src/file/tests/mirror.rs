@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use vela_bucket::Pressure;
 use vela_bucket::format::{File, Run, Shard};
 use vela_log::sorted::{Disk, FileId, JobLimits, Tables, complete};
+use vela_log::stored::{Blocks, StoredShard};
 use vela_log::wal::Offloadable;
 
 use super::*;
@@ -92,9 +93,10 @@ impl Backed {
     }
 
     fn upload(&self, snapshot: &mut Shard) {
+        let stored = StoredSnapshot::new(Arc::clone(&self.mirror), snapshot.clone());
         for file in snapshot.files.iter_mut().filter(|it| it.runs.is_empty()) {
             let (bytes, mut objects) = (
-                self.mirror.length(file).unwrap(),
+                complete(stored.size(FileId(file.id))).unwrap().unwrap(),
                 self.objects.lock().unwrap(),
             );
             file.runs = vec![Run {
@@ -102,7 +104,11 @@ impl Backed {
                 first: objects.len() as u64,
                 bytes,
             }];
-            objects.push(self.mirror.read(file.id, 0..bytes).unwrap());
+            objects.push(
+                complete(stored.read(FileId(file.id), 0, usize::MAX))
+                    .unwrap()
+                    .bytes,
+            );
             self.mirror.uploaded(file);
         }
         self.mirror.release();
@@ -148,6 +154,12 @@ impl Backed {
         let mut snapshot = self.wal.snapshot(&self.mirror);
         let mut wanted = self.blocks.clone();
         wanted.retain(|seq, _| *seq <= snapshot.last_block);
+        let stored = StoredSnapshot::new(Arc::clone(&self.mirror), snapshot.clone());
+        let mut blocks = Blocks::new(&stored);
+        for (seq, record) in &wanted {
+            let block = complete(blocks.get(*seq)).unwrap();
+            assert!(block.bytes()[block.records().next().unwrap().1] == record[..]);
+        }
         meanwhile(self);
         // The real backup reads no file twice; this one does.
         for file in snapshot.files.iter_mut() {
