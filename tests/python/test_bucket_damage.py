@@ -19,12 +19,13 @@ def whole_objects(rig):
 
 
 @pytest.mark.long
-def test_a_file_does_not_leave_the_disk_while_the_bucket_lacks_its_objects(rig):
+@pytest.mark.parametrize(("method", "body"), [("DELETE", b""), ("PUT", b"cut short")], ids=["deleted", "cut"])
+def test_a_file_does_not_leave_the_disk_while_the_bucket_lacks_its_objects(rig, method, body):
     broker = rig.start(managed_ledger_max_entries_per_ledger=50)
     numbers = publish(broker, 40 * MIB, sizes=[200_000])
     await_backup(broker)
     for key in whole_objects(rig):
-        rig.bucket.request("DELETE", key)
+        rig.bucket.request(method, key, body=body)
     at_once = {"managedLedgerOffloadThresholdInBytes": 0, "managedLedgerOffloadDeletionLagInMillis": 0}
     WebPort(broker).admin("POST", f"{TOPIC}/offloadPolicies", at_once)
     await_offload(broker, 2 * SEGMENT)
