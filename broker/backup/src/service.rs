@@ -303,7 +303,7 @@ async fn become_writer(
                     ..writer.clone()
                 },
             };
-            claim(client, broker, &applicant).await
+            Box::pin(claim(client, broker, &applicant)).await
         };
         let outcome = attempt.await;
         let verdict = outcome.as_ref().map(drop).map_err(Error::clone);

@@ -188,7 +188,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             }
         };
         let (Either::Left((outcome, _)) | Either::Right((outcome, _))) =
-            select(pin!(self.rounds(&has_point, &losses)), pin!(sweeps)).await;
+            select(Box::pin(self.rounds(&has_point, &losses)), Box::pin(sweeps)).await;
         source.release();
         outcome
     }

@@ -160,13 +160,14 @@ pub(crate) fn progress() -> Progress {
 }
 
 /// The output of `request`, or else the time for which it has neither sent nor received a byte.
-pub(crate) async fn unless_silent<T>(
+pub(crate) fn unless_silent<T>(
     limit: impl Fn() -> Duration,
     request: impl Future<Output = T>,
-) -> Result<T, Duration> {
+) -> impl Future<Output = Result<T, Duration>> {
     let progress = Progress::default();
-    let request = PROGRESS.scope(progress.clone(), request);
-    progress.unless_silent_for(limit, request).await
+    // Each `async fn` that passes a future on has room for it twice, which adds up to more than a thread's stack.
+    let request = Box::pin(PROGRESS.scope(progress.clone(), request));
+    async move { progress.unless_silent_for(limit, request).await }
 }
 
 /// A part of an upload. The connection drops it once it is written.
