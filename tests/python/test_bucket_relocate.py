@@ -13,7 +13,7 @@ pytestmark = pytest.mark.restart
 
 def offloading(rig):
     broker = rig.start(offload_disk_percent=0)
-    numbers = publish(broker, 10 * MIB, sizes=[200_000])
+    numbers = publish(broker, 16 * MIB, sizes=[200_000])
     await_offload(broker, SEGMENT // 2)
     await_backup(broker)
     return broker, numbers
