@@ -4,6 +4,7 @@
 mod backup;
 mod relocate;
 pub mod repair;
+mod restore;
 mod web_client;
 pub mod why;
 
@@ -122,16 +123,13 @@ pub fn command() -> Command {
         )
         .subcommand(relocate::command())
         .subcommands(repair::commands())
-        .subcommand(backup::command())
+        .subcommand(restore::command())
         .mut_subcommands(|command| command.args(&settings))
         .mut_subcommand("relocate", showing(&["storage-url", "from", "salvage"]))
         .mut_subcommand("reshard", showing(&["shards", "segment-size-mb"]))
         .mut_subcommand("migrate", showing(&["storage-url", "metadata-store-url", "journal-url", "cluster-name", "shards"]))
         .mut_subcommand("check", showing(&["storage-url", "at"]))
-        .mut_subcommand(
-            "restore",
-            showing(&["storage-url", "at", "force", "copy", "salvage", "list"]),
-        )
+        .mut_subcommand("restore", showing(restore::SHOWN))
         .mut_subcommand("repair", showing(&["yes", "cluster-name"]))
         // Settings mean nothing to the subcommands below.
         .subcommand(why::command())

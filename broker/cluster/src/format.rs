@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! bucket  cluster                              the cluster's id, which etcd must have too
+//!         generations/G                        created by the restore that has begun generation G
 //!         journal/BROKER/N                     a JournalObject; created only if it is absent
 //!         shards/S/FIRST-LAST.segment.PART     the blocks FIRST to LAST without their padding
 //!         shards/S/EPOCH-N.checkpoint.PART     a StoredCheckpoint
@@ -10,6 +11,7 @@
 //!         brokers/B, applied/B, loads/B, lock  with the lease of broker B
 //!         stamp                                empty; set with each change that a broker makes to a key without a lease
 //!         migration                            names the copy of a data directory that the cluster was filled from
+//!         restore, ended/G                     the ClusterRecord during a restore; empty, for each earlier generation
 //!         journals/B                           a JournalRecord, until the journal is no longer needed
 //!         shards/S                             a ShardRecord
 //!         meta/KEY                             metadata, with the keys and values of a data directory

@@ -27,6 +27,26 @@ pub struct Import<'a, E> {
     pub done: BTreeSet<u32>,
 }
 
+/// Divides changes into transactions that etcd takes.
+pub(crate) fn transactions(ops: impl Iterator<Item = Op>) -> impl Iterator<Item = Vec<Op>> {
+    let mut ops = ops.peekable();
+    let len = |op: &Op| match op {
+        Op::Put(key, value, _) => key.len() + value.len(),
+        Op::Delete(key) => key.len(),
+    };
+    std::iter::from_fn(move || {
+        let first = ops.next()?;
+        let (mut bytes, mut part) = (len(&first), vec![first]);
+        while part.len() < TRANSACTION_OPS_MAX / 2
+            && let Some(op) = ops.next_if(|op| bytes + len(op) <= ENTRY_BYTES_MAX)
+        {
+            bytes += len(&op);
+            part.push(op);
+        }
+        Some(part)
+    })
+}
+
 /// Refuses metadata that a cluster cannot hold.
 ///
 /// # Errors
@@ -138,20 +158,10 @@ impl<'a, E: Etcd> Import<'a, E> {
 
     /// In as many transactions as it takes.
     async fn commit_all(&self, ops: impl Iterator<Item = Op>) -> Result<(), Error> {
-        let (mut part, mut bytes) = (Vec::new(), 0);
-        for op in ops {
-            let len = match &op {
-                Op::Put(key, value, _) => key.len() + value.len(),
-                Op::Delete(key) => key.len(),
-            };
-            if part.len() >= TRANSACTION_OPS_MAX / 2 || bytes + len > ENTRY_BYTES_MAX {
-                self.commit(&std::mem::take(&mut part)).await?;
-                bytes = 0;
-            }
-            bytes += len;
-            part.push(op);
+        for part in transactions(ops) {
+            self.commit(&part).await?;
         }
-        self.commit(&part).await.map(drop)
+        Ok(())
     }
 
     /// Records a shard whose files are in the bucket.

@@ -9,7 +9,7 @@ use crate::etcd::{Check, Etcd, EtcdError, Op};
 use crate::format::{
     CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts,
 };
-use crate::{points, rollback};
+use crate::{generation, points, rollback};
 
 /// Names for which writers race, and the writers for each.
 const RACES: u64 = 4;
@@ -98,14 +98,14 @@ pub(crate) async fn read_record(etcd: &impl Etcd) -> Result<ClusterRecord, Error
     }
 }
 
-async fn has_objects(bucket: &Client<impl Bucket>, folder: &str) -> Result<bool, Error> {
+pub(crate) async fn has_objects(bucket: &Client<impl Bucket>, folder: &str) -> Result<bool, Error> {
     let mut has_any = false;
     (bucket.retry(async || bucket.0.list(folder, &mut |_| has_any = true).await)).await?;
     Ok(has_any)
 }
 
 /// The id of the cluster that a bucket belongs to.
-async fn read_id(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
+pub(crate) async fn read_id(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
     let get = async || {
         let content = object::decode(CLUSTER, 0, &bucket.get(CLUSTER, None).await?)?;
         ClusterRecord::decode(content).map_err(|_| Error::Damaged(CLUSTER.into()))
@@ -177,6 +177,7 @@ pub async fn found_or_read<B: Bucket>(
         found(etcd, storage, journal, founding).await?;
     }
     let record = read_record(etcd).await?;
+    generation::check(storage, record.generation).await?;
     let starts = read_starts(etcd).await?;
     for (id, bucket) in ids.iter_mut().zip([storage, journal]) {
         // A broker registers only after it has seen both marks.

@@ -114,6 +114,7 @@ async fn take_id<H: Host>(
 pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
     let attempt = async |was_away: bool| {
         let cluster = read_record(&node.etcd).await?;
+        node.etcd.guard().generation.set(cluster.generation);
         // It may have been restored since the start has checked it.
         if was_away {
             rollback::check_journals(&node.etcd, &node.bucket).await?;

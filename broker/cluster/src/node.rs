@@ -22,7 +22,8 @@ use crate::replica::{self, Replica};
 use crate::shard::{self, Shard};
 use crate::tasks::{Limit, Signal, Spawner, within};
 use crate::{
-    BrokerId, BucketWal, Handle, Status, View, leader, moves, owner, rollback, rounds, upgrade,
+    BrokerId, BucketWal, Handle, Status, View, generation, leader, moves, owner, rollback, rounds,
+    upgrade,
 };
 
 /// The pause before something that has failed is tried again, milliseconds.
@@ -212,6 +213,9 @@ impl<H: Host> Node<H> {
         self.spawn(rollback::watch);
         self.spawn(lease::keep);
         self.spawn(journal::write);
+        if !generation::confirm(self).await {
+            return;
+        }
         self.spawn(metadata::report_applied);
         // Others give shards only to a broker that has reported.
         self.until(|replica| replica.applied.contains_key(&self.me.get()))

@@ -15,6 +15,7 @@ use vela_objects::{Bucket, Client, Error};
 
 use crate::etcd::{Check, Entry, Etcd, EtcdError, Lease, Op};
 use crate::format::{JOURNALS, JournalRecord, META, STAMP};
+use crate::generation::ended_key;
 use crate::join::{etcd_error, read_starts};
 use crate::node::{End, Host, Node};
 use crate::reader;
@@ -91,6 +92,8 @@ pub(crate) struct Guard<E> {
     /// The highest revision and the highest stamp that etcd has shown.
     revision: Cell<u64>,
     stamp: Cell<u64>,
+    /// That of the cluster when the broker has registered.
+    pub(crate) generation: Cell<u64>,
     refusal: OnceCell<String>,
     has_refused: Signal,
 }
@@ -101,6 +104,7 @@ impl<E: Etcd> Guard<E> {
             etcd,
             revision: Cell::new(0),
             stamp: Cell::new(0),
+            generation: Cell::new(0),
             refusal: OnceCell::new(),
             has_refused: Signal::default(),
         }
@@ -153,6 +157,8 @@ impl<E: Etcd> Etcd for Guard<E> {
 
     async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, EtcdError> {
         self.verdict()?;
+        let is_current = Check::Revision(ended_key(self.generation.get()), 0);
+        let checks = &[checks, &[is_current]].concat();
         if !ops.iter().any(is_lasting) {
             return self.etcd.commit(checks, ops).await;
         }

@@ -7,6 +7,7 @@ mod etcd;
 mod join;
 mod migrate;
 mod probe;
+mod restore;
 mod settings;
 mod threads;
 
@@ -15,5 +16,6 @@ pub use join::read_cluster;
 use join::{Buckets, founding};
 pub use migrate::{migrate, open_target};
 pub use probe::Probes;
+pub use restore::{is_cluster_prefix, restore};
 pub use settings::admit;
 pub use threads::{Caches, Running, start};

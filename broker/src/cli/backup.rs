@@ -1,58 +1,40 @@
-//! The terminal interface of `vela restore` and `vela check --storage-url`.
+//! The terminal interface of `vela restore` and `vela check` for a single broker's backup.
 
 use std::error::Error;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
-use jiff::Timestamp;
+use clap::{Arg, ArgMatches};
+use jiff::{Span, SpanRelativeTo, Timestamp};
 use vela_backup::{Error as BucketError, Mode};
 use vela_config::Settings;
 
 use super::repair::{progress, say};
 
+/// A time, or an age as of `now`, in milliseconds since 1970.
+fn parse_time(text: &str, now: Timestamp) -> Result<u64, &'static str> {
+    let by_age = || {
+        // 14:30:00 is a span too, but is meant as a time of day.
+        let age = text.parse::<Span>().ok().filter(|_| !text.contains(':'))?;
+        let age = age.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+        // "10m ago" is negative.
+        now.checked_sub(age.abs()).ok()
+    };
+    let time = text.parse().ok().or_else(by_age);
+    time.and_then(|it| u64::try_from(it.as_millisecond()).ok()).ok_or(
+        "give a date, a time and its offset, such as 2026-03-01T14:30:00Z or 2026-03-01T15:30:00+01:00, or an age such \
+         as 90s, 10m, 2h or 1d",
+    )
+}
+
 /// `--at`.
 pub(super) fn at() -> Arg {
-    let parse = |text: &str| {
-        let time: Result<Timestamp, _> = text.parse();
-        let ms = time
-            .ok()
-            .and_then(|it| u64::try_from(it.as_millisecond()).ok());
-        ms.ok_or("give a date, a time and its offset, such as 2026-03-01T14:30:00Z or 2026-03-01T15:30:00+01:00")
-    };
     Arg::new("at")
         .long("at")
         .value_name("TIME")
-        .help("The last restore point up to this time, such as 2026-03-01T14:30:00Z, instead of the newest")
-        .value_parser(parse)
+        .help("The last restore point up to this time or age, such as 2026-03-01T14:30:00Z or 10m, instead of the newest")
+        .value_parser(|text: &str| parse_time(text, Timestamp::now()))
 }
 
-pub(super) fn command() -> Command {
-    let flag = |name: &'static str, help: &'static str| {
-        let flag = Arg::new(name).long(name).help(help);
-        flag.action(ArgAction::SetTrue)
-    };
-    Command::new("restore")
-        .about("Make a new --data-dir from the backup at --storage-url")
-        .after_help(
-            "The new directory takes the place of the broker that made the backup. Old messages stay in the bucket, so \
-             start it with the same --storage-url.\nExit code: 0 if the directory is complete, 2 if it is not.",
-        )
-        .arg(at())
-        .arg(flag("force", "Take the place of that broker even if it is running"))
-        .arg(
-            flag(
-                "copy",
-                "Fetch everything and change nothing in the bucket: the directory then runs without --storage-url",
-            )
-            .conflicts_with("force"),
-        )
-        .arg(
-            flag("salvage", "As --copy, and go on where objects are missing or damaged. Run `vela repair` afterwards")
-                .conflicts_with("force"),
-        )
-        .arg(flag("list", "Only list the restore points").conflicts_with_all(["at", "force", "copy", "salvage"]))
-}
-
-fn time(wall_ms: u64) -> String {
+pub(super) fn time(wall_ms: u64) -> String {
     let time = Timestamp::from_millisecond(wall_ms.cast_signed());
     time.map_or_else(|_| wall_ms.to_string(), |time| format!("{time:.3}"))
 }
@@ -62,14 +44,6 @@ fn size(bytes: u64) -> String {
 }
 
 pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
-    if flags.get_flag("list") {
-        let points = vela_backup::list(settings)?;
-        if points.is_empty() {
-            return Err("there is no backup at this prefix".into());
-        }
-        points.into_iter().try_for_each(|it| say(&time(it)))?;
-        return Ok(true);
-    }
     let mode = match flags.get_flag("copy") {
         _ if flags.get_flag("salvage") => Mode::Salvage,
         true => Mode::Copy,
@@ -123,4 +97,34 @@ pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box
         false => "The backup is damaged. An older restore point may be whole: see `vela restore --list` and --at.".into(),
     })?;
     Ok(checked.damage.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_a_moment_or_an_age() {
+        let parse = |text| parse_time(text, Timestamp::constant(100_000, 0)).ok();
+        for (text, seconds) in [
+            ("1970-01-01T02:00:00+01:00", 3600),
+            ("90s", 99_910),
+            ("10m", 99_400),
+            ("1h30m", 94_600),
+            ("1d", 13_600),
+        ] {
+            assert_eq!(parse(text), Some(seconds * 1000), "{text}");
+        }
+        for text in [
+            "",
+            "10",
+            "14:30:00",
+            "yesterday",
+            "2d",
+            "1mo",
+            "1970-01-01T02:00:00",
+        ] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
 }

@@ -48,7 +48,7 @@ pub(super) fn commands() -> [Command; 2] {
 pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
     let (name, outcome) = match matches.subcommand()? {
         (name @ "check", flags) => (name, check(settings, matches, flags)),
-        (name @ "restore", flags) => (name, backup::restore(settings, flags)),
+        (name @ "restore", flags) => (name, super::restore::run(settings, matches, flags)),
         (name @ "repair", flags) => (name, repair(settings, flags)),
         (name @ "migrate", _) => (name, migrate(settings)),
         (name @ "relocate", flags) => (name, super::relocate::run(settings, flags)),

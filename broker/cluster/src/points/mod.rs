@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use vela_objects::{Bucket, Client, Error};
 
 pub use self::hold::Hold;
+pub(crate) use self::parts::PARTS;
 pub use self::parts::{Key, Part};
 pub(crate) use self::point::refuse_older_etcd;
 pub use self::point::{COUNTER, Counter, Point, choose, newest_after};

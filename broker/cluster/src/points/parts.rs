@@ -9,7 +9,7 @@ use super::{Counter, intact};
 use crate::replica::Stored;
 
 /// The folder of all parts.
-pub(super) const PARTS: &str = "metadata";
+pub(crate) const PARTS: &str = "metadata";
 /// Bytes in a part, about.
 const PART_BYTES: usize = 512 << 10;
 /// Parts that are stored or read at once.

@@ -1,0 +1,83 @@
+//! Generations keep the brokers and the etcd from before a restore away from the restored cluster.
+//!
+//! A restore creates `generations/G` and then lists the journals, to fence them. A broker writes to its journal and then
+//! lists the generations. So one of them always sees the other.
+
+use std::rc::Rc;
+
+use vela_objects::{Bucket, Client, Error, object};
+
+use crate::format::key;
+use crate::node::{End, Host, Node, RETRY_MS, note};
+
+const GENERATIONS: &str = "generations";
+
+fn name(generation: u64) -> String {
+    format!("{GENERATIONS}/{generation:08}")
+}
+
+/// The key in etcd that fails the transactions of a generation's brokers. The revisions that they compare are those of
+/// another etcd, and may match by chance.
+pub(crate) fn ended_key(generation: u64) -> String {
+    key("ended/", generation)
+}
+
+/// The last generation that a restore has claimed; 0 if there never was one.
+pub(crate) async fn last(storage: &Client<impl Bucket>) -> Result<u64, Error> {
+    let mut last = None;
+    let mut found = |object: &str| {
+        let number = object.rsplit('/').next().and_then(|it| it.parse().ok());
+        last = last.max(number.filter(|it| name(*it) == object));
+    };
+    (storage.retry(async || storage.0.list(GENERATIONS, &mut found).await)).await?;
+    Ok(last.unwrap_or(0))
+}
+
+/// Claims a generation for the process with this random number. False if another one has it.
+pub(crate) async fn claim(
+    storage: &Client<impl Bucket>,
+    generation: u64,
+    nonce: u64,
+) -> Result<bool, Error> {
+    let name = name(generation);
+    let stored = object::encode(&name, &nonce.to_le_bytes());
+    let create = async || match storage.0.put(&name, stored.clone(), true).await {
+        Err(Error::Exists(_)) => Ok(storage.get(&name, None).await? == stored),
+        outcome => outcome.map(|()| true),
+    };
+    storage.retry(create).await
+}
+
+/// `Refused` if a restore has begun since this generation did.
+pub(crate) async fn check(storage: &Client<impl Bucket>, generation: u64) -> Result<(), Error> {
+    match last(storage).await? > generation {
+        false => Ok(()),
+        true => Err(Error::Refused(
+            "etcd is older than the bucket: a `vela restore` has begun since. Set metadataStoreUrl to the etcd that it \
+             has filled, or run `vela restore --force` if it has not ended"
+                .into(),
+        )),
+    }
+}
+
+/// Whether every later restore will fence this broker, and no earlier one has replaced its etcd. If not, the node ends.
+pub(crate) async fn confirm<H: Host>(node: &Rc<Node<H>>) -> bool {
+    let (generation, mut failure) = (node.etcd.guard().generation.get(), None);
+    node.journal.commit_manifests([]).await;
+    loop {
+        let look = node
+            .reads
+            .run(async move |files| check(&files.bucket, generation).await);
+        match look.await {
+            Ok(()) => return true,
+            Err(Error::Refused(text)) => {
+                node.end(End::Fenced(text));
+                return false;
+            }
+            Err(error) => note(&mut failure, "list the bucket", Some(error.to_string())),
+        }
+        // If the bucket is away, this write costs the lease, and changes of metadata no longer wait for this broker.
+        node.journal.probe(node.now());
+        node.sleep(RETRY_MS).await;
+    }
+}

@@ -1,0 +1,262 @@
+//! Brings a restore point up to the fences of the journals. Each shard's highest epoch wins.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use vela_objects::{Bucket, Client, Error};
+
+use super::source::{Base, LISTS_AT_ONCE};
+use super::{Restored, STARTS_MARGIN};
+use crate::BrokerId;
+use crate::files::Files;
+use crate::format::{File, JournalRecord, Manifest, ShardRecord, shard_folder};
+use crate::points::{Key, Point};
+use crate::reader::{Found, MetadataLog, Reader};
+use crate::replica::number;
+
+/// Journals that are replayed at once. Each takes about the memory that it took in its broker.
+const JOURNALS_AT_ONCE: usize = 4;
+/// Bytes of one journal that are downloaded at once, about.
+const READ_BYTES: u64 = 64 << 20;
+/// Bytes of a segment.
+const SEGMENT_BYTES: u64 = 4 << 20;
+/// Ledger ids that the cluster leaves out after a loss, and the epochs and table ids that each shard does.
+const LEDGER_MARGIN: u64 = 1 << 26;
+const NUMBER_MARGIN: u64 = 1024;
+
+/// The cluster as its last receipt left it. Only the shards that wait for a repair have an owner.
+pub(super) struct Replayed {
+    pub(super) point: Point,
+    pub(super) metadata: Vec<Key>,
+    pub(super) report: Restored,
+}
+
+/// One epoch of a shard, as its owner's journal ends it.
+struct Tenure {
+    shard: u32,
+    epoch: u64,
+    owner: BrokerId,
+    /// With all blocks up to the first that is missing; `None` if it is lost.
+    manifest: Option<Manifest>,
+    is_whole: bool,
+}
+
+/// A journal that is fenced and read.
+struct Ended {
+    broker: BrokerId,
+    /// Its record, if it has a gap.
+    broken: Option<JournalRecord>,
+    tenures: Vec<Tenure>,
+    metadata: MetadataLog,
+    losses: Vec<String>,
+}
+
+/// Uploads what only a journal has of a shard. `None` if the point has all of that epoch.
+async fn conclude<B: Bucket + 'static>(
+    files: &Files<B>,
+    record: &ShardRecord,
+    owner: BrokerId,
+    found: Option<Found>,
+) -> Result<Option<Tenure>, Error> {
+    let recorded = &record.manifest;
+    let found = found.filter(|it| it.epoch >= recorded.epoch);
+    let epoch = found.as_ref().map_or(recorded.epoch, |it| it.epoch);
+    let (manifest, is_whole) = match found {
+        _ if epoch == recorded.epoch && record.owner != owner => return Ok(None),
+        None => (Some(recorded.clone()), true),
+        Some(found) if epoch > recorded.epoch && found.manifest.is_none() => (None, false),
+        Some(found) => {
+            let is_whole = found.missing_block(recorded).is_none();
+            (
+                Some(found.upload(files, recorded, SEGMENT_BYTES).await?),
+                is_whole,
+            )
+        }
+    };
+    Ok(Some(Tenure {
+        shard: recorded.shard,
+        epoch,
+        owner,
+        manifest,
+        is_whole,
+    }))
+}
+
+async fn end_journal<B: Bucket + 'static>(
+    point: &Point,
+    files: &Files<B>,
+    journal: &Client<B>,
+    (broker, mut record): (BrokerId, JournalRecord),
+) -> Result<Ended, Error> {
+    // A broker gets shards only after it has written an object.
+    let is_owner = point.shards.iter().any(|it| it.owner == broker);
+    record.committed = record.committed.max(is_owner.into());
+    let mut reader = Reader::new(broker, &record, READ_BYTES);
+    if !record.restored {
+        reader = reader.with_metadata();
+    }
+    reader.fence(journal).await?;
+    let objects = reader.end().saturating_sub(record.first);
+    let losses = reader.losses().iter().map(ToString::to_string).collect();
+    record.committed = reader.end();
+    let broken = reader.gaps().next().map(|_| record);
+    let mut contents = reader.finish();
+    let tenures = point.shards.iter().map(|record| {
+        let found = contents.shards.remove(&record.manifest.shard);
+        conclude(files, record, broker, found)
+    });
+    let tenures = try_join_all(tenures).await?;
+    tracing::info!(broker, objects, "a journal is fenced and replayed");
+    Ok(Ended {
+        broker,
+        broken,
+        tenures: tenures.into_iter().flatten().collect(),
+        metadata: contents.metadata,
+        losses,
+    })
+}
+
+/// A segment beyond a manifest. Only committed blocks are uploaded, so it shows that a journal has lost its end, or is
+/// lost altogether.
+async fn segment_beyond(
+    storage: &Client<impl Bucket>,
+    manifest: &Manifest,
+) -> Result<Option<String>, Error> {
+    let (shard, mut beyond) = (manifest.shard, None);
+    let mut found = |name: &str| {
+        if matches!(File::parse(shard, name), Some(File::Segment(_, last)) if last > manifest.last)
+        {
+            beyond = Some(name.to_owned());
+        }
+    };
+    let from = manifest
+        .segments
+        .first()
+        .map_or(manifest.last, |it| it.first);
+    let (folder, after) = (shard_folder(shard), File::Segment(from, 0).name(shard, 0));
+    (storage.retry(async || storage.0.list_after(&folder, &after, &mut found).await)).await?;
+    Ok(beyond)
+}
+
+/// Leaves out the ids of an owner that only lost objects have known of.
+fn skip_ids(manifest: &mut Manifest, shards: u32) {
+    let mark = number(&manifest.ledger_mark).unwrap_or(0) + LEDGER_MARGIN / u64::from(shards);
+    manifest.ledger_mark = mark.to_string().into();
+    manifest.epoch += NUMBER_MARGIN;
+    manifest.last_table += NUMBER_MARGIN;
+}
+
+/// Gives each shard its last manifest. One that may lack blocks keeps its owner, as after a take-over that has failed, if
+/// the point has that broker's journal. Else it gets the id `starts`, which no broker has had.
+fn settle(point: &mut Point, mut tenures: Vec<Tenure>) {
+    for record in &mut point.shards {
+        (record.owner, record.next) = (0, 0);
+    }
+    tenures.sort_by_key(|it| it.epoch);
+    for tenure in tenures {
+        if let Some(record) = point.shards.get_mut(tenure.shard as usize) {
+            record.manifest = tenure
+                .manifest
+                .unwrap_or(std::mem::take(&mut record.manifest));
+            record.manifest.epoch = tenure.epoch;
+            record.owner = match point.journals.contains_key(&tenure.owner) {
+                true => tenure.owner,
+                false if tenure.is_whole => 0,
+                false => point.starts,
+            };
+        }
+    }
+}
+
+/// Has the shards wait whose journal is not known, and keeps only the journals that a repair needs. Returns what shows
+/// a loss.
+async fn hold_back(
+    point: &mut Point,
+    storage: &Client<impl Bucket>,
+    has_journals: bool,
+) -> Result<Vec<String>, Error> {
+    let looks = stream::iter(&point.shards).map(|it| segment_beyond(storage, &it.manifest));
+    let beyond: Vec<_> = looks.buffered(LISTS_AT_ONCE).try_collect().await?;
+    let mut losses =
+        Vec::from_iter((!has_journals).then(|| "the store of the journals is lost".into()));
+    for (record, beyond) in point.shards.iter_mut().zip(beyond) {
+        if record.owner == 0 && (beyond.is_some() || !has_journals) {
+            record.owner = point.starts;
+            losses.extend(beyond.map(|name| format!("no journal knows of {name}")));
+        }
+    }
+    if !point.journals.is_empty() || !losses.is_empty() {
+        let free = point.shards.iter_mut().filter(|it| it.owner == 0);
+        free.for_each(|it| skip_ids(&mut it.manifest, point.cluster.shards));
+    }
+    // It has no object, which is a gap.
+    let unknown = JournalRecord {
+        name: "an unknown broker".into(),
+        committed: 1,
+        ..JournalRecord::default()
+    };
+    point.journals.insert(point.starts, unknown);
+    point.journals.retain(|broker, record| {
+        let waiting = point.shards.iter().filter(|it| it.owner == *broker);
+        record.manifests = waiting.map(|it| it.manifest.clone()).collect();
+        (record.taken, record.restored, record.keeps_files) = (true, true, true);
+        record.format = point.cluster.format;
+        !record.manifests.is_empty()
+    });
+    Ok(losses)
+}
+
+/// Fences the journals that continue a point, and uploads the blocks that only they have.
+pub(super) async fn replay<B: Bucket + 'static>(
+    base: Base,
+    files: &Files<B>,
+    journal: &Client<B>,
+    has_journals: bool,
+) -> Result<Replayed, Error> {
+    let (records, mut point) = (base.journals(journal).await?, base.point);
+    let (journals, starts) = (
+        records.len(),
+        records.keys().copied().fold(point.starts, u64::max),
+    );
+    tracing::info!(point = %base.id, journals, "replaying the journals after a restore point");
+    let keys = base.metadata.into_iter().map(|it| (it.key, it.value));
+    let mut metadata = MetadataLog::at(point.revision, keys);
+    let (mut tenures, mut broken, mut losses) = (Vec::new(), BTreeMap::new(), Vec::new());
+    let ends = stream::iter(records).map(|it| end_journal(&point, files, journal, it));
+    let mut ends = ends.buffered(JOURNALS_AT_ONCE);
+    while let Some(ended) = ends.try_next().await? {
+        metadata.merge(ended.metadata);
+        tenures.extend(ended.tenures);
+        losses.extend(ended.losses);
+        broken.extend(ended.broken.map(|record| (ended.broker, record)));
+    }
+    drop(ends);
+    (point.revision, point.starts, point.journals) = (0, starts + STARTS_MARGIN, broken);
+    settle(&mut point, tenures);
+    losses.extend(hold_back(&mut point, &files.bucket, has_journals).await?);
+
+    let lost_revisions = metadata.missing();
+    let key = |(key, value)| Key {
+        key,
+        value,
+        version: 1,
+    };
+    let metadata: Vec<_> = metadata.into_keys().into_iter().map(key).collect();
+    let waiting = point.shards.iter().filter(|it| it.owner != 0);
+    let report = Restored {
+        point: base.id,
+        journals,
+        shards: point.cluster.shards,
+        keys: metadata.len(),
+        skipped: base.skipped,
+        losses,
+        lost_revisions,
+        waiting: waiting.map(|it| it.manifest.shard).collect(),
+    };
+    Ok(Replayed {
+        point,
+        metadata,
+        report,
+    })
+}

@@ -1,0 +1,230 @@
+//! The point that a restore begins with, and what is checked of the buckets before anything is changed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+use vela_objects::{Bucket, Client, Error, PointId, object};
+
+use super::{Request, STARTS_MARGIN, refuse};
+use crate::format::{CLUSTER, CLUSTER_FORMAT, ClusterRecord, JournalRecord};
+use crate::journal::PROBE_MS;
+use crate::points::{Key, PARTS, Point};
+use crate::{BrokerId, join, reader};
+
+/// How long the bucket is watched for signs of life, milliseconds. A broker without etcd writes even if it is idle.
+const WATCH_MS: u64 = 2 * PROBE_MS + 500;
+/// Folders that are listed at once.
+pub(super) const LISTS_AT_ONCE: usize = 16;
+
+/// Whether a prefix is that of a cluster, and not that of a single broker's backup.
+///
+/// # Errors
+/// Those of the requests.
+pub async fn is_cluster(storage: &Client<impl Bucket>) -> Result<bool, Error> {
+    Ok(join::has_objects(storage, PARTS).await? || read_mark(storage).await?.is_some())
+}
+
+/// The id of the cluster that a bucket belongs to; `None` if its mark is lost or damaged.
+async fn read_mark(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
+    match join::read_id(bucket).await {
+        Err(Error::Damaged(_)) => Ok(None),
+        outcome => outcome,
+    }
+}
+
+/// Replaces a mark that is lost or damaged.
+pub(super) async fn write_mark(
+    bucket: &Client<impl Bucket>,
+    record: &ClusterRecord,
+) -> Result<(), Error> {
+    if read_mark(bucket).await?.is_some() {
+        return Ok(());
+    }
+    let public = ClusterRecord {
+        secret: Bytes::new(),
+        generation: 0,
+        ..record.clone()
+    };
+    let stored = object::encode(CLUSTER, &public.encode_to_vec());
+    (bucket.retry(async || bucket.0.put(CLUSTER, stored.clone(), false).await)).await
+}
+
+/// The newest point that can be read.
+pub(super) struct Base {
+    pub(super) id: PointId,
+    pub(super) point: Point,
+    pub(super) metadata: Vec<Key>,
+    /// The newest point that is listed.
+    pub(super) newest: PointId,
+    /// Why each later point cannot be read.
+    pub(super) skipped: Vec<String>,
+}
+
+impl Base {
+    pub(super) async fn newest(storage: &Client<impl Bucket>) -> Result<Self, Error> {
+        let (points, mut skipped) = (storage.points().await?, Vec::new());
+        let Some(&newest) = points.last() else {
+            return refuse(
+                "the cluster has no restore point, so the bucket alone cannot restore it. A cluster of format 1 gets its \
+                 first point when all its brokers are upgraded, and needs its etcd until then. One that has never served \
+                 has no data: give it an empty prefix",
+            );
+        };
+        for id in points.into_iter().rev() {
+            let load = async {
+                let point = Point::load(storage, id).await?;
+                Ok((point.metadata(storage).await?, point))
+            };
+            match load.await {
+                Ok((metadata, point)) => {
+                    return Ok(Self {
+                        id,
+                        point,
+                        metadata,
+                        newest,
+                        skipped,
+                    });
+                }
+                Err(error @ (Error::Absent(_) | Error::Damaged(_))) => {
+                    skipped.push(error.to_string())
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let first = skipped.first().map_or("", String::as_str);
+        refuse(format!("no restore point can be read: {first}"))
+    }
+
+    /// Refuses a cluster that is not the one that the operator means.
+    pub(super) async fn check(
+        &self,
+        storage: &Client<impl Bucket>,
+        request: &Request,
+    ) -> Result<(), Error> {
+        let ClusterRecord {
+            format, id, shards, ..
+        } = self.point.cluster;
+        let is_unknown = |key: &String| self.metadata.iter().all(|it| it.key != *key);
+        if format > CLUSTER_FORMAT {
+            refuse(format!(
+                "the cluster has format {format}, this build reads formats up to {CLUSTER_FORMAT}: use the build that wrote it"
+            ))
+        } else if read_mark(storage).await?.is_some_and(|it| it != id) {
+            refuse(format!(
+                "the objects {CLUSTER} and {} of storageUrl belong to different clusters",
+                self.id
+            ))
+        } else if ![0, shards].contains(&request.shards) {
+            refuse(format!(
+                "the cluster has {shards} shards, not {}: leave --shards out, or make a new cluster with --to",
+                request.shards
+            ))
+        } else if !request.force && request.name_key.as_ref().is_some_and(is_unknown) {
+            refuse(
+                "the cluster does not know this clusterName: give the one that its brokers have, or add --force if it is right",
+            )
+        } else {
+            Ok(())
+        }
+    }
+
+    /// False if the store of the journals is lost, which the operator has to confirm: a wrong URL looks the same.
+    pub(super) async fn has_journals(
+        &self,
+        journal: &Client<impl Bucket>,
+        request: &Request,
+    ) -> Result<bool, Error> {
+        let (cluster, mark) = (&self.point.cluster, read_mark(journal).await?);
+        let (url, remedy) = (
+            &*cluster.journal_url,
+            "If the journals are lost for good, add --salvage",
+        );
+        let is_same = url == request.journal_url;
+        if mark.is_some_and(|id| id != cluster.id) {
+            refuse("journalUrl belongs to another cluster")
+        } else if is_same && (url.is_empty() || mark.is_some()) {
+            Ok(true)
+        } else if url.is_empty() {
+            refuse("journalUrl of this cluster is not set: leave --journal-url out")
+        } else if request.salvage {
+            Ok(false)
+        } else if !is_same {
+            refuse(format!(
+                "journalUrl of this cluster is {url}: give it as --journal-url. {remedy}"
+            ))
+        } else if reader::brokers_after(journal, 0).await?.is_empty() {
+            refuse(format!("journalUrl {url} is empty. {remedy}"))
+        } else {
+            Ok(true)
+        }
+    }
+
+    /// Refuses to continue the point with the journals of a later generation, whose revisions are those of another etcd.
+    pub(super) async fn check_lineage(
+        &self,
+        journal: &Client<impl Bucket>,
+        last_generation: u64,
+    ) -> Result<(), Error> {
+        let known = self.point.starts + STARTS_MARGIN;
+        if self.id.generation < last_generation
+            && !reader::brokers_after(journal, known).await?.is_empty()
+        {
+            return refuse(
+                "all restore points since the last `vela restore` are lost or damaged: make a new cluster from an earlier \
+                 one, with --at and --to",
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether a restore has stored the point, and no broker has worked since.
+    pub(super) async fn is_unused(&self, journal: &Client<impl Bucket>) -> Result<bool, Error> {
+        let is_restored = self.id.generation > 0 && self.point.revision == 0;
+        Ok(is_restored
+            && reader::brokers_after(journal, self.point.starts)
+                .await?
+                .is_empty())
+    }
+
+    /// The journals that continue the point.
+    pub(super) async fn journals(
+        &self,
+        journal: &Client<impl Bucket>,
+    ) -> Result<BTreeMap<BrokerId, JournalRecord>, Error> {
+        let mut journals = self.point.journals.clone();
+        for broker in reader::brokers_after(journal, self.point.starts).await? {
+            journals.entry(broker).or_default().name = format!("broker {broker}");
+        }
+        Ok(journals)
+    }
+
+    /// Refuses a cluster that is writing. An idle one cannot be told from a dead one, and is fenced without harm.
+    pub(super) async fn await_silence<B: Bucket>(
+        &self,
+        storage: &Client<B>,
+        journal: &Client<B>,
+    ) -> Result<(), Error> {
+        let end = async |(broker, record): (BrokerId, JournalRecord)| {
+            let last = reader::list(journal, broker, record.first)
+                .await?
+                .pop_last();
+            Ok::<_, Error>((broker, last))
+        };
+        let look = async || {
+            let ends = stream::iter(self.journals(journal).await?).map(&end);
+            let ends: Vec<_> = ends.buffered(LISTS_AT_ONCE).try_collect().await?;
+            Ok::<_, Error>((ends, storage.points().await?.pop()))
+        };
+        tracing::info!("watching whether brokers still write to the bucket");
+        let before = look().await?;
+        storage.0.sleep(WATCH_MS).await;
+        match look().await? == before {
+            true => Ok(()),
+            false => refuse(
+                "brokers of this cluster are writing to the bucket: stop them, or add --force to fence them",
+            ),
+        }
+    }
+}

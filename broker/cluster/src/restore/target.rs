@@ -1,0 +1,143 @@
+//! The etcd that a restore fills. Meanwhile it has the key `restore` in place of `cluster`, so no broker starts.
+
+use prost::Message;
+use vela_objects::Error;
+
+use super::{overtaken, refuse};
+use crate::etcd::{Check, Entry, Etcd, Op};
+use crate::format::{CLUSTER, ClusterRecord, JOURNALS, META, SHARDS, STARTS, key};
+use crate::generation::ended_key;
+use crate::import::transactions;
+use crate::join::etcd_error;
+use crate::points::{Counter, Key, Point};
+use crate::replica::record;
+
+/// The key with the [`ClusterRecord`] while a restore is under way.
+const RESTORE: &str = "restore";
+/// Transactions between two lines of progress.
+const PROGRESS_EVERY: usize = 256;
+
+fn put(key: impl Into<String>, record: &impl Message) -> Op {
+    Op::Put(key.into(), record.encode_to_vec().into(), None)
+}
+
+/// What etcd has before a restore.
+pub(super) struct Occupant {
+    is_vacant: bool,
+    generation: u64,
+    /// Holds until a restore begins or ends.
+    unchanged: [Check; 2],
+}
+
+impl Occupant {
+    /// `Refused` if etcd has another cluster than that with this id.
+    pub(super) async fn read(etcd: &impl Etcd, id: u64) -> Result<Self, Error> {
+        let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
+        let find = |key| entries.iter().find(|it| it.key == key);
+        let cluster: Option<ClusterRecord> = find(CLUSTER).or(find(RESTORE)).and_then(record);
+        if cluster.as_ref().is_some_and(|it| it.id != id) {
+            return refuse(
+                "etcd has another cluster of this clusterName: check storageUrl and metadataStoreUrl, or use an empty etcd",
+            );
+        }
+        let revision = |key| find(key).map_or(0, |it: &Entry| it.revision);
+        Ok(Self {
+            is_vacant: entries.is_empty() || find(RESTORE).is_some(),
+            generation: cluster.map_or(0, |it| it.generation),
+            unchanged: [CLUSTER, RESTORE].map(|key| Check::Revision(key.into(), revision(key))),
+        })
+    }
+
+    /// Whether it is nothing, or what an interrupted restore has left.
+    pub(super) fn is_vacant(&self) -> bool {
+        self.is_vacant
+    }
+}
+
+/// An etcd that one restore has to itself.
+pub(super) struct Target<'a, E> {
+    etcd: &'a E,
+    /// Fails once a later restore has seized it.
+    guard: [Check; 1],
+}
+
+impl<'a, E: Etcd> Target<'a, E> {
+    /// Shuts out earlier restores and brokers, and deletes their keys.
+    pub(super) async fn seize(etcd: &'a E, cluster: &ClusterRecord) -> Result<Self, Error> {
+        let ops = [put(RESTORE, cluster), Op::Delete(CLUSTER.into())];
+        // A further pass follows only if an earlier restore has got there meanwhile.
+        let seized = loop {
+            let occupant = Occupant::read(etcd, cluster.id).await?;
+            if occupant.generation > cluster.generation {
+                return overtaken();
+            }
+            if let Some(revision) = etcd
+                .commit(&occupant.unchanged, &ops)
+                .await
+                .map_err(etcd_error)?
+            {
+                break revision;
+            }
+        };
+        let guard = [Check::Revision(RESTORE.into(), seized)];
+        let (target, ended) = (
+            Self { etcd, guard },
+            Vec::from_iter((0..cluster.generation).map(ended_key)),
+        );
+        target
+            .commit_all(ended.iter().map(|key| put(key, &())))
+            .await?;
+        let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
+        let keys = entries.into_iter().map(|it| it.key);
+        let stale = keys.filter(|key| key != RESTORE && !ended.contains(key));
+        target.commit_all(stale.map(Op::Delete)).await?;
+        Ok(target)
+    }
+
+    async fn commit(&self, ops: &[Op]) -> Result<(), Error> {
+        match self
+            .etcd
+            .commit(&self.guard, ops)
+            .await
+            .map_err(etcd_error)?
+        {
+            Some(_) => Ok(()),
+            None => overtaken(),
+        }
+    }
+
+    async fn commit_all(&self, ops: impl Iterator<Item = Op>) -> Result<(), Error> {
+        let mut done = 0;
+        for (number, ops) in (1..).zip(transactions(ops)) {
+            self.commit(&ops).await?;
+            done += ops.len();
+            if number % PROGRESS_EVERY == 0 {
+                tracing::info!(done, "changing keys in etcd");
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the keys of a point.
+    pub(super) async fn fill(
+        &self,
+        point: &Point,
+        counter: Counter,
+        metadata: Vec<Key>,
+    ) -> Result<(), Error> {
+        tracing::info!(keys = metadata.len(), "filling etcd");
+        let starts = Op::Put(STARTS.into(), point.starts.to_string().into(), None);
+        let shards = (point.shards.iter()).map(|it| put(key(SHARDS, it.manifest.shard), it));
+        let journals = (point.journals.iter()).map(|(id, it)| put(key(JOURNALS, *id), it));
+        let metadata = metadata.into_iter();
+        let metadata = metadata.map(|it| Op::Put(format!("{META}{}", it.key), it.value, None));
+        let ops = journals.chain(shards).chain(metadata);
+        self.commit_all(ops.chain([starts, counter.put()])).await
+    }
+
+    /// Lets brokers in.
+    pub(super) async fn open(self, cluster: &ClusterRecord) -> Result<(), Error> {
+        self.commit(&[put(CLUSTER, cluster), Op::Delete(RESTORE.into())])
+            .await
+    }
+}

@@ -1,0 +1,45 @@
+//! Runs a restore in place against etcd and the buckets that the settings name.
+
+use vela_cluster::files::Files;
+use vela_cluster::restore::{self, Request, Restored};
+use vela_cluster::test_store;
+use vela_config::Settings;
+use vela_objects::Error;
+
+use crate::{Buckets, EtcdClient, founding};
+
+/// Whether `storageUrl` is the prefix of a cluster, and not that of a single broker's backup.
+///
+/// # Errors
+/// If the bucket cannot be reached.
+pub fn is_cluster_prefix(settings: &Settings) -> Result<bool, Error> {
+    let storage = vela_s3::connect(settings)?;
+    vela_s3::run(restore::is_cluster(&storage))
+}
+
+/// Fills etcd from the bucket. Of `request`, only `name_key`, `force` and `salvage` count.
+///
+/// # Errors
+/// As [`restore::restore`].
+pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error> {
+    // No client connects to this command.
+    let settings = &Settings {
+        advertised_address: Some("localhost".into()),
+        ..settings.clone()
+    };
+    vela_s3::run(async {
+        let etcd = EtcdClient::new(settings).map_err(Error::Refused)?;
+        let buckets = Buckets::open(settings)?;
+        let fresh = founding(settings, &buckets, Vec::new())?.record;
+        test_store(&buckets.journal, fresh.id).await?;
+        let request = Request {
+            secret: fresh.secret,
+            nonce: fresh.id,
+            journal_url: fresh.journal_url,
+            shards: settings.shards,
+            ..request
+        };
+        let files = Files::new(buckets.storage.0, 0);
+        restore::restore(&etcd, &files, &buckets.journal, &request).await
+    })
+}

@@ -1,0 +1,259 @@
+//! The command line of `vela restore`: its flags, what they ask for, and the report of a restore in place.
+
+use std::error::Error;
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use vela_cluster::restore::{Request, Restored};
+use vela_config::Settings;
+
+use super::backup::{self, time};
+use super::repair::say;
+
+/// The flags that the help shows.
+pub(super) const SHOWN: &[&str] = &[
+    "storage-url",
+    "metadata-store-url",
+    "journal-url",
+    "cluster-name",
+    "shards",
+    "at",
+    "to",
+    "force",
+    "copy",
+    "salvage",
+    "list",
+];
+
+const USES: &str = "\
+From a single broker's backup:
+  --data-dir DIR                        a directory that takes the broker's place; start it with the same --storage-url
+From a cluster's bucket:
+  --metadata-store-url ETCD             the same cluster with all that it has confirmed, after the loss of etcd's data
+  --data-dir DIR                        a single broker, from a restore point
+From either:
+  --to URL --metadata-store-url ETCD    a new cluster, from a restore point
+
+If the command fails, run it again.
+Exit code: 0 if the result is complete, 1 if shards of a cluster wait for `vela repair`, 2 if it has failed.";
+
+pub(super) fn command() -> Command {
+    let flag = |name: &'static str, help: &'static str| {
+        let flag = Arg::new(name).long(name).help(help);
+        flag.action(ArgAction::SetTrue)
+    };
+    let to = Arg::new("to")
+        .long("to")
+        .value_name("URL")
+        .help("Make a new cluster at this empty prefix. --metadata-store-url, --journal-url and --shards are the new one's")
+        .conflicts_with_all(["force", "copy", "salvage"]);
+    let force = flag(
+        "force",
+        "Take the place of brokers even if they are running, and replace the keys that etcd has of the cluster",
+    );
+    let copy = flag(
+        "copy",
+        "Fetch everything and change nothing in the bucket: the directory then runs without --storage-url",
+    );
+    let salvage = flag(
+        "salvage",
+        "As --copy, and go on where objects are missing or damaged. For a cluster: go on though its --journal-url is \
+         lost. Run `vela repair` afterwards",
+    );
+    let list = flag("list", "Only list the restore points");
+    Command::new("restore")
+        .about("Bring back a single broker or a cluster from the bucket at --storage-url")
+        .after_help(USES)
+        .args([
+            backup::at(),
+            to,
+            force,
+            copy.conflicts_with("force"),
+            salvage,
+        ])
+        .arg(list.conflicts_with_all(["at", "to", "force", "copy", "salvage"]))
+}
+
+#[derive(Debug, Eq, PartialEq)]
+enum Plan<'a> {
+    /// A directory from a single broker's backup.
+    Backup,
+    /// etcd from the cluster's bucket.
+    InPlace,
+    /// A directory from a cluster's point.
+    Directory,
+    /// A new cluster at this URL.
+    Cluster(&'a str),
+}
+
+/// What the flags ask for. A flag says more than a setting from a file or the environment, which may be a broker's.
+fn plan<'a>(
+    settings: &Settings,
+    outer: &ArgMatches,
+    flags: &'a ArgMatches,
+    is_cluster: bool,
+) -> Result<Plan<'a>, &'static str> {
+    let names = |setting| flags.contains_id(setting) || outer.contains_id(setting);
+    let (force, salvage) = (flags.get_flag("force"), flags.get_flag("salvage"));
+    let wants_directory = names("dataDir") || flags.get_flag("copy");
+    match flags.get_one::<String>("to") {
+        Some(url) if settings.is_cluster() => Ok(Plan::Cluster(url)),
+        Some(_) => Err(
+            "--to makes a new cluster: name its etcd with --metadata-store-url etcd:http://HOST:PORT",
+        ),
+        None if !is_cluster && force && salvage => {
+            Err("--salvage cannot be used with --force: it takes no broker's place")
+        }
+        None if !is_cluster => Ok(Plan::Backup),
+        None if wants_directory && names("metadataStoreUrl") => Err(
+            "--data-dir and --copy make a single broker, and --metadata-store-url restores the cluster: give only one",
+        ),
+        None if wants_directory && (force || salvage) => {
+            Err("--force and --salvage do not apply to a directory that is made from a cluster")
+        }
+        None if wants_directory => Ok(Plan::Directory),
+        None if flags.contains_id("at") => Err(
+            "a cluster cannot go back in time in place: add --to URL for a new cluster, or use --data-dir for a single broker",
+        ),
+        None if settings.is_cluster() => Ok(Plan::InPlace),
+        None => Err(
+            "this is the bucket of a cluster: add --metadata-store-url etcd:http://HOST:PORT to restore it, or --data-dir \
+             to make a single broker of it",
+        ),
+    }
+}
+
+/// Returns whether the result is complete.
+pub(super) fn run(
+    settings: &Settings,
+    outer: &ArgMatches,
+    flags: &ArgMatches,
+) -> Result<bool, Box<dyn Error>> {
+    if flags.get_flag("list") {
+        return list(settings);
+    }
+    match plan(
+        settings,
+        outer,
+        flags,
+        vela_node::is_cluster_prefix(settings)?,
+    )? {
+        Plan::Backup => backup::restore(settings, flags),
+        Plan::InPlace => in_place(settings, flags),
+        Plan::Directory | Plan::Cluster(_) => Err("a cluster is only restored in place".into()),
+    }
+}
+
+fn list(settings: &Settings) -> Result<bool, Box<dyn Error>> {
+    let points = vela_backup::list(settings)?;
+    if points.is_empty() {
+        return Err(match vela_node::is_cluster_prefix(settings)? {
+            true => {
+                "the cluster has no restore point: it stores them once all its brokers are upgraded"
+                    .into()
+            }
+            false => "there is no backup at this prefix".into(),
+        });
+    }
+    points.into_iter().try_for_each(|it| say(&time(it)))?;
+    Ok(true)
+}
+
+fn in_place(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
+    let request = Request {
+        name_key: Some(format!("{}{}", vela_http::CLUSTER, settings.cluster_name)),
+        force: flags.get_flag("force"),
+        salvage: flags.get_flag("salvage"),
+        ..Request::default()
+    };
+    let restored = vela_node::restore(settings, request).map_err(|error| match error {
+        vela_backup::Error::Refused(text) => text,
+        error => format!("{error}. Remove the cause and run the command again"),
+    })?;
+    report(&restored).iter().try_for_each(|line| say(line))?;
+    Ok(restored.waiting.is_empty())
+}
+
+fn report(restored: &Restored) -> Vec<String> {
+    let Restored {
+        journals,
+        shards,
+        keys,
+        waiting,
+        ..
+    } = restored;
+    let (since, mut lines) = (time(restored.point.wall_ms), Vec::new());
+    lines.extend(
+        (restored.skipped.iter()).map(|it| format!("A newer restore point was passed over: {it}")),
+    );
+    lines.extend(restored.losses.iter().map(|it| format!("damaged: {it}")));
+    lines.push(format!(
+        "The cluster is restored from the point of {since} and {journals} journals: {shards} shards, {keys} keys of metadata."
+    ));
+    if !restored.losses.is_empty() || restored.lost_revisions.is_some() {
+        lines.push(format!(
+            "Changes of permissions, policies and schemas since {since} may be missing: check them."
+        ));
+    }
+    if !waiting.is_empty() {
+        lines.push(format!(
+            "The shards {waiting:?} may have lost messages, and wait for `vela repair` with the same URLs. Any others are served."
+        ));
+    }
+    lines.push("Start the brokers with these URLs, and with the settings, keys and certificates that they had.".into());
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::panic)]
+
+    use vela_config::Conf;
+
+    use crate::cli::{Invocation, command, interpret};
+
+    /// The plan or the error, with etcd in the environment if the line begins with `ENV`.
+    fn outcome(line: &str, is_cluster: bool) -> String {
+        let etcd = "etcd:http://127.0.0.1:1";
+        let variable = |name: &str| {
+            (line.starts_with("ENV") && name == "VELA_METADATA_STORE_URL").then(|| etcd.into())
+        };
+        let flags = line
+            .replace("ENV", "")
+            .replace("ETCD", &format!("--metadata-store-url {etcd}"));
+        let words = format!("vela restore --storage-url file:///a {flags}");
+        let outer = command()
+            .try_get_matches_from(words.split_whitespace())
+            .unwrap();
+        let Ok(Invocation::Broker(effective)) = interpret(&outer, &variable, &Conf::default())
+        else {
+            panic!("{line}");
+        };
+        let plan = super::plan(
+            &effective.settings,
+            &outer,
+            outer.subcommand().unwrap().1,
+            is_cluster,
+        );
+        format!("{plan:?}")
+    }
+
+    #[test]
+    fn the_prefix_and_the_flags_choose_what_is_restored() {
+        for (line, of_backup, of_cluster) in [
+            ("", "Backup", "add --metadata-store-url"),
+            ("ETCD", "Backup", "InPlace"),
+            ("ENV --force --salvage", "cannot be used", "InPlace"),
+            ("ENV --data-dir d --at 10m", "Backup", "Directory"),
+            ("ETCD --data-dir d", "Backup", "give only one"),
+            ("--data-dir d --force", "Backup", "do not apply"),
+            ("ETCD --at 10m", "Backup", "cannot go back"),
+            ("ETCD --to b", "Cluster", "Cluster"),
+            ("--to b", "name its etcd", "name its etcd"),
+        ] {
+            for (is_cluster, expected) in [(false, of_backup), (true, of_cluster)] {
+                let found = outcome(line, is_cluster);
+                assert!(found.contains(expected), "{line}: {found}");
+            }
+        }
+    }
+}
