@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::mpsc;
-use vela_bucket::format::{Binding, File};
+use vela_bucket::format::{Binding, File, Metadata, Run};
 use vela_bucket::{Client, Error, Witness, own_catalog};
 use vela_log::sorted::FileId;
 use vela_log::stored::Salvaged;
@@ -41,6 +41,22 @@ pub(crate) struct Session {
 }
 
 impl Session {
+    /// The metadata in a run. Its loss is confirmed as that of a file is.
+    pub(crate) async fn metadata(&mut self, run: Run) -> Result<Metadata, Error> {
+        let loaded = self.client.load(run).await;
+        if loaded.is_err()
+            && let Some(loss) = self
+                .reader
+                .verify(&self.client, &parts(&[run]))
+                .await?
+                .pop()
+        {
+            self.confirm(loss.clone()).await?;
+            return Err(loss);
+        }
+        loaded
+    }
+
     /// The text of a loss. A file system that was unmounted, or a restore point that has expired, only looks like one.
     async fn confirm(&mut self, loss: Error) -> Result<String, Error> {
         let loss = loss.to_string();
@@ -108,8 +124,8 @@ impl Remote {
     }
 }
 
-fn parts(file: &File) -> Vec<Part> {
-    let objects = file.runs.iter().flat_map(|run| run.objects());
+fn parts(runs: &[Run]) -> Vec<Part> {
+    let objects = runs.iter().flat_map(|run| run.objects());
     objects
         .map(|it| Part {
             name: it.object.to_string(),
@@ -127,7 +143,7 @@ impl Offloaded for Remote {
         let file = file.clone();
         let read = self.call(async move |it| {
             if it.open.0 != file {
-                (it.open.1, it.open.0) = (parts(&file), file);
+                (it.open.1, it.open.0) = (parts(&file.runs), file);
             }
             let (bytes, loss) = it.reader.read(&it.client, &it.open.1, &[], range).await?;
             let damage = match loss {
@@ -140,7 +156,7 @@ impl Offloaded for Remote {
     }
 
     fn verify(&self, file: &File) -> Result<Vec<String>, WalError> {
-        let parts = parts(file);
+        let parts = parts(&file.runs);
         let verified = self.call(async move |it| {
             let mut found = Vec::new();
             for loss in it.reader.verify(&it.client, &parts).await? {

@@ -198,6 +198,6 @@ impl StoredPoint {
     /// Those of the requests.
     pub fn metadata(&self) -> Result<Metadata, Error> {
         let run = self.restore.point.metadata;
-        self.remote.call(async move |it| it.client.load(run).await)
+        self.remote.call(async move |it| it.metadata(run).await)
     }
 }

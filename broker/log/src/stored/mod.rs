@@ -52,7 +52,9 @@ pub trait StoredShard {
     }
 
     /// Gives the tables that a replay has found to a layout that has no other record of their files' sizes.
-    fn learn_sizes(&self, _tables: &Tables) {}
+    fn learn_sizes(&self, _tables: &Tables) {
+        // A directory and a restore point know them.
+    }
 }
 
 /// What is left of a range of a file.
