@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use vela_bucket::Pressure;
 use vela_bucket::format::{File, Run, Shard};
 use vela_log::sorted::{Disk, FileId, JobLimits, Tables, complete};
-use vela_log::stored::{Blocks, StoredShard};
+use vela_log::stored::{Blocks, StoredShard, contract};
 use vela_log::wal::Offloadable;
 
 use super::*;
@@ -261,4 +261,21 @@ fn a_log_whose_closed_segments_are_dropped_has_nothing_to_offload() {
     assert!(
         !log.mirror.has_movable() && !log.mirror.offload(Pressure::Hurry, true, true).wants_round
     );
+}
+
+#[test]
+fn a_snapshot_keeps_the_contract_of_a_stored_shard() {
+    let data = tempfile::tempdir().unwrap();
+    let mut shard = crate::testing::Writer::with_tables(data.path());
+    shard.commit();
+    shard.wal.close().unwrap();
+    let mirror = Mirror::new(data.path(), 0, Arc::new(drop));
+    let options = FileOptions {
+        mirror: Some(Arc::clone(&mirror)),
+        ..small()
+    };
+    let (mut wal, _) = open(data.path(), shard.wal.epoch() + 1, options);
+    wal.keep_only(&shard.state.tables).unwrap();
+    let stored = StoredSnapshot::new(Arc::clone(&mirror), wal.snapshot(&mirror));
+    assert_eq!(complete(contract::violations(&stored)), Ok(vec![]));
 }
