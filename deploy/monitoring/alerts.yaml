@@ -160,7 +160,7 @@ groups:
           severity: critical
         annotations:
           summary: "The backup of {{ $labels.instance }} is {{ $value | humanizeDuration }} behind"
-          description: A loss of the volume would cost that much, and nothing is offloaded. `vela why` gives the cause.
+          description: A single broker would lose that much with its volume, and offloads nothing. The bucket of a cluster grows. `vela why` gives the cause.
 
       - alert: VelaBucketDamaged
         expr: increase(vela_bucket_checksum_errors_total[15m]) > 0

@@ -249,7 +249,8 @@ def test_why_and_metrics_cover_the_cluster(three, webs, namespace, vela_binary):
     wanted = set(re.findall(r"vela_cluster_\w+", "".join(path.read_text() for path in MONITORING.iterdir())))
     text = three.brokers[0].http("/metrics")
     assert len(wanted) > 10 and wanted <= set(re.findall(r"^(\w+) ", text, re.MULTILINE))
-    assert "vela_backup_" not in text and "vela_bucket_requests_total" in text
+    assert "vela_offload" not in text and "vela_bucket_requests_total" in text
+    assert [broker.metric("vela_backup_failing") for broker in three.by_age()] == [0, None, None]
     sums = [sum(broker.metric(f"vela_cluster_{name}") for broker in three.brokers) for name in ("shards_owned", "leader", "brokers")]
     assert sums == [SHARDS, 1, 9]
     # Shards that have left a broker have left its metrics.

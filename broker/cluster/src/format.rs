@@ -228,6 +228,14 @@ pub struct Manifest {
     pub last_table: u64,
 }
 
+impl Manifest {
+    /// The files that it names itself, each with its size.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (File, u64)> {
+        let segments = self.segments.iter().map(|it| (File::from(*it), it.bytes));
+        segments.chain(self.checkpoint.map(|it| (it.into(), it.bytes)))
+    }
+}
+
 /// A segment. Its id is the number of its first block.
 #[derive(Clone, Copy, Eq, Message, PartialEq)]
 pub struct SegmentRef {

@@ -133,6 +133,20 @@ async fn mark(bucket: &Client<impl Bucket>, record: &ClusterRecord) -> Result<()
     }
 }
 
+/// Marks a bucket again whose mark is lost or damaged. Returns whether it was.
+pub(crate) async fn restore_mark(
+    bucket: &Client<impl Bucket>,
+    record: &ClusterRecord,
+) -> Result<bool, Error> {
+    match read_id(bucket).await {
+        Ok(Some(_)) => return Ok(false),
+        Ok(None) => {}
+        Err(Error::Damaged(_)) => bucket.0.delete(&[CLUSTER.into()]).await?,
+        Err(error) => return Err(error),
+    }
+    mark(bucket, record).await.map(|()| true)
+}
+
 /// Makes the cluster, unless the buckets have the data of one whose marks are lost.
 async fn found<B: Bucket>(
     etcd: &impl Etcd,

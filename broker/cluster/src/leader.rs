@@ -196,7 +196,9 @@ pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
         }
         if node.now() >= sweep_ms && is_leader(&node.replica.borrow()) {
             sweep_ms = node.now() + SWEEP_MS;
-            node.spawn(take_over::sweep_journals);
+            if !node.replica.borrow().has_points() {
+                node.spawn(take_over::sweep_journals);
+            }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Planned moves: of one shard on request, and of all when the broker stops.
 
-use vela_objects::Clock;
+use vela_objects::{Clock, Error};
 
 use crate::balance::Scales;
 use crate::etcd::{Check, Etcd, Op};
@@ -9,7 +9,7 @@ use crate::leader::{candidates, commit_records, items};
 use crate::node::{Host, Node, RETRY_MS};
 use crate::replica::Replica;
 use crate::tasks::within;
-use crate::{BrokerId, journal, lease, reader, take_over};
+use crate::{BrokerId, journal, lease, points, reader, take_over};
 
 /// How long a move on request may take, milliseconds.
 const MOVE_MS: u64 = 9000;
@@ -132,7 +132,7 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
             .revoke(node.lease.id.get())
             .await
             .map_err(|error| error.to_string())?;
-        if outcome.is_some() && revision > 0 {
+        if outcome.is_some() && revision > 0 && !node.replica.borrow().has_points() {
             let mut objects = reader::list(&node.bucket, me, 0)
                 .await
                 .map_err(|error| error.to_string())?;
@@ -144,6 +144,12 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
     let outcome = within(node.clock(), LEAVE_MS / 4, remove).await;
     if let Err(error) = outcome.unwrap_or_else(|| Err("etcd or the bucket is slow".into())) {
         tracing::warn!("another broker will remove this one's journal: {error}");
+        return Ok(());
+    }
+    let stored = within(node.clock(), LEAVE_MS / 4, points::store_last(node)).await;
+    let is_slow = || Err(Error::Local("etcd or the bucket is slow".into()));
+    if let Err(error) = stored.unwrap_or_else(is_slow) {
+        tracing::warn!("no last restore point is stored, so a restore needs the journals: {error}");
     }
     Ok(())
 }

@@ -18,6 +18,7 @@ use crate::journal::{self, Journal};
 use crate::lease::{self, Lease};
 use crate::metadata::{self, Applied, Metadata};
 use crate::monitor::Monitor;
+use crate::points::{self, Keeper, Schedule};
 use crate::replica::{self, Replica};
 use crate::shard::{self, Shard};
 use crate::tasks::{Limit, Signal, Spawner, within};
@@ -144,6 +145,7 @@ pub struct Node<H: Host> {
     pub(crate) changed: Signal,
     pub(crate) metadata: Metadata,
     pub(crate) journal: Journal,
+    pub(crate) points: Keeper,
     /// The shards whose manifests the journal has to keep.
     pub(crate) shards: RefCell<BTreeMap<u32, Rc<Shard>>>,
     pub(crate) loads: Limit,
@@ -174,6 +176,7 @@ impl<H: Host> Node<H> {
             changed: Signal::default(),
             metadata: Metadata::default(),
             journal: Journal::default(),
+            points: Keeper::default(),
             shards: RefCell::default(),
             loads: Limit::default(),
             sorts: Limit::default(),
@@ -184,6 +187,11 @@ impl<H: Host> Node<H> {
         })
     }
 
+    /// Sets how often it stores points as the leader, and how long it keeps them. To be called before it runs.
+    pub fn set_schedule(&self, schedule: Schedule) {
+        self.points.schedule.set(schedule);
+    }
+
     /// The way to this node from any thread.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
@@ -191,6 +199,7 @@ impl<H: Host> Node<H> {
 
     /// Joins the cluster, and does the node's work until it ends. Dropping the future is like killing the process.
     pub async fn run(self: Rc<Self>) -> End {
+        self.bucket.0.change_status(|it| it.is_passive = true);
         self.spawn(async |node| match lease::register(&node).await {
             Ok(()) => node.begin().await,
             Err(text) => node.end(End::Refused(text)),
@@ -220,6 +229,7 @@ impl<H: Host> Node<H> {
         // Others give shards only to a broker that has reported.
         self.until(|replica| replica.applied.contains_key(&self.me.get()))
             .await;
+        points::store_first(self).await;
         self.host.joined();
         self.spawn(lease::end_predecessors);
         self.spawn(rounds::upload);
@@ -230,6 +240,8 @@ impl<H: Host> Node<H> {
         self.spawn(owner::report_load);
         self.spawn(leader::lead);
         self.spawn(leader::take_over_all);
+        self.spawn(points::keep);
+        self.spawn(points::audit);
     }
 
     async fn serve(self: &Rc<Self>) {

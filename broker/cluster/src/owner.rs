@@ -170,10 +170,11 @@ async fn attach<H: Host>(
         manifest,
         segments: Arc::new(recovered.segments),
         sizes: Arc::new(sizes.collect()),
+        jobs: Vec::new(),
     };
 
     let (sender, notices) = mpsc::unbounded();
-    let shard = Rc::new(Shard::new(&needed, sender));
+    let shard = Rc::new(Shard::new(&needed, &state, sender));
     node.shards.borrow_mut().insert(number, Rc::clone(&shard));
     node.journal.commit_manifests([number]).await;
     tracing::debug!(
@@ -194,7 +195,10 @@ async fn attach<H: Host>(
 
 async fn sweep<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, needed: Needed) {
     let needed = Arc::new(needed);
-    while !node.until_within(SWEEP_MS, |_| shard.is_closed()).await {
+    while !node
+        .until_within(SWEEP_MS, |it| shard.is_closed() || it.has_points())
+        .await
+    {
         let needed = Arc::clone(&needed);
         match node
             .writes

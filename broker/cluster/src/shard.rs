@@ -1,7 +1,7 @@
 //! A shard that this broker owns, below its log: what is in the bucket, and what only the journal has.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_channel::mpsc;
 use vela_base::invariant::{broken, invariant};
+use vela_log::ShardState;
 use vela_log::block::Block;
 use vela_log::sorted::{Done, FileId, Job, Output, Work};
 use vela_log::wal::{Wake, WalError, WalEvent};
@@ -35,6 +36,10 @@ struct State {
     segments: Arc<Vec<SegmentRef>>,
     /// The files of tables.
     sizes: Arc<BTreeMap<FileId, u64>>,
+    /// The segments that nothing pointed into when the shard was loaded. They may have been deleted before.
+    unused: BTreeSet<u64>,
+    /// The tables that running jobs write.
+    jobs: Vec<u64>,
     /// The committed blocks after the manifest's last one. The journal counts and bounds them.
     pending: VecDeque<Bytes>,
     /// The last block that the log knows to be committed.
@@ -56,6 +61,18 @@ impl State {
     }
 }
 
+fn unused_segments(segments: &[SegmentRef], state: &ShardState) -> BTreeSet<u64> {
+    let mut unused = BTreeSet::from_iter(segments.iter().map(|it| it.first));
+    let ledgers = state.topics.values().flat_map(|it| it.ledgers.unsorted());
+    let in_memory = ledgers.flat_map(|it| it.extents.iter()).map(|it| it.seq);
+    for seq in in_memory.chain(state.tables.files().filter_map(FileId::as_segment)) {
+        if let Some(segment) = segments.get(segments.partition_point(|it| it.last < seq)) {
+            unused.remove(&segment.first);
+        }
+    }
+    unused
+}
+
 pub(crate) struct Shard {
     pub(crate) number: u32,
     state: RefCell<State>,
@@ -68,13 +85,19 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    pub(crate) fn new(found: &Needed, notices: mpsc::UnboundedSender<Notice>) -> Self {
+    pub(crate) fn new(
+        found: &Needed,
+        loaded: &ShardState,
+        notices: mpsc::UnboundedSender<Notice>,
+    ) -> Self {
         let manifest = found.manifest.clone();
         Self {
             number: manifest.shard,
             state: RefCell::new(State {
                 segments: Arc::clone(&found.segments),
                 sizes: Arc::clone(&found.sizes),
+                unused: unused_segments(&found.segments, loaded),
+                jobs: Vec::new(),
                 pending: VecDeque::new(),
                 reported: manifest.last,
                 submitted: manifest.last,
@@ -91,6 +114,28 @@ impl Shard {
 
     pub(crate) fn manifest(&self) -> Manifest {
         self.state.borrow().manifest.clone()
+    }
+
+    /// Its files now. `None` once it is closed: the manifest that is handed over may lack later changes.
+    pub(crate) fn needed(&self) -> Option<Needed> {
+        let state = self.state.borrow();
+        (!self.is_closed()).then(|| Needed {
+            manifest: state.manifest.clone(),
+            segments: Arc::clone(&state.segments),
+            sizes: Arc::clone(&state.sizes),
+            jobs: state.jobs.clone(),
+        })
+    }
+
+    /// Whether the bucket must have a file now.
+    pub(crate) fn needs(&self, file: File) -> bool {
+        let state = self.state.borrow();
+        let is_read = match file {
+            File::Segment(first, _) => state.has_block(first) && !state.unused.contains(&first),
+            File::Table(id) => state.sizes.contains_key(&id),
+            File::Checkpoint(..) => false,
+        };
+        !self.is_closed() && (is_read || state.manifest.files().any(|(it, _)| it == file))
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -239,10 +284,14 @@ fn bucket_error(error: Error) -> WalError {
     WalError::Bucket(format!("an answer: {error}"))
 }
 
-/// Deletes files that committed records and manifests have made needless, for every later owner too.
+/// Deletes files that committed records and manifests have made needless, for every later owner too. In a cluster with
+/// points they stay for those, and the leader deletes them.
 fn delete<H: Host>(node: &Rc<Node<H>>, state: &State, mut doomed: Vec<(File, u64)>) {
     let shard = state.manifest.shard;
     doomed.retain(|(file, _)| may_delete(&state.manifest, *file));
+    if node.replica.borrow().has_points() {
+        return;
+    }
     node.spawn(async move |node| {
         node.writes
             .run(async move |files| files.delete(shard, &doomed).await)
@@ -363,6 +412,7 @@ async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
         manifest.last_table += 1;
         manifest.last_table
     };
+    shard.state.borrow_mut().jobs.push(table);
     let disk = shard.disk();
     if !shard.is_closed() {
         node.journal.commit_manifests([shard.number]).await;
@@ -384,6 +434,7 @@ async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
         .writes
         .run(move |files| disk(files).run(job, output))
         .await;
+    shard.state.borrow_mut().jobs.retain(|it| *it != table);
     if let Done::Sorted(Ok(report)) | Done::Merged(Ok(report)) = &done {
         let tables = report
             .changes

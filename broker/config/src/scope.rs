@@ -17,12 +17,12 @@ const LOCAL: &str = "\
     maxMessagePublishBufferSizeInMB inProgressRequest* memoryFairness brokerAdaptiveRecv* managedLedgerCache* \
     compactionKeyMemoryMB ioUring ioMemoryKb fault* \
     logFormat logLevel expose* splitTopicAndPartition* metricsServletTimeoutMs loadBalancerOverride* \
-    storageUrl backup* offload* managedLedgerOffload* s3ManagedLedgerOffload* gcsManagedLedgerOffload* \
+    storageUrl offload* managedLedgerOffload* s3ManagedLedgerOffload* gcsManagedLedgerOffload* \
     metadataStore* journal* brokerClientTrustCertsFilePath etcd* settingsRevision";
 
 /// Settings that say who may do what, and how topics behave. Those must not change when a shard moves.
 const CLUSTER_WIDE: &str = "\
-    clusterName loadBalancerEnabled loadBalancerSheddingGracePeriodMinutes \
+    clusterName loadBalancerEnabled loadBalancerSheddingGracePeriodMinutes backup* \
     httpMaxRequest* httpAllowedOrigins webSocketServiceEnabled webSocketMaxTextFrameSize \
     tlsRequireTrustedClientCertOnConnect authenticationEnabled authenticationProviders authenticationRefreshCheckSeconds \
     anonymousUserRole authenticateMetricsEndpoint authenticateOriginalAuthData strictAuthMethod proxyRoles token* \

@@ -107,8 +107,7 @@ fn node_failure(status: &Status, scope: CheckScope) -> Option<String> {
 /// The state of storage, for the overview.
 pub(super) async fn storage(api: &ApiState, sample: &Sample) -> serde_json::Value {
     let failure = storage_failure(api, sample, CheckScope::All).await;
-    // A cluster has no backup, and offloads nothing.
-    let bucket = sample.bucket.as_ref().filter(|_| api.peers.is_none());
+    let bucket = sample.bucket.as_ref().filter(|it| !it.is_passive);
     let shards = sample.cores.iter().flat_map(|core| &core.engine.shards);
     serde_json::json!({
         "mergePending": shards.map(|shard| shard.tables.pending_bytes).sum::<u64>(),
@@ -117,7 +116,7 @@ pub(super) async fn storage(api: &ApiState, sample: &Sample) -> serde_json::Valu
         "failure": failure,
         "backupLagMs": bucket.map(vela_objects::Status::lag_ms),
         "backupFailure": bucket.and_then(|it| it.failure.as_ref()),
-        "offloaded": bucket.map(|it| it.offloaded_bytes),
+        "offloaded": bucket.filter(|_| api.peers.is_none()).map(|it| it.offloaded_bytes),
     })
 }
 

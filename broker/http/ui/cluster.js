@@ -3,11 +3,12 @@
 import { change, strong } from "./actions.js";
 import { confirm, menu } from "./dialog.js";
 import { h } from "./dom.js";
-import { bytes, count, plural, rate } from "./format.js";
+import { bytes, count, duration, plural, rate } from "./format.js";
 import { list } from "./session.js";
 import { card, empty, findings, heading, name, table } from "./widgets.js";
 
 const STATES = { leader: "leader", leaving: "stopping", suspect: "not answering" };
+const OF_BUCKET = /^(backup|sweep|objects)-/;
 
 export function cluster() {
   return {
@@ -15,7 +16,7 @@ export function cluster() {
     load: async (signal) => (await list("", {}, signal)).broker,
     draw({ cluster, why }) {
       if (!cluster) return [heading("Cluster"), card("Brokers", null, empty("This broker is part of no cluster."))];
-      const problems = why.findings.filter(({ subject }) => subject);
+      const problems = why.findings.filter(({ subject, reason }) => subject || OF_BUCKET.test(reason));
       return [
         heading("Cluster", `${plural(cluster.brokers.length, "broker")} · ${plural(cluster.shards.length, "shard")}`),
         problems.length > 0 && card("What is waiting", null, findings(problems)),
@@ -43,6 +44,8 @@ export function brokersCard({ broker, brokers }, aside) {
     total("Out/s", "msgRateOut", rate),
     total("Backlog", "msgBacklog", rate),
     total("Stored", "storageSize", bytes),
+    // Only the leader stores restore points.
+    { label: "Backup lag", cell: ({ backupLagMs }) => (Number.isFinite(backupLagMs) ? duration(backupLagMs) : "–") },
   ], brokers));
 }
 

@@ -3,6 +3,7 @@
 use std::sync::mpsc::sync_channel;
 
 use vela_cluster::files::{Files, Lane, LaneEnd};
+use vela_cluster::points::Schedule;
 use vela_cluster::{Config, End, Handle, Host, Node, Stores};
 use vela_config::Settings;
 use vela_objects::Error;
@@ -107,6 +108,10 @@ pub fn start<H: Host<Bucket = Objects, Etcd = EtcdClient> + Send>(
             },
             host,
         );
+        node.set_schedule(Schedule {
+            interval_ms: settings.backup_interval_seconds * 1000,
+            retention_ms: settings.backup_retention_seconds * 1000,
+        });
         Ok((
             Running {
                 handle: node.handle(),

@@ -92,4 +92,7 @@ pub trait Bucket: Clock {
 
     /// An answer did not match its checksum.
     fn note_damage(&self) {}
+
+    /// Changes what the broker reports of its bucket.
+    fn change_status(&self, _change: impl FnOnce(&mut Status)) {}
 }

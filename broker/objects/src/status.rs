@@ -30,6 +30,8 @@ pub struct Status {
     pub has_ended: bool,
     /// The bucket has last answered as one that is not this broker's, so no file may leave the disk.
     pub is_distrusted: bool,
+    /// This broker of a cluster stores no restore points: it does not lead, or the cluster has format 1.
+    pub is_passive: bool,
     /// Why the last sweep has failed.
     pub sweep_failure: Option<String>,
     /// When and why the last read of an offloaded file has failed.

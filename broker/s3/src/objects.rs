@@ -386,6 +386,10 @@ impl Bucket for Objects {
         self.connector.reconnect();
     }
 
+    fn change_status(&self, change: impl FnOnce(&mut Status)) {
+        self.report.change(change);
+    }
+
     fn note_damage(&self) {
         self.report.change(|status| status.checksum_errors += 1);
     }

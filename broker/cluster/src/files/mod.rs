@@ -98,6 +98,10 @@ impl<B: Bucket + 'static> Files<B> {
         })
     }
 
+    pub(crate) fn bucket(&self) -> &Client<B> {
+        &self.bucket
+    }
+
     /// Does the work of a lane, until that is dropped.
     pub async fn serve(self: Rc<Self>, lane: LaneEnd<B>) {
         let accept = lane

@@ -11,7 +11,7 @@ use std::pin::pin;
 use futures_util::future::{Either, select};
 use vela_objects::{Bucket, Client, Error, PointId};
 
-use super::{Counter, Point, delete, has};
+use super::{Counter, Point, delete, has, list, numbers};
 
 const HOLDS: &str = "holds";
 /// How long a hold lasts without a renewal, milliseconds.
@@ -32,6 +32,26 @@ impl fmt::Display for Name {
         let (until_ms, nonce) = (self.until_ms, self.nonce);
         write!(f, "{HOLDS}/{generation:08}-{number:010}-{until_ms}-{nonce}")
     }
+}
+
+impl Name {
+    fn parse(text: &str) -> Option<Self> {
+        let [generation, number, until_ms, nonce] = numbers(text)?;
+        let from = Counter { generation, number };
+        let name = Self {
+            from,
+            until_ms,
+            nonce,
+        };
+        (name.to_string() == text).then_some(name)
+    }
+}
+
+/// The oldest point that is held. Holds that have lapsed are deleted, and count until a list lacks them.
+pub(super) async fn oldest(bucket: &Client<impl Bucket>) -> Result<Option<Counter>, Error> {
+    let (holds, now) = (list(bucket, HOLDS, Name::parse).await?, bucket.0.wall_ms());
+    delete(bucket, holds.iter().filter(|it| it.until_ms < now)).await?;
+    Ok(holds.first().map(|it| it.from))
 }
 
 /// See the module. One that is dropped lapses after a quarter of an hour.

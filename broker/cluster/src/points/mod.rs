@@ -8,19 +8,30 @@
 //! etcd    points                a Counter
 //! ```
 
+mod audit;
 mod hold;
+mod inventory;
+mod journals;
+mod keeper;
+mod losses;
 mod parts;
 mod point;
+mod sweep;
+mod writer;
 
 use std::collections::BTreeSet;
 
 use vela_objects::{Bucket, Client, Error};
 
+pub(crate) use self::audit::audit;
 pub use self::hold::Hold;
+pub use self::keeper::Schedule;
+pub(crate) use self::keeper::{Keeper, keep};
 pub(crate) use self::parts::PARTS;
 pub use self::parts::{Key, Part};
 pub(crate) use self::point::refuse_older_etcd;
 pub use self::point::{COUNTER, Counter, Point, choose, newest_after};
+pub(crate) use self::writer::{store_first, store_last};
 
 /// Objects that one request deletes.
 const DELETIONS_MAX: usize = 1000;

@@ -1,12 +1,14 @@
 //! The metadata of points, in ranges of keys. Many points share a part, so it has two copies.
 
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use prost::Message;
 use vela_objects::{Bucket, Client, Error};
 
-use super::{Counter, intact};
-use crate::replica::Stored;
+use super::{Counter, intact, numbers};
+use crate::replica::{Replica, Stored};
 
 /// The folder of all parts.
 pub(crate) const PARTS: &str = "metadata";
@@ -62,6 +64,12 @@ impl Part {
         [0, 1].map(|copy| format!("{PARTS}/{generation:08}-{number:010}-{index}.{copy}"))
     }
 
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let [generation, number, index, _] = numbers(name)?;
+        let point = Counter { generation, number };
+        Some(Self { point, index }).filter(|part| part.names().iter().any(|it| it == name))
+    }
+
     pub(super) async fn put(
         self,
         bucket: &Client<impl Bucket>,
@@ -100,4 +108,69 @@ pub(super) fn divide(point: Counter, first: u64, keys: Vec<Key>) -> Vec<(Part, V
         bytes += len;
     }
     parts
+}
+
+#[derive(Clone)]
+struct Range {
+    first: String,
+    keys: usize,
+    part: Part,
+}
+
+/// How the metadata of a point is divided.
+pub(super) struct Ranges {
+    revision: u64,
+    all: Vec<Range>,
+}
+
+impl Ranges {
+    /// The ranges for a point of the replica, and the parts to store: those that have changed since `known`.
+    pub(super) fn of(
+        replica: &Replica,
+        point: Counter,
+        known: Option<&Self>,
+    ) -> (Self, Vec<(Part, Vec<Key>)>) {
+        let (revision, old) = known.map_or((0, &[][..]), |it| (it.revision, &it.all));
+        let (mut all, mut new, mut changed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut flush = |all: &mut Vec<Range>, changed: Vec<Key>| {
+            for (part, keys) in divide(point, new.len() as u64, changed) {
+                let first = keys.first().map(|it| it.key.clone()).unwrap_or_default();
+                all.push(Range {
+                    first,
+                    keys: keys.len(),
+                    part,
+                });
+                new.push((part, keys));
+            }
+        };
+        if old.is_empty() {
+            changed.extend(replica.metadata.iter().map(Key::of));
+        }
+        for (index, range) in old.iter().enumerate() {
+            let start = if index == 0 { "" } else { &range.first };
+            let end = old
+                .get(index + 1)
+                .map_or(Unbounded, |it| Excluded(&*it.first));
+            let keys = replica.metadata.range::<str, _>((Included(start), end));
+            let is_same =
+                keys.clone().count() == range.keys && keys.clone().all(|(_, it)| it.1 <= revision);
+            // A range that has shrunk takes in the next one, so that their number follows the size.
+            let is_small = || {
+                (1..PART_BYTES / 4).contains(&changed.iter().map(Key::encoded_len).sum::<usize>())
+            };
+            if is_same && !is_small() {
+                flush(&mut all, std::mem::take(&mut changed));
+                all.push(range.clone());
+            } else {
+                changed.extend(keys.map(Key::of));
+            }
+        }
+        flush(&mut all, changed);
+        let revision = replica.revision;
+        (Self { revision, all }, new)
+    }
+
+    pub(super) fn parts(&self) -> Vec<Part> {
+        self.all.iter().map(|it| it.part).collect()
+    }
 }

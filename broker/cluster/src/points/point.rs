@@ -131,6 +131,15 @@ impl Point {
         })
     }
 
+    pub(super) fn has_state_of(&self, other: &Self) -> bool {
+        let revision = self.revision;
+        *self
+            == Self {
+                revision,
+                ..other.clone()
+            }
+    }
+
     /// What etcd has now, and its metadata in the order of the keys.
     ///
     /// # Errors

@@ -67,17 +67,11 @@ impl Profile {
                 BESIDE_PLAIN_PORT.to_owned(),
             );
         }
-        if let Some(url) = settings
-            .storage_url
-            .as_ref()
-            .filter(|_| !settings.is_cluster())
-        {
-            set("storageUrl", url.trim_end_matches('/').to_owned());
-            set(
-                "backupRetentionSeconds",
-                settings.backup_retention_seconds.show(),
-            );
-        }
+        match &settings.storage_url {
+            _ if settings.is_cluster() => None,
+            Some(url) => set("storageUrl", url.trim_end_matches('/').to_owned()),
+            None => values.remove("backupRetentionSeconds"),
+        };
         Self {
             revision: settings.settings_revision,
             values,

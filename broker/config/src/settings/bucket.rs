@@ -6,7 +6,7 @@ macro_rules! bucket { ($($before:tt)*) => { settings! { $($before)*
     storage_url: Option<String> = None,
     "storageUrl";
 
-    /// Time between two restore points. A lost disk costs this time and that of an upload.
+    /// Time between two restore points. A lost disk costs a single broker this time and that of an upload.
     backup_interval_seconds: u64 = 10,
     "backupIntervalSeconds" in 1..=3600 as "seconds";
 

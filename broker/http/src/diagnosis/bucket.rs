@@ -19,7 +19,7 @@ pub(super) fn findings(status: &Status) -> impl Iterator<Item = Finding> {
     let backup = match &status.failure {
         Some(why) if status.has_ended => Some((BackupEnded(why.clone()), Severity::Stopped)),
         Some(why) => Some((BackupFails(why.clone()), Severity::Stopped)),
-        None if status.lag_ms() > LAG_INTERVALS * status.interval_ms => {
+        None if !status.is_passive && status.lag_ms() > LAG_INTERVALS * status.interval_ms => {
             Some((BackupBehind(status.pending_bytes), Severity::Slowed))
         }
         None => None,

@@ -212,12 +212,7 @@ impl Diagnosis {
     ) -> Value {
         let bucket = sample.and_then(|sample| sample.bucket.as_ref());
         for finding in bucket.into_iter().flat_map(bucket::findings) {
-            // A cluster has no backup.
-            if api.peers.is_none()
-                || matches!(finding.wait.cause, Cause::Bucket(BucketCause::ReadFails(_)))
-            {
-                self.add(finding);
-            }
+            self.add(finding);
         }
         self.trim();
         // The findings are sorted by severity, so those of clients that do not wait are the last.

@@ -230,6 +230,8 @@ impl Part {
             .filter_map(|core| core.get("connections")?.as_u64());
         set(row, "connections", connections.sum::<u64>());
         set(row, "totals", totals.json());
+        let lag = self.broker.pointer("/disk/backupLagMs");
+        set(row, "backupLagMs", lag.cloned());
     }
 }
 

@@ -12,7 +12,7 @@ const MISSING: &str = "vela_bucket_missing_objects";
 /// A metric's name, its help, and its value.
 type Metric<T> = (&'static str, &'static str, fn(&Status) -> T);
 
-const GAUGES: [Metric<f64>; 6] = [
+const BACKUP: [Metric<f64>; 4] = [
     (
         "vela_backup_lag_seconds",
         "Age of the newest restore point's contents; until this start has made one, the time since the start",
@@ -33,6 +33,9 @@ const GAUGES: [Metric<f64>; 6] = [
         "1 while the last round of the backup has failed, else 0",
         |it| u8::from(it.failure.is_some()).into(),
     ),
+];
+
+const OFFLOAD: [Metric<f64>; 2] = [
     (
         "vela_offloaded_bytes",
         "Bytes of the files that are only in the bucket",
@@ -73,9 +76,20 @@ const COUNTERS: [Metric<u64>; 5] = [
     ),
 ];
 
-/// Records what a cluster does not have into the local recorder.
+/// Records the state of the restore points into the local recorder. In a cluster only the leader knows it.
 pub(super) fn record_backup(status: &Status) {
-    for (name, help, value) in GAUGES {
+    if !status.is_passive {
+        record_gauges(&BACKUP, status);
+    }
+}
+
+/// Records what a cluster does not have.
+pub(super) fn record_offload(status: &Status) {
+    record_gauges(&OFFLOAD, status);
+}
+
+fn record_gauges(metrics: &[Metric<f64>], status: &Status) {
+    for &(name, help, value) in metrics {
         describe_gauge!(name, help);
         gauge!(name).set(value(status));
     }
@@ -83,6 +97,7 @@ pub(super) fn record_backup(status: &Status) {
 
 /// Records a backup that this start has not continued as one that fails, so that its alert fires.
 pub(super) fn record_backup_off(since: Instant, interval_seconds: u64) {
+    record_offload(&Status::default());
     record_backup(&Status {
         now_ms: since.elapsed().as_millis() as u64,
         interval_ms: interval_seconds * 1000,

@@ -77,9 +77,10 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
         }
         storage::record(sample);
         sample.bucket.iter().for_each(bucket::record_requests);
+        sample.bucket.iter().for_each(bucket::record_backup);
         match &cluster {
             Some((status, map)) => cluster::record(map, status.as_ref().ok()),
-            None => sample.bucket.iter().for_each(bucket::record_backup),
+            None => sample.bucket.iter().for_each(bucket::record_offload),
         }
     });
     recorder.handle().render()

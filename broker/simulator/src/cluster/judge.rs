@@ -10,7 +10,7 @@ use vela_cluster::BrokerId;
 use vela_cluster::etcd::{Entry, Op};
 use vela_cluster::files::Files;
 use vela_cluster::format::{
-    File, JOURNALS, JournalObject, JournalRecord, Kind, Manifest, SHARDS, ShardRecord,
+    File, JOURNALS, JournalObject, JournalRecord, Kind, Manifest, SHARDS, SegmentRef, ShardRecord,
     journal_name, key, parse_journal_name,
 };
 use vela_log::block::{Block, BlockHeader, HEADER_LEN, padded};
@@ -37,6 +37,9 @@ pub struct Books {
     pub(super) ends: BTreeMap<BrokerId, u64>,
     /// The files that each shard needed when it got its owner.
     loaded: BTreeMap<u32, BTreeSet<File>>,
+    pub(super) points: super::points::Points,
+    /// The bucket as requests have left it.
+    pub(super) written: BTreeMap<String, Bytes>,
     /// How often things have happened, so that a test can tell whether it has tried them.
     pub counts: BTreeMap<&'static str, u64>,
 }
@@ -130,10 +133,24 @@ impl Servers {
     /// Recovers a shard, and checks that the bucket has what it needs. Returns the files that it knows.
     fn recover(&self, shard: u32) -> BTreeSet<File> {
         let (manifest, blocks) = self.stored(shard);
+        let (mut known, segments) = self
+            .load(&manifest, blocks)
+            .unwrap_or_else(|it| panic!("{it}"));
+        known.extend(segments.into_iter().map(File::from));
+        known
+    }
+
+    /// The files that a manifest and the blocks after it need, and all its segments; or what is lost.
+    pub(super) fn load(
+        &self,
+        manifest: &Manifest,
+        blocks: Vec<Bytes>,
+    ) -> Result<(BTreeSet<File>, Vec<SegmentRef>), String> {
+        let shard = manifest.shard;
         let (store, is_direct) = (Rc::clone(&self.store), true);
         let files = Files::new(bucket::Link { store, is_direct }, 0);
-        let recovered = complete(files.recover(&manifest));
-        let mut recovered = recovered.unwrap_or_else(|it| panic!("shard {shard} is lost: {it}"));
+        let recovered = complete(files.recover(manifest));
+        let mut recovered = recovered.map_err(|it| format!("shard {shard} is lost: {it}"))?;
         let mut last = manifest.last;
         for block in blocks {
             let mut bytes = block.to_vec();
@@ -157,14 +174,13 @@ impl Servers {
         let tables = state.tables.files();
         needed.extend(tables.map(|it| it.as_segment().map_or(File::Table(it), segment_with)));
         for name in needed.iter().map(|file| file.name(shard, 0)) {
-            assert!(
-                self.store.objects.borrow().contains_key(&name),
-                "{name} is lost"
-            );
+            if !self.store.objects.borrow().contains_key(&name) {
+                return Err(format!("{name} is lost"));
+            }
         }
-        needed.extend(segments.iter().copied().map(File::from));
+        needed.extend(manifest.segments.iter().copied().map(File::from));
         needed.extend(manifest.checkpoint.map(File::from));
-        needed
+        Ok((needed, recovered.segments))
     }
 
     /// A log has told its engine that these blocks are committed.
@@ -280,7 +296,12 @@ impl Servers {
                 File::Segment(..) | File::Checkpoint(..) => true,
             };
             let names = self.names(&format!("shards/{shard:04}"));
-            orphans.extend(names.into_iter().filter(is_orphan));
+            let mut own = Vec::from_iter(names.into_iter().filter(is_orphan));
+            // One stays for a repair.
+            if let Some(spared) = own.iter().rposition(|it| it.contains(".checkpoint.")) {
+                own.remove(spared);
+            }
+            orphans.extend(own);
         }
         for ((broker, number), object) in &self.books.borrow().journals {
             if !object.is_fence

@@ -6,6 +6,7 @@ mod core;
 pub mod etcd;
 mod judge;
 mod network;
+mod points;
 mod process;
 mod sockets;
 mod storage;
@@ -32,6 +33,8 @@ pub enum Planted {
     None,
     /// A checkpoint is deleted as soon as the next one is uploaded, before a manifest names that one.
     DeletionBeforeCommit,
+    /// A file is deleted as soon as the newest restore point does not need it.
+    DeletionBeforeExpiry,
     /// The fence at the end of a journal is deleted with the other objects.
     SweptFence,
     /// An object is replaced although it was only to be created.
@@ -49,6 +52,7 @@ pub struct ClusterConfig {
     pub cores: CoreId,
     /// Each broker gives it its name.
     pub node: vela_cluster::Config,
+    pub points: vela_cluster::points::Schedule,
     pub shard: ShardConfig,
     pub settings: Settings,
     /// A request takes up to so long in each direction.

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_bucket::{Bucket, Clock, Error};
+use vela_bucket::{Bucket, Clock, Error, Status};
 use vela_cluster::format::{File, journal_name, parse_journal_name};
 
 use super::{Planted, etcd, judge};
@@ -71,7 +71,11 @@ impl Servers {
             None => {}
         }
         self.note_put(&name, &data);
-        self.store.objects.borrow_mut().insert(name.clone(), data);
+        self.store
+            .objects
+            .borrow_mut()
+            .insert(name.clone(), data.clone());
+        self.note_stored(&name, &data);
         if let Some((shard, new @ File::Checkpoint(..))) = judge::parse_file(&name)
             && self.planted == Planted::DeletionBeforeCommit
         {
@@ -83,7 +87,7 @@ impl Servers {
         Ok(())
     }
 
-    fn delete(&self, names: &[String]) {
+    pub(super) fn delete(&self, names: &[String]) {
         names.iter().for_each(|name| self.check_deletion(name));
         self.remove(names);
         if self.planted == Planted::SweptFence {
@@ -94,7 +98,9 @@ impl Servers {
 
     fn remove(&self, names: &[String]) {
         let exists = |name: &&String| self.store.objects.borrow_mut().remove(*name).is_some();
-        self.note_deleted(&Vec::from_iter(names.iter().filter(exists)));
+        let deleted = Vec::from_iter(names.iter().filter(exists));
+        self.check_points(&deleted);
+        self.note_deleted(&deleted);
     }
 }
 
@@ -102,6 +108,8 @@ impl Servers {
 #[derive(Default)]
 pub struct Cuts {
     pub route: Route,
+    /// What the machine's brokers have reported of the bucket.
+    pub status: RefCell<Status>,
     pub bucket_until: Cell<u64>,
     pub etcd_until: Cell<u64>,
     /// The way to etcd takes so much longer in each direction.
@@ -248,6 +256,13 @@ impl Bucket for Link {
             Ok(it.store.objects.borrow().contains_key(&name))
         })
         .await
+    }
+
+    fn change_status(&self, change: impl FnOnce(&mut Status)) {
+        let mut status = self.cuts.status.borrow_mut();
+        change(&mut status);
+        let is_right = status.missing_objects == 0 || self.servers.is_tampered_with();
+        assert!(is_right, "a false alarm: {:?}", status.loss);
     }
 
     fn reconnect(&self) {

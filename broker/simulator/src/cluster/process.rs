@@ -101,6 +101,7 @@ impl Process {
             ..config.node.clone()
         };
         let node = Node::new(node, stores, Broker(Rc::clone(&process)));
+        node.set_schedule(config.points);
         process.handle.get_or_init(|| node.handle());
         for (number, post) in (0..).zip(&process.cores) {
             all.spawn(&post.thread, Core::new(number, Rc::clone(&process)).run());

@@ -8,12 +8,14 @@ mod clients;
 mod features;
 mod membership;
 mod opening;
+mod points;
 mod slow_bucket;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
+use vela_cluster::points::Schedule;
 use vela_cluster::{MetadataError, MetadataRequest};
 use vela_engine::Settings;
 use vela_log::ShardConfig;
@@ -71,6 +73,10 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
         brokers: rng.range(2, 4) as usize,
         cores: rng.range(1, 2) as u16,
         latency_ms: [3, 20, 60][rng.below(3) as usize],
+        points: Schedule {
+            interval_ms: 1000 << rng.below(3),
+            retention_ms: 4000 << rng.below(4),
+        },
         node,
         shard,
         settings,
@@ -235,7 +241,7 @@ impl Run {
         );
     }
 
-    /// What late requests and failed deletions leave stays until the shard moves, or the journal's broker ends.
+    /// A checkpoint whose upload has failed stays until the next one, which a new owner writes.
     fn check_orphans(&self) {
         let (cluster, shards) = (&self.cluster, self.cluster.config.node.shards);
         for machine in cluster.machines.iter().filter(|_| !self.is_calm) {
@@ -244,12 +250,7 @@ impl Run {
             assert!(cluster.pass_until(MINUTE, || process.is_dead()));
             self.await_owners();
         }
-        // The sweep of journals comes late, so few runs wait for it.
-        let waits = self.is_calm || cluster.servers.below(8) == 0;
-        let orphans = || {
-            let orphans = cluster.servers.orphans(shards).into_iter();
-            Vec::from_iter(orphans.filter(|name| waits || name.starts_with("shards/")))
-        };
+        let orphans = || cluster.servers.orphans(shards);
         cluster.pass_until(25 * MINUTE, || orphans().is_empty());
         assert_eq!(orphans(), [""; 0], "orphans are left");
         let etcd = cluster.servers.etcd.borrow();
@@ -329,6 +330,7 @@ fn no_order_of_faults_loses_a_message_or_an_ack_or_leaves_a_shard_without_an_own
         "deleted files of tables",
         "deleted objects of ended journals",
         "deleted segments",
+        "expired points",
         "faults in a take-over or a move",
         "fenced brokers",
         "full journals",
@@ -447,7 +449,8 @@ fn a_broker_whose_lock_has_ended_with_its_lease_changes_nothing() {
 #[test]
 fn the_planted_faults_are_found() {
     for (planted, signs) in [
-        (Planted::DeletionBeforeCommit, &["is lost"][..]),
+        (Planted::DeletionBeforeCommit, &["is lost", "needs it"][..]),
+        (Planted::DeletionBeforeExpiry, &["needs it"]),
         (Planted::SweptFence, &["is lost", "two contents"]),
         (
             Planted::UnguardedObject,

@@ -159,7 +159,8 @@ impl Member {
             shards: found.record.shards,
             lease_ms: cluster.lease_ms,
             beat_ms: cluster.journal_interval_ms,
-            round_ms: ROUND_MS,
+            // A restore point lacks the last round, so rounds follow a short interval.
+            round_ms: ROUND_MS.min(3000 * settings.backup_interval_seconds),
             held_bytes: share(settings, 4, 1, 4 << 20, HELD_MAX) as u64,
             segment_bytes: shard.segment_bytes as u64,
             balances: cluster.balancing,

@@ -1,0 +1,177 @@
+//! Each broker compares lists of the bucket with what its shards and its journal need. What is missing is written again
+//! or reported. What is needless gets an inventory, by which the leader deletes it later.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use vela_objects::Error;
+
+use super::inventory::{INVENTORIES, Inventory, InventoryId};
+use super::keeper::{failure, report_failures};
+use super::{list, losses};
+use crate::files::Needed;
+use crate::format::{File, journal_name};
+use crate::node::{Host, Node, note};
+use crate::replica::Replica;
+use crate::shard::Shard;
+use crate::{reader, rounds};
+
+/// What is known of one epoch of a shard.
+#[derive(Default)]
+struct Audited {
+    due_ms: u64,
+    lost: BTreeMap<String, File>,
+    /// Its last inventory.
+    stored: Option<(InventoryId, Needed)>,
+}
+
+#[derive(Default)]
+struct Audit {
+    /// By shard and epoch.
+    shards: BTreeMap<(u32, u64), Audited>,
+    journal_due_ms: u64,
+}
+
+/// Audits each shard soon after it has come, and then once for each sweep.
+pub(crate) async fn audit<H: Host>(node: Rc<Node<H>>) {
+    node.until(Replica::has_points).await;
+    let mut audit = Audit::default();
+    loop {
+        node.sleep(node.points.schedule.get().pause_ms(false)).await;
+        if node.lease.leaving.get() {
+            return;
+        }
+        let outcome = audit.journal(&node).await.and(audit.shards(&node).await);
+        report_failures(&node, |it| {
+            note(&mut it.audit, "audit the bucket", failure(&outcome))
+        });
+    }
+}
+
+fn key(needed: &Needed) -> (u32, u64) {
+    (needed.manifest.shard, needed.manifest.epoch)
+}
+
+impl Audit {
+    async fn journal<H: Host>(&mut self, node: &Node<H>) -> Result<(), Error> {
+        if node.now() < self.journal_due_ms {
+            return Ok(());
+        }
+        let (me, journal) = (node.me.get(), &node.journal);
+        let committed = journal.cut().number;
+        let listed = reader::list(&node.bucket, me, journal.first()).await?;
+        let lost = (journal.first()..committed).filter(|it| !listed.contains(it));
+        let lost = Vec::from_iter(lost.map(|number| journal_name(me, number)));
+        if !lost.is_empty() {
+            // A broker that was taken over gets no further.
+            rounds::published(node, 0).await;
+            losses::found(node, &lost, "a round has stored its content again");
+        }
+        self.journal_due_ms = node.now() + node.points.schedule.get().pause_ms(true);
+        Ok(())
+    }
+
+    async fn shards<H: Host>(&mut self, node: &Node<H>) -> Result<(), Error> {
+        let (began, schedule) = (node.now(), node.points.schedule.get());
+        let shards = Vec::from_iter(node.shards.borrow().values().cloned());
+        let owned = BTreeSet::from_iter(shards.iter().filter_map(|it| Some(key(&it.needed()?))));
+        self.shards.retain(|key, _| owned.contains(key));
+        let (mut untidy, mut outcome) = (Vec::new(), Ok(()));
+        for (shard, needed) in shards.iter().filter_map(|it| Some((it, it.needed()?))) {
+            let audited = self.shards.entry(key(&needed)).or_default();
+            if began < audited.due_ms {
+                continue;
+            }
+            match audited.compare(node, shard, needed.clone()).await {
+                Ok(has_orphans) => {
+                    audited.due_ms = began + schedule.pause_ms(audited.lost.is_empty());
+                    untidy.extend(has_orphans.then_some(needed));
+                }
+                Err(error) => outcome = Err(error),
+            }
+        }
+        // A checkpoint has a copy in memory.
+        let lost = self.shards.values().flat_map(|it| &it.lost);
+        let missing = lost.filter(|(_, file)| !matches!(file, File::Checkpoint(..)));
+        let missing = Vec::from_iter(missing.map(|(name, _)| name));
+        node.points.losses.set_of_shards(node, &missing);
+        if !untidy.is_empty() {
+            self.store_inventory(node, untidy).await?;
+        }
+        outcome
+    }
+
+    /// Leaves out the shards that are as an inventory in the bucket says.
+    async fn store_inventory<H: Host>(
+        &mut self,
+        node: &Node<H>,
+        mut shards: Vec<Needed>,
+    ) -> Result<(), Error> {
+        let listed = (node.writes)
+            .run(async |files| list(files.bucket(), INVENTORIES, InventoryId::parse).await);
+        let listed = listed.await?;
+        shards.retain(|needed| {
+            let stored = self
+                .shards
+                .get(&key(needed))
+                .and_then(|it| it.stored.as_ref());
+            stored.is_none_or(|(id, stored)| stored != needed || !listed.contains(id))
+        });
+        if shards.is_empty() {
+            return Ok(());
+        }
+        let revision = rounds::published(node, node.config.round_ms).await;
+        let id = InventoryId {
+            generation: node.replica.borrow().counter.0.generation,
+            revision,
+            broker: node.me.get(),
+        };
+        let content = shards.clone();
+        let put = node.writes.run(async move |files| {
+            let (name, inventory) = (id.to_string(), Inventory::of(content));
+            files.bucket().put_sealed(&name, &inventory, false).await
+        });
+        put.await?;
+        for needed in shards {
+            let audited = self.shards.entry(key(&needed)).or_default();
+            audited.stored = Some((id, needed));
+        }
+        Ok(())
+    }
+}
+
+impl Audited {
+    /// Acts on the objects that are lost. Returns whether the shard has needless ones.
+    async fn compare<H: Host>(
+        &mut self,
+        node: &Node<H>,
+        shard: &Shard,
+        needed: Needed,
+    ) -> Result<bool, Error> {
+        let listing = node.writes.run(async move |files| {
+            let is_orphan = |file| needed.is_orphan(file);
+            files
+                .compare(needed.manifest.shard, needed.files(), is_orphan)
+                .await
+        });
+        let mut listing = listing.await?.spare_a_checkpoint(shard.number);
+        listing.missing.retain(|_, file| shard.needs(*file));
+        let new = listing
+            .missing
+            .keys()
+            .filter(|it| !self.lost.contains_key(*it));
+        let new = Vec::from_iter(new.cloned());
+        if !new.is_empty() {
+            // A broker that was taken over gets no further.
+            node.journal.commit_manifests([]).await;
+            let consequence = "the shard writes a checkpoint, so that it still loads. `vela why` says if messages are lost";
+            losses::found(node, &new, consequence);
+        }
+        let is_lost = |(file, _)| listing.missing.values().any(|it| *it == file);
+        if !new.is_empty() || shard.manifest().files().any(is_lost) {
+            shard.ask_for_checkpoint();
+        }
+        self.lost = listing.missing;
+        Ok(!listing.orphans.is_empty())
+    }
+}

@@ -1,0 +1,90 @@
+//! What the shards of a broker still needed when one of its rounds began. Every point that has this round needs only
+//! these files and newer ones. An inventory covers all that earlier ones do, so one that is lost costs only time.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use prost::Message;
+use vela_log::sorted::FileId;
+
+use super::numbers;
+use crate::BrokerId;
+use crate::files::Needed;
+use crate::format::{Manifest, SegmentRef};
+
+/// The folder of all inventories.
+pub(super) const INVENTORIES: &str = "inventories";
+
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct InventoryId {
+    pub(super) generation: u64,
+    /// At which etcd had the round.
+    pub(super) revision: u64,
+    pub(super) broker: BrokerId,
+}
+
+impl InventoryId {
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let [generation, revision, broker] = numbers(name)?;
+        let id = Self {
+            generation,
+            revision,
+            broker,
+        };
+        (id.to_string() == name).then_some(id)
+    }
+}
+
+impl fmt::Display for InventoryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (generation, revision, broker) = (self.generation, self.revision, self.broker);
+        write!(f, "{INVENTORIES}/{generation:08}-{revision:012}-{broker}")
+    }
+}
+
+#[derive(Message)]
+pub(super) struct Inventory {
+    #[prost(message, repeated, tag = 1)]
+    shards: Vec<Stock>,
+}
+
+/// The stored form of a [`Needed`].
+#[derive(Message)]
+struct Stock {
+    #[prost(message, required, tag = 1)]
+    manifest: Manifest,
+    #[prost(message, repeated, tag = 2)]
+    segments: Vec<SegmentRef>,
+    #[prost(btree_map = "uint64, uint64", tag = 3)]
+    sizes: BTreeMap<u64, u64>,
+    #[prost(uint64, repeated, tag = 4)]
+    jobs: Vec<u64>,
+}
+
+impl Inventory {
+    pub(super) fn of(shards: Vec<Needed>) -> Self {
+        let stock = |it: Needed| Stock {
+            manifest: it.manifest,
+            segments: it.segments.to_vec(),
+            sizes: it
+                .sizes
+                .iter()
+                .map(|(file, bytes)| (file.0, *bytes))
+                .collect(),
+            jobs: it.jobs,
+        };
+        let shards = shards.into_iter().map(stock).collect();
+        Self { shards }
+    }
+
+    pub(super) fn into_shards(self) -> impl Iterator<Item = Needed> {
+        let sized = |(file, bytes)| (FileId(file), bytes);
+        self.shards.into_iter().map(move |it| Needed {
+            manifest: it.manifest,
+            segments: Arc::new(it.segments),
+            sizes: Arc::new(it.sizes.into_iter().map(sized).collect()),
+            jobs: it.jobs,
+        })
+    }
+}

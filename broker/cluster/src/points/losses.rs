@@ -1,0 +1,55 @@
+//! Reports of lost objects: in the log, and in the status behind the metrics and `vela why`.
+
+use std::cell::RefCell;
+
+use vela_objects::PointId;
+
+use super::keeper::report;
+use crate::node::{Host, Node};
+
+/// What is lost and has no copy.
+#[derive(Default)]
+pub(super) struct Losses {
+    /// The first object that a shard of this broker lacks.
+    of_shards: RefCell<Option<String>>,
+    /// The newest point that is known to lack an object, and that object.
+    of_points: RefCell<Option<(PointId, String)>>,
+}
+
+/// Counts and logs objects that were just found lost.
+pub(super) fn found<H: Host>(node: &Node<H>, names: &[String], consequence: &str) {
+    if let Some(first) = names.first() {
+        let objects = names.len() as u64;
+        tracing::error!(objects, "the bucket has lost {first}: {consequence}");
+        report(node, |status| status.lost_objects += objects);
+    }
+}
+
+impl Losses {
+    pub(super) fn set_of_shards<H: Host>(&self, node: &Node<H>, missing: &[&String]) {
+        self.of_shards.replace(missing.first().copied().cloned());
+        report(node, |status| status.missing_objects = missing.len() as u64);
+        self.publish(node);
+    }
+
+    pub(super) fn set_of_points<H: Host>(&self, node: &Node<H>, lack: Option<(PointId, String)>) {
+        let before = self.of_points.replace(lack.clone()).map(|(_, name)| name);
+        if let Some((id, name)) = lack.filter(|(_, name)| before.as_ref() != Some(name)) {
+            found(node, &[name], &format!("{id} cannot be restored"));
+        }
+        self.publish(node);
+    }
+
+    fn publish<H: Host>(&self, node: &Node<H>) {
+        let loss = match (&*self.of_shards.borrow(), &*self.of_points.borrow()) {
+            (Some(name), _) => Some(format!(
+                "the bucket has lost {name}. `vela check` says what that costs, and `vela repair` gives it up"
+            )),
+            (None, Some((id, name))) => Some(format!(
+                "the bucket has lost {name}, which the restore point {id} needs. `vela check --at` tests a point"
+            )),
+            (None, None) => None,
+        };
+        report(node, |status| status.loss = loss);
+    }
+}

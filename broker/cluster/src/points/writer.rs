@@ -1,0 +1,152 @@
+//! Stores a node's replica as the next point.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use vela_objects::{Clock, Error, PointId};
+
+use super::parts::Ranges;
+use super::point::{is_possible, unknown_point};
+use super::{COUNTER, Counter, Point, newest_after};
+use crate::etcd::{Check, Etcd};
+use crate::join::etcd_error;
+use crate::node::{End, Host, Node, RETRY_MS, note};
+use crate::tasks::Limit;
+
+/// A start looks for a point among so many of the last numbers before it lists all.
+const RECENT: u64 = 16;
+
+/// A point that this node has stored.
+pub(super) struct Written {
+    pub(super) id: PointId,
+    pub(super) point: Point,
+    ranges: Ranges,
+    /// The point before it has the same state.
+    is_repeat: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Writer {
+    /// Oldest first.
+    last_two: RefCell<[Option<Rc<Written>>; 2]>,
+    turn: Limit,
+}
+
+impl Writer {
+    /// The last two points of this node, oldest first. Nothing is deleted without them.
+    pub(super) fn last_two(&self) -> Option<[Rc<Written>; 2]> {
+        let [before, last] = self.last_two.borrow().clone();
+        Some([before?, last?])
+    }
+
+    /// Has two points stored that share nothing with earlier ones.
+    pub(super) fn forget(&self) {
+        self.last_two.take();
+    }
+}
+
+/// Stores a point, unless the last two have the present state. Two, so that either may be lost.
+pub(super) async fn store<H: Host>(node: &Node<H>) -> Result<(), Error> {
+    while !node.points.writer.turn.run(1, attempt(node)).await? {
+        node.sleep(RETRY_MS).await;
+    }
+    Ok(())
+}
+
+/// False if the replica is not fit for a point yet.
+async fn attempt<H: Host>(node: &Node<H>) -> Result<bool, Error> {
+    let (writer, (counter, revision)) = (&node.points.writer, node.replica.borrow().counter);
+    if !is_possible(&node.replica.borrow()) {
+        return Ok(false);
+    }
+    // Only consecutive points share parts, so a part that one point lacks is in no later one.
+    let [_, last] = writer.last_two.borrow().clone();
+    let last = last.filter(|it| counter == it.id.into());
+    let id = counter.next().at(node.clock().wall_ms());
+    let mut point = Point::of(&node.replica.borrow())?;
+    let known = last.as_ref().map(|it| &it.ranges);
+    let (ranges, new) = Ranges::of(&node.replica.borrow(), id.into(), known);
+    point.parts = ranges.parts();
+    let same = last.filter(|it| it.point.has_state_of(&point));
+    if same.as_ref().is_some_and(|it| it.is_repeat) {
+        return Ok(true);
+    }
+
+    // First, or the counter of an etcd that was rolled back would catch up.
+    if let Some(newer) = newer_point(node, counter).await? {
+        if Counter::read(&node.etcd).await? < newer.into() {
+            node.end(End::Fenced(unknown_point(newer)));
+        }
+        return Ok(false);
+    }
+    let (check, raise) = (
+        Check::Revision(COUNTER.into(), revision),
+        counter.next().put(),
+    );
+    let outcome = node.etcd.commit(&[check], &[raise]).await;
+    if outcome.map_err(etcd_error)?.is_none() {
+        return Ok(false);
+    }
+    let put = (node.writes)
+        .run(async move |files| point.put(files.bucket(), id, new).await.map(|()| point));
+    let written = Written {
+        id,
+        point: put.await?,
+        ranges,
+        is_repeat: same.is_some(),
+    };
+    let [_, last] = writer.last_two.take();
+    writer.last_two.replace([last, Some(Rc::new(written))]);
+    node.changed.notify();
+    Ok(true)
+}
+
+async fn newer_point<H: Host>(node: &Node<H>, than: Counter) -> Result<Option<PointId>, Error> {
+    let list = (node.writes).run(async move |files| newest_after(files.bucket(), than).await);
+    list.await
+}
+
+/// Returns when the bucket has a point that this broker's journal continues. A cluster that is being upgraded gets its
+/// first one from the leader.
+pub(crate) async fn store_first<H: Host>(node: &Node<H>) {
+    let ensure = async || {
+        let (counter, _) = node.replica.borrow().counter;
+        for number in [counter.number.saturating_sub(RECENT), 0] {
+            let since = Counter { number, ..counter };
+            if since < counter && newer_point(node, since).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        node.points.writer.turn.run(1, attempt(node)).await
+    };
+    let mut failure = None;
+    while is_possible(&node.replica.borrow()) {
+        match ensure().await {
+            // A damaged record must not stop the other shards. The leader reports it.
+            Ok(true) | Err(Error::Refused(_)) => return,
+            Ok(false) => {}
+            Err(error) => {
+                note(
+                    &mut failure,
+                    "find or store a restore point",
+                    Some(error.to_string()),
+                );
+                // If it cannot reach the bucket, this write costs it the lease, and others get its shards.
+                node.journal.probe(node.now());
+            }
+        }
+        node.sleep(RETRY_MS).await;
+    }
+}
+
+/// Stores a point that needs no journal of this broker, unless another broker stays to do that.
+pub(crate) async fn store_last<H: Host>(node: &Node<H>) -> Result<(), Error> {
+    let me = node.me.get();
+    node.until(|replica| !replica.brokers.contains_key(&me))
+        .await;
+    let is_last = node.replica.borrow().takers().next().is_none();
+    match is_last && is_possible(&node.replica.borrow()) {
+        true => store(node).await,
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,131 @@
+//! What must hold of the restore points in the bucket: each loads, and has all its objects for as long as it is there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use vela_bucket::Client;
+use vela_bucket::format::unseal;
+use vela_cluster::format::{Manifest, parse_journal_name};
+use vela_cluster::points::Point;
+use vela_log::sorted::complete;
+
+use super::judge::parse_file;
+use super::{Planted, Servers};
+use crate::bucket;
+
+/// A point, and the objects that each of its shards needs.
+pub(super) struct Kept {
+    point: Point,
+    needs: Vec<Rc<BTreeSet<String>>>,
+}
+
+/// By name, which is their order.
+pub(super) type Points = BTreeMap<String, Kept>;
+
+impl Servers {
+    /// The bucket without delays and failures.
+    pub fn direct(&self) -> Client<bucket::Link> {
+        let (store, is_direct) = (Rc::clone(&self.store), true);
+        Client(bucket::Link { store, is_direct })
+    }
+
+    /// Whether a test has removed or damaged an object behind the brokers' backs.
+    pub(super) fn is_tampered_with(&self) -> bool {
+        let (books, objects) = (self.books.borrow(), self.store.objects.borrow());
+        books
+            .written
+            .iter()
+            .any(|(name, data)| objects.get(name) != Some(data))
+    }
+
+    fn objects_of(&self, manifest: &Manifest) -> Rc<BTreeSet<String>> {
+        let (needed, _) = self.load(manifest, Vec::new()).unwrap_or_else(|loss| {
+            assert!(self.is_tampered_with(), "a point does not load: {loss}");
+            Default::default()
+        });
+        Rc::new(needed.iter().map(|it| it.name(manifest.shard, 0)).collect())
+    }
+
+    pub(super) fn note_stored(&self, name: &str, data: &Bytes) {
+        self.books
+            .borrow_mut()
+            .written
+            .insert(name.to_owned(), data.clone());
+        if name.starts_with("points/") {
+            self.note_point(name, data);
+        }
+    }
+
+    fn note_point(&self, name: &str, data: &[u8]) {
+        let books = self.books.borrow();
+        let before = books.points.last_key_value();
+        // The request was late. The point may have expired on its way, and goes with the next sweep.
+        if before.is_some_and(|(newest, _)| **newest >= *name) {
+            return;
+        }
+        let point: Point = unseal(name, data).unwrap();
+        assert!(point.cluster.secret.is_empty());
+        if before.is_none_or(|(_, it)| it.point.parts != point.parts) {
+            let loads = complete(point.metadata(&self.direct())).is_ok();
+            assert!(
+                loads || self.is_tampered_with(),
+                "{name} lacks its metadata"
+            );
+        }
+        let needs = point.shards.iter().enumerate().map(|(shard, record)| {
+            match before.filter(|(_, it)| it.point.shards[shard].manifest == record.manifest) {
+                Some((_, kept)) => Rc::clone(&kept.needs[shard]),
+                None => self.objects_of(&record.manifest),
+            }
+        });
+        let needs: Vec<_> = needs.collect();
+        let earlier = before.filter(|_| self.planted == Planted::DeletionBeforeExpiry);
+        let earlier = earlier
+            .into_iter()
+            .flat_map(|(_, it)| it.needs.iter().zip(&needs));
+        let doomed = Vec::from_iter(earlier.flat_map(|(old, new)| old.difference(new)).cloned());
+        drop(books);
+        self.books
+            .borrow_mut()
+            .points
+            .insert(name.to_owned(), Kept { point, needs });
+        self.count("points");
+        self.delete(&doomed);
+    }
+
+    /// These objects have just been deleted.
+    pub(super) fn check_points(&self, names: &[&String]) {
+        for name in names {
+            self.books.borrow_mut().written.remove(*name);
+            if self.books.borrow_mut().points.remove(*name).is_some() {
+                self.count("expired points");
+            }
+        }
+        let books = self.books.borrow();
+        for name in names {
+            let (file, place) = (parse_file(name), parse_journal_name(name));
+            for (age, (id, Kept { point, needs })) in books.points.iter().rev().enumerate() {
+                let is_needed = match (file, place) {
+                    (Some((shard, _)), _) => needs[shard as usize].contains(*name),
+                    // A restore may have to begin at either of the two newest.
+                    (_, Some(_)) if age >= 2 => break,
+                    (_, Some((broker, number))) => (point.journals.get(&broker))
+                        .map_or(broker > point.starts, |it| number >= it.first),
+                    _ => point.parts.iter().any(|it| it.names().contains(name)),
+                };
+                assert!(
+                    !is_needed || self.is_tampered_with(),
+                    "{name} is deleted, and {id} needs it"
+                );
+            }
+        }
+        // Loading may also read segments in which no entry is left.
+        let shards = BTreeSet::from_iter(names.iter().filter_map(|it| Some(parse_file(it)?.0)));
+        if let Some((_, oldest)) = books.points.first_key_value() {
+            for shard in shards {
+                self.objects_of(&oldest.point.shards[shard as usize].manifest);
+            }
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! Restore points: what they cost, what is deleted when, and what happens to objects that are lost. The judge checks in
+//! every run that each kept point loads.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use vela_bucket::{Error, PointId, Status};
+use vela_cluster::MetadataRequest;
+use vela_cluster::format::{File, journal_name};
+use vela_cluster::points::{Counter, Hold, Key, Point, Schedule, choose};
+use vela_log::sorted::complete;
+use vela_simulator::cluster::{Cluster, Planted};
+use vela_simulator::rng::seeds;
+
+use super::clients::Topic;
+use super::{MINUTE, Run, admins, config};
+
+const RETENTION_MS: u64 = 12_000;
+
+/// Two brokers with a shard each.
+fn start(seed: u64) -> Run {
+    println!("VELA_SIM_SEED={seed}");
+    let mut config = config(seed, Planted::None);
+    (config.brokers, config.node.shards, config.node.balances) = (2, 2, true);
+    (config.node.round_ms, config.latency_ms) = (1000, 10);
+    config.settings.managed_ledger_max_entries_per_ledger = 4;
+    config.points = Schedule {
+        interval_ms: 1000,
+        retention_ms: RETENTION_MS,
+    };
+    let (cluster, is_calm) = (Cluster::new(seed, config), false);
+    let run = Run { cluster, is_calm };
+    run.await_owners();
+    run
+}
+
+/// Publishes to a new topic for a while, and consumes it all.
+fn load(cluster: &Rc<Cluster>, number: u64, meanwhile: impl FnOnce()) {
+    let topic = Topic::start(cluster, number, false);
+    cluster.pass(RETENTION_MS / 2);
+    meanwhile();
+    cluster.pass(RETENTION_MS / 2);
+    topic.is_ending.set(true);
+    assert!(cluster.pass_until(5 * MINUTE, || topic.has_ended()));
+}
+
+fn names(cluster: &Cluster, prefix: &str) -> BTreeSet<String> {
+    let objects = cluster.servers.store.objects.borrow();
+    objects
+        .keys()
+        .filter(|it| it.starts_with(prefix))
+        .cloned()
+        .collect()
+}
+
+fn newest(cluster: &Cluster) -> (PointId, Point) {
+    let bucket = cluster.servers.direct();
+    let id = complete(choose(&bucket, None)).unwrap();
+    (id, complete(Point::load(&bucket, id)).unwrap())
+}
+
+fn total(cluster: &Cluster, figure: fn(&Status) -> u64) -> u64 {
+    cluster
+        .machines
+        .iter()
+        .map(|it| figure(&it.cuts.status.borrow()))
+        .sum()
+}
+
+fn set(cluster: &Cluster, key: &str, bytes: Option<usize>) {
+    let (key, value, expected) = (key.to_owned(), bytes.map(|it| vec![7; it].into()), None);
+    let process = cluster.processes().next().unwrap();
+    let change = MetadataRequest::Change {
+        key,
+        value,
+        expected,
+    };
+    cluster.spawn(async move { drop(admins::ask(&process, change).await.unwrap()) });
+    cluster.pass(4000);
+}
+
+fn assert_has_metadata(cluster: &Cluster) {
+    let stored = complete(newest(cluster).1.metadata(&cluster.servers.direct())).unwrap();
+    let stored = stored.iter().map(|Key { key, value, .. }| (&**key, value));
+    let etcd = cluster.servers.etcd.borrow();
+    let keys = etcd.keys.iter();
+    assert!(stored.eq(keys.filter_map(|(key, it)| Some((key.strip_prefix("meta/")?, &it.bytes)))));
+}
+
+/// No object outlives a few periods, unless it is needed. So the bucket's size follows the load, and not the time.
+#[test]
+fn under_load_with_kills_and_stops_the_bucket_stops_growing() {
+    for seed in seeds(2) {
+        let run = start(seed);
+        let (cluster, mut needless) = (&run.cluster, Vec::new());
+        let topic = Topic::start(cluster, 0, false);
+        for period in 0..10 {
+            set(cluster, "a", Some(period + 1));
+            cluster.pass(RETENTION_MS);
+            let mut passing = BTreeSet::from_iter(cluster.servers.orphans(2));
+            passing.extend(
+                ["points/", "metadata/", "inventories/"]
+                    .into_iter()
+                    .flat_map(|it| names(cluster, it)),
+            );
+            if let Some(old) = period.checked_sub(3).map(|it| &needless[it]) {
+                assert_eq!(passing.intersection(old).next(), None);
+            }
+            needless.push(passing);
+            let machine = cluster.any_machine();
+            match period % 2 {
+                0 => machine.process().unwrap().kill(),
+                _ => run.stop(machine, 0),
+            }
+            cluster.pass(2000);
+            run.await_owners();
+        }
+        topic.is_ending.set(true);
+        assert!(cluster.pass_until(5 * MINUTE, || topic.has_ended()));
+        assert!(needless.iter().flatten().any(|it| it.contains(".segment")));
+        assert_eq!(total(cluster, |it| it.lost_objects), 0);
+    }
+}
+
+#[test]
+fn an_idle_cluster_keeps_two_points_and_writes_nothing() {
+    let run = start(0);
+    let cluster = &run.cluster;
+    load(cluster, 0, || ());
+    cluster.pass(3 * MINUTE);
+    let before = names(cluster, "");
+    cluster.pass(MINUTE);
+    assert_eq!(names(cluster, ""), before);
+    assert_eq!(
+        ["points/", "inventories/"].map(|it| names(cluster, it).len()),
+        [2, 0]
+    );
+    assert_eq!(cluster.servers.orphans(2), [""; 0]);
+    let backed_up_ms = total(cluster, |it| u64::from(!it.is_passive) * it.backed_up_ms);
+    assert!(cluster.servers.now().abs_diff(backed_up_ms) < 2000);
+}
+
+#[test]
+fn a_point_precedes_the_first_client_and_follows_the_last_broker() {
+    for seed in seeds(3) {
+        let (cluster, is_calm) = (Cluster::new(seed, config(seed, Planted::None)), true);
+        let run = Run { cluster, is_calm };
+        let cluster = &run.cluster;
+        while names(cluster, "points/").is_empty() {
+            assert!(
+                cluster.servers.now() < MINUTE
+                    && !cluster.processes().any(|it| it.has_joined.get())
+            );
+            cluster.pass(1);
+        }
+        load(cluster, 0, || ());
+        cluster
+            .machines
+            .iter()
+            .for_each(|it| run.stop(it, 60 * MINUTE));
+        assert!(cluster.pass_until(MINUTE, || cluster.processes().count() == 0));
+        let (_, point) = newest(cluster);
+        assert!(point.journals.is_empty(), "seed {seed}");
+        assert!(
+            (0..)
+                .zip(point.shards)
+                .all(|(shard, it)| it == cluster.servers.shard_record(shard))
+        );
+    }
+}
+
+#[test]
+fn only_the_changed_parts_of_the_metadata_are_stored_again() {
+    let run = start(1);
+    let cluster = &run.cluster;
+    (1..9).for_each(|it| set(cluster, &format!("k{it}"), Some(200_000)));
+    for (key, bytes) in [
+        ("k5", Some(200_001)),
+        ("a", Some(1)),
+        ("z", Some(1)),
+        ("k1", None),
+        ("k2", None),
+    ] {
+        let before = newest(cluster).1.parts;
+        set(cluster, key, bytes);
+        let new = newest(cluster)
+            .1
+            .parts
+            .into_iter()
+            .filter(|it| !before.contains(it));
+        assert!(before.len() > 2 && new.count() == 1, "{key}");
+        assert_has_metadata(cluster);
+    }
+}
+
+#[test]
+fn a_hold_keeps_its_point_until_it_is_released_or_lapses() {
+    let run = start(2);
+    let (cluster, bucket) = (&run.cluster, run.cluster.servers.direct());
+    let take = |number| {
+        load(cluster, number, || ());
+        let (id, _) = newest(cluster);
+        (
+            id.to_string(),
+            complete(Hold::take(&bucket, id, number)).unwrap().0,
+        )
+    };
+    let ((first, killed), (second, mut renewed)) = (take(0), take(1));
+    load(cluster, 2, || ());
+    for minute in 1..=16 {
+        assert!(minute > 8 || names(cluster, "points/").contains(&first));
+        cluster.pass(MINUTE);
+        complete(renewed.renew(&bucket));
+    }
+    assert_eq!(names(cluster, "points/").first(), Some(&second));
+    assert!(matches!(
+        complete(killed.release(&bucket)),
+        Err(Error::Refused(_))
+    ));
+    assert_eq!(complete(renewed.release(&bucket)), Ok(()));
+    cluster.pass(RETENTION_MS);
+    assert_eq!(
+        ["points/", "holds/"].map(|it| names(cluster, it).len()),
+        [2, 0]
+    );
+}
+
+#[test]
+fn damaged_points_and_inventories_only_delay_deleting() {
+    let run = start(3);
+    let cluster = &run.cluster;
+    load(cluster, 0, || cluster.pass(2 * RETENTION_MS));
+    cluster.pass(RETENTION_MS / 2);
+    assert!(!names(cluster, "inventories/").is_empty());
+    let damaged = &names(cluster, "points/") | &names(cluster, "inventories/");
+    let garbage = damaged.iter().map(|name| (name.clone(), "garbage".into()));
+    cluster.servers.store.objects.borrow_mut().extend(garbage);
+    let is_clean =
+        || cluster.servers.orphans(2).is_empty() && names(cluster, "").is_disjoint(&damaged);
+    assert!(cluster.pass_until(10 * MINUTE, is_clean));
+}
+
+#[test]
+fn a_lost_object_that_has_a_copy_is_stored_again() {
+    let run = start(4);
+    let (cluster, servers) = (&run.cluster, &run.cluster.servers);
+    let ended = cluster.machines[0].process().unwrap().id.get();
+    load(cluster, 0, || run.stop(&cluster.machines[0], 0));
+    let records = || (0..2).map(|it| newest(cluster).1.shards.remove(it));
+    let busy = || records().max_by_key(|it| it.manifest.last).unwrap();
+    let victims: [&dyn Fn() -> String; 6] = [
+        &|| "cluster".to_owned(),
+        &|| newest(cluster).0.to_string(),
+        &|| newest(cluster).1.parts[0].names()[0].clone(),
+        &|| {
+            names(cluster, &format!("journal/{ended:08}"))
+                .pop_first()
+                .unwrap()
+        },
+        &|| {
+            journal_name(
+                busy().owner,
+                servers.journal_record(busy().owner).unwrap().first,
+            )
+        },
+        &|| File::from(busy().manifest.checkpoint.unwrap()).name(busy().manifest.shard, 0),
+    ];
+    cluster.pass(2 * MINUTE);
+    for victim in victims {
+        let (name, before) = (victim(), total(cluster, |it| it.lost_objects));
+        servers.store.objects.borrow_mut().remove(&name).unwrap();
+        assert!(
+            cluster.pass_until(MINUTE, || total(cluster, |it| it.lost_objects) > before),
+            "{name}"
+        );
+        cluster.pass(3 * RETENTION_MS);
+        assert!(names(cluster, "").contains(&victim()), "{name}");
+        assert_eq!(names(cluster, "points/").len(), 2);
+        assert_eq!(total(cluster, |it| it.loss.is_some().into()), 0, "{name}");
+    }
+    cluster.processes().for_each(|it| it.kill());
+    load(cluster, 1, || ());
+}
+
+#[test]
+fn a_leader_that_finds_a_later_generation_deletes_no_file_and_ends() {
+    let run = start(5);
+    let (cluster, bucket) = (&run.cluster, run.cluster.servers.direct());
+    Topic::start(cluster, 0, false);
+    cluster.pass(2 * RETENTION_MS);
+    cluster
+        .machines
+        .iter()
+        .for_each(|it| it.down_until.set(u64::MAX));
+    let ((id, point), (generation, number)) = (newest(cluster), (1, 1));
+    complete(point.store(
+        &bucket,
+        Counter { generation, number }.at(id.wall_ms),
+        Vec::new(),
+    ))
+    .unwrap();
+    cluster.pass(1000);
+    let before = &names(cluster, "shards/") | &names(cluster, "points/");
+    assert!(cluster.pass_until(MINUTE, || cluster.processes().count() == 0));
+    assert!(before.is_subset(&names(cluster, "")));
+}
