@@ -107,8 +107,8 @@ pub fn command() -> Command {
             Command::new("migrate")
                 .about("Copy the --data-dir of a stopped broker into a new cluster")
                 .after_help(
-                    "The directory needs room for a copy of its messages meanwhile. If the command fails, run it again: it \
-                     continues.\nExit code: 0 if the cluster is complete, 2 if it is not.",
+                    "--storage-url is the new cluster's; offloaded files are read from the directory's own bucket. If the \
+                     command fails, run it again: it continues.\nExit code: 0 if the cluster is complete, 2 if it is not.",
                 ),
         )
         .subcommand(
@@ -126,7 +126,7 @@ pub fn command() -> Command {
         .subcommand(restore::command())
         .mut_subcommands(|command| command.args(&settings))
         .mut_subcommand("relocate", showing(&["storage-url", "from", "salvage"]))
-        .mut_subcommand("reshard", showing(&["shards", "segment-size-mb"]))
+        .mut_subcommand("reshard", showing(&["shards", "segment-size-mb", "storage-url"]))
         .mut_subcommand("migrate", showing(&["storage-url", "metadata-store-url", "journal-url", "cluster-name", "shards"]))
         .mut_subcommand("check", showing(&["storage-url", "at"]))
         .mut_subcommand("restore", showing(restore::SHOWN))

@@ -9,7 +9,7 @@ use crate::records::Records;
 use crate::{Bucket, Client, Error, PointId};
 
 /// Ledger ids that a restore leaves out: a broker may have used some after it last reached the bucket.
-const LEDGER_MARGIN: u64 = 1 << 26;
+pub const LEDGER_MARGIN: u64 = 1 << 26;
 /// Milliseconds between the points of a writer whose object is lost: the default of the setting.
 const USUAL_INTERVAL_MS: u64 = 10_000;
 

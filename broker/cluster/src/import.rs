@@ -1,4 +1,4 @@
-//! The records of a cluster that a migration is filling. No broker joins it until [`Import::finish`].
+//! The records of a cluster that a copy is filling. No broker joins it until [`Import::finish`].
 
 use std::collections::BTreeSet;
 
@@ -13,12 +13,18 @@ use crate::format::{
 };
 use crate::join::etcd_error;
 use crate::metadata::{BYTES_MAX, ENTRY_BYTES_MAX, KEYS_MAX};
+use crate::points::{Counter, Point};
 use crate::replica::record;
 
 /// The key with the token of the copy that the cluster is filled from.
 const MIGRATION: &str = "migration";
+/// The folders that a copy writes to. The points come first, so that none outlasts its files.
+const FOLDERS: [&str; 3] = ["points", "metadata", SHARD_FOLDERS];
+/// The refusal to fill a cluster that is not new.
+pub const EXISTS: &str = "the cluster exists already in this etcd. If an earlier run has made it, that copy is complete; \
+                          else give the new cluster an empty prefix, and an etcd that has no keys of this clusterName";
 
-/// A cluster that is being filled from one copy of a data directory.
+/// A cluster that is being filled from one copy of a data directory or of a restore point.
 pub struct Import<'a, E> {
     etcd: &'a E,
     /// Fails once another run has begun with another copy, or any has finished.
@@ -71,6 +77,25 @@ pub fn check_metadata(metadata: &[(String, Bytes)]) -> Result<(), String> {
     }
 }
 
+fn is_being_filled(cluster: &Entry) -> bool {
+    record::<ClusterRecord>(cluster).is_some_and(|it| it.migrating)
+}
+
+/// The token of the copy that has begun to fill the cluster; empty if there is none.
+///
+/// # Errors
+/// `Refused` if etcd has any other keys; otherwise that of the request.
+pub async fn unfinished(etcd: &impl Etcd) -> Result<Bytes, Error> {
+    let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
+    let find = |key| entries.iter().find(|entry| entry.key == key);
+    match entries.is_empty() || find(CLUSTER).is_some_and(is_being_filled) {
+        true => Ok(find(MIGRATION)
+            .and_then(|it| it.value.clone())
+            .unwrap_or_default()),
+        false => Err(Error::Refused(EXISTS.into())),
+    }
+}
+
 impl<'a, E: Etcd> Import<'a, E> {
     /// Continues with the copy that has this token. What was stored of another copy is deleted. `None` if the migration
     /// of this copy has ended.
@@ -85,21 +110,18 @@ impl<'a, E: Etcd> Import<'a, E> {
         let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
         let find = |key| entries.iter().find(|entry| entry.key == key);
         let is_same = find(MIGRATION).is_some_and(|entry| entry.value.as_ref() == Some(&token));
-        let Some(cluster) =
-            find(CLUSTER).filter(|it| record::<ClusterRecord>(it).is_some_and(|it| it.migrating))
-        else {
-            let refusal = "the cluster exists already: migrate into a new prefix of the bucket, and another etcd";
+        let Some(cluster) = find(CLUSTER).filter(|it| is_being_filled(it)) else {
             return is_same
                 .then_some(None)
-                .ok_or_else(|| Error::Refused(refusal.into()));
+                .ok_or_else(|| Error::Refused(EXISTS.into()));
         };
-        let guard = |token: Option<&Entry>| {
-            let token = Check::Revision(MIGRATION.into(), token.map_or(0, |entry| entry.revision));
-            [token, Check::Revision(CLUSTER.into(), cluster.revision)]
-        };
+        let revision = find(MIGRATION).map_or(0, |entry| entry.revision);
         let mut import = Self {
             etcd,
-            guard: guard(find(MIGRATION)),
+            guard: [
+                Check::Revision(MIGRATION.into(), revision),
+                Check::Revision(CLUSTER.into(), cluster.revision),
+            ],
             done: BTreeSet::new(),
         };
         if is_same {
@@ -118,32 +140,52 @@ impl<'a, E: Etcd> Import<'a, E> {
                 "brokers have used this cluster, so it is not emptied".into(),
             ));
         }
-        let stale = entries
-            .iter()
-            .filter(|it| it.key.starts_with(SHARDS) || it.key.starts_with(META));
-        import
-            .commit_all(stale.map(|entry| Op::Delete(entry.key.clone())))
-            .await?;
-        let mut names = Vec::new();
-        storage
-            .retry(async || {
-                storage
-                    .0
-                    .list(SHARD_FOLDERS, &mut |name| names.push(name.to_owned()))
-                    .await
-            })
-            .await?;
-        storage
-            .retry(async || storage.0.delete(&names).await)
-            .await?;
-        let revision = import
+        // First, so that the other copy adds nothing more, and is not continued with a part of its files.
+        import.set_token(Bytes::from_static(b"none")).await?;
+        import.empty(storage).await?;
+        import.set_token(token).await?;
+        Ok(Some(import))
+    }
+
+    async fn set_token(&mut self, token: Bytes) -> Result<(), Error> {
+        let revision = self
             .commit(&[Op::Put(MIGRATION.into(), token, None)])
             .await?;
-        import.guard = guard(Some(&Entry {
-            revision,
-            ..cluster.clone()
-        }));
-        Ok(Some(import))
+        self.guard[0] = Check::Revision(MIGRATION.into(), revision);
+        Ok(())
+    }
+
+    async fn empty(&self, storage: &Client<impl Bucket>) -> Result<(), Error> {
+        for prefix in [SHARDS, META] {
+            let (stale, _) = self.etcd.read(prefix).await.map_err(etcd_error)?;
+            self.commit_all(stale.into_iter().map(|it| Op::Delete(it.key)))
+                .await?;
+        }
+        // A copy raises the counter before it stores a point.
+        let has_point = Counter::read(self.etcd).await? != Counter::default();
+        for folder in FOLDERS
+            .into_iter()
+            .filter(|it| has_point || *it == SHARD_FOLDERS)
+        {
+            let mut names = Vec::new();
+            let mut found = |name: &str| names.push(name.to_owned());
+            storage
+                .retry(async || storage.0.list(folder, &mut found).await)
+                .await?;
+            self.check().await?;
+            storage
+                .retry(async || storage.0.delete(&names).await)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// To be called before an upload, since another copy gives the same names other contents.
+    ///
+    /// # Errors
+    /// `Refused` if another run has taken the cluster over or finished it; otherwise that of the request.
+    pub async fn check(&self) -> Result<(), Error> {
+        self.commit(&[]).await.map(drop)
     }
 
     async fn commit(&self, ops: &[Op]) -> Result<u64, Error> {
@@ -152,8 +194,11 @@ impl<'a, E: Etcd> Import<'a, E> {
             .commit(&self.guard, ops)
             .await
             .map_err(etcd_error)?;
-        outcome
-            .ok_or_else(|| Error::Refused("another `vela migrate` is filling this cluster".into()))
+        outcome.ok_or_else(|| {
+            Error::Refused(
+                "another `vela migrate` or `vela restore` is filling this cluster".into(),
+            )
+        })
     }
 
     /// In as many transactions as it takes.
@@ -190,6 +235,45 @@ impl<'a, E: Etcd> Import<'a, E> {
         record: ClusterRecord,
         metadata: &[(String, Bytes)],
     ) -> Result<(), Error> {
+        self.put_metadata(metadata).await?;
+        self.open(record).await
+    }
+
+    /// As [`Self::finish`], and the bucket alone can restore the cluster by the time that it opens.
+    ///
+    /// # Errors
+    /// Those of the requests.
+    pub async fn finish_with_point(
+        self,
+        storage: &Client<impl Bucket>,
+        record: ClusterRecord,
+        metadata: &[(String, Bytes)],
+    ) -> Result<(), Error> {
+        self.put_metadata(metadata).await?;
+        let (mut point, keys) = Point::read(self.etcd).await?;
+        let lacking = point
+            .shards
+            .iter()
+            .find(|it| it.manifest.checkpoint.is_none());
+        if !invariant!(lacking.is_none(), "{record:?} would open with {lacking:?}") {
+            return Err(Error::Local("not every shard was uploaded".into()));
+        }
+        // Format 1 has no points. An earlier build has begun such a copy.
+        if record.format > 1 {
+            point.cluster.migrating = false;
+            let mut counter = Counter::read(self.etcd).await?;
+            // Two, as a cluster always keeps: the loss of one object must not cost everything.
+            for _ in 0..2 {
+                counter.number += 1;
+                self.commit(&[counter.put()]).await?;
+                let id = counter.at(storage.0.wall_ms());
+                point.clone().store(storage, id, keys.clone()).await?;
+            }
+        }
+        self.open(record).await
+    }
+
+    async fn put_metadata(&self, metadata: &[(String, Bytes)]) -> Result<(), Error> {
         let put =
             |(key, value): &(String, Bytes)| Op::Put(format!("{META}{key}"), value.clone(), None);
         self.commit_all(metadata.iter().map(put)).await?;
@@ -205,6 +289,10 @@ impl<'a, E: Etcd> Import<'a, E> {
                 "etcd does not have the metadata that was written to it".into(),
             ));
         }
+        Ok(())
+    }
+
+    async fn open(self, record: ClusterRecord) -> Result<(), Error> {
         let record = ClusterRecord {
             migrating: false,
             ..record

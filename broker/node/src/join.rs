@@ -126,7 +126,7 @@ pub fn read_cluster(
     let (record, report) = vela_s3::run(read).map_err(|error| error.to_string())?;
     if record.migrating {
         return Err(
-            "`vela migrate` has begun to fill this cluster and has not ended: run it again".into(),
+            "`vela migrate` or `vela restore --to` has begun to fill this cluster and has not ended: run it again".into(),
         );
     }
     if ![0, record.shards].contains(&settings.shards) {

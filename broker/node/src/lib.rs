@@ -3,18 +3,18 @@
 //! One thread runs the node itself, so the journal and the lease wait for no computing. One reads the shards' files, and
 //! one uploads, sorts and merges.
 
+pub mod copy;
 mod etcd;
 mod join;
-mod migrate;
 mod probe;
 mod restore;
 mod settings;
 mod threads;
 
+pub use copy::{migrate, open_target};
 pub use etcd::EtcdClient;
 pub use join::read_cluster;
 use join::{Buckets, founding};
-pub use migrate::{migrate, open_target};
 pub use probe::Probes;
 pub use restore::{is_cluster_prefix, restore};
 pub use settings::admit;

@@ -5,9 +5,11 @@ use std::error::Error;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use vela_cluster::restore::{Request, Restored};
 use vela_config::Settings;
+use vela_node::copy::At;
 
 use super::backup::{self, time};
-use super::repair::say;
+use super::repair::{progress, say};
+use crate::runtime::{copy_to_cluster, copy_to_directory};
 
 /// The flags that the help shows.
 pub(super) const SHOWN: &[&str] = &[
@@ -139,8 +141,23 @@ pub(super) fn run(
     )? {
         Plan::Backup => backup::restore(settings, flags),
         Plan::InPlace => in_place(settings, flags),
-        Plan::Directory | Plan::Cluster(_) => Err("a cluster is only restored in place".into()),
+        Plan::Directory => copy(settings, flags, None),
+        Plan::Cluster(url) => copy(settings, flags, Some(url)),
     }
+}
+
+fn copy(settings: &Settings, flags: &ArgMatches, to: Option<&str>) -> Result<bool, Box<dyn Error>> {
+    let typed = flags.get_raw("at").and_then(Iterator::last);
+    let at = typed.zip(flags.get_one("at")).map(|(text, wall_ms)| At {
+        text: text.to_string_lossy().into_owned(),
+        wall_ms: *wall_ms,
+    });
+    let lines = match to {
+        Some(url) => copy_to_cluster(settings, at.as_ref(), url, &progress())?,
+        None => copy_to_directory(settings, at.as_ref(), &progress())?,
+    };
+    lines.iter().try_for_each(|line| say(line))?;
+    Ok(true)
 }
 
 fn list(settings: &Settings) -> Result<bool, Box<dyn Error>> {

@@ -3,15 +3,19 @@
 use std::error::Error;
 use std::path::Path;
 
-use vela_cluster::import::check_metadata;
+use bytes::Bytes;
+use vela_cluster::format::ClusterRecord;
+use vela_cluster::import::{EXISTS, check_metadata};
 use vela_config::Settings;
 use vela_config::record::{self, Record};
+use vela_engine::metadata::MEMBER;
 use vela_engine::name::shard_of_stored;
+use vela_node::copy::NewCluster;
 use vela_store::lock::AUTH_FOLDER;
 use vela_store::meta::Meta;
-use vela_store::reshard::{self, LEDGER_KEYS, staging};
+use vela_store::reshard::{LEDGER_KEYS, Plan, staging};
 
-use super::reshard::{open_directory, open_for_copy};
+use super::reshard::{log_progress, open_directory, open_metadata};
 
 /// Migrates `settings.data_dir`, or continues doing so, and says what was done.
 ///
@@ -21,66 +25,104 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     if !settings.is_cluster() {
         return Err("name the new cluster with --storage-url and --metadata-store-url etcd:http://HOST:PORT".into());
     }
-    // No client connects to this command.
-    let settings = &Settings {
-        advertised_address: Some("localhost".into()),
+    let (settings, path) = (&of_command(settings), Path::new(&settings.data_dir));
+    let data = open_directory(path, 1)?;
+    let mut meta = open_metadata(&data)?;
+    let own = Settings {
+        // A damaged binding matters only if files are offloaded, and is reported then.
+        storage_url: data.binding().ok().map(|it| it.url),
         ..settings.clone()
     };
-    let path = Path::new(&settings.data_dir);
-    let data = open_directory(path, 1)?;
-    let (mut meta, _) = open_for_copy(settings, &data, data.shards())?;
-    let is_copied = |key: &str| !key.starts_with(LEDGER_KEYS);
-    let keys = meta.list("")?.into_iter().filter(|(key, _)| is_copied(key));
-    let mut metadata: Vec<_> = keys.map(|(key, found)| (key, found.value)).collect();
-    if meta.get(record::KEY)?.is_none() && path.join(AUTH_FOLDER).is_dir() {
-        metadata.push((record::KEY.into(), Record::of_bootstrap().encode().into()));
-        metadata.sort();
-    }
-    check_metadata(&metadata)?;
-    let name = &settings.cluster_name;
-    if meta
-        .get(&format!("{}{name}", vela_http::CLUSTER))?
-        .is_none()
-    {
-        return Err(format!(
-            "the directory knows no cluster {name:?}: give the clusterName that its broker has"
-        )
-        .into());
-    }
+    let bucket = vela_backup::offloaded(&own, &data)?;
+    let keys = meta.list("")?.into_iter().map(|(key, it)| (key, it.value));
+    let has_only_folder = meta.get(record::KEY)?.is_none() && path.join(AUTH_FOLDER).is_dir();
+    let implied =
+        has_only_folder.then(|| (record::KEY.into(), Record::of_bootstrap().encode().into()));
+    let metadata = &copied_keys(keys.chain(implied), true);
 
-    let record = vela_node::open_target(settings)?;
-    let shards = record.shards;
-    if ![0, shards].contains(&settings.shards) {
-        return Err(
-            format!("the cluster was made with {shards} shards: leave --shards out").into(),
-        );
-    }
+    let record = open_cluster(settings, None, metadata)?;
     if !record.migrating && !staging::exists(&data) {
-        return Err(
-            "the cluster exists already. If an earlier run has made it, that migration is complete; else migrate into a new \
-             prefix of the bucket, with another clusterName or etcd"
-                .into(),
-        );
+        return Err(EXISTS.into());
     }
-    drop(meta);
-    let options;
-    (meta, options) = open_for_copy(settings, &data, shards)?;
-    let staged = reshard::stage(
-        &data,
-        &mut meta,
-        shards,
-        &|name| shard_of_stored(name, shards),
-        &options,
-    )?;
-    let uploaded = vela_node::migrate(settings, record, &staged, &metadata)?;
+    let shards = record.shards;
+    let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &|name| {
+        shard_of_stored(name, shards)
+    })?;
+    let (token, floors) = plan.begin(&data, &mut meta)?;
+    let cluster = NewCluster {
+        settings,
+        record,
+        token,
+        floors,
+        metadata,
+    };
+    let copied = vela_s3::run(async { Ok(cluster.fill(plan, &log_progress()).await) })??;
     staging::remove(&data)?;
     Ok(format!(
-        "The cluster has {} entries in {shards} shards, {uploaded} of them uploaded by this run, and {} keys of metadata. \
+        "The cluster has {} entries in {shards} shards, {} of them uploaded by this run, and {} keys of metadata. \
          Start its brokers with the same --storage-url and --metadata-store-url, and with the settings of the single \
          broker. For tokens, give each --authentication-bootstrap and the key as --token-secret-key. \
          {} is as it was, and does not get what the cluster is sent.",
-        staged.summary.entries,
+        copied.summary.entries,
+        copied.shards,
         metadata.len(),
         path.display()
     ))
+}
+
+/// The settings of a cluster for a command, to which no client connects.
+pub(super) fn of_command(settings: &Settings) -> Settings {
+    Settings {
+        advertised_address: Some("localhost".into()),
+        ..settings.clone()
+    }
+}
+
+/// The metadata of a copy, in the order of its keys: without what is true only of the source.
+pub(super) fn copied_keys(
+    keys: impl Iterator<Item = (String, Bytes)>,
+    is_cluster: bool,
+) -> Vec<(String, Bytes)> {
+    let is_copied = |key: &str| !key.starts_with(LEDGER_KEYS) && !key.starts_with(MEMBER);
+    let mut keys = Vec::from_iter(keys.filter(|(key, _)| is_copied(key)));
+    if let Some((_, value)) = keys.iter_mut().find(|(key, _)| key == record::KEY) {
+        *value = Record::for_copy(value, is_cluster).into();
+    }
+    keys.sort();
+    keys
+}
+
+/// The cluster that is to get this metadata. A new one has `usual_shards`, unless the settings name a number.
+pub(super) fn open_cluster(
+    settings: &Settings,
+    usual_shards: Option<u32>,
+    metadata: &[(String, Bytes)],
+) -> Result<ClusterRecord, Box<dyn Error>> {
+    check_metadata(metadata)?;
+    // Tenants and policies name their cluster, and would not apply under another name.
+    let names = metadata
+        .iter()
+        .filter_map(|(key, _)| key.strip_prefix(vela_http::CLUSTER));
+    let (names, name) = (Vec::from_iter(names), settings.cluster_name.as_str());
+    if !names.contains(&name) {
+        return Err(format!(
+            "the source knows no cluster {name:?}, only {names:?}: give the clusterName that it has"
+        )
+        .into());
+    }
+    let shards = usual_shards
+        .filter(|_| settings.shards == 0)
+        .unwrap_or(settings.shards);
+    let record = vela_node::open_target(&Settings {
+        shards,
+        ..settings.clone()
+    })?;
+    match [0, record.shards].contains(&settings.shards) {
+        true => Ok(record),
+        false => Err(format!(
+            "the cluster was made with {} shards: leave --shards out",
+            record.shards
+        )
+        .into()),
+    }
 }

@@ -10,6 +10,7 @@ mod cluster;
 mod conn;
 mod connection_limits;
 mod contract;
+mod copy;
 mod core;
 mod cores;
 mod disk;
@@ -47,6 +48,7 @@ mod web;
 mod write_meter;
 mod writing;
 
+pub use copy::{copy_to_cluster, copy_to_directory};
 pub use error::StartError;
 pub use migrate::migrate;
 pub use repair::{Examined, Progress, examine};

@@ -1,15 +1,20 @@
 //! `vela reshard`: the settings and the engine's placement of topics, applied to [`vela_store::reshard`].
 
 use super::shards::{check_epoch, segment_bytes, shard_config, wal_options};
+use std::cell::Cell;
 use std::error::Error;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
 use vela_store::file::{DiskThreads, FileOptions};
 use vela_store::lock::{DataDir, DataDirError};
 use vela_store::meta::RedbMeta;
-use vela_store::reshard::{self, Summary, staging};
+use vela_store::reshard::{Plan, Summary, staging};
+
+/// The time between two log lines about progress.
+const REPORT: Duration = Duration::from_secs(5);
 
 /// Gives the data directory `settings.shards` shards, and says in one line what was done.
 ///
@@ -26,10 +31,11 @@ pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
         staging::discard(&data)?;
         return Ok(format!("{} has {shards} shards", path.display()));
     }
-    let (mut meta, options) = open_for_copy(settings, &data, shards)?;
+    let (mut meta, options) = (open_metadata(&data)?, copy_options(settings, path, shards)?);
+    let bucket = vela_backup::offloaded(settings, &data)?;
     let shard_of = |name: &str| shard_of_stored(name, shards);
-    let Summary { entries, copied } =
-        reshard::reshard(data, &mut meta, shards, &shard_of, &options)?;
+    let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
+    let Summary { entries, copied } = plan.replace(data, &mut meta, &options, &log_progress())?;
     Ok(format!(
         "{} has {shards} shards instead of {before}: {entries} entries, {copied} copied by this run",
         path.display()
@@ -47,16 +53,30 @@ pub(super) fn open_directory(path: &Path, shards: u32) -> Result<DataDir, Box<dy
     Ok(DataDir::open(path, None, shards)?)
 }
 
-/// The metadata of a directory, and the options for a copy of its logs with so many shards.
-pub(super) fn open_for_copy(
+pub(super) fn open_metadata(data: &DataDir) -> Result<RedbMeta, Box<dyn Error>> {
+    let meta = RedbMeta::open(&data.path().join("meta.redb"))?;
+    check_epoch(&meta, data)?;
+    Ok(meta)
+}
+
+pub(super) fn log_progress() -> impl Fn(&str, u64, u64) {
+    let due = Cell::new(Instant::now());
+    move |work, done, all| {
+        if Instant::now() >= due.get() {
+            due.set(Instant::now() + REPORT);
+            tracing::info!("{work}: {} of {} MiB", done >> 20, all.div_ceil(1 << 20));
+        }
+    }
+}
+
+/// The options for so many new logs in a directory.
+pub(super) fn copy_options(
     settings: &Settings,
-    data: &DataDir,
+    path: &Path,
     shards: u32,
-) -> Result<(RedbMeta, FileOptions), Box<dyn Error>> {
-    let path = data.path();
-    data.check_nothing_offloaded()?;
+) -> Result<FileOptions, Box<dyn Error>> {
     let config = shard_config(settings, shards);
-    let options = FileOptions {
+    Ok(FileOptions {
         segment_bytes: segment_bytes(settings, path, shards, &config),
         threads: Some(DiskThreads::start(
             0,
@@ -64,10 +84,7 @@ pub(super) fn open_for_copy(
             vela_store::file::plain_threads(0),
         )?),
         ..wal_options(settings, &config)
-    };
-    let meta = RedbMeta::open(&path.join("meta.redb"))?;
-    check_epoch(&meta, data)?;
-    Ok((meta, options))
+    })
 }
 
 /// Refuses any other user than the broker's, who has to own the files that a command writes.

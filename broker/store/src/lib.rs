@@ -16,7 +16,6 @@ pub mod meta;
 mod regular;
 pub mod repair;
 pub mod reshard;
-mod rows;
 #[cfg(test)]
 mod testing;
 

@@ -1,6 +1,7 @@
 //! The data directory: its lock, its format version and its number of shards.
 
 mod bucket;
+mod filling;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 
 pub use self::bucket::{Vacancy, bind};
+pub use self::filling::Filling;
 use super::file::{shard_dir, write_atomically};
 use super::{REMEDY, regular};
 

@@ -175,7 +175,8 @@ impl Hold {
         self.release(bucket).await.map(|()| output)
     }
 
-    async fn keep(&mut self, bucket: &Client<impl Bucket>) -> Infallible {
+    /// Renews the hold until this future is dropped.
+    pub async fn keep(&mut self, bucket: &Client<impl Bucket>) -> Infallible {
         loop {
             bucket.0.sleep(RENEW_MS).await;
             self.renew(bucket).await;

@@ -69,6 +69,24 @@ impl Record {
         record
     }
 
+    /// The stored record for a copy of the data, which is a cluster or a single broker's directory.
+    #[must_use]
+    pub fn for_copy(stored: &[u8], is_cluster: bool) -> Vec<u8> {
+        // A start refuses a record that it cannot read.
+        let Ok(mut record) = serde_json::from_slice::<Self>(stored) else {
+            return stored.to_vec();
+        };
+        // The copy has none of the source's restore points.
+        record.values.remove("storageUrl");
+        record.values.remove("backupRetentionSeconds");
+        if record.cluster && !is_cluster {
+            // A cluster does not record which values were flags, so no file may weaken any.
+            record.flags = record.values.keys().cloned().collect();
+            record.cluster = false;
+        }
+        record.encode()
+    }
+
     /// The stored form, which is JSON. Equal records have equal bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

@@ -115,6 +115,27 @@ impl Site {
 }
 
 #[test]
+fn a_copy_is_as_protected_as_its_source_and_can_become_stricter() {
+    for (from, to) in [(CLUSTER, ""), (CLUSTER, CLUSTER), ("", CLUSTER)] {
+        let (mut source, mut copy) = (Site::with(from), Site::with(to));
+        source
+            .start(&format!("{TOKENS} backupRetentionSeconds=9999999"))
+            .unwrap();
+        copy.stored = Some(Record::for_copy(&source.stored.unwrap(), to == CLUSTER));
+        assert!(
+            copy.start("")
+                .unwrap_err()
+                .contains("authenticationEnabled")
+        );
+        let member = copy.start(&format!("{TOKENS} {KEEP}")).unwrap();
+        if to == CLUSTER {
+            copy.has_members(&[&member]);
+        }
+        assert!(copy.start(TOKENS).unwrap_err().contains("defaultRetention"));
+    }
+}
+
+#[test]
 fn every_setting_of_security_and_retention_is_guarded_or_declared_harmless() {
     assert!(
         CASES

@@ -29,7 +29,6 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("broker/log/src/record/encoding.rs decode", 111),
     ("broker/log/src/record/encoding.rs encode_head", 125),
     ("broker/log/src/state.rs apply", 83),
-    ("broker/node/src/migrate.rs upload_shard", 89),
     ("client/src/builder.rs build", 71),
     ("client/src/cli/produce.rs send_all", 72),
     ("client/src/core/consumer/chunks.rs add", 86),

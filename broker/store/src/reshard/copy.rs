@@ -1,62 +1,52 @@
 //! Copies the entries that topics still have from the old logs to the new ones, in one pass over each old log.
 
-use std::time::{Duration, Instant};
-
-use super::logs::{Log, Logs, Stored, entries};
-use super::{ReshardError, Source, Topic};
-use vela_log::wal::{Recovery, Wal, WalError};
+use super::ReshardError;
+use super::plan::{Meter, NewShard, Source, Topic};
+use vela_log::block::Block;
+use vela_log::record::{entry_data, entry_head, entry_of};
+use vela_log::stored::{Blocks, StoredShard};
+use vela_log::wal::WalError;
 use vela_log::{Position, Record, ShardConfig, ShardLog, TooLarge, TopicId};
-
-/// The time between two log lines about progress.
-const REPORT: Duration = Duration::from_secs(5);
 
 /// An old shard and a block of its log, ordered as they are copied.
 type Origin = (usize, u64);
 
-/// Returns how many entries it has copied, of `total`.
-pub(super) fn copy(
-    sources: Vec<Source>,
-    targets: &[Vec<Topic>],
-    logs: &Logs<'_>,
-    total: u64,
-) -> Result<u64, ReshardError> {
-    let writers = (0..)
-        .zip(targets)
-        .map(|(shard, topics)| LogWriter::open(logs, shard, topics));
-    let mut writers = writers.collect::<Result<Vec<_>, _>>()?;
-    let (mut copied, mut reported) = (0, Instant::now());
-    for (number, mut source) in sources.into_iter().enumerate() {
-        let mut blocks: Vec<u64> = writers
-            .iter()
-            .flat_map(|writer| writer.wanted(number))
-            .collect();
-        blocks.sort_unstable();
-        blocks.dedup();
-        for seq in blocks {
-            let block = source.log.blocks(seq).next().ok_or(WalError::Absent)?;
-            let block = block.map_err(|cause| unreadable(targets, (number, seq), cause))?;
+/// `writers` are in the order of their shards.
+pub(super) async fn copy_unsorted(
+    sources: &[Source<impl StoredShard>],
+    writers: &mut [LogWriter<impl NewShard>],
+    meter: &Meter<'_>,
+) -> Result<(), ReshardError> {
+    for (number, source) in sources.iter().enumerate() {
+        let mut wanted = Vec::from_iter(writers.iter().flat_map(|writer| writer.wanted(number)));
+        wanted.sort_unstable();
+        wanted.dedup();
+        let mut blocks = Blocks::new(&source.stored);
+        for seq in wanted {
+            let block = blocks.get(seq).await;
+            let block = block.map_err(|cause| unreadable(writers, (number, seq), cause))?;
             for entry in entries(&block) {
-                // The other entries belong to deleted topics.
+                // The other entries belong to deleted topics, or to the shards of another pass.
                 if let Some(&(shard, topic)) = source.destinations.get(&entry.topic)
-                    && let Some(writer) = writers.get_mut(shard)
+                    && let Ok(index) = writers.binary_search_by_key(&shard, |it| it.shard)
+                    && let Some(writer) = writers.get_mut(index)
+                    && writer
+                        .offer((number, seq), &Stored { topic, ..entry })
+                        .await?
                 {
-                    copied +=
-                        u64::from(writer.offer((number, block.seq()), &Stored { topic, ..entry })?);
+                    meter.count(entry.data);
                 }
             }
-            if reported.elapsed() >= REPORT {
-                tracing::info!(shard = number, copied, total, "copying entries");
-                reported = Instant::now();
-            }
+            meter.report();
         }
     }
-    writers.into_iter().try_for_each(LogWriter::finish)?;
-    Ok(copied)
+    Ok(())
 }
 
 /// Names an entry of an old block that cannot be read.
-fn unreadable(targets: &[Vec<Topic>], (source, seq): Origin, cause: WalError) -> ReshardError {
-    for Topic { state, .. } in targets.iter().flatten().filter(|t| t.source == source) {
+fn unreadable<N>(writers: &[LogWriter<N>], (source, seq): Origin, cause: WalError) -> ReshardError {
+    let topics = writers.iter().flat_map(|writer| &writer.topics);
+    for Topic { state, .. } in topics.filter(|topic| topic.source == source) {
         for ledger in state.ledgers.ledgers() {
             if let Some(extent) = ledger.extents.iter().find(|extent| extent.seq == seq) {
                 let (topic, at) = (
@@ -71,36 +61,37 @@ fn unreadable(targets: &[Vec<Topic>], (source, seq): Origin, cause: WalError) ->
 }
 
 /// Writes one new log.
-struct LogWriter<'a> {
-    log: Log,
+pub(super) struct LogWriter<N> {
+    shard: u32,
+    new: N,
     blocks: ShardLog,
-    topics: &'a [Topic],
+    topics: Vec<Topic>,
     /// For each topic, the block and the position of the entry that was appended last.
     last: Vec<(u64, Position)>,
     /// The last entry that an earlier run has copied, until this one has passed it.
     resume: Option<(Origin, TopicId, Position)>,
 }
 
-impl<'a> LogWriter<'a> {
-    fn open(logs: &Logs<'_>, shard: u32, topics: &'a [Topic]) -> Result<Self, ReshardError> {
-        let (log, mut recovery) = logs.open(shard)?;
+impl<N: NewShard> LogWriter<N> {
+    pub(super) fn new(shard: u32, new: N, topics: Vec<Topic>) -> Self {
+        let layout = new.layout();
         let config = ShardConfig {
             // An entry may be from a time when maxMessageSize was larger.
-            max_entry: log.0.block_len_max(),
+            max_entry: layout.block_len_max,
             cache_bytes: 0,
             pool_bytes: 2 << 20,
             ..ShardConfig::default()
         };
-        let resume = last_entry(&mut recovery)?
-            .and_then(|(topic, at)| Some((origin(topics, topic, at)?, topic, at)));
-        Ok(Self {
-            blocks: ShardLog::new(shard, log.0.epoch(), log.0.next_seq(), config)
-                .with_nonce(log.0.nonce()),
-            log,
-            topics,
+        let resume = |(topic, at)| Some((origin(&topics, topic, at)?, topic, at));
+        Self {
+            shard,
+            new,
+            blocks: ShardLog::new(shard, layout.epoch, layout.next_seq, config)
+                .with_nonce(layout.nonce),
             last: vec![(0, Position::EARLIEST); topics.len()],
-            resume,
-        })
+            resume: layout.last_entry.and_then(resume),
+            topics,
+        }
     }
 
     /// The blocks of an old shard that have entries for this log which it still lacks.
@@ -118,9 +109,9 @@ impl<'a> LogWriter<'a> {
     }
 
     /// Appends an entry, unless it was trimmed, was moved to another block, or was copied already.
-    fn offer(&mut self, from: Origin, entry: &Stored<'_>) -> Result<bool, ReshardError> {
+    async fn offer(&mut self, from: Origin, entry: &Stored<'_>) -> Result<bool, ReshardError> {
         let (topic, at) = (entry.topic, entry.at);
-        let live = origin(self.topics, topic, at) == Some(from);
+        let live = origin(&self.topics, topic, at) == Some(from);
         let Some(last) = self.last.get_mut(topic as usize).filter(|_| live) else {
             return Ok(false);
         };
@@ -137,29 +128,21 @@ impl<'a> LogWriter<'a> {
             .append_entry(topic, at.ledger, at.entry, entry.data)
             .map_err(too_large)?;
         *last = (appended.seq, at);
-        self.submit()?;
+        self.submit().await?;
         Ok(true)
     }
 
-    /// Submits all sealed blocks to the log, and waits whenever the limit of blocks in flight is reached.
-    fn submit(&mut self) -> Result<(), ReshardError> {
+    /// Appends all sealed blocks to the log.
+    async fn submit(&mut self) -> Result<(), ReshardError> {
         while self.blocks.submitted() + 1 < self.blocks.open_seq() {
-            match self.blocks.next_write() {
-                Some(block) => self.log.0.submit(block)?,
-                None => self.wait()?,
-            }
+            let block = self.blocks.next_write().ok_or(WalError::Backpressure)?;
+            let written = self.new.append(block).await?;
+            self.blocks.commit(written, written);
         }
         Ok(())
     }
 
-    fn wait(&mut self) -> Result<(), ReshardError> {
-        self.log.wait()?;
-        self.blocks
-            .commit(self.log.0.committed(), self.log.0.synced());
-        Ok(())
-    }
-
-    fn finish(mut self) -> Result<(), ReshardError> {
+    pub(super) async fn finish(mut self) -> Result<(N, Vec<Topic>), ReshardError> {
         if !self.topics.is_empty() {
             // Only the checkpoint creates the topics. Should it be lost, this record of an unknown topic stops the
             // start, which would otherwise find an empty shard where no topic has entries.
@@ -172,11 +155,8 @@ impl<'a> LogWriter<'a> {
                 .map_err(too_large)?;
         }
         self.blocks.cut();
-        self.submit()?;
-        while !self.blocks.is_idle() {
-            self.wait()?;
-        }
-        Ok(())
+        self.submit().await?;
+        Ok((self.new, self.topics))
     }
 }
 
@@ -186,16 +166,28 @@ fn origin(topics: &[Topic], topic: TopicId, at: Position) -> Option<Origin> {
     Some((topic.source, topic.state.ledgers.locate(at)?.seq))
 }
 
-fn last_entry(log: &mut Recovery) -> Result<Option<(TopicId, Position)>, WalError> {
-    for seq in (log.first_seq..=log.last_seq).rev() {
-        let block = log.blocks(seq).next().ok_or(WalError::Absent)??;
-        if let Some(entry) = entries(&block).last() {
-            return Ok(Some((entry.topic, entry.at)));
-        }
-    }
-    Ok(None)
-}
-
 fn too_large(TooLarge { bytes, max }: TooLarge) -> WalError {
     WalError::TooLarge { bytes, max }
+}
+
+/// An entry's record in a block.
+pub(super) struct Stored<'a> {
+    pub(super) topic: TopicId,
+    pub(super) at: Position,
+    pub(super) offset: u32,
+    pub(super) data: &'a [u8],
+}
+
+pub(super) fn entries(block: &Block) -> impl Iterator<Item = Stored<'_>> {
+    block.records().filter_map(|(offset, body)| {
+        let body = block.bytes().get(body)?;
+        let (topic, at) = entry_of(body)?;
+        let data = body.get(entry_data(body, &entry_head(topic, at.ledger, at.entry))?..)?;
+        Some(Stored {
+            topic,
+            at,
+            offset,
+            data,
+        })
+    })
 }

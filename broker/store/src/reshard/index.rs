@@ -1,14 +1,16 @@
 //! Reads a new shard back, and stores its topics with the new locations of their entries.
 
-use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::logs::{Logs, entries};
-use super::table::{OldTables, SortedBytes, read_back};
-use super::{ReshardError, Topic};
-use crate::file::shard_dir;
+use super::ReshardError;
+use super::copy::entries;
+use super::plan::{Meter, NewShard, Source, Topic};
+use super::table::{SortedBytes, copy_sorted, read_back};
+use vela_log::block::Block;
 use vela_log::ledgers::ENTRY_OVERHEAD;
-use vela_log::wal::{Recovery, Wal};
+use vela_log::sorted::Tables;
+use vela_log::stored::StoredShard;
+use vela_log::wal::Checkpoint;
 use vela_log::{Extent, LedgerInfo, TopicId, TopicState, checkpoint};
 
 /// The entries of one ledger in the new log.
@@ -33,39 +35,35 @@ impl CopiedLedger {
 
 type CopiedLedgers = FxHashMap<(TopicId, i64), CopiedLedger>;
 
-/// Gives a shard whose log is written its table and its checkpoint. Returns how many entries it has copied.
-pub(super) fn complete_shard(
-    logs: &Logs<'_>,
-    shard: u32,
+/// Gives a shard whose log is written its table and its checkpoint.
+pub(super) async fn complete_shard(
+    mut new: impl NewShard,
     mut topics: Vec<Topic>,
-    old: &OldTables<'_>,
-) -> Result<u64, ReshardError> {
-    if topics.is_empty() {
-        return Ok(0);
-    }
-    let (mut log, mut recovery) = logs.open(shard)?;
-    let place = (&*shard_dir(logs.dir, shard), shard);
-    let earlier = recovery.checkpoint.take();
-    let (tables, copied) = match earlier.and_then(|it| checkpoint::decode(&it.data).ok()) {
-        Some((_, state)) => (state.tables, 0),
-        None => old.copy(place, &topics)?,
+    sources: &[Source<impl StoredShard>],
+    meter: &Meter<'_>,
+) -> Result<(), ReshardError> {
+    let (mut ledgers, mut upto) = (CopiedLedgers::default(), 0);
+    let take = |block: &Block| {
+        index_block(&mut ledgers, block);
+        upto = block.seq();
+        meter.report();
     };
-    let sorted = read_back(place, &tables, &topics)?;
-    let mut ledgers = read_log(&mut recovery)?;
+    new.end_log(take).await?;
+    let tables = match new.earlier_tables()? {
+        Some(tables) => tables,
+        None => {
+            let (none, output) = (Tables::default(), new.layout().table);
+            copy_sorted(sources, &topics, &new.disk(&none), output, meter).await?
+        }
+    };
+    let sorted = read_back(&new.disk(&tables), &tables, &topics, meter).await?;
     for Topic { state, .. } in &mut topics {
         relocate(state, &sorted, &mut ledgers)
             .ok_or_else(|| ReshardError::Mismatch(state.name.clone()))?;
     }
     let states = topics.iter().map(|topic| &topic.state);
-    let data = checkpoint::encode(recovery.last_seq, topics.len() as TopicId, &tables, states);
-    let data = Bytes::from(data);
-    // A start takes the older of two checkpoints if the newer is damaged, and this log cannot do without.
-    for token in 0..2 {
-        log.0
-            .put_checkpoint(token, recovery.last_seq, data.clone())?;
-        while !log.wait()? {}
-    }
-    Ok(copied)
+    let data = checkpoint::encode(upto, topics.len() as TopicId, &tables, states).into();
+    new.commit(Checkpoint { upto, data }).await
 }
 
 /// Points a topic's index at its entries in the new shard. `None` if these are not the topic's entries.
@@ -88,31 +86,26 @@ fn relocate(state: &mut TopicState, sorted: &SortedBytes, log: &mut CopiedLedger
     })
 }
 
-fn read_log(recovery: &mut Recovery) -> Result<CopiedLedgers, ReshardError> {
-    let mut ledgers = CopiedLedgers::default();
-    for block in recovery.blocks(1) {
-        let block = block?;
-        let seq = block.seq();
-        for entry in entries(&block) {
-            let found = ledgers.entry((entry.topic, entry.at.ledger)).or_default();
-            let (number, bytes) = (entry.at.entry, entry.data.len() as u32 + ENTRY_OVERHEAD);
-            found.bytes += entry.data.len() as u64;
-            match found.extents.last_mut() {
-                Some((extent, end)) if (extent.seq, *end) == (seq, number) => {
-                    extent.bytes += bytes;
-                    *end += 1;
-                }
-                _ => found.extents.push((
-                    Extent {
-                        seq,
-                        first: number as u32,
-                        offset: entry.offset,
-                        bytes,
-                    },
-                    number + 1,
-                )),
+fn index_block(ledgers: &mut CopiedLedgers, block: &Block) {
+    let seq = block.seq();
+    for entry in entries(block) {
+        let found = ledgers.entry((entry.topic, entry.at.ledger)).or_default();
+        let (number, bytes) = (entry.at.entry, entry.data.len() as u32 + ENTRY_OVERHEAD);
+        found.bytes += entry.data.len() as u64;
+        match found.extents.last_mut() {
+            Some((extent, end)) if (extent.seq, *end) == (seq, number) => {
+                extent.bytes += bytes;
+                *end += 1;
             }
+            _ => found.extents.push((
+                Extent {
+                    seq,
+                    first: number as u32,
+                    offset: entry.offset,
+                    bytes,
+                },
+                number + 1,
+            )),
         }
     }
-    Ok(ledgers)
 }

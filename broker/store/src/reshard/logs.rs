@@ -1,19 +1,141 @@
-//! Logs for a program that may wait for the disk.
+//! New shards in a directory. Every call waits for the disk.
 
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ReshardError;
-use crate::file::{FileOptions, FileWal, SyncMode};
+use super::copy::entries;
+use super::plan::{Layout, NewShard, Plan, Progress};
+use super::{ReshardError, Summary};
+use crate::file::{
+    FileOptions, FileWal, PlainIo, SyncMode, Worker, in_file, random_nonce, shard_dir, table_files,
+};
 use vela_log::block::Block;
-use vela_log::record::{entry_data, entry_head, entry_of};
-use vela_log::wal::{Recovery, Wal, WalError, WalEvent};
-use vela_log::{Position, TopicId};
+use vela_log::sorted::{Disk, Output, Tables};
+use vela_log::stored::StoredShard;
+use vela_log::wal::{Checkpoint, Recovery, Wal, WalError, WalEvent};
+use vela_log::{Position, TopicId, checkpoint};
+
+/// Makes the shards of a plan in `dir`, or resumes doing so. The `epochs` rise, and are above those of earlier runs.
+///
+/// # Errors
+/// [`ReshardError`].
+pub async fn write_shards(
+    plan: Plan<impl StoredShard>,
+    dir: &Path,
+    epochs: [u64; 2],
+    options: &FileOptions,
+    progress: Progress<'_>,
+) -> Result<Summary, ReshardError> {
+    let [writing, checking] = epochs.map(|epoch| Logs::new(dir, epoch, options));
+    let open = |shard| {
+        let (log, mut recovery) = writing.open(shard)?;
+        let layout = Layout {
+            epoch: log.0.epoch(),
+            nonce: log.0.nonce(),
+            next_seq: log.0.next_seq(),
+            block_len_max: log.0.block_len_max(),
+            last_entry: last_entry(&mut recovery)?,
+            table: Output {
+                table: 1,
+                salt: random_nonce() as u32,
+                file_bytes: options.segment_bytes as u64,
+            },
+        };
+        Ok(Some(Folder {
+            shard,
+            layout,
+            log: Some(log),
+            checking: &checking,
+            earlier: None,
+            worker: Worker::new(PlainIo),
+        }))
+    };
+    plan.copy(open, progress).await
+}
+
+fn last_entry(log: &mut Recovery) -> Result<Option<(TopicId, Position)>, WalError> {
+    for seq in (log.first_seq..=log.last_seq).rev() {
+        let block = log.blocks(seq).next().ok_or(WalError::Absent)??;
+        if let Some(entry) = entries(&block).last() {
+            return Ok(Some((entry.topic, entry.at)));
+        }
+    }
+    Ok(None)
+}
+
+/// The folder of a new shard.
+struct Folder<'a> {
+    shard: u32,
+    layout: Layout,
+    /// `None` while it is opened again.
+    log: Option<Log>,
+    checking: &'a Logs<'a>,
+    /// The checkpoint of an earlier run.
+    earlier: Option<Checkpoint>,
+    worker: Worker<PlainIo>,
+}
+
+impl NewShard for Folder<'_> {
+    fn layout(&self) -> Layout {
+        self.layout
+    }
+
+    async fn append(&mut self, block: Block) -> Result<u64, ReshardError> {
+        let (log, seq) = (self.log.as_mut().ok_or(WalError::Closed)?, block.seq());
+        log.0.submit(block)?;
+        log.wait_for_blocks_before(seq)?;
+        Ok(log.0.committed())
+    }
+
+    async fn end_log(&mut self, mut take: impl FnMut(&Block)) -> Result<(), ReshardError> {
+        if let Some(mut log) = self.log.take() {
+            log.wait_for_blocks_before(log.0.next_seq())?;
+        }
+        let (log, mut recovery) = self.checking.open(self.shard)?;
+        (self.log, self.earlier) = (Some(log), recovery.checkpoint.take());
+        for block in recovery.blocks(1) {
+            take(&block?);
+        }
+        Ok(())
+    }
+
+    fn earlier_tables(&mut self) -> Result<Option<Tables>, ReshardError> {
+        if let Some(Ok((_, state))) = self.earlier.take().map(|it| checkpoint::decode(&it.data)) {
+            return Ok(Some(state.tables));
+        }
+        let dir = shard_dir(self.checking.dir, self.shard);
+        for file in table_files(&dir).map_err(in_file(&dir))? {
+            let path = dir.join(file.to_string());
+            fs::remove_file(&path).map_err(in_file(&path))?;
+        }
+        Ok(None)
+    }
+
+    fn disk(&self, _: &Tables) -> impl Disk {
+        self.worker
+            .offline(&shard_dir(self.checking.dir, self.shard), self.shard)
+    }
+
+    async fn commit(self, Checkpoint { upto, data }: Checkpoint) -> Result<(), ReshardError> {
+        let mut log = self.log.ok_or(WalError::Closed)?;
+        // A shard without topics has no block.
+        if upto == 0 {
+            return Ok(());
+        }
+        // A start takes the older of two checkpoints if the newer is damaged, and this log cannot do without.
+        for token in 0..2 {
+            log.0.put_checkpoint(token, upto, data.clone())?;
+            while !log.wait()? {}
+        }
+        Ok(())
+    }
+}
 
 /// The logs in one directory, which wake the thread that creates this value.
 pub(super) struct Logs<'a> {
-    pub(super) dir: &'a Path,
+    dir: &'a Path,
     epoch: u64,
     options: FileOptions,
 }
@@ -44,11 +166,18 @@ impl<'a> Logs<'a> {
     }
 }
 
-pub(super) struct Log(pub(super) FileWal);
+pub(super) struct Log(FileWal);
 
 impl Log {
+    fn wait_for_blocks_before(&mut self, seq: u64) -> Result<(), ReshardError> {
+        while self.0.committed() + 1 < seq {
+            self.wait()?;
+        }
+        Ok(())
+    }
+
     /// Waits for the next outcomes. True if a checkpoint was stored.
-    pub(super) fn wait(&mut self) -> Result<bool, ReshardError> {
+    fn wait(&mut self) -> Result<bool, ReshardError> {
         let (mut events, mut stored) = (Vec::new(), false);
         self.0.poll(&mut events);
         while events.is_empty() {
@@ -79,26 +208,4 @@ impl Drop for Log {
     fn drop(&mut self) {
         self.0.abandon();
     }
-}
-
-/// An entry's record in a block.
-pub(super) struct Stored<'a> {
-    pub(super) topic: TopicId,
-    pub(super) at: Position,
-    pub(super) offset: u32,
-    pub(super) data: &'a [u8],
-}
-
-pub(super) fn entries(block: &Block) -> impl Iterator<Item = Stored<'_>> {
-    block.records().filter_map(|(offset, body)| {
-        let body = block.bytes().get(body)?;
-        let (topic, at) = entry_of(body)?;
-        let data = body.get(entry_data(body, &entry_head(topic, at.ledger, at.entry))?..)?;
-        Some(Stored {
-            topic,
-            at,
-            offset,
-            data,
-        })
-    })
 }

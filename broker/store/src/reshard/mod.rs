@@ -1,34 +1,35 @@
-//! Gives a data directory another number of shards while no broker runs.
+//! Copies shards into any number of new ones ([`Plan`]), and so gives a data directory another number of shards.
 //!
-//! 1. The unsorted entries that topics still have are copied into new logs in a staging directory ([`copy`]).
+//! 1. The unsorted entries that topics still have are copied into new logs ([`copy`]).
 //! 2. Each new shard gets one table with its sorted entries ([`table`]). The table and the log are read back, which
 //!    checks them and yields the log's index, and the shard gets a checkpoint with the topics' state.
-//! 3. The new logs replace the old ones ([`staging`]).
+//! 3. In a data directory, the new logs replace the old ones ([`staging`]).
 //!
-//! Only the new logs record the progress: the same old logs always yield the same sequence of entries, so each new log
-//! continues after its last entry. A table is finished once a checkpoint names it.
+//! A new log in a directory continues after its last entry. A table is finished once a checkpoint names it.
 
 mod copy;
 mod index;
 mod logs;
+mod plan;
 pub mod staging;
 mod table;
 #[cfg(test)]
 mod tests;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use self::logs::Logs;
-use self::table::OldTables;
+pub use self::logs::write_shards;
+pub use self::plan::{Layout, NewShard, Plan, Progress};
 use super::REMEDY;
-use super::file::{FileOptions, FileWal, shard_dir};
+use super::file::{FileOptions, FileWal, Offloaded, StoredFiles, shard_dir};
 use super::lock::DataDir;
 use super::meta::{Meta, MetaError};
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
-use vela_log::sorted::Tables;
+use vela_log::sorted::complete;
 use vela_log::wal::{Recovery, WalError};
-use vela_log::{LedgerIds, Position, RecoverError, TopicId, TopicState, recover_shard};
+use vela_log::{LedgerIds, Position, RecoverError};
 
 /// Why resharding stopped. The data directory has lost nothing.
 #[derive(Debug, thiserror::Error)]
@@ -105,28 +106,106 @@ impl Staged {
         let (_, log) = Logs::new(&self.dir, self.epoch, &self.options).open(shard)?;
         Ok((shard_dir(&self.dir, shard), log))
     }
+
+    /// A new shard, to be copied further.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn stored(&self, shard: u32) -> Result<StoredFiles, WalError> {
+        StoredFiles::open(&self.dir, shard, None)
+    }
 }
 
-/// An old shard.
-struct Source {
-    log: Recovery,
-    tables: Tables,
-    /// The new shard and number of each of its topics.
-    destinations: FxHashMap<TopicId, (usize, TopicId)>,
+/// Where the numbers of a copy begin, so that it repeats none of its source.
+#[derive(Clone, Copy, Debug)]
+pub struct Floors {
+    /// Above every epoch. The names that brokers generate for producers have the epoch in them.
+    pub epoch: u64,
+    /// Above every ledger id. The ids of transactions are made from ledger ids.
+    pub ledger: i64,
 }
 
-/// A topic of a new shard, whose topics are numbered from 0. Its index names blocks of the old log until step 2.
-struct Topic {
-    source: usize,
-    /// Its number in the old shard.
-    old_id: TopicId,
-    state: TopicState,
+impl Plan<StoredFiles> {
+    /// The plan for a data directory, whose offloaded files are in `bucket`. `shard_of` maps a topic's name to its new
+    /// shard.
+    ///
+    /// # Errors
+    /// If a shard is damaged or cannot be read.
+    pub fn of_directory(
+        data: &DataDir,
+        bucket: Option<&Arc<dyn Offloaded>>,
+        shards: u32,
+        shard_of: &dyn Fn(&str) -> u32,
+    ) -> Result<Self, ReshardError> {
+        let mut plan = Self::new(shards);
+        for shard in 0..data.shards() {
+            if !FileWal::exists(data.path(), shard) {
+                return Err(ReshardError::NoLog(shard));
+            }
+            let stored = StoredFiles::open(data.path(), shard, bucket.cloned())?;
+            complete(plan.add(stored, shard_of))?;
+        }
+        Ok(plan)
+    }
+
+    /// Marks the directory as being copied. Returns the copy's token, see [`Staged::token`], and its floors.
+    ///
+    /// # Errors
+    /// If the directory cannot be written.
+    pub fn begin(
+        &self,
+        data: &DataDir,
+        meta: &mut dyn Meta,
+    ) -> Result<(Bytes, Floors), ReshardError> {
+        let epoch = meta.new_epoch()?;
+        retire_ledger_ids(meta, data.shards(), self.newest_ledger(), epoch)?;
+        let token = staging::token(&staging::begin(data, self.shards())?)?;
+        let ledger = ledger_floor(meta, epoch)?;
+        Ok((token, Floors { epoch, ledger }))
+    }
+
+    /// Replaces the directory's shards by the new ones, or resumes doing so.
+    ///
+    /// # Errors
+    /// [`ReshardError`]; a broker can start on the directory as well as it could before.
+    pub fn replace(
+        self,
+        data: DataDir,
+        meta: &mut dyn Meta,
+        options: &FileOptions,
+        progress: Progress<'_>,
+    ) -> Result<Summary, ReshardError> {
+        staging::check(&data)?;
+        let staged = self.stage(&data, meta, options, progress)?;
+        staging::commit(data.path())?;
+        staging::finish(data.path())?;
+        Ok(staged.summary)
+    }
+
+    fn stage(
+        self,
+        data: &DataDir,
+        meta: &mut dyn Meta,
+        options: &FileOptions,
+        progress: Progress<'_>,
+    ) -> Result<Staged, ReshardError> {
+        let (token, floors) = self.begin(data, meta)?;
+        let (dir, epochs) = (staging::path(data), [floors.epoch, meta.new_epoch()?]);
+        Ok(Staged {
+            summary: complete(write_shards(self, &dir, epochs, options, progress))?,
+            token,
+            epoch: meta.new_epoch()?,
+            ledger_floor: floors.ledger,
+            dir,
+            options: options.clone(),
+        })
+    }
 }
 
-/// Gives `data` this many shards, or resumes doing so. `shard_of` maps a topic's name to its shard.
+/// [`Plan::replace`] for a directory without offloaded files.
 ///
 /// # Errors
-/// [`ReshardError`]; a broker can start on the directory as well as it could before.
+/// As that.
 pub fn reshard(
     data: DataDir,
     meta: &mut dyn Meta,
@@ -134,14 +213,10 @@ pub fn reshard(
     shard_of: &dyn Fn(&str) -> u32,
     options: &FileOptions,
 ) -> Result<Summary, ReshardError> {
-    staging::check(&data)?;
-    let staged = stage(&data, meta, shards, shard_of, options)?;
-    staging::commit(data.path())?;
-    staging::finish(data.path())?;
-    Ok(staged.summary)
+    Plan::of_directory(&data, None, shards, shard_of)?.replace(data, meta, options, &|_, _, _| {})
 }
 
-/// Steps 1 and 2: makes the new shards in the staging directory, or resumes doing so. The old ones stay in use.
+/// Steps 1 and 2 of [`reshard`]: makes the new shards in the staging directory. The old ones stay in use.
 ///
 /// # Errors
 /// As [`reshard`].
@@ -152,72 +227,7 @@ pub fn stage(
     shard_of: &dyn Fn(&str) -> u32,
     options: &FileOptions,
 ) -> Result<Staged, ReshardError> {
-    let epoch = meta.new_epoch()?;
-    let old = Logs::new(data.path(), epoch, options);
-    let mut targets: Vec<Vec<Topic>> = (0..shards).map(|_| Vec::new()).collect();
-    let mut sources = Vec::new();
-    for shard in 0..data.shards() {
-        if !FileWal::exists(data.path(), shard) {
-            return Err(ReshardError::NoLog(shard));
-        }
-        let (_, log) = old.open(shard)?;
-        sources.push(assign(log, sources.len(), shard_of, &mut targets)?);
-    }
-    let ledgers = || targets.iter().flatten().map(|topic| &topic.state.ledgers);
-    let entries = ledgers().map(|ledgers| ledgers.entries()).sum();
-    let newest = ledgers().map(|ledgers| ledgers.end().ledger).max();
-    retire_ledger_ids(meta, data.shards(), newest.unwrap_or(0), epoch)?;
-
-    let dir = staging::begin(data, shards)?;
-    let tables = OldTables {
-        data: data.path(),
-        shards: sources.iter().map(|it| it.tables.clone()).collect(),
-        file_bytes: options.segment_bytes as u64,
-    };
-    let mut copied = copy::copy(sources, &targets, &Logs::new(&dir, epoch, options), entries)?;
-    let new = Logs::new(&dir, meta.new_epoch()?, options);
-    for (shard, topics) in (0..).zip(targets) {
-        tracing::info!(shard, "copying sorted entries, and checking the new shard");
-        copied += index::complete_shard(&new, shard, topics, &tables)?;
-    }
-    Ok(Staged {
-        summary: Summary { entries, copied },
-        token: staging::token(&dir)?,
-        epoch: meta.new_epoch()?,
-        ledger_floor: ledger_floor(meta, epoch)?,
-        dir,
-        options: options.clone(),
-    })
-}
-
-/// Recovers an old shard and hands its topics to the new ones.
-fn assign(
-    mut log: Recovery,
-    source: usize,
-    shard_of: &dyn Fn(&str) -> u32,
-    targets: &mut [Vec<Topic>],
-) -> Result<Source, ReshardError> {
-    let (state, _) = recover_shard(&mut log)?;
-    log.checkpoint = None;
-    let mut destinations = FxHashMap::default();
-    for (old_id, mut state) in state.topics {
-        let shard = shard_of(&state.name) as usize;
-        let topics = targets
-            .get_mut(shard)
-            .ok_or_else(|| ReshardError::Mismatch(state.name.clone()))?;
-        state.id = topics.len() as TopicId;
-        destinations.insert(old_id, (shard, state.id));
-        topics.push(Topic {
-            source,
-            old_id,
-            state,
-        });
-    }
-    Ok(Source {
-        log,
-        tables: state.tables,
-        destinations,
-    })
+    Plan::of_directory(data, None, shards, shard_of)?.stage(data, meta, options, &|_, _, _| {})
 }
 
 /// Replaces the shards' reservations, whose meaning depends on the number of shards, by one id above them all. That is

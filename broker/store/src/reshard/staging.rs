@@ -19,6 +19,10 @@ const COPYING: &str = "copying";
 const COMMITTED: &str = "committed";
 const TOKEN: &str = "token";
 
+pub(super) fn path(data: &DataDir) -> PathBuf {
+    data.path().join(STAGING)
+}
+
 /// Refuses shards that an operator has put on other volumes.
 pub(super) fn check(data: &DataDir) -> Result<(), ReshardError> {
     let device = data.path().metadata()?.dev();
@@ -36,7 +40,7 @@ pub(super) fn check(data: &DataDir) -> Result<(), ReshardError> {
 pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
     // A build that does not know the staging directory must not change the old logs under it.
     data.upgrade().map_err(io::Error::other)?;
-    let dir = data.path().join(STAGING);
+    let dir = path(data);
     if shards_in(&dir.join(COPYING))? != Some(shards) {
         discard(data)?;
         fs::create_dir(&dir)?;
@@ -56,7 +60,7 @@ pub(super) fn token(dir: &Path) -> io::Result<bytes::Bytes> {
 
 /// Whether there is a copy, finished or not.
 pub fn exists(data: &DataDir) -> bool {
-    data.path().join(STAGING).join(COPYING).exists()
+    path(data).join(COPYING).exists()
 }
 
 /// Removes an unfinished copy. To be called before the old logs are changed, because the copy would be out of date.
@@ -75,7 +79,7 @@ pub fn discard(data: &DataDir) -> io::Result<()> {
 /// # Errors
 /// Errors of the file system.
 pub fn remove(data: &DataDir) -> io::Result<()> {
-    let dir = data.path().join(STAGING);
+    let dir = path(data);
     if present(fs::remove_file(dir.join(COPYING)))?.is_some() {
         sync(&dir)?;
     }

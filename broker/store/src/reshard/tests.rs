@@ -12,7 +12,9 @@ use crate::file::{Faults, Operation, shard_dir};
 use crate::meta::MemoryMeta;
 use vela_log::state::whole_ids;
 use vela_log::wal::Wal;
-use vela_log::{Position, Read, ReadHint, Record, ShardConfig, ShardLog};
+use vela_log::{
+    Position, Read, ReadHint, Record, ShardConfig, ShardLog, TopicState, recover_shard,
+};
 
 const TOPICS: u32 = 4;
 const ENTRIES: i64 = 12;
@@ -199,6 +201,21 @@ fn topics_stay_the_same_through_more_and_fewer_shards() {
         assert_eq!(directory.open().shards(), shards);
         assert!(directory.contents() == before, "{shards} shards");
     }
+}
+
+#[test]
+fn shards_of_a_later_pass_get_their_entries_and_the_progress_only_rises() {
+    let mut directory = Directory::new();
+    let (before, data) = (directory.contents(), directory.open());
+    let apart = |name: &str| name.parse::<u32>().unwrap() * 11;
+    let plan = Plan::of_directory(&data, None, 34, &apart).unwrap();
+    let reached = std::cell::Cell::new((0, 0));
+    let progress = |_: &str, done, all| assert!(reached.replace((done, all)).0 <= done);
+    plan.replace(data, &mut directory.meta, &options(), &progress)
+        .unwrap();
+    assert_eq!(reached.get(), (60 * 50_000, 60 * 50_000));
+    directory.reshard(1, None).unwrap();
+    assert!(directory.contents() == before);
 }
 
 #[test]

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::file::{PlainIo, Worker, table_files};
-use crate::rows::MergedRows;
 use crate::testing::{Served, TOPICS, Writer};
 use vela_log::sorted::FileId;
+use vela_log::stored::rows::MergedRows;
 
 fn with_tables() -> Directory {
     let (dir, meta) = (tempfile::tempdir().unwrap(), MemoryMeta::default());
@@ -26,7 +26,7 @@ fn contents(directory: &mut Directory) -> (Served, Times) {
         let (worker, state) = (Worker::new(PlainIo), &shard.state);
         let disk = worker.offline(&shard_dir(data.path(), number), number);
         let mut rows = MergedRows::new(state.tables.all());
-        while let Some(row) = rows.next(&disk).unwrap() {
+        while let Some(row) = complete(rows.next(&disk)).unwrap() {
             if let Some(topic) = state.topics.get(&row.topic) {
                 times.insert((topic.name.clone(), row.end()), row.stored_ms);
             }

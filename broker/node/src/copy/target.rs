@@ -1,0 +1,189 @@
+//! A new cluster as the target of a copy.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::future::{Either, select};
+use vela_cluster::files::{Files, Lane};
+use vela_cluster::format::{CLUSTER, ClusterRecord};
+use vela_cluster::import::{self, Import};
+use vela_cluster::{found_or_read, test_store};
+use vela_config::Settings;
+use vela_log::stored::StoredShard;
+use vela_objects::{Bucket, Client, Error};
+use vela_s3::{Objects, connect, run};
+use vela_store::reshard::{Floors, Plan, Progress, Staged, Summary};
+
+use super::Failure;
+use super::upload::Upload;
+use crate::{Buckets, EtcdClient, founding};
+
+/// Bytes of the cache through which a copy reads a cluster's files: that of the source, and that of the target.
+pub(super) const CACHE_BYTES: usize = 64 << 20;
+
+/// The token of the copy that has begun to fill the cluster of the settings; empty if there is none.
+///
+/// # Errors
+/// If etcd has a cluster of this name that is in use, or does not answer.
+pub fn unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
+    run(async { import::unfinished(&EtcdClient::new(settings).map_err(Error::Refused)?).await })
+}
+
+async fn is_marked(bucket: &Client<Objects>) -> Result<bool, Error> {
+    bucket.retry(async || bucket.0.has(CLUSTER).await).await
+}
+
+/// Refuses prefixes that have objects and are no cluster's. [`open_target`] refuses those of another cluster.
+///
+/// # Errors
+/// A text for the operator.
+pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
+    run(async {
+        let buckets = Buckets::open(settings)?;
+        for bucket in [&buckets.storage, &buckets.journal] {
+            if is_marked(bucket).await? {
+                continue;
+            }
+            let mut foreign = None;
+            let mut found = |name: &str| {
+                // An interrupted run may have left those of `test_store`.
+                if name.rsplit('/').nth(1) != Some("tests") {
+                    foreign.get_or_insert_with(|| name.to_owned());
+                }
+            };
+            bucket
+                .retry(async || bucket.0.list("", &mut found).await)
+                .await?;
+            if let Some(name) = foreign {
+                let url = bucket.0.report().status().url;
+                return Err(Error::Refused(format!(
+                    "{url} is not empty: it has {name}. Give the new cluster an empty prefix"
+                )));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The cluster that a copy is to fill. It is made if it is new.
+///
+/// # Errors
+/// etcd or a bucket cannot be used.
+pub fn open_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
+    let open = async {
+        let etcd = EtcdClient::new(settings).map_err(Error::Refused)?;
+        let buckets = Buckets::open(settings)?;
+        // The shards that etcd records as done would be missing in this prefix.
+        if !is_marked(&buckets.storage).await? && !import::unfinished(&etcd).await?.is_empty() {
+            return Err(Error::Refused(format!(
+                "etcd has an unfinished copy whose objects are not at this prefix: give the prefix of that run, or delete \
+                 the keys below /vela/{}/ to begin anew",
+                settings.cluster_name
+            )));
+        }
+        let mut founding = founding(settings, &buckets, Vec::new())?;
+        founding.record.migrating = true;
+        test_store(&buckets.journal, founding.record.id).await?;
+        found_or_read(&etcd, &buckets.storage, &buckets.journal, &founding).await
+    };
+    Ok(run(open)?)
+}
+
+/// What a copy has done.
+#[derive(Debug)]
+pub struct Copied {
+    /// Its entries.
+    pub summary: Summary,
+    /// The shards that this run has completed.
+    pub shards: u32,
+}
+
+/// A cluster from [`open_target`], and what it gets beside its shards.
+pub struct NewCluster<'a> {
+    /// They name its bucket and its etcd.
+    pub settings: &'a Settings,
+    /// Its record.
+    pub record: ClusterRecord,
+    /// Names what is copied. A run with the same token continues after the last whole shard, and any other begins anew.
+    pub token: Bytes,
+    /// Where its numbers begin.
+    pub floors: Floors,
+    /// In the order of the keys.
+    pub metadata: &'a [(String, Bytes)],
+}
+
+impl NewCluster<'_> {
+    /// Stores the token ahead of [`Self::fill`].
+    ///
+    /// # Errors
+    /// As [`Import::begin`].
+    pub fn begin(&self) -> Result<(), Error> {
+        run(async {
+            let etcd = EtcdClient::new(self.settings).map_err(Error::Refused)?;
+            Import::begin(&etcd, &connect(self.settings)?, self.token.clone())
+                .await
+                .map(drop)
+        })
+    }
+
+    /// Uploads the shards, stores the metadata and the first restore point, and opens the cluster to brokers.
+    ///
+    /// # Errors
+    /// Whatever has failed.
+    pub async fn fill(
+        &self,
+        plan: Plan<impl StoredShard>,
+        progress: Progress<'_>,
+    ) -> Result<Copied, Failure> {
+        let (etcd, storage) = (EtcdClient::new(self.settings)?, connect(self.settings)?);
+        let import = Import::begin(&etcd, &storage, self.token.clone()).await?;
+        let (files, (_lane, end)) = (
+            Files::new(connect(self.settings)?.0, CACHE_BYTES),
+            Lane::new(),
+        );
+        let lacking = |shard| import.as_ref().filter(|it| !it.done.contains(&shard));
+        let shards = (0..plan.shards()).filter_map(lacking).count() as u32;
+        let open =
+            |shard| Ok(lacking(shard).map(|import| Upload::new(self, import, &files, shard)));
+        // Serving runs what reads ahead, and ends only with the lane.
+        let serve = Rc::clone(&files).serve(end);
+        let summary = match select(Box::pin(plan.copy(open, progress)), Box::pin(serve)).await {
+            Either::Left((outcome, _)) => outcome?,
+            Either::Right(_) => return Err("the uploads have ended early".into()),
+        };
+        if let Some(import) = import {
+            import
+                .finish_with_point(&storage, self.record.clone(), self.metadata)
+                .await?;
+        }
+        Ok(Copied { summary, shards })
+    }
+}
+
+/// [`NewCluster::fill`] with shards that are staged in a data directory. Returns how many this run has uploaded.
+///
+/// # Errors
+/// Whatever has failed. Running it again continues after the last whole shard.
+pub fn migrate(
+    settings: &Settings,
+    record: ClusterRecord,
+    staged: &Staged,
+    metadata: &[(String, Bytes)],
+) -> Result<u32, Failure> {
+    let fill = async {
+        let mut plan = Plan::new(record.shards);
+        for shard in 0..record.shards {
+            plan.add(staged.stored(shard)?, &|_| shard).await?;
+        }
+        let (token, epoch, ledger) = (staged.token.clone(), staged.epoch, staged.ledger_floor);
+        let cluster = NewCluster {
+            settings,
+            record,
+            token,
+            floors: Floors { epoch, ledger },
+            metadata,
+        };
+        Ok(cluster.fill(plan, &|_, _, _| {}).await?.shards)
+    };
+    run(async { Ok(fill.await) })?
+}

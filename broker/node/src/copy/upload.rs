@@ -1,0 +1,221 @@
+//! A shard of a new cluster, written straight into the bucket.
+//!
+//! All runs of one copy give an object the same content, so a late request of an earlier run does no harm. A run that
+//! another copy has displaced notices that before its next upload.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use ring::hmac;
+use vela_cluster::files::{Files, PART_BYTES, ShardDisk, packed};
+use vela_cluster::format::{Manifest, SegmentRef, StoredCheckpoint};
+use vela_cluster::import::Import;
+use vela_log::block::{BLOCK_LEN_MAX, Block};
+use vela_log::checkpoint;
+use vela_log::sorted::{Disk, FileId, Output, Tables};
+use vela_log::wal::{Checkpoint, WalError};
+use vela_s3::Objects;
+use vela_store::reshard::{Layout, NewShard, ReshardError};
+
+use super::target::NewCluster;
+use crate::EtcdClient;
+
+/// Bytes of a segment, unless one block has more.
+const SEGMENT_BYTES: usize = 4 << 20;
+/// The size at which a sorted file ends, bytes.
+const FILE_BYTES: u64 = 64 << 20;
+/// The epoch of the blocks and the checkpoint, and the id of the table.
+const FIRST: u64 = 1;
+
+pub(super) struct Upload<'a> {
+    cluster: &'a NewCluster<'a>,
+    import: &'a Import<'a, EtcdClient>,
+    files: &'a Rc<Files<Objects>>,
+    shard: u32,
+    segments: Vec<SegmentRef>,
+    /// The blocks of the next segment, and their bytes.
+    waiting: (Vec<Bytes>, usize),
+}
+
+impl<'a> Upload<'a> {
+    pub(super) fn new(
+        cluster: &'a NewCluster<'a>,
+        import: &'a Import<'a, EtcdClient>,
+        files: &'a Rc<Files<Objects>>,
+        shard: u32,
+    ) -> Self {
+        Self {
+            cluster,
+            import,
+            files,
+            shard,
+            segments: Vec::new(),
+            waiting: (Vec::new(), 0),
+        }
+    }
+
+    fn last(&self) -> u64 {
+        self.segments.last().map_or(0, |it| it.last)
+    }
+
+    async fn put_segment(&mut self) -> Result<(), vela_objects::Error> {
+        let (blocks, bytes) = std::mem::take(&mut self.waiting);
+        if !blocks.is_empty() {
+            self.import.check().await?;
+            let put = self
+                .files
+                .put_segments(self.shard, self.last() + 1, &blocks, bytes as u64);
+            self.segments.extend(put.await?);
+        }
+        Ok(())
+    }
+
+    fn stored(&self, tables: &Tables) -> ShardDisk<Objects> {
+        let sizes = tables
+            .all()
+            .iter()
+            .flat_map(|it| ShardDisk::<Objects>::sizes_of(it));
+        let segments = Arc::new(self.segments.clone());
+        ShardDisk::new(
+            Rc::clone(self.files),
+            self.shard,
+            segments,
+            Arc::new(sizes.collect()),
+        )
+    }
+}
+
+impl NewShard for Upload<'_> {
+    fn layout(&self) -> Layout {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.cluster.record.secret);
+        let tag = hmac::sign(
+            &key,
+            &[b"salts of a copy ", &self.cluster.token[..]].concat(),
+        );
+        let mut random = tag.as_ref();
+        Layout {
+            epoch: FIRST,
+            nonce: random.get_u64(),
+            next_seq: 1,
+            block_len_max: BLOCK_LEN_MAX,
+            last_entry: None,
+            table: Output {
+                table: FIRST,
+                salt: random.get_u32(),
+                file_bytes: FILE_BYTES,
+            },
+        }
+    }
+
+    async fn append(&mut self, block: Block) -> Result<u64, ReshardError> {
+        // A copy, since a short block may keep a large buffer.
+        let bytes = Bytes::copy_from_slice(&packed(&block));
+        if self.waiting.1 + bytes.len() > SEGMENT_BYTES {
+            self.put_segment().await.map_err(io::Error::other)?;
+        }
+        self.waiting.1 += bytes.len();
+        self.waiting.0.push(bytes);
+        Ok(block.seq())
+    }
+
+    async fn end_log(&mut self, mut take: impl FnMut(&Block)) -> Result<(), ReshardError> {
+        self.put_segment().await.map_err(io::Error::other)?;
+        let stored = self.stored(&Tables::default());
+        for seq in 1..=self.last() {
+            take(&stored.block(seq).await.map_err(of_target)?);
+        }
+        Ok(())
+    }
+
+    fn earlier_tables(&mut self) -> Result<Option<Tables>, ReshardError> {
+        Ok(None)
+    }
+
+    fn disk(&self, tables: &Tables) -> impl Disk {
+        Guarded(self.stored(tables), self.import)
+    }
+
+    async fn commit(self, Checkpoint { upto, data }: Checkpoint) -> Result<(), ReshardError> {
+        let (shard, NewCluster { floors, record, .. }) = (self.shard, self.cluster);
+        self.import.check().await.map_err(io::Error::other)?;
+        let stored = StoredCheckpoint {
+            segments: self.segments,
+            data: data.clone(),
+        };
+        let put = self.files.put_checkpoint(shard, (FIRST, 1), stored);
+        let mark = floors.ledger.unsigned_abs().div_ceil(record.shards.into());
+        let manifest = Manifest {
+            shard,
+            epoch: floors.epoch,
+            last: upto,
+            checkpoint: Some(put.await.map_err(io::Error::other)?),
+            ledger_mark: mark.to_string().into(),
+            last_table: FIRST,
+            ..Manifest::default()
+        };
+        let state = self
+            .files
+            .recover(&manifest)
+            .await
+            .map_err(io::Error::other)?
+            .state;
+        if checkpoint::encode(upto, state.next_topic, &state.tables, state.topics.values()) != data
+        {
+            return Err(ReshardError::Mismatch(format!("shard {shard}")));
+        }
+        Ok(self
+            .import
+            .add_shard(manifest)
+            .await
+            .map_err(io::Error::other)?)
+    }
+}
+
+/// Keeps damage in the new cluster from being taken for damage in the source.
+fn of_target(error: WalError) -> WalError {
+    match error {
+        WalError::Corrupt { file, what, .. } => WalError::Bucket(format!(
+            "back {} as it was uploaded: {what}",
+            file.display()
+        )),
+        error => error,
+    }
+}
+
+/// The files of a new shard, which only the copy that has the cluster uploads.
+struct Guarded<'a>(ShardDisk<Objects>, &'a Import<'a, EtcdClient>);
+
+impl Guarded<'_> {
+    async fn check(&self) -> Result<(), WalError> {
+        let outcome = self.1.check().await;
+        outcome.map_err(|error| WalError::Unavailable(error.to_string()))
+    }
+}
+
+impl Disk for Guarded<'_> {
+    fn shard(&self) -> u32 {
+        self.0.shard()
+    }
+
+    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+        self.0.read(file, offset, len).await.map_err(of_target)
+    }
+
+    async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
+        if offset % PART_BYTES + data.len() as u64 >= PART_BYTES {
+            self.check().await?;
+        }
+        self.0.append(file, offset, data).await
+    }
+
+    async fn finish(&self, file: FileId) -> Result<(), WalError> {
+        self.check().await?;
+        self.0.finish(file).await
+    }
+
+    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+        of_target(self.0.damage(file, offset, what))
+    }
+}

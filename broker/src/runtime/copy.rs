@@ -1,0 +1,131 @@
+//! `vela restore` to another layout: a cluster's point into a data directory, or any point into a new cluster.
+
+use std::error::Error;
+use std::path::Path;
+
+use jiff::Timestamp;
+use vela_config::Settings;
+use vela_engine::name::shard_of_stored;
+use vela_node::copy::{self, At, Copied, Destination, NewCluster, Source};
+use vela_store::file::FileWal;
+use vela_store::lock::Filling;
+use vela_store::meta::{self, Contents, Versioned};
+use vela_store::reshard::{LEDGER_FLOOR, Progress};
+
+use super::migrate::{copied_keys, of_command, open_cluster};
+use super::reshard::copy_options;
+use super::volume::Volume;
+
+/// Makes the data directory from a point at `storageUrl`, or continues doing so. Returns lines for the operator.
+///
+/// # Errors
+/// If the directory has data, the point is not whole, or something cannot be read or written.
+pub fn copy_to_directory(
+    settings: &Settings,
+    at: Option<&At>,
+    progress: Progress<'_>,
+) -> Result<Vec<String>, Box<dyn Error>> {
+    let path = Path::new(&settings.data_dir);
+    let filling = Filling::lock(path)?;
+    let source = Source::open(settings, at, filling.token().unwrap_or_default())?;
+    let cores = u16::try_from(super::preflight::cpus(settings.cores)?.len()).unwrap_or(u16::MAX);
+    let shards = match settings.shards {
+        0 => Volume::of(path).shards(cores),
+        asked => asked,
+    };
+    let dir = filling.begin(&[&source.token, shards.to_string().as_bytes()].concat())?;
+    tracing::info!("copying the restore point of {}", time(&source));
+    super::start::raise_open_files();
+    let epochs = (0..shards).filter_map(|shard| FileWal::last_epoch(&dir, shard));
+    let epoch = epochs.fold(source.floors.epoch, u64::max) + 2;
+    let options = copy_options(settings, path, shards)?;
+    let to = Destination::Directory(&dir, [epoch - 1, epoch], &options);
+    let copied = source.copy(shards, &|name| shard_of_stored(name, shards), to, progress)?;
+
+    let mut keys = copied_keys(source.metadata.iter().cloned(), false);
+    keys.push((LEDGER_FLOOR.into(), source.floors.ledger.to_string().into()));
+    let entry = |(key, value)| (key, Versioned { value, version: 1 });
+    let contents = Contents {
+        entries: keys.into_iter().map(entry).collect(),
+        epoch,
+        revision: 0,
+    };
+    meta::rebuild(&dir.join("meta.redb"), &contents)?;
+    filling.finish(shards)?;
+    let start = "Start a broker on it without metadataStoreUrl and journalUrl, and without storageUrl or with a new prefix.";
+    Ok(report(&source, &settings.data_dir, shards, &copied, start))
+}
+
+/// Makes a cluster at the prefix `to` from a point at `storageUrl`, or continues doing so. `metadataStoreUrl`,
+/// `journalUrl` and `shards` are those of the new cluster. Returns lines for the operator.
+///
+/// # Errors
+/// If the new cluster's stores are in use, the point is not whole, or something cannot be read or written.
+pub fn copy_to_cluster(
+    settings: &Settings,
+    at: Option<&At>,
+    to: &str,
+    progress: Progress<'_>,
+) -> Result<Vec<String>, Box<dyn Error>> {
+    let new = &Settings {
+        storage_url: Some(to.into()),
+        ..of_command(settings)
+    };
+    if !new.is_cluster() {
+        return Err(
+            "--to makes a cluster: name its etcd with --metadata-store-url etcd:http://HOST:PORT"
+                .into(),
+        );
+    }
+    vela_s3::connect(new).map_err(|error| format!("--to: {error}"))?;
+    let source = Source::open(settings, at, &copy::unfinished_copy(new)?)?;
+    source.refuse_overlap(new)?;
+    copy::refuse_foreign_objects(new)?;
+    let metadata = &copied_keys(source.metadata.iter().cloned(), true);
+    let cluster = NewCluster {
+        settings: new,
+        record: open_cluster(new, source.cluster_shards(), metadata)?,
+        token: source.token.clone(),
+        floors: source.floors,
+        metadata,
+    };
+    cluster.begin()?;
+    tracing::info!("copying the restore point of {}", time(&source));
+    let shards = cluster.record.shards;
+    let shard_of = |name: &str| shard_of_stored(name, shards);
+    let copied = source.copy(shards, &shard_of, Destination::Cluster(&cluster), progress)?;
+    let start = format!("Start its brokers with --storage-url {to} and this --metadata-store-url.");
+    Ok(report(&source, to, shards, &copied, &start))
+}
+
+fn time(source: &Source) -> String {
+    let time = Timestamp::from_millisecond(source.id.wall_ms.cast_signed());
+    time.map_or_else(|_| source.id.to_string(), |time| format!("{time:.3}"))
+}
+
+fn report(
+    source: &Source,
+    target: &str,
+    shards: u32,
+    Copied { summary, .. }: &Copied,
+    start: &str,
+) -> Vec<String> {
+    let (time, entries, copied) = (time(source), summary.entries, summary.copied);
+    let rest = match source.has_everything() {
+        Ok(true) => "The source had stopped in order, so the copy has everything.".into(),
+        Ok(false) if source.cluster_shards().is_some() => {
+            "The source's journals and later points may hold more: the copy lacks all that happened after that time, and \
+             the messages and acknowledgments of up to about 30 s before it. For a copy of everything, stop all its \
+             brokers with SIGTERM (after a crash, start one first), and copy without --at."
+                .into()
+        }
+        Ok(false) => "The source may hold more: the copy lacks all that happened after that time.".into(),
+        Err(error) => format!("The source had stopped in order, but may hold more by now: {error}."),
+    };
+    vec![
+        format!("{target} is restored as of {time}: {entries} entries in {shards} shards, {copied} copied by this run."),
+        rest,
+        start.into(),
+        "Give it the source's clusterName, keys and other settings, which are no part of a restore point.".into(),
+    ]
+}

@@ -1,0 +1,161 @@
+//! A new data directory that a copy fills, in as many runs as it takes.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::bucket::STAGING;
+use super::{DataDirError, FORMAT, Vacancy, io_at, lock, sync_ancestors, write_format};
+use crate::file::write_atomically;
+use crate::regular;
+
+/// The file in the staging folder that says what the other files are a copy of.
+const TOKEN: &str = "token";
+
+/// A locked directory on which no broker starts until [`Self::finish`]. Unlike a [`Vacancy`], it keeps its files when
+/// a run fails.
+#[derive(Debug)]
+pub struct Filling {
+    path: PathBuf,
+    token: Option<Vec<u8>>,
+    _lock: File,
+}
+
+impl Filling {
+    /// Locks the directory, making it if need be.
+    ///
+    /// # Errors
+    /// `NotEmpty` if it has anything else than keys and an unfinished copy.
+    pub fn lock(path: &Path) -> Result<Self, DataDirError> {
+        let (staging, io) = (path.join(STAGING), io_at(path));
+        let file = staging.join(TOKEN);
+        if !file.exists() {
+            drop(Vacancy::lock(path)?);
+        }
+        let _lock = lock(path)?;
+        let token = file.exists().then(|| regular::read(&file));
+        let token = token.transpose().map_err(io)?;
+        if token.is_some() {
+            // The last run may have been cut short in `finish`.
+            move_data(path, &staging).map_err(io)?;
+        }
+        let path = path.to_path_buf();
+        Ok(Self { path, token, _lock })
+    }
+
+    /// The token with which an earlier run has begun.
+    pub fn token(&self) -> Option<&[u8]> {
+        self.token.as_deref()
+    }
+
+    /// The folder for the shards and the metadata. It is emptied unless its files are of the copy with this token.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn begin(&self, token: &[u8]) -> Result<PathBuf, DataDirError> {
+        let staging = self.path.join(STAGING);
+        let begin = || {
+            // First, so that no run continues with half of the files.
+            write_atomically(&staging, TOKEN, &[])?;
+            for path in data_in(&staging)? {
+                match path.is_dir() {
+                    true => fs::remove_dir_all(path)?,
+                    false => fs::remove_file(path)?,
+                }
+            }
+            sync(&staging)?;
+            write_atomically(&staging, TOKEN, &[token])?;
+            sync_ancestors(&staging)
+        };
+        if self.token() != Some(token) {
+            begin().map_err(io_at(&staging))?;
+        }
+        Ok(staging)
+    }
+
+    /// Makes the files, which are synced, those of a data directory.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn finish(self, shards: u32) -> Result<(), DataDirError> {
+        let (staging, io) = (self.path.join(STAGING), io_at(&self.path));
+        write_format(&staging, shards)?;
+        move_data(&staging, &self.path).map_err(io)?;
+        // One rename both lets brokers in and takes the token away.
+        let ended = staging.with_extension("done");
+        fs::rename(&staging, &ended).map_err(io)?;
+        fs::remove_dir_all(ended).map_err(io)?;
+        sync(&self.path).map_err(io)
+    }
+}
+
+/// What a copy has made in `dir`.
+fn data_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        let begins = |start: &str| name.as_encoded_bytes().starts_with(start.as_bytes());
+        if begins("lane-") || begins("meta") || name == FORMAT {
+            found.push(dir.join(name));
+        }
+    }
+    Ok(found)
+}
+
+fn move_data(from: &Path, to: &Path) -> io::Result<()> {
+    for path in data_in(from)? {
+        fs::rename(&path, to.join(path.file_name().unwrap_or_default()))?;
+    }
+    sync(to)
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lock::DataDir;
+
+    const FILES: [&str; 4] = ["lane-0", FORMAT, "meta.redb", "lane-1"];
+
+    fn half_made() -> (tempfile::TempDir, PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let staging = Filling::lock(dir.path()).unwrap().begin(b"a").unwrap();
+        for name in FILES {
+            fs::write(staging.join(name), name).unwrap();
+        }
+        (dir, staging)
+    }
+
+    #[test]
+    fn a_copy_that_is_cut_short_lets_no_broker_in_and_is_continued() {
+        for moved in 0..=FILES.len() {
+            let (dir, staging) = half_made();
+            let path = dir.path();
+            for name in &FILES[..moved] {
+                fs::rename(staging.join(name), path.join(name)).unwrap();
+            }
+            let opened = DataDir::open(path, None, 1);
+            assert!(matches!(opened, Err(DataDirError::Restoring { .. })));
+            let filling = Filling::lock(path).unwrap();
+            assert_eq!(filling.token(), Some(&b"a"[..]));
+            assert_eq!(data_in(&filling.begin(b"a").unwrap()).unwrap().len(), 4);
+            filling.finish(2).unwrap();
+            assert_eq!(DataDir::open(path, None, 1).unwrap().shards(), 2);
+            assert!(matches!(
+                Filling::lock(path),
+                Err(DataDirError::NotEmpty { .. })
+            ));
+            assert!(FILES.iter().all(|name| path.join(name).exists()));
+        }
+    }
+
+    #[test]
+    fn another_copy_begins_with_no_files() {
+        let (dir, staging) = half_made();
+        Filling::lock(dir.path()).unwrap().begin(b"b").unwrap();
+        assert!(data_in(&staging).unwrap().is_empty());
+    }
+}

@@ -1,0 +1,218 @@
+//! The one copier of shards: from any [`StoredShard`]s into any number of [`NewShard`]s.
+//!
+//! The same old shards always yield the same sequence of entries, so only the new shards record the progress.
+
+use std::cell::Cell;
+
+use rustc_hash::FxHashMap;
+use vela_log::block::Block;
+use vela_log::sorted::{Disk, Output, Tables};
+use vela_log::stored::{self, StoredShard};
+use vela_log::wal::Checkpoint;
+use vela_log::{Position, TopicId, TopicState};
+
+use super::copy::{LogWriter, copy_unsorted};
+use super::index::complete_shard;
+use super::{ReshardError, Summary};
+
+/// New logs that are written at once, each with its own buffers. Further ones take another pass over the old logs.
+const WRITERS_MAX: usize = 32;
+
+/// Receives a description of the work, the bytes done and the total bytes.
+pub type Progress<'a> = &'a dyn Fn(&str, u64, u64);
+
+/// How the files of a new shard are to be written.
+#[derive(Clone, Copy, Debug)]
+pub struct Layout {
+    /// The epoch of the blocks.
+    pub epoch: u64,
+    /// The nonce of the blocks.
+    pub nonce: u64,
+    /// The number of the next block.
+    pub next_seq: u64,
+    /// Bytes of the largest block.
+    pub block_len_max: usize,
+    /// The last entry that an earlier run has put into the log.
+    pub last_entry: Option<(TopicId, Position)>,
+    /// For the table.
+    pub table: Output,
+}
+
+/// A shard that a copy fills, in a directory or in a cluster. The methods are called in this order.
+#[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
+pub trait NewShard {
+    /// See [`Layout`].
+    fn layout(&self) -> Layout;
+
+    /// Adds a block to the log. Returns the last block that it no longer waits for: this one, or the one before.
+    async fn append(&mut self, block: Block) -> Result<u64, ReshardError>;
+
+    /// Ends the log, and hands all its blocks to `take`, as they are read back.
+    async fn end_log(&mut self, take: impl FnMut(&Block)) -> Result<(), ReshardError>;
+
+    /// The table that an earlier run has finished. If there is none, a new one can be written.
+    fn earlier_tables(&mut self) -> Result<Option<Tables>, ReshardError>;
+
+    /// Writes new files, and reads those of `tables`.
+    fn disk(&self, tables: &Tables) -> impl Disk;
+
+    /// Completes the shard.
+    async fn commit(self, checkpoint: Checkpoint) -> Result<(), ReshardError>;
+}
+
+/// An old shard.
+pub(super) struct Source<S> {
+    pub(super) stored: S,
+    pub(super) tables: Tables,
+    /// The new shard and number of each of its topics.
+    pub(super) destinations: FxHashMap<TopicId, (u32, TopicId)>,
+}
+
+/// A topic of a new shard, whose topics are numbered from 0. Its index names blocks of the old log until the new one is
+/// read back.
+pub(super) struct Topic {
+    pub(super) source: usize,
+    /// Its number in the old shard.
+    pub(super) old_id: TopicId,
+    pub(super) state: TopicState,
+}
+
+/// The topics of the old shards, dealt out to the new ones.
+pub struct Plan<S> {
+    sources: Vec<Source<S>>,
+    targets: Vec<Vec<Topic>>,
+}
+
+impl<S: StoredShard> Plan<S> {
+    /// A plan for so many new shards, without topics yet.
+    pub fn new(shards: u32) -> Self {
+        Self {
+            sources: Vec::new(),
+            targets: (0..shards).map(|_| Vec::new()).collect(),
+        }
+    }
+
+    /// Recovers the next old shard. `shard_of` maps a topic's name to its new shard.
+    ///
+    /// # Errors
+    /// If the shard is damaged or cannot be read.
+    pub async fn add(
+        &mut self,
+        stored: S,
+        shard_of: &dyn Fn(&str) -> u32,
+    ) -> Result<(), ReshardError> {
+        let (state, _) = stored::recover(&stored).await?;
+        let (source, mut destinations) = (self.sources.len(), FxHashMap::default());
+        for (old_id, mut state) in state.topics {
+            let shard = shard_of(&state.name);
+            let topics = self.targets.get_mut(shard as usize);
+            let topics = topics.ok_or_else(|| ReshardError::Mismatch(state.name.clone()))?;
+            state.id = topics.len() as TopicId;
+            destinations.insert(old_id, (shard, state.id));
+            topics.push(Topic {
+                source,
+                old_id,
+                state,
+            });
+        }
+        self.sources.push(Source {
+            stored,
+            tables: state.tables,
+            destinations,
+        });
+        Ok(())
+    }
+
+    /// The old shard that was added last, and its topics.
+    pub fn last_added(&self) -> Option<(&S, impl Iterator<Item = &TopicState>)> {
+        let source = self.sources.last()?;
+        let topic = |&(shard, id): &(u32, TopicId)| {
+            Some(&self.targets.get(shard as usize)?.get(id as usize)?.state)
+        };
+        Some((
+            &source.stored,
+            source.destinations.values().filter_map(topic),
+        ))
+    }
+
+    /// The number of new shards.
+    pub fn shards(&self) -> u32 {
+        self.targets.len() as u32
+    }
+
+    /// The highest ledger id that a topic has.
+    pub(super) fn newest_ledger(&self) -> i64 {
+        let topics = self.targets.iter().flatten();
+        topics
+            .map(|it| it.state.ledgers.end().ledger)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Writes each new shard, reads it back, and commits it. `open` returns `None` for a shard that is complete.
+    ///
+    /// # Errors
+    /// [`ReshardError`]. The old shards are only read.
+    pub async fn copy<N: NewShard>(
+        self,
+        open: impl Fn(u32) -> Result<Option<N>, ReshardError>,
+        progress: Progress<'_>,
+    ) -> Result<Summary, ReshardError> {
+        let bytes = |topics: &[Topic]| {
+            topics
+                .iter()
+                .map(|it| it.state.ledgers.bytes())
+                .sum::<u64>()
+        };
+        let topics = self.targets.iter().flatten();
+        let entries = topics.map(|it| it.state.ledgers.entries()).sum();
+        let meter = Meter {
+            entries: Cell::new(0),
+            bytes: Cell::new(0),
+            total: self.targets.iter().map(|it| bytes(it)).sum(),
+            progress,
+        };
+        let mut targets = (0..).zip(self.targets).peekable();
+        while targets.peek().is_some() {
+            let (mut writers, mut bytes_after) = (Vec::new(), meter.bytes.get());
+            for (shard, topics) in targets.by_ref().take(WRITERS_MAX) {
+                bytes_after += bytes(&topics);
+                match open(shard)? {
+                    Some(new) => writers.push(LogWriter::new(shard, new, topics)),
+                    None => meter.bytes.update(|done| done + bytes(&topics)),
+                }
+            }
+            copy_unsorted(&self.sources, &mut writers, &meter).await?;
+            for writer in writers {
+                let (new, topics) = writer.finish().await?;
+                complete_shard(new, topics, &self.sources, &meter).await?;
+            }
+            meter.bytes.set(bytes_after);
+            meter.report();
+        }
+        Ok(Summary {
+            entries,
+            copied: meter.entries.get(),
+        })
+    }
+}
+
+/// How far a copy has come.
+pub(super) struct Meter<'a> {
+    /// Entries that this run has copied.
+    entries: Cell<u64>,
+    bytes: Cell<u64>,
+    total: u64,
+    progress: Progress<'a>,
+}
+
+impl Meter<'_> {
+    pub(super) fn count(&self, entry: &[u8]) {
+        self.entries.update(|entries| entries + 1);
+        self.bytes.update(|bytes| bytes + entry.len() as u64);
+    }
+
+    pub(super) fn report(&self) {
+        (self.progress)("copying and verifying", self.bytes.get(), self.total);
+    }
+}
