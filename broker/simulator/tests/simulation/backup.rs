@@ -165,6 +165,14 @@ impl World {
         }
     }
 
+    /// A round that has passed the fence stores its point whatever becomes of the bucket.
+    fn end_round(&mut self, dir: &Dir) {
+        let last = dir.status.borrow().backed_up_ms;
+        while dir.status.borrow().backed_up_ms == last {
+            self.pass(10);
+        }
+    }
+
     fn await_end<T>(&mut self, outcome: &Outcome<T>) -> Result<T, Error> {
         let until = self.store.now() + 600_000;
         while outcome.borrow().is_none() {
@@ -431,6 +439,7 @@ fn a_restart_uploads_nothing_again_and_an_idle_round_one_object() {
 fn a_bucket_that_has_lost_its_objects_is_distrusted_and_never_shared() {
     let (mut world, dir, (broker, outcome)) = running(4);
     world.owner = None;
+    world.end_round(&dir);
     world.pause(broker, 1000);
     world.pass(500);
     let objects = world.store.objects.take();
@@ -445,11 +454,7 @@ fn a_bucket_that_has_lost_its_objects_is_distrusted_and_never_shared() {
     world.pass(5000);
     assert!(!dir.status.borrow().is_distrusted, "it was not mounted");
 
-    // Between two rounds: one that has passed the fence still stores its point.
-    let last = dir.status.borrow().backed_up_ms;
-    while dir.status.borrow().backed_up_ms == last {
-        world.pass(10);
-    }
+    world.end_round(&dir);
     world.pause(broker, 20_000);
     world.pass(500);
     world.store.objects.take();

@@ -119,6 +119,7 @@ fn a_loss_that_only_earlier_points_feel_is_named_until_they_expire() {
     let name = names(file.runs).remove(0);
     world.lose(&name, false);
     world.until(&name, |_| dir.status.borrow().loss.is_some());
+    world.end_round(&dir);
     let status = dir.status.borrow().clone();
     assert_eq!((status.lost_objects, status.missing_objects), (1, 0));
     assert!(
