@@ -40,6 +40,8 @@ pub struct State {
     /// Its quota is used up, so it sets no key.
     pub is_full: bool,
     watchers: Vec<Waker>,
+    /// How often another etcd has taken its place, which breaks all watches.
+    replacements: u64,
 }
 
 impl State {
@@ -48,13 +50,66 @@ impl State {
         Some(M::decode(self.keys.get(key)?.bytes.clone()).unwrap())
     }
 
-    fn holds(&self, check: &Check) -> bool {
+    pub(super) fn holds(&self, check: &Check) -> bool {
         match check {
             Check::Revision(key, revision) => {
                 self.keys.get(key).map_or(0, |it| it.changed) == *revision
             }
             Check::Exists(key) => self.keys.contains_key(key),
         }
+    }
+
+    pub(super) fn read(&self, prefix: &str) -> (Vec<Entry>, u64) {
+        let entry = |(key, value): (&String, &Value)| Entry {
+            key: key.clone(),
+            value: Some(value.bytes.clone()),
+            revision: value.changed,
+        };
+        let found = self.keys.iter().filter(|(key, _)| key.starts_with(prefix));
+        (found.map(entry).collect(), self.revision)
+    }
+
+    /// Makes changes as one revision. Returns the revision of the store, and what has changed.
+    pub(super) fn apply(&mut self, ops: Vec<Op>) -> (u64, Vec<Entry>) {
+        let (revision, mut entries) = (self.revision + 1, Vec::new());
+        for op in ops {
+            let (key, value) = match op {
+                Op::Delete(key) if self.keys.remove(&key).is_none() => continue,
+                Op::Delete(key) => (key, None),
+                Op::Put(key, bytes, lease) => {
+                    let value = Value {
+                        bytes: bytes.clone(),
+                        created: self.keys.get(&key).map_or(revision, |it| it.created),
+                        changed: revision,
+                        version: self.keys.get(&key).map_or(0, |it| it.version) + 1,
+                        lease,
+                    };
+                    self.keys.insert(key.clone(), value);
+                    (key, Some(bytes))
+                }
+            };
+            entries.push(Entry {
+                key,
+                value,
+                revision,
+            });
+        }
+        if !entries.is_empty() {
+            self.revision = revision;
+            self.history.insert(revision, entries.clone());
+            self.stir();
+        }
+        (self.revision, entries)
+    }
+
+    /// Another etcd answers at this address from now on. Its leases have other ids.
+    pub(super) fn replace(&mut self, other: Self) {
+        self.stir();
+        *self = Self {
+            granted: self.granted,
+            replacements: self.replacements + 1,
+            ..other
+        };
     }
 
     /// Lets the watches look at their connections.
@@ -74,37 +129,7 @@ impl Servers {
     /// Makes changes as one revision, and returns the revision of the store.
     fn change(&self, ops: Vec<Op>) -> u64 {
         ops.iter().for_each(|op| self.check_change(op));
-        let mut etcd = self.etcd.borrow_mut();
-        let (revision, mut entries) = (etcd.revision + 1, Vec::new());
-        for op in ops {
-            let (key, value) = match op {
-                Op::Delete(key) if etcd.keys.remove(&key).is_none() => continue,
-                Op::Delete(key) => (key, None),
-                Op::Put(key, bytes, lease) => {
-                    let value = Value {
-                        bytes: bytes.clone(),
-                        created: etcd.keys.get(&key).map_or(revision, |it| it.created),
-                        changed: revision,
-                        version: etcd.keys.get(&key).map_or(0, |it| it.version) + 1,
-                        lease,
-                    };
-                    etcd.keys.insert(key.clone(), value);
-                    (key, Some(bytes))
-                }
-            };
-            entries.push(Entry {
-                key,
-                value,
-                revision,
-            });
-        }
-        if entries.is_empty() {
-            return etcd.revision;
-        }
-        etcd.revision = revision;
-        etcd.history.insert(revision, entries.clone());
-        etcd.stir();
-        drop(etcd);
+        let (revision, entries) = self.etcd.borrow_mut().apply(ops);
         self.note_changes(&entries);
         revision
     }
@@ -173,7 +198,14 @@ impl Servers {
     }
 }
 
-fn no_answer() -> EtcdError {
+/// What etcd refuses of any client.
+pub(super) fn check_transaction(checks: &[Check], ops: &[Op]) {
+    let keys = ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key);
+    assert_eq!(keys.collect::<BTreeSet<_>>().len(), ops.len(), "{ops:?}");
+    assert!(checks.len().max(ops.len()) <= TRANSACTION_OPS_MAX);
+}
+
+pub(super) fn no_answer() -> EtcdError {
     EtcdError::Unavailable("no answer".into())
 }
 
@@ -196,30 +228,21 @@ impl Link {
 impl Etcd for Link {
     async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), EtcdError> {
         let prefix = prefix.to_owned();
-        let read = move |servers: &Rc<Servers>| {
-            let etcd = servers.etcd.borrow();
-            let entry = |(key, value): (&String, &Value)| Entry {
-                key: key.clone(),
-                value: Some(value.bytes.clone()),
-                revision: value.changed,
-            };
-            let found = etcd.keys.iter().filter(|(key, _)| key.starts_with(&prefix));
-            (found.map(entry).collect(), etcd.revision)
-        };
-        self.ask_etcd(read).await
+        self.ask_etcd(move |it| it.etcd.borrow().read(&prefix))
+            .await
     }
 
     async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, EtcdError> {
-        let keys = ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key);
-        assert_eq!(keys.collect::<BTreeSet<_>>().len(), ops.len(), "{ops:?}");
-        assert!(checks.len().max(ops.len()) <= TRANSACTION_OPS_MAX);
+        check_transaction(checks, ops);
         let (checks, ops) = (checks.to_vec(), ops.to_vec());
         self.ask_etcd(move |it| it.commit(&checks, ops)).await?
     }
 
     async fn watch(&self, mut from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> EtcdError {
         let servers = &self.servers;
-        let is_cut = || servers.now() < self.etcd_cut_until();
+        let replacements = || servers.etcd.borrow().replacements;
+        let before = replacements();
+        let is_cut = || servers.now() < self.etcd_cut_until() || replacements() != before;
         match self.ask_etcd(move |it| it.etcd.borrow().compacted).await {
             Ok(compacted) if from <= compacted => return EtcdError::Compacted,
             Ok(_) => {}

@@ -30,7 +30,7 @@ struct Object {
 #[derive(Default)]
 pub struct Books {
     /// The committed blocks of each shard, from number 1 on.
-    blocks: BTreeMap<u32, Vec<Bytes>>,
+    pub(super) blocks: BTreeMap<u32, Vec<Bytes>>,
     /// The objects of the journals that are in the bucket.
     journals: BTreeMap<(BrokerId, u64), Object>,
     /// The number of the fence at the end of each journal that has no record any more.
@@ -131,7 +131,7 @@ impl Servers {
     }
 
     /// Recovers a shard, and checks that the bucket has what it needs. Returns the files that it knows.
-    fn recover(&self, shard: u32) -> BTreeSet<File> {
+    pub(super) fn recover(&self, shard: u32) -> BTreeSet<File> {
         let (manifest, blocks) = self.stored(shard);
         let (mut known, segments) = self
             .load(&manifest, blocks)

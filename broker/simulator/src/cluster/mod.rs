@@ -8,6 +8,7 @@ mod judge;
 mod network;
 mod points;
 mod process;
+mod restore;
 mod sockets;
 mod storage;
 mod threads;
@@ -22,9 +23,9 @@ use vela_log::ShardConfig;
 
 pub use self::network::{Cuts, Link, Servers};
 pub use self::process::Process;
+pub use self::restore::{Remains, Spare};
 pub use self::sockets::{Connection, Nothing};
 use self::threads::Threads;
-use crate::bucket::Store;
 
 /// A fault that the checks have to find. Each is in the simulated servers, and acts as that fault in a broker would.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -92,14 +93,7 @@ impl Cluster {
             down_until: Cell::new(0),
             process: RefCell::default(),
         };
-        let servers = Rc::new(Servers {
-            store: Store::new(seed),
-            etcd: RefCell::default(),
-            books: RefCell::default(),
-            latency_ms: config.latency_ms,
-            planted: config.planted,
-            last_effect: Cell::new(0),
-        });
+        let servers = Servers::new(seed, config.latency_ms, config.planted);
         // A new etcd is at revision 1.
         servers.etcd.borrow_mut().compact();
         Rc::new(Self {
@@ -133,6 +127,7 @@ impl Cluster {
             {
                 Some(End::Fenced(_) | End::Replaced) => self.servers.count("fenced brokers"),
                 Some(End::Left) => self.servers.count("stops"),
+                Some(End::Refused(text)) if self.servers.is_due_to_restore(&text) => {}
                 Some(End::Refused(text)) => panic!("a broker gives up: {text}"),
                 None => {}
             }

@@ -32,6 +32,22 @@ pub struct Servers {
 }
 
 impl Servers {
+    pub(super) fn new(seed: u64, latency_ms: u64, planted: Planted) -> Rc<Self> {
+        Rc::new(Self {
+            store: Store::new(seed),
+            etcd: RefCell::default(),
+            books: RefCell::default(),
+            latency_ms,
+            planted,
+            last_effect: Cell::new(0),
+        })
+    }
+
+    /// Whether a start is refused because a restore has replaced its etcd.
+    pub(super) fn is_due_to_restore(&self, refusal: &str) -> bool {
+        refusal.contains("etcd is older") && !self.names("generations").is_empty()
+    }
+
     pub fn now(&self) -> u64 {
         self.store.now()
     }

@@ -126,7 +126,9 @@ impl Process {
         let metadata = vec![("namespace/public/default".into(), "{}".into())];
         let (founding, bucket) = (Founding { record, metadata }, Client(self.link.clone()));
         while let Err(error) = found_or_read(&self.link, &bucket, &bucket, &founding).await {
-            assert!(!matches!(error, Error::Refused(_)), "{error}");
+            if let Error::Refused(text) = error {
+                assert!(self.link.servers.is_due_to_restore(&text), "{text}");
+            }
             self.link.sleep(250).await;
         }
     }

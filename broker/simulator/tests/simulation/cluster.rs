@@ -9,6 +9,7 @@ mod features;
 mod membership;
 mod opening;
 mod points;
+mod restores;
 mod slow_bucket;
 
 use std::collections::BTreeMap;
@@ -277,6 +278,9 @@ fn run(seed: u64, is_calm: bool, planted: Planted) -> Counts {
     let admins = Admins::start(cluster);
     for _ in 0..STEPS {
         cluster.pass(servers.below([200, 2000, 8000][servers.below(3) as usize]));
+        if planted == Planted::None {
+            restores::check_remains(cluster, &admins);
+        }
         if is_calm { run.plan() } else { run.strike() }
     }
     cluster.pass(run.duration());
@@ -337,6 +341,7 @@ fn no_order_of_faults_loses_a_message_or_an_ack_or_leaves_a_shard_without_an_own
         "merges",
         "reads of blocks",
         "reads of tables",
+        "restored copies",
         "sorts",
         "trimmed journal objects",
     ];

@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
-use vela_simulator::cluster::{Cluster, Process};
+use vela_simulator::cluster::{Cluster, Process, Servers};
 
 /// Keys whose values count their changes.
 const COMPARED: &str = "compared";
@@ -130,6 +130,18 @@ impl Admins {
             }
         }
         Some(())
+    }
+
+    /// An etcd that was restored has every change that was answered. Its counts of changes go on from there.
+    pub fn check_restored(&self, servers: &Servers) {
+        let (mut etcd, answered) = (servers.etcd.borrow_mut(), self.answered.borrow());
+        for key in [COMPARED, LOCKED] {
+            let stored = etcd.keys.get_mut(&format!("meta/{key}"));
+            let value = stored.as_ref().map_or(0, |it| number(&it.bytes));
+            let lost = answered.range((key, value + 1)..=(key, u64::MAX)).next();
+            assert_eq!(lost, None, "a change of metadata is lost");
+            stored.into_iter().for_each(|it| it.version = value);
+        }
     }
 
     /// At rest, all cores go by what etcd has, no change has replaced a later one, and the lock is free.

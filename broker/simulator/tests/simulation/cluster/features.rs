@@ -202,7 +202,7 @@ impl Pipeline {
     }
 }
 
-fn run(seed: u64, is_calm: bool) -> Counts {
+fn run(seed: u64, is_calm: bool, step: fn(&Run)) -> Counts {
     let mut config = config(seed, Planted::None);
     config.settings.broker_deduplication_enabled = true;
     config.settings.is_delayed_delivery_deliver_at_time_strict = true;
@@ -223,7 +223,7 @@ fn run(seed: u64, is_calm: bool) -> Counts {
     servers.store.fault_one_in.set(fault_one_in);
     for _ in 0..STEPS {
         cluster.pass(servers.below([2000, 15_000][servers.below(2) as usize]));
-        if is_calm { run.plan() } else { run.strike() }
+        step(&run);
     }
     cluster.pass(run.duration());
     run.heal();
@@ -252,13 +252,24 @@ fn each_input_gives_one_compacted_and_one_delayed_output_through_take_overs() {
         "repeated commits",
         "tables",
     ];
-    run_all(8, |seed| run(seed, false), &expected);
+    run_all(8, |seed| run(seed, false, Run::strike), &expected);
 }
 
 #[test]
 fn each_input_gives_one_compacted_and_one_delayed_output_through_moves() {
     let expected = ["commits", "compactions", "moves on request", "tables"];
-    run_all(4, |seed| run(seed, true), &expected);
+    run_all(4, |seed| run(seed, true, Run::plan), &expected);
+}
+
+#[test]
+fn each_input_gives_one_compacted_and_one_delayed_output_through_restores() {
+    fn step(run: &Run) {
+        match run.cluster.servers.below(6) {
+            0 => super::restores::lose_etcd(run),
+            _ => run.strike(),
+        }
+    }
+    run_all(4, |seed| run(seed, false, step), &["commits", "restores"]);
 }
 
 /// To a client and to a topic, a transaction that its coordinator does not know is aborted.
