@@ -13,13 +13,14 @@ use bytes::Bytes;
 use vela_objects::{Bucket, Client, Error, PointId};
 
 use self::replay::{Replayed, replay};
+use self::source::Base;
 pub use self::source::is_cluster;
-use self::source::{Base, write_mark};
 use self::target::{Occupant, Target};
 use crate::etcd::Etcd;
 use crate::files::Files;
 use crate::format::ClusterRecord;
 use crate::generation;
+use crate::join::restore_mark;
 use crate::points::Counter;
 
 /// Broker ids that a restore leaves out. The lost etcd may have given some to brokers that have written nothing yet.
@@ -126,8 +127,8 @@ pub async fn restore<B: Bucket + 'static>(
         point.clone().store(storage, id, metadata.clone()).await?;
     }
     // After the points: with a mark, an empty store of journals no longer counts as lost.
-    write_mark(storage, &point.cluster).await?;
-    write_mark(journal, &point.cluster).await?;
+    restore_mark(storage, &point.cluster).await?;
+    restore_mark(journal, &point.cluster).await?;
 
     let target = Target::seize(etcd, &point.cluster).await?;
     target.fill(&point, counter(FIRST_POINTS), metadata).await?;

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use prost::Message;
-use vela_objects::{Bucket, Client, Error, PointId, object};
+use vela_objects::{Bucket, Client, Error, PointId};
 
 use super::{Request, STARTS_MARGIN, refuse};
 use crate::format::{CLUSTER, CLUSTER_FORMAT, ClusterRecord, JournalRecord};
@@ -32,23 +30,6 @@ async fn read_mark(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
         Err(Error::Damaged(_)) => Ok(None),
         outcome => outcome,
     }
-}
-
-/// Replaces a mark that is lost or damaged.
-pub(super) async fn write_mark(
-    bucket: &Client<impl Bucket>,
-    record: &ClusterRecord,
-) -> Result<(), Error> {
-    if read_mark(bucket).await?.is_some() {
-        return Ok(());
-    }
-    let public = ClusterRecord {
-        secret: Bytes::new(),
-        generation: 0,
-        ..record.clone()
-    };
-    let stored = object::encode(CLUSTER, &public.encode_to_vec());
-    (bucket.retry(async || bucket.0.put(CLUSTER, stored.clone(), false).await)).await
 }
 
 /// The newest point that can be read.
