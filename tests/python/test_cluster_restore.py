@@ -47,7 +47,8 @@ def test_the_bucket_alone_restores_messages_acks_schemas_policies_and_permission
 
     def admin(method, path, body=None):
         headers = bearer(key.token("root")) | {"content-type": "application/json"}
-        request = urllib.request.Request(f"{empty.brokers[0].admin}/admin/v2/{path}", body and json.dumps(body).encode(), headers, method=method)
+        url = f"{empty.brokers[0].admin}/admin/v2/{path}"
+        request = urllib.request.Request(url, body and json.dumps(body).encode(), headers, method=method)
         with urllib.request.urlopen(request, timeout=LIMIT_SECONDS) as answer:
             return json.loads(answer.read() or "null")
 
@@ -98,7 +99,7 @@ def test_a_restore_replaces_stale_keys_and_a_lost_mark(empty):
     for _ in range(2):
         empty.destroy()
         for pair in snapshot:
-            etcd.call("kv/put", {"key": pair["key"], "value": pair["value"]})
+            etcd.call("kv/put", {"key": pair["key"], "value": pair.get("value", "")})
         assert "vela restore" in refusal(empty)
         assert "add --force" in empty.run("restore", status=2)
         empty.run("restore", "--force")

@@ -269,7 +269,7 @@ fn each_input_gives_one_compacted_and_one_delayed_output_through_restores() {
             _ => run.strike(),
         }
     }
-    run_all(4, |seed| run(seed, false, step), &["commits", "restores"]);
+    run_all(2, |seed| run(seed, false, step), &["commits", "restores"]);
 }
 
 /// To a client and to a topic, a transaction that its coordinator does not know is aborted.

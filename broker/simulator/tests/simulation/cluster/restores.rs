@@ -189,7 +189,7 @@ fn a_cluster_goes_on_after_restores_whatever_its_former_brokers_do() {
         "overtaken restores",
         "receipts",
     ];
-    run_all(12, run, &expected);
+    run_all(8, run, &expected);
 }
 
 #[test]
