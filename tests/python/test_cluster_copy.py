@@ -13,9 +13,10 @@ from harness.bucket_proxy import Proxy
 from harness.cluster import PREFIX, SUITE_FLAGS, Cluster
 from harness.polling import eventually
 from numbered import waiting
+from stored_cluster import load
 from test_authentication import accepts, status
 from test_bucket_offload import offloaded
-from test_cluster_stored import migrate, refusal
+from test_cluster_stored import CLUSTER_1, migrate, refusal
 from test_data_directories import SMALL, STORED, assert_whole, unpack
 from test_reshard import TOPICS, publish, rest, seen
 from test_transactions import connected, delivered, furnish
@@ -43,7 +44,8 @@ def into(target):
 
 
 def copy(source, target, *flags, status=0):
-    return source.run("restore", *into(target), *flags, status=status, etcd=False)
+    by_name = {flag.partition("=")[0]: flag for flag in (*into(target), *flags)}
+    return source.run("restore", *by_name.values(), status=status, etcd=False)
 
 
 def now():
@@ -136,6 +138,18 @@ def test_a_transaction_whose_coordinator_the_point_lacks_is_aborted(new_cluster,
     single = eventually(with_both, pause=1).start()
     eventually(lambda: not json.loads(single.http(f"{rest(TOPIC)}/stats"))["ongoingTxnCount"], "the transaction ends", 150, pause=1)
     assert delivered(single, TOPIC, 1, "sub") == [b"behind it"]
+
+
+@pytest.mark.long
+def test_an_upgraded_cluster_whose_tables_point_into_segments_is_copied_whole(new_cluster, make_broker):
+    source, single = new_cluster(), make_broker(arguments=SMALL)
+    load(source, CLUSTER_1)
+    assert "has no restore point" in copy(source, single, status=2)
+    source.start(1)
+    until(lambda: source.objects("points"))
+    source.stop()
+    assert EVERYTHING in copy(source, single)
+    assert_whole(single.start(), CLUSTER_1)
 
 
 def interrupt(source, target, *flags):

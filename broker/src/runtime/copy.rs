@@ -112,7 +112,7 @@ fn report(
 ) -> Vec<String> {
     let (time, entries, copied) = (time(source), summary.entries, summary.copied);
     let rest = match source.has_everything() {
-        Ok(true) => "The source had stopped in order, so the copy has everything.".into(),
+        Ok(true) => "The source had stopped in order and has stored nothing since, so the copy has everything.".into(),
         Ok(false) if source.cluster_shards().is_some() => {
             "The source's journals and later points may hold more: the copy lacks all that happened after that time, and \
              the messages and acknowledgments of up to about 30 s before it. For a copy of everything, stop all its \

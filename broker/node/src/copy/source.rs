@@ -368,9 +368,7 @@ fn damage(error: &Failure) -> Option<String> {
 /// Adds the way forward to an error.
 fn explain(error: Failure, is_cluster: bool) -> Failure {
     let remedy = match is_cluster {
-        true => {
-            "run `vela repair` on the cluster, and copy the point that it stores with `--at 0s`"
-        }
+        true => "run `vela repair` on the cluster, and give --at a time after that",
         false => {
             "make a directory with `vela restore --salvage`, and run `vela repair` and `vela migrate` on that"
         }
