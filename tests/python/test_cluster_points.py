@@ -23,7 +23,8 @@ def test_points_expire_and_a_lost_segment_is_named_until_it_is_back(vela_binary,
             assert [broker.figure("vela_bucket_lost_objects_total") for broker in (leader, other)] == [0, 0]
 
             def losses():
-                return [each["cause"] for each in other.call("GET", "/admin/v2/brokers/why")["findings"] if each["reason"] == "objects-lost"]
+                findings = other.call("GET", "/admin/v2/brokers/why")["findings"]
+                return [each["cause"] for each in findings if each["reason"] == "objects-lost"]
 
             topic = load.topics[0].name
             files = cluster.objects(f"shards/{cluster.shard(topic):04}/")

@@ -79,7 +79,7 @@ pub(super) fn report_failures<H: Host>(node: &Node<H>, change: impl FnOnce(&mut 
     report(node, |status| status.sweep_failure = first.cloned());
 }
 
-pub(super) fn failure(outcome: &Result<(), Error>) -> Option<String> {
+pub(super) fn failure<T>(outcome: &Result<T, Error>) -> Option<String> {
     outcome.as_ref().err().map(Error::to_string)
 }
 
@@ -149,7 +149,7 @@ async fn sweeps<H: Host>(node: &Node<H>) {
         node.sleep(schedule.pause_ms(is_well)).await;
         if let Some(own) = node.points.writer.last_two() {
             let outcome = sweep(node, own.map(|it| it.id)).await;
-            is_well = outcome.is_ok();
+            is_well = outcome == Ok(true);
             report_failures(node, |it| {
                 note(&mut it.sweep, "sweep the bucket", failure(&outcome))
             });

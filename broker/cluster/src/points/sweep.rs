@@ -22,8 +22,13 @@ use crate::replica::record;
 /// Kept points whose objects one sweep looks for, evenly spread.
 const SAMPLES_MAX: usize = 32;
 
-/// One sweep by a leader whose last two points are `own`.
-pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<(), Error> {
+/// One sweep by a leader whose last two points are `own`. False if it is put off.
+pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<bool, Error> {
+    // A command that holds everything may run as regularly as sweeps do.
+    let held = (node.writes).run(async |files| hold::oldest(files.bucket()).await);
+    if held.await? == Some(Counter::default()) {
+        return Ok(false);
+    }
     let retention_ms = node.points.schedule.get().retention_ms;
     let begin =
         (node.writes).run(async move |files| Sweep::begin(files.bucket(), own, retention_ms).await);
@@ -32,7 +37,7 @@ pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<
         Err(lost) => {
             losses::found(node, &[lost.to_string()], "new points are stored");
             node.points.writer.forget();
-            return Ok(());
+            return Ok(false);
         }
     };
     // After the holds were listed, so that a repair shows in one or the other.
@@ -58,7 +63,7 @@ pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<
         node.points.writer.forget();
     }
     node.points.losses.set_of_points(node, sweep.lack);
-    Ok(())
+    Ok(true)
 }
 
 #[derive(Default)]

@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use prost::Message;
 use vela_bucket::{Error, PointId, Status};
 use vela_cluster::MetadataRequest;
+use vela_cluster::etcd::{Etcd, Op};
 use vela_cluster::format::{File, journal_name};
 use vela_cluster::points::{Counter, Hold, Key, Point, Schedule, choose};
 use vela_log::sorted::complete;
@@ -223,6 +225,39 @@ fn a_hold_keeps_its_point_until_it_is_released_or_lapses() {
         ["points/", "holds/"].map(|it| names(cluster, it).len()),
         [2, 0]
     );
+}
+
+#[test]
+fn no_file_is_deleted_during_a_repair_or_by_an_inventory_from_before_it() {
+    let run = start(3);
+    let (cluster, bucket) = (&run.cluster, run.cluster.servers.direct());
+    let hold = complete(Hold::all(&bucket, 1)).unwrap();
+    load(cluster, 0, || cluster.pass(2 * RETENTION_MS));
+    assert!(!names(cluster, "inventories/").is_empty());
+    let marks = [0, 1].map(|shard| {
+        let mut record = cluster.servers.shard_record(shard);
+        record.repaired = record.manifest.epoch + 1;
+        Op::Put(
+            format!("shards/{shard}"),
+            record.encode_to_vec().into(),
+            None,
+        )
+    });
+    let link = cluster.processes().next().unwrap().link.clone();
+    cluster.spawn(async move { assert!(link.commit(&[], &marks).await.is_ok()) });
+    cluster.pass(1000);
+    complete(hold.release(&bucket)).unwrap();
+    let has_deleted = || {
+        cluster
+            .servers
+            .books
+            .borrow()
+            .counts
+            .contains_key("deleted segments")
+    };
+    assert!(!cluster.pass_until(3 * RETENTION_MS, has_deleted));
+    cluster.processes().for_each(|it| it.kill());
+    assert!(cluster.pass_until(3 * MINUTE, has_deleted));
 }
 
 #[test]
