@@ -110,6 +110,8 @@ impl Servers {
                     (Some((shard, _)), _) => needs[shard as usize].contains(*name),
                     // A restore may have to begin at either of the two newest.
                     (_, Some(_)) if age >= 2 => break,
+                    // That fault is to be found by what it costs.
+                    (_, Some(_)) if self.planted == Planted::SweptFence => break,
                     (_, Some((broker, number))) => (point.journals.get(&broker))
                         .map_or(broker > point.starts, |it| number >= it.first),
                     _ => point.parts.iter().any(|it| it.names().contains(name)),
