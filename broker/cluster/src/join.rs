@@ -87,7 +87,7 @@ pub(crate) async fn read_starts(etcd: &impl Etcd) -> Result<u64, Error> {
 ///
 /// # Errors
 /// `Refused` if there is none, or this build does not know its format.
-pub(crate) async fn read_record(etcd: &impl Etcd) -> Result<ClusterRecord, Error> {
+pub async fn read_record(etcd: &impl Etcd) -> Result<ClusterRecord, Error> {
     match read_key(etcd, CLUSTER).await?.map(ClusterRecord::decode) {
         Some(Ok(record)) if (1..=CLUSTER_FORMAT).contains(&record.format) => Ok(record),
         Some(Ok(record)) => Err(Error::Refused(format!(

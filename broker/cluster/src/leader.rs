@@ -39,6 +39,7 @@ pub(crate) fn items(replica: &Replica, is_movable: impl Fn(&ShardRecord) -> bool
             .get(&record.owner)
             .map(|owner| owner.leaving);
         let at = match is_leaving {
+            _ if replica.is_under_repair(shard) => return None,
             _ if is_free => None,
             Some(is_leaving) => replica
                 .next(record)

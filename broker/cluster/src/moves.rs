@@ -31,6 +31,7 @@ fn choose<H: Host>(
         &items(replica, |_| false),
     );
     match to {
+        _ if replica.is_under_repair(shard) => Err(format!("shard {shard} is being repaired")),
         Some(to) if replica.takes_shards(to) => Ok(to),
         Some(_) => Err("that broker is not running, or is stopping".into()),
         None => (scales.lightest(Some(record.owner)).map(|(id, _)| id))

@@ -237,6 +237,7 @@ impl<H: Host> Node<H> {
         self.spawn(upgrade::run);
         self.spawn(rounds::trim);
         self.spawn(owner::own_all);
+        self.spawn(crate::repair::assist);
         self.spawn(owner::report_load);
         self.spawn(leader::lead);
         self.spawn(leader::take_over_all);

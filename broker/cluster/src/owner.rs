@@ -63,7 +63,7 @@ fn destination<H: Host>(node: &Node<H>, replica: &Replica, shard: u32) -> Option
         .shard(shard)
         .and_then(|(record, _)| replica.next(record));
     let is_last = node.lease.leaving.get() && replica.takers().all(|id| id == node.me.get());
-    (next.is_some() || is_last).then_some(next)
+    (next.is_some() || is_last || replica.is_under_repair(shard)).then_some(next)
 }
 
 async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {

@@ -11,7 +11,7 @@ use crate::etcd::{Entry, Etcd, EtcdError};
 use crate::format::{self, BrokerRecord, ClusterRecord, JournalRecord, LoadRecord, ShardRecord};
 use crate::node::{End, Host, Node, RETRY_MS};
 use crate::points::{COUNTER, Counter};
-use crate::{BrokerId, Member, Placement, View, metadata};
+use crate::{BrokerId, Member, Placement, View, metadata, repair};
 
 /// A record, and the revision of its last change.
 pub(crate) type Stored<T> = (T, u64);
@@ -32,6 +32,8 @@ pub(crate) struct Replica {
     pub(crate) applied: BTreeMap<BrokerId, u64>,
     /// Bytes per second, by shard. A shard keeps its rate when it moves.
     pub(crate) rates: Vec<u64>,
+    /// What `vela repair` asks for.
+    pub(crate) repair: Option<Stored<repair::Request>>,
     pub(crate) lock: Option<Stored<BrokerId>>,
     pub(crate) metadata: BTreeMap<String, Stored<Bytes>>,
     pub(crate) metadata_bytes: u64,
@@ -87,6 +89,7 @@ impl Replica {
             (format::CLUSTER, _) => self.cluster = (record(entry).unwrap_or_default(), revision),
             (COUNTER, _) => self.counter = (record(entry).unwrap_or_default(), revision),
             (format::STARTS, _) => self.starts = starts_in(entry),
+            (repair::REPAIR, _) => self.repair = record(entry).map(|it| (it, revision)),
             (format::LOCK, _) => self.lock = value.map(|holder| (holder, revision)),
             (format::BROKERS, Ok(id)) => set(&mut self.brokers, id, record(entry)),
             (format::JOURNALS, Ok(id)) => set(
@@ -197,9 +200,15 @@ impl Replica {
             .filter(|id| self.takes_shards(*id))
     }
 
+    /// Whether a repair wants no broker to have the shard.
+    pub(crate) fn is_under_repair(&self, shard: u32) -> bool {
+        (self.repair.as_ref()).is_some_and(|(it, _)| it.take == Some(shard))
+    }
+
     /// The broker that a shard is moving to, unless that has gone or is leaving.
     pub(crate) fn next(&self, record: &ShardRecord) -> Option<BrokerId> {
-        Some(record.next).filter(|next| *next != record.owner && self.takes_shards(*next))
+        let next = (!self.is_under_repair(record.manifest.shard)).then_some(record.next);
+        next.filter(|next| *next != record.owner && self.takes_shards(*next))
     }
 
     fn view(&self, me: BrokerId, own: &BrokerRecord) -> View {

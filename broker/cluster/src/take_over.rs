@@ -50,8 +50,7 @@ enum Failure {
     #[error("{}", too_old(&format!("the journal has a later state of shard {}", .0)))]
     Outdated(u32),
     #[error(
-        "the journal is kept, because the record of shard {0} in etcd is missing or damaged. Stop all brokers, and fill \
-         an empty etcd with `vela restore`"
+        "the journal is kept, because the record of shard {0} in etcd is missing or damaged. Replace it with `vela repair`"
     )]
     Unrecorded(u32),
     #[error("an invariant is broken, which the log names")]

@@ -23,7 +23,7 @@ pub(crate) struct Buckets {
     /// Has the journals.
     pub(crate) journal: Client<Objects>,
     /// The URL of the journals; empty if it is that of the storage.
-    journal_url: String,
+    pub(crate) journal_url: String,
 }
 
 impl Buckets {

@@ -1,8 +1,11 @@
 //! The terminal interface of `vela check` and `vela repair`: progress, the report, and the confirmation.
 
+mod cluster;
+
 use std::cell::RefCell;
 use std::error::Error;
 use std::io::{self, BufRead, Read, Write};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -32,11 +35,11 @@ pub(super) fn commands() -> [Command; 2] {
         .action(ArgAction::SetTrue);
     [
         Command::new("check")
-            .about("Read the whole --data-dir of a stopped broker, the backup at --storage-url, or both, and list what is damaged")
+            .about("Read the whole --data-dir of a stopped broker, the backup or the cluster at --storage-url, or both, and list what is damaged")
             .arg(backup::at())
-            .after_help("Exit code: 0 if nothing is damaged, 1 if something is, 2 if the check could not be done."),
+            .after_help("A cluster may run meanwhile. With --metadata-store-url it is read as it is now, else as of a restore point.\nExit code: 0 if nothing is damaged, 1 if something is, 2 if the check could not be done."),
         Command::new("repair")
-            .about("Check the --data-dir of a stopped broker, and give up what is damaged so that the rest can be served")
+            .about("Check the --data-dir of a stopped broker, or the cluster at --storage-url and --metadata-store-url, and give up what is damaged so that the rest can be served")
             .after_help("Exit code: 0 if no damage is left, 1 if the repair was declined, 2 if it could not be done.")
             .arg(lost)
             .arg(yes),
@@ -49,7 +52,7 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
     let (name, outcome) = match matches.subcommand()? {
         (name @ "check", flags) => (name, check(settings, matches, flags)),
         (name @ "restore", flags) => (name, super::restore::run(settings, matches, flags)),
-        (name @ "repair", flags) => (name, repair(settings, flags)),
+        (name @ "repair", flags) => (name, repair(settings, matches, flags)),
         (name @ "migrate", _) => (name, migrate(settings)),
         (name @ "relocate", flags) => (name, super::relocate::run(settings, flags)),
         _ => return None,
@@ -77,14 +80,14 @@ fn check(
     flags: &ArgMatches,
 ) -> Result<bool, Box<dyn Error>> {
     let names = |setting| flags.contains_id(setting) || outer.contains_id(setting);
-    if !names("storageUrl") && !flags.contains_id("at") {
+    if !names("storageUrl") && !flags.contains_id("at") && !means_cluster(settings, names) {
         return check_directory(settings);
     }
     if !names("dataDir") {
-        return backup::check(settings, flags);
+        return check_bucket(settings, flags);
     }
     say("The backup:")?;
-    let backup = backup::check(settings, flags)?;
+    let backup = check_bucket(settings, flags)?;
     say("The data directory:")?;
     match check_directory(settings) {
         Err(error) if error.downcast_ref().is_some_and(is_out_of_reach) => {
@@ -92,6 +95,29 @@ fn check(
             Ok(backup)
         }
         directory => Ok(directory? && backup),
+    }
+}
+
+/// The settings of a migration name both a directory and a cluster. The directory is meant then, unless the command line
+/// names only the cluster.
+fn means_cluster(settings: &Settings, names: impl Fn(&'static str) -> bool) -> bool {
+    let is_named = names("storageUrl") || names("metadataStoreUrl");
+    settings.is_cluster() && !names("dataDir") && (is_named || !has_directory(settings))
+}
+
+fn has_directory(settings: &Settings) -> bool {
+    Path::new(&settings.data_dir)
+        .read_dir()
+        .is_ok_and(|mut it| it.next().is_some())
+}
+
+fn check_bucket(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
+    // A cluster in format 1 that has lost its mark is known only to etcd.
+    match vela_node::is_cluster_prefix(settings)?
+        || (settings.is_cluster() && vela_backup::list(settings)?.is_empty())
+    {
+        true => cluster::check(settings, flags.get_one("at").copied()),
+        false => backup::check(settings, flags),
     }
 }
 
@@ -114,7 +140,20 @@ fn check_directory(settings: &Settings) -> Result<bool, Box<dyn Error>> {
     Ok(sound)
 }
 
-fn repair(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
+fn repair(
+    settings: &Settings,
+    outer: &ArgMatches,
+    flags: &ArgMatches,
+) -> Result<bool, Box<dyn Error>> {
+    let names = |setting| flags.contains_id(setting) || outer.contains_id(setting);
+    if means_cluster(settings, names) {
+        return cluster::repair(settings, flags.get_flag("yes"));
+    }
+    if names("storageUrl") && !names("dataDir") && !has_directory(settings) {
+        return Err(
+            "name a single broker's --data-dir, or a cluster's --metadata-store-url".into(),
+        );
+    }
     let examined = examine_and_report(settings, true, flags.get_flag("bucket-is-lost"))?;
     if examined.is_sound() {
         return Ok(true);

@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use self::metadata::Metadata;
+pub(crate) use self::metadata::namespace_keys;
 use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
 use vela_engine::unclaimed_views;
+use vela_log::TopicState;
 use vela_store::file::{keep, shard_dir};
 use vela_store::lock::DataDir;
 use vela_store::repair::{self, Checked, Context, Lost, Report};
@@ -95,12 +97,7 @@ pub(crate) fn examine_with(
             )
         }));
         if !checked.report.changes.is_empty() {
-            let views = unclaimed_views(checked.topics()).into_iter().map(|topic| {
-                format!(
-                    "a compacted view of {topic} is not attached to its topic, and the next start deletes it: keys whose \
-                     messages were trimmed are lost, unless the topic has another view"
-                )
-            });
+            let views = orphaned_views(checked.topics());
             checked.report.changes.extend(views);
         }
         if !checked.report.is_sound() {
@@ -108,6 +105,17 @@ pub(crate) fn examine_with(
         }
     }
     Ok(examined)
+}
+
+/// What becomes of the compacted views that a loss has cut off from their topics, a sentence each.
+pub(crate) fn orphaned_views<'a>(topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
+    let views = unclaimed_views(topics).into_iter().map(|topic| {
+        format!(
+            "a compacted view of {topic} is not attached to its topic, and the next start deletes it: keys whose \
+             messages were trimmed are lost, unless the topic has another view"
+        )
+    });
+    views.collect()
 }
 
 fn with_context<T>(

@@ -56,7 +56,7 @@ async fn list<T: Ord>(
 }
 
 /// Deletes objects, and returns their number.
-async fn delete(
+pub(crate) async fn delete(
     bucket: &Client<impl Bucket>,
     names: impl IntoIterator<Item = impl ToString>,
 ) -> Result<u64, Error> {

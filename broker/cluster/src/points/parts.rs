@@ -70,7 +70,7 @@ impl Part {
         Some(Self { point, index }).filter(|part| part.names().iter().any(|it| it == name))
     }
 
-    pub(super) async fn put(
+    pub(crate) async fn put(
         self,
         bucket: &Client<impl Bucket>,
         keys: Vec<Key>,
@@ -82,7 +82,7 @@ impl Part {
         try_join_all(puts).await.map(drop)
     }
 
-    pub(super) async fn load(self, bucket: &Client<impl Bucket>) -> Result<Vec<Key>, Error> {
+    pub(crate) async fn load(self, bucket: &Client<impl Bucket>) -> Result<Vec<Key>, Error> {
         let [first, second] = self.names();
         match intact(bucket.get_sealed::<Content>(&first).await)? {
             Some(content) => Ok(content.keys),

@@ -17,13 +17,13 @@ use crate::format::{File, Manifest, SegmentRef};
 
 /// What etcd and the journals know of a shard.
 #[derive(Clone, Debug, Default)]
-pub struct Log {
+pub(super) struct Log {
     /// Its newest manifest.
-    pub manifest: Manifest,
+    pub(super) manifest: Manifest,
     /// Packed blocks from a journal, by number. Some may be damaged, and some missing.
-    pub blocks: BTreeMap<u64, Bytes>,
+    pub(super) blocks: BTreeMap<u64, Bytes>,
     /// A later manifest may be lost, so the files that this one does not name count too.
-    pub is_open_ended: bool,
+    pub(super) is_open_ended: bool,
 }
 
 /// See the module. Whoever reads it beside brokers keeps its files with a hold.
@@ -70,7 +70,7 @@ impl<B: Bucket + 'static> ClusterShard<B> {
     ///
     /// # Errors
     /// If a request fails.
-    pub async fn of_log(files: Rc<Files<B>>, log: &Log) -> Result<Self, Error> {
+    pub(super) async fn of_log(files: Rc<Files<B>>, log: &Log) -> Result<Self, Error> {
         let manifest = &log.manifest;
         let or_all = |known| if log.is_open_ended { u64::MAX } else { known };
         let mut shard = Self {
@@ -185,14 +185,14 @@ impl<B: Bucket + 'static> ClusterShard<B> {
     ///
     /// # Errors
     /// If a request fails.
-    pub async fn add_retired(&mut self) -> Result<bool, Error> {
+    pub(super) async fn add_retired(&mut self) -> Result<bool, Error> {
         let found = self.add_unnamed(1, self.inventory.dropped_upto).await?;
         self.inventory.retired.extend(found.iter().map(span));
         Ok(!found.is_empty())
     }
 
     /// The segments before the checkpoint that are absent although these topics have entries in them, a sentence each.
-    pub fn absent<'a>(&self, topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
+    pub(super) fn absent<'a>(&self, topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
         let ledgers = topics.flat_map(|topic| topic.ledgers.unsorted());
         let extents = ledgers.flat_map(|ledger| ledger.extents.iter());
         let needed = extents.filter_map(|extent| self.segment_with(extent.seq));
@@ -206,7 +206,7 @@ impl<B: Bucket + 'static> ClusterShard<B> {
     }
 
     /// All files in the shard's folder, of any time.
-    pub fn listed(&self) -> impl Iterator<Item = File> {
+    pub(super) fn listed(&self) -> impl Iterator<Item = File> {
         self.folder.all()
     }
 

@@ -29,6 +29,8 @@ struct Object {
 
 #[derive(Default)]
 pub struct Books {
+    /// Nothing is noted or checked: a test damages and repairs the stores, and judges by what clients get.
+    pub is_closed: bool,
     /// The committed blocks of each shard, from number 1 on.
     pub(super) blocks: BTreeMap<u32, Vec<Bytes>>,
     /// The objects of the journals that are in the bucket.
@@ -74,6 +76,10 @@ fn number_in(key: &str, prefix: &str) -> Option<u64> {
 }
 
 impl Servers {
+    pub(super) fn is_judged(&self) -> bool {
+        !self.books.borrow().is_closed
+    }
+
     pub fn count(&self, what: &'static str) {
         *self.books.borrow_mut().counts.entry(what).or_default() += 1;
     }
@@ -185,11 +191,17 @@ impl Servers {
 
     /// A log has told its engine that these blocks are committed.
     pub(super) fn note_committed(&self, shard: u32, blocks: impl Iterator<Item = (u64, Bytes)>) {
+        if !self.is_judged() {
+            return;
+        }
         blocks.for_each(|(seq, block)| self.books.borrow_mut().note_block(shard, seq, &block));
         self.stored(shard);
     }
 
     pub(super) fn note_put(&self, name: &str, data: &Bytes) {
+        if !self.is_judged() {
+            return;
+        }
         if let Some(place) = parse_journal_name(name) {
             let object = JournalObject::read(name, data).unwrap();
             let with_header = |block: &Bytes| (BlockHeader::decode(block).unwrap(), block.clone());
@@ -216,6 +228,9 @@ impl Servers {
     }
 
     pub(super) fn check_deletion(&self, name: &str) {
+        if !self.is_judged() {
+            return;
+        }
         if let Some((broker, number)) = parse_journal_name(name) {
             let end = self.books.borrow().ends.get(&broker).copied();
             assert_ne!(end, Some(number), "the fence {name} is deleted");
@@ -228,6 +243,9 @@ impl Servers {
     }
 
     pub(super) fn note_deleted(&self, names: &[&String]) {
+        if !self.is_judged() {
+            return;
+        }
         for place in names.iter().filter_map(|name| parse_journal_name(name)) {
             self.books.borrow_mut().journals.remove(&place);
             self.count(match self.journal_record(place.0) {
@@ -249,6 +267,9 @@ impl Servers {
 
     /// etcd is about to make a change.
     pub(super) fn check_change(&self, op: &Op) {
+        if !self.is_judged() {
+            return;
+        }
         let (Op::Put(key, ..) | Op::Delete(key)) = op;
         // What the journal has by now must outlast the change.
         if let Some(shard) = number_in(key, SHARDS) {
@@ -269,6 +290,9 @@ impl Servers {
     }
 
     pub(super) fn note_changes(&self, entries: &[Entry]) {
+        if !self.is_judged() {
+            return;
+        }
         for shard in entries.iter().filter_map(|it| number_in(&it.key, SHARDS)) {
             let known = self.recover(shard as u32);
             if self.shard_record(shard as u32).next == 0 {

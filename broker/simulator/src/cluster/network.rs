@@ -83,6 +83,8 @@ impl Servers {
         match self.store.objects.borrow().get(&name) {
             Some(_) if only_new && self.planted == Planted::UnguardedObject => {}
             Some(_) if only_new => return Err(Error::Exists(name)),
+            // A repair replaces damaged marks, fences and copies of metadata.
+            Some(_) if !self.is_judged() && !name.starts_with("shards/") => {}
             Some(old) => assert!(*old == data, "{name} is written again with other bytes"),
             None => {}
         }

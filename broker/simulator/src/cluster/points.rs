@@ -33,10 +33,11 @@ impl Servers {
     /// Whether a test has removed or damaged an object behind the brokers' backs.
     pub(super) fn is_tampered_with(&self) -> bool {
         let (books, objects) = (self.books.borrow(), self.store.objects.borrow());
-        books
-            .written
-            .iter()
-            .any(|(name, data)| objects.get(name) != Some(data))
+        books.is_closed
+            || books
+                .written
+                .iter()
+                .any(|(name, data)| objects.get(name) != Some(data))
     }
 
     fn objects_of(&self, manifest: &Manifest) -> Rc<BTreeSet<String>> {
@@ -48,6 +49,9 @@ impl Servers {
     }
 
     pub(super) fn note_stored(&self, name: &str, data: &Bytes) {
+        if !self.is_judged() {
+            return;
+        }
         self.books
             .borrow_mut()
             .written

@@ -42,7 +42,7 @@ impl WatchedWal {
             },
             _ => None,
         };
-        if let Some(damage) = damage {
+        if let Some(damage) = damage.filter(|_| servers.is_judged()) {
             let record = servers.shard_record(shard);
             let is_owner =
                 record.manifest.epoch == self.wal.epoch() && !servers.is_replaced(record.owner);

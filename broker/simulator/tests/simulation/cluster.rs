@@ -9,6 +9,7 @@ mod features;
 mod membership;
 mod opening;
 mod points;
+mod repairs;
 mod restores;
 mod slow_bucket;
 

@@ -142,16 +142,9 @@ impl Metadata {
         let mut contents = self.found.contents.clone().unwrap_or_default();
         contents.epoch = contents.epoch.max(self.epoch) + 1;
         for namespace in self.missing_namespaces() {
-            let (tenant, _) = namespace.split_once('/').unwrap_or_default();
-            let info = json!({ "adminRoles": [], "allowedClusters": [self.cluster] });
-            add(&mut contents, format!("{TENANT}{tenant}"), info.to_string());
-            // The namespace's retention is unknown, and a shorter one would delete messages at the next start.
-            let keep_all = json!({ "retention_policies": { "retentionTimeInMinutes": -1, "retentionSizeInMB": -1 } });
-            add(
-                &mut contents,
-                format!("{NAMESPACE}{namespace}"),
-                keep_all.to_string(),
-            );
+            for (key, value) in namespace_keys(namespace, &self.cluster) {
+                add(&mut contents, key, value);
+            }
         }
         if self.is_incomplete() {
             self.complete(&mut contents, shards);
@@ -189,6 +182,22 @@ impl Metadata {
         let floor = floor.saturating_add(LEDGER_MARGIN);
         add(contents, LEDGER_FLOOR.to_owned(), floor.to_string());
     }
+}
+
+/// The keys of a namespace that a repair makes, and of its tenant.
+pub(crate) fn namespace_keys(namespace: &str, cluster: &str) -> [(String, Bytes); 2] {
+    let (tenant, _) = namespace.split_once('/').unwrap_or_default();
+    let info = json!({ "adminRoles": [], "allowedClusters": [cluster] });
+    // The namespace's retention is unknown, and a shorter one would delete messages at the next start.
+    let keep_all =
+        json!({ "retention_policies": { "retentionTimeInMinutes": -1, "retentionSizeInMB": -1 } });
+    [
+        (format!("{TENANT}{tenant}"), info.to_string().into()),
+        (
+            format!("{NAMESPACE}{namespace}"),
+            keep_all.to_string().into(),
+        ),
+    ]
 }
 
 /// Adds a key unless it is there.

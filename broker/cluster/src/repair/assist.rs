@@ -1,0 +1,73 @@
+//! A broker's part in a repair.
+
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures_util::future::{join_all, select};
+
+use super::claim::{ASSISTED, REPAIR, Request};
+use crate::etcd::{Check, Etcd, Op};
+use crate::format::key;
+use crate::node::{Host, Node, RETRY_MS};
+use crate::replica::Replica;
+use crate::rounds;
+use crate::shard::Shard;
+
+/// Carries out each request, and says so.
+pub(crate) async fn assist<H: Host>(node: Rc<Node<H>>) {
+    loop {
+        node.until(|replica| replica.repair.is_some()).await;
+        let (asked, lease) = (node.replica.borrow().repair.clone(), node.lease.id.get());
+        let (request, revision) = asked.clone().unwrap_or_default();
+        let work = async {
+            carry_out(&node, &request).await;
+            let is_current = [Check::Revision(REPAIR.into(), revision)];
+            let answer = [Op::Put(
+                key(ASSISTED, node.me.get()),
+                revision.to_string().into(),
+                Some(lease),
+            )];
+            // The monitor reports a failure.
+            while node.etcd.commit(&is_current, &answer).await.is_err() {
+                node.sleep(RETRY_MS).await;
+            }
+            std::future::pending::<()>().await;
+        };
+        // An answer ends with its lease.
+        let is_over = |replica: &Replica| replica.repair != asked || node.lease.id.get() != lease;
+        select(pin!(node.until(is_over)), pin!(work)).await;
+    }
+}
+
+async fn carry_out<H: Host>(node: &Node<H>, request: &Request) {
+    let is_own = |replica: &Replica, shard| {
+        let is_owner = replica
+            .shard(shard)
+            .is_some_and(|(it, _)| it.owner == node.me.get());
+        is_owner || node.shards.borrow().contains_key(&shard)
+    };
+    if let Some(shard) = request.take {
+        node.until(|replica| !is_own(replica, shard)).await;
+    }
+    if request
+        .save
+        .iter()
+        .any(|it| is_own(&node.replica.borrow(), *it))
+    {
+        let loaded = request
+            .save
+            .iter()
+            .filter_map(|it| node.shards.borrow().get(it).cloned());
+        join_all(loaded.map(|shard| save(node, shard))).await;
+        rounds::published(node, 0).await;
+    }
+}
+
+/// Returns when the shard has another checkpoint, or is closed.
+async fn save<H: Host>(node: &Node<H>, shard: Rc<Shard>) {
+    let before = shard.manifest().checkpoint;
+    while shard.manifest().checkpoint == before && !shard.is_closed() {
+        shard.ask_for_checkpoint();
+        node.sleep(RETRY_MS).await;
+    }
+}

@@ -1,0 +1,216 @@
+//! The objects that belong to no shard: the marks of the buckets, the restore points, and the journals that have ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt, stream};
+use prost::Message;
+use vela_objects::{Bucket, Client, Error, PointId, object};
+
+use super::folder::READS_AT_ONCE;
+use super::{Access, or_loss};
+use crate::etcd::Etcd;
+use crate::format::{CLUSTER, File, JOURNAL, JournalObject, journal_name, parse_journal_name};
+use crate::join::{read_id, read_record, restore_mark};
+use crate::points::{Part, Point, refuse_older_etcd};
+use crate::replica::Replica;
+use crate::{BrokerId, generation, reader, rollback};
+
+/// Such an object that is lost or damaged.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Flaw {
+    StorageMark,
+    JournalMark,
+    /// These points cannot be restored. Without any, the cluster has no point.
+    Points(Vec<PointId>),
+    /// One copy of some metadata.
+    Copy(Part),
+    /// It may be the fence.
+    Ended(BrokerId, u64),
+}
+
+type Flaws = Vec<(Flaw, String)>;
+
+/// The newest restore point that can be read.
+pub(super) async fn newest_point(storage: &Client<impl Bucket>) -> Result<Option<Point>, Error> {
+    for id in storage.points().await?.into_iter().rev() {
+        if let Ok(point) = or_loss(Point::load(storage, id).await)? {
+            return Ok(Some(point));
+        }
+    }
+    Ok(None)
+}
+
+/// What is wrong with the mark of a bucket. `Refused` if it is that of another cluster.
+pub(super) async fn check_mark(
+    bucket: &Client<impl Bucket>,
+    setting: &str,
+    id: u64,
+) -> Result<Option<String>, Error> {
+    match or_loss(read_id(bucket).await)? {
+        Ok(Some(found)) if found == id => Ok(None),
+        Ok(Some(_)) => Err(Error::Refused(format!(
+            "{setting} is the bucket of another cluster"
+        ))),
+        Ok(None) => Ok(Some(format!(
+            "{setting}: {}",
+            Error::Absent(CLUSTER.into())
+        ))),
+        Err(loss) => Ok(Some(format!("{setting}: {loss}"))),
+    }
+}
+
+/// Whether a bucket without a mark is the cluster's. In any other, all would seem lost.
+async fn is_recognised(storage: &Client<impl Bucket>, replica: &Replica) -> Result<bool, Error> {
+    if let Some(point) = newest_point(storage).await? {
+        return Ok(point.cluster.id == replica.cluster.0.id);
+    }
+    for manifest in replica.records().map(|(it, _)| &it.manifest) {
+        let file = manifest
+            .checkpoint
+            .map(File::from)
+            .or(manifest.segments.last().map(|it| (*it).into()));
+        if let Some(name) = file.map(|it| it.name(manifest.shard, 0))
+            && storage.retry(async || storage.0.has(&name).await).await?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Refuses stores that do not belong together, and returns what is wrong with their marks.
+pub(super) async fn check_stores(
+    access: &Access<impl Bucket, impl Etcd>,
+    replica: &Replica,
+) -> Result<Flaws, Error> {
+    let (cluster, storage) = (&replica.cluster.0, &*access.storage);
+    let refuse = |text: &str| Err(Error::Refused(text.into()));
+    if cluster.migrating {
+        return refuse(
+            "a command has begun to fill this cluster and has not ended: run that again",
+        );
+    }
+    let mark = check_mark(storage, "storageUrl", cluster.id).await?;
+    if mark.is_some() && !is_recognised(storage, replica).await? {
+        return refuse("storageUrl is not the bucket of the cluster that etcd knows");
+    }
+    let mut flaws = Vec::from_iter(mark.map(|it| (Flaw::StorageMark, it)));
+    if !cluster.journal_url.is_empty() {
+        let mark = check_mark(&access.journal, "journalUrl", cluster.id).await?;
+        flaws.extend(mark.map(|it| (Flaw::JournalMark, it)));
+    }
+    generation::check(storage, cluster.generation).await?;
+    rollback::check_journals(&access.etcd, &access.journal).await?;
+    refuse_older_etcd(&access.etcd, storage).await?;
+    Ok(flaws)
+}
+
+/// Reads these points, and both copies of their metadata.
+pub(super) async fn check_points(
+    storage: &Client<impl Bucket>,
+    ids: &[PointId],
+) -> Result<Flaws, Error> {
+    let (mut found, mut parts) = (Vec::new(), BTreeMap::<Part, Vec<PointId>>::new());
+    let loads = stream::iter(ids).map(async |id| (*id, Point::load(storage, *id).await));
+    let mut loads = loads.buffered(READS_AT_ONCE);
+    while let Some((id, outcome)) = loads.next().await {
+        match or_loss(outcome)? {
+            Ok(point) => (point.parts.iter()).for_each(|it| parts.entry(*it).or_default().push(id)),
+            Err(loss) => found.push((Some(id), Flaw::Points(vec![id]), loss)),
+        }
+    }
+    for (part, users) in parts {
+        let mut losses = Vec::new();
+        for name in part.names() {
+            losses.extend(or_loss(storage.get_sealed::<()>(&name).await)?.err());
+        }
+        let last = users.last().copied();
+        match losses.as_slice() {
+            [] => {}
+            [one] => found.push((last, Flaw::Copy(part), one.clone())),
+            both => {
+                let what = format!(
+                    "{} restore points lack their metadata: {}",
+                    users.len(),
+                    both.join(", and ")
+                );
+                found.push((last, Flaw::Points(users), what));
+            }
+        }
+    }
+    // The others have expired meanwhile.
+    let kept = storage.points().await?;
+    found.retain(|(id, ..)| id.is_some_and(|id| kept.contains(&id)));
+    Ok(found
+        .into_iter()
+        .map(|(_, flaw, what)| (flaw, what))
+        .collect())
+}
+
+/// Reads all points, and the journals that have ended.
+pub(super) async fn check_history(
+    access: &Access<impl Bucket, impl Etcd>,
+    replica: &Replica,
+) -> Result<Flaws, Error> {
+    let points = access.storage.points().await?;
+    let mut flaws = check_points(&access.storage, &points).await?;
+    // The first point may be on its way.
+    if points.is_empty() && replica.counter.0.number > 1 {
+        flaws.push((
+            Flaw::Points(points),
+            "the bucket has no restore point".into(),
+        ));
+    }
+    flaws.extend(check_ended(&access.journal, replica).await?);
+    Ok(flaws)
+}
+
+/// Reads what is left of the journals that have no record.
+pub(super) async fn check_ended(
+    bucket: &Client<impl Bucket>,
+    replica: &Replica,
+) -> Result<Flaws, Error> {
+    let (mut ended, mut flaws) = (BTreeSet::new(), Vec::new());
+    let has_ended =
+        |(id, _): &(BrokerId, u64)| *id <= replica.starts && !replica.journals.contains_key(id);
+    let mut found = |name: &str| ended.extend(parse_journal_name(name).filter(has_ended));
+    (bucket.retry(async || bucket.0.list(JOURNAL, &mut found).await)).await?;
+    let read = async |(id, number)| {
+        (
+            Flaw::Ended(id, number),
+            reader::get(bucket, id, number).await,
+        )
+    };
+    let mut reads = stream::iter(ended).map(read).buffered(READS_AT_ONCE);
+    while let Some((flaw, outcome)) = reads.next().await {
+        // The leader deletes all but the fences.
+        if !matches!(outcome, Err(Error::Absent(_))) {
+            flaws.extend(or_loss(outcome)?.err().map(|loss| (flaw, loss)));
+        }
+    }
+    Ok(flaws)
+}
+
+/// Replaces or deletes an object. The points that a restore would use must be later than the check.
+pub(super) async fn mend(
+    access: &Access<impl Bucket, impl Etcd>,
+    flaw: &Flaw,
+) -> Result<(), Error> {
+    let (storage, journal) = (&*access.storage, &access.journal);
+    let mark = async |bucket| {
+        let record = read_record(&access.etcd).await?;
+        restore_mark(bucket, &record).await.map(drop)
+    };
+    match flaw {
+        Flaw::StorageMark => mark(storage).await,
+        Flaw::JournalMark => mark(journal).await,
+        Flaw::Points(ids) => crate::points::delete(storage, ids).await.map(drop),
+        Flaw::Copy(part) => part.put(storage, part.load(storage).await?).await,
+        Flaw::Ended(id, number) => {
+            let (name, fence) = (journal_name(*id, *number), JournalObject::fence(0, 0));
+            journal
+                .put_frames(&name, object::encode(&name, &fence.encode_to_vec()))
+                .await
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The bucket as a command reads and writes a shard's files.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use vela_objects::{Bucket, Client, Clock, Error};
+
+use crate::files::Files;
+
+/// Bytes of the cache through which a shard is read.
+const CACHE_BYTES: usize = 64 << 20;
+
+/// Replaces no object and deletes none. A repair that was paused may choose the same names as the one after it.
+pub(super) struct CreateOnly<B>(Rc<Client<B>>);
+
+/// Files of which nothing is cached yet.
+pub(super) fn files<B: Bucket + 'static>(storage: &Rc<Client<B>>) -> Rc<Files<CreateOnly<B>>> {
+    Files::new(CreateOnly(Rc::clone(storage)), CACHE_BYTES)
+}
+
+impl<B: Clock> Clock for CreateOnly<B> {
+    fn now_ms(&self) -> u64 {
+        self.0.0.now_ms()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.0.0.wall_ms()
+    }
+
+    async fn sleep(&self, ms: u64) {
+        self.0.0.sleep(ms).await;
+    }
+}
+
+impl<B: Bucket> Bucket for CreateOnly<B> {
+    async fn put(&self, name: &str, data: Bytes, _: bool) -> Result<(), Error> {
+        let whole = Some(0..data.len() as u64 + 1);
+        match self.0.0.put(name, data.clone(), true).await {
+            // The answer to an earlier attempt was lost.
+            Err(Error::Exists(_)) if self.0.get(name, whole).await? == data => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+        self.0.0.get(name, range).await
+    }
+
+    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        self.0.0.list(folder, found).await
+    }
+
+    async fn has(&self, name: &str) -> Result<bool, Error> {
+        self.0.0.has(name).await
+    }
+
+    async fn delete(&self, _: &[String]) -> Result<(), Error> {
+        Err(Error::Refused("a repair deletes no file of a shard".into()))
+    }
+}

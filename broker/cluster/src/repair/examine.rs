@@ -1,0 +1,204 @@
+//! The check of a cluster, as of now or of a restore point. It writes nothing but a hold.
+
+use std::rc::Rc;
+
+use vela_log::repair::{self, Checked, Context};
+use vela_objects::{Bucket, Client, Error};
+
+use super::catalog::{self, Flaw};
+use super::create_only::{CreateOnly, files};
+use super::logs::{Logs, Present};
+use super::{Access, ClusterShard, Command, Finding, Findings, local, or_loss};
+use crate::etcd::Etcd;
+use crate::points::{self, Hold};
+
+/// How often a shard is read beside brokers, if its damage is different each time.
+const PASSES: usize = 4;
+
+/// What the passes over a shard need.
+pub(super) struct Examiner<'a, B> {
+    pub(super) storage: &'a Rc<Client<B>>,
+    pub(super) command: &'a dyn Command,
+    /// Their number.
+    pub(super) shards: u32,
+}
+
+/// A shard that was read in full.
+pub(super) struct Examined<B> {
+    pub(super) stored: ClusterShard<CreateOnly<B>>,
+    pub(super) checked: Checked,
+    topics: usize,
+}
+
+impl<'a, B: Bucket + 'static> Examiner<'a, B> {
+    pub(super) fn new(storage: &'a Rc<Client<B>>, command: &'a dyn Command, shards: u32) -> Self {
+        Self {
+            storage,
+            command,
+            shards,
+        }
+    }
+
+    pub(super) async fn with_context<T>(
+        &self,
+        shard: u32,
+        work: impl AsyncFnOnce(&Context<'_>) -> T,
+    ) -> T {
+        let cx = Context {
+            now_ms: self.storage.0.wall_ms(),
+            shard_of: &|topic| self.command.shard_of(topic, self.shards),
+            progress: &|work, done, all| {
+                self.command
+                    .progress(&format!("shard {shard}, {work}"), done, all)
+            },
+        };
+        work(&cx).await
+    }
+
+    pub(super) async fn examine(&self, present: &Present) -> Result<Examined<B>, Error> {
+        let shard = present.log.manifest.shard;
+        let check = async |stored: &ClusterShard<_>| {
+            let checked = self.with_context(shard, async |cx| repair::check(stored, cx).await);
+            checked.await.map_err(local)
+        };
+        let mut stored = ClusterShard::of_log(files(self.storage), &present.log).await?;
+        let mut checked = check(&stored).await?;
+        if !checked.report.lost.is_empty() && stored.add_retired().await? {
+            drop(checked);
+            checked = check(&stored).await?;
+        }
+        let (absent, topics) = (
+            stored.absent(checked.topics()),
+            self.command.review(&mut checked),
+        );
+        let causes = present.damage.iter().chain(&present.gaps).cloned();
+        checked.report.damage.splice(..0, causes.chain(absent));
+        if !present.gaps.is_empty() {
+            checked.report.changes.push(format!(
+                "its log ends with block {}. Later entries and acknowledgments are lost, if the journal had any",
+                checked.next_seq() - 1
+            ));
+        }
+        Ok(Examined {
+            stored,
+            checked,
+            topics,
+        })
+    }
+
+    async fn finding(&self, present: &Present) -> Result<Finding, Error> {
+        let examined = self.examine(present).await?;
+        Ok(Finding {
+            report: examined.checked.report,
+            topics: examined.topics,
+            has_owner: present.has_owner,
+        })
+    }
+}
+
+/// Replaces the findings of these shards.
+///
+/// No hold keeps journals, or the files of a cluster in format 1. So beside brokers, damage counts only if a later state
+/// of the shard has it too.
+pub(super) async fn check_shards<B: Bucket + 'static>(
+    access: &Access<B, impl Etcd>,
+    command: &dyn Command,
+    mut shards: Vec<u32>,
+    findings: &mut Findings,
+) -> Result<(), Error> {
+    for _ in 0..PASSES {
+        let mut logs = Logs::read(access).await?;
+        let examiner = Examiner::new(&access.storage, command, logs.replica.cluster.0.shards);
+        let (starts, was_stopped) = (logs.replica.starts, logs.replica.brokers.is_empty());
+        for shard in logs.by_owner(shards.drain(..)) {
+            logs.turn_to(shard).await?;
+            let finding = examiner.finding(&logs.present(shard).await?).await?;
+            let is_repeated =
+                |it: &Finding| it.report.damage.first() == finding.report.damage.first();
+            if !finding.report.is_sound() && !findings.shards.get(&shard).is_some_and(is_repeated) {
+                shards.push(shard);
+            }
+            findings.shards.insert(shard, finding);
+        }
+        logs.refresh().await?;
+        if shards.is_empty() || (was_stopped && logs.replica.starts == starts) {
+            return Ok(());
+        }
+    }
+    Err(local(format!(
+        "the files of the shards {shards:?} change faster than they are read"
+    )))
+}
+
+/// Reads all that the cluster needs now, and its restore points.
+///
+/// # Errors
+/// `Refused` if etcd and the buckets do not belong together; those of the requests. Damage is no error.
+pub async fn check<B: Bucket + 'static>(
+    access: &Access<B, impl Etcd>,
+    command: &dyn Command,
+) -> Result<Findings, Error> {
+    let replica = Logs::read(access).await?.replica;
+    let mut findings = Findings {
+        flaws: catalog::check_stores(access, &replica).await?,
+        ..Findings::default()
+    };
+    findings
+        .flaws
+        .extend(catalog::check_history(access, &replica).await?);
+    let all = (0..replica.cluster.0.shards).collect();
+    let work = Box::pin(check_shards(access, command, all, &mut findings));
+    match Hold::all(&access.storage, command.random()).await {
+        Ok(hold) => hold.during(&access.storage, work).await??,
+        Err(error) => {
+            tracing::warn!(%error, "files may be deleted during the check, which then reads their shards again");
+            work.await?;
+        }
+    }
+    Ok(findings)
+}
+
+/// Reads all that the newest restore point needs, or the last one up to the time `at`.
+///
+/// # Errors
+/// `Refused` if there is none, or it expires meanwhile; those of the requests. Damage is no error.
+pub async fn check_point<B: Bucket + 'static>(
+    storage: &Rc<Client<B>>,
+    at: Option<u64>,
+    command: &dyn Command,
+) -> Result<Findings, Error> {
+    let id = points::choose(storage, at).await?;
+    let mut findings = Findings {
+        point_ms: Some(id.wall_ms),
+        ..Findings::default()
+    };
+    let (hold, point) = match Hold::take(storage, id, command.random()).await {
+        Err(Error::Absent(_)) => return Err(Error::Refused(format!("{id} has expired just now"))),
+        outcome => match or_loss(outcome)? {
+            Ok(held) => held,
+            Err(loss) => {
+                findings.flaws.push((Flaw::Points(vec![id]), loss));
+                return Ok(findings);
+            }
+        },
+    };
+    let work = async {
+        let mark = catalog::check_mark(storage, "storageUrl", point.cluster.id).await?;
+        findings
+            .flaws
+            .extend(mark.map(|it| (Flaw::StorageMark, it)));
+        findings
+            .flaws
+            .extend(catalog::check_points(storage, &[id]).await?);
+        let examiner = Examiner::new(storage, command, point.cluster.shards);
+        for (shard, record) in (0..).zip(point.shards) {
+            let mut present = Present::default();
+            present.log.manifest = record.manifest;
+            findings
+                .shards
+                .insert(shard, examiner.finding(&present).await?);
+        }
+        Ok(findings)
+    };
+    hold.during(storage, Box::pin(work)).await?
+}

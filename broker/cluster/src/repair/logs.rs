@@ -1,0 +1,311 @@
+//! Finds the present state of shards in etcd and in the journals.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+use vela_log::stored::header_in;
+use vela_objects::{Bucket, Error};
+
+use super::claim::Claim;
+use super::{Access, Log, catalog, frames};
+use crate::BrokerId;
+use crate::etcd::{Check, Etcd, Op};
+use crate::format::{
+    BROKERS, CLUSTER, JOURNALS, JournalObject, JournalRecord, Manifest, SHARDS, ShardRecord,
+    journal_folder, journal_name, key, shard_folder,
+};
+use crate::join::{etcd_error, has_objects, read_record};
+use crate::journal::OBJECT_BYTES_MAX;
+use crate::reader::{Found, Reader};
+use crate::replica::Replica;
+
+/// Bytes of memory for reading a journal ahead.
+const JOURNAL_BYTES: u64 = 64 << 20;
+
+/// A shard as of now.
+#[derive(Default)]
+pub(super) struct Present {
+    pub(super) log: Log,
+    /// What is wrong with its record, a sentence each.
+    pub(super) damage: Vec<String>,
+    /// What its owner's journal has lost, a sentence each.
+    pub(super) gaps: Vec<String>,
+    /// Its owner has a lease.
+    pub(super) has_owner: bool,
+    /// Of its key in etcd.
+    pub(super) revision: u64,
+}
+
+/// What is left of a journal.
+struct Journal {
+    broker: BrokerId,
+    is_fenced: bool,
+    shards: BTreeMap<u32, Found>,
+    /// The blocks of damaged objects, by shard, epoch and number.
+    salvaged: BTreeMap<(u32, u64, u64), Bytes>,
+    gaps: Vec<String>,
+}
+
+impl Journal {
+    /// Adds what it has of the log's epoch.
+    fn continue_log(&self, log: &mut Log) {
+        let (shard, epoch) = (log.manifest.shard, log.manifest.epoch);
+        let salvaged = self
+            .salvaged
+            .range((shard, epoch, 0)..(shard, epoch + 1, 0));
+        log.blocks
+            .extend(salvaged.map(|((.., seq), block)| (*seq, block.clone())));
+        log.is_open_ended |= !self.gaps.is_empty();
+        if let Some(found) = self.shards.get(&shard).filter(|it| it.epoch == epoch) {
+            log.is_open_ended |= found.missing_block(&log.manifest).is_some();
+            log.blocks.extend(found.blocks.iter().cloned());
+            if let Some(newer) = found
+                .manifest
+                .as_ref()
+                .filter(|it| it.last >= log.manifest.last)
+            {
+                log.manifest = newer.clone();
+            }
+        }
+    }
+}
+
+/// etcd as of one revision, and one journal at a time.
+pub(super) struct Logs<'a, B, E> {
+    access: &'a Access<B, E>,
+    pub(super) replica: Replica,
+    /// Of the shards' keys, also those that cannot be read.
+    revisions: BTreeMap<String, u64>,
+    journal: Option<Journal>,
+}
+
+impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
+    pub(super) async fn read(access: &'a Access<B, E>) -> Result<Self, Error> {
+        let mut logs = Self {
+            access,
+            replica: Replica::new(read_record(&access.etcd).await?.shards),
+            revisions: BTreeMap::new(),
+            journal: None,
+        };
+        logs.refresh().await.map(|()| logs)
+    }
+
+    /// Forgets all that can have changed.
+    pub(super) async fn refresh(&mut self) -> Result<(), Error> {
+        let (entries, _) = self.access.etcd.read("").await.map_err(etcd_error)?;
+        self.replica = Replica::new(self.replica.shards.len() as u32);
+        entries.iter().for_each(|entry| self.replica.apply(entry));
+        let shards = entries.into_iter().filter(|it| it.key.starts_with(SHARDS));
+        self.revisions = shards.map(|it| (it.key, it.revision)).collect();
+        self.journal.take_if(|it| !it.is_fenced);
+        Ok(())
+    }
+
+    /// `None` if it is missing or damaged.
+    fn record(&self, shard: u32) -> Option<&ShardRecord> {
+        let (record, revision) = self.replica.shard(shard)?;
+        (*revision > 0 && record.manifest.shard == shard).then_some(record)
+    }
+
+    /// The brokers whose journals may continue a shard.
+    fn writers(&self, shard: u32) -> Vec<BrokerId> {
+        let (record, ids) = (self.record(shard), self.replica.journals.keys().copied());
+        ids.filter(|id| record.is_none_or(|it| it.owner == *id))
+            .collect()
+    }
+
+    /// In the order in which each journal is read only once.
+    pub(super) fn by_owner(&self, shards: impl Iterator<Item = u32>) -> Vec<u32> {
+        let mut shards = Vec::from_iter(shards);
+        shards.sort_by_key(|shard| self.record(*shard).map(|it| it.owner));
+        shards
+    }
+
+    /// Reads etcd again if the shard needs another journal, whose beginning may be deleted by now.
+    pub(super) async fn turn_to(&mut self, shard: u32) -> Result<(), Error> {
+        let known = self.journal.as_ref().map(|it| it.broker);
+        match self.writers(shard).into_iter().all(|it| Some(it) == known) {
+            true => Ok(()),
+            false => self.refresh().await,
+        }
+    }
+
+    async fn journal(&mut self, broker: BrokerId, fences: bool) -> Result<&Journal, Error> {
+        let known = self.journal.take();
+        let journal = match known.filter(|it| it.broker == broker && (it.is_fenced || !fences)) {
+            Some(journal) => journal,
+            None => self.read_journal(broker, fences).await?,
+        };
+        Ok(self.journal.insert(journal))
+    }
+
+    async fn read_journal(&self, broker: BrokerId, fences: bool) -> Result<Journal, Error> {
+        let (record, _) = self
+            .replica
+            .journals
+            .get(&broker)
+            .cloned()
+            .unwrap_or_default();
+        let (bucket, mut reader) = (
+            &self.access.journal,
+            Reader::new(broker, &record, JOURNAL_BYTES),
+        );
+        match fences {
+            true => reader.fence(bucket).await?,
+            false => reader.read(bucket).await?,
+        }
+        let mut gaps = Vec::from_iter(reader.gaps().map(ToString::to_string));
+        // Before the first round, only the mark tells an emptied store from a journal that was never written.
+        if reader.end() == 0 && !bucket.retry(async || bucket.0.has(CLUSTER).await).await? {
+            gaps.push(format!(
+                "all objects of {} are lost",
+                journal_folder(broker)
+            ));
+        }
+        let mut salvaged = BTreeMap::new();
+        for number in reader
+            .gaps()
+            .filter(|it| it.is_damaged)
+            .flat_map(|it| it.numbers.clone())
+        {
+            let left =
+                frames::read(bucket, &journal_name(broker, number), OBJECT_BYTES_MAX).await?;
+            // The blocks before an error are kept. They have checksums of their own, which manifests have not.
+            let mut object = JournalObject::default();
+            drop(object.merge(left.content));
+            for block in object.blocks {
+                salvaged
+                    .extend(header_in(&block).map(|(it, _)| ((it.shard, it.epoch, it.seq), block)));
+            }
+        }
+        Ok(Journal {
+            broker,
+            is_fenced: reader.is_fenced(),
+            shards: reader.finish().shards,
+            salvaged,
+            gaps,
+        })
+    }
+
+    pub(super) async fn present(&mut self, shard: u32) -> Result<Present, Error> {
+        let mut present = Present {
+            revision: self
+                .revisions
+                .get(&key(SHARDS, shard))
+                .copied()
+                .unwrap_or(0),
+            ..Present::default()
+        };
+        let Some(record) = self.record(shard) else {
+            return self.without_record(shard, present).await;
+        };
+        present.log.manifest = record.manifest.clone();
+        present.has_owner = self.replica.brokers.contains_key(&record.owner);
+        for owner in self.writers(shard) {
+            let journal = self.journal(owner, false).await?;
+            journal.continue_log(&mut present.log);
+            present.gaps.clone_from(&journal.gaps);
+        }
+        Ok(present)
+    }
+
+    /// The highest epoch counts, of the newest restore point and of all journals.
+    async fn without_record(&mut self, shard: u32, mut present: Present) -> Result<Present, Error> {
+        let (storage, log) = (&*self.access.storage, &mut present.log);
+        let point = catalog::newest_point(storage).await?;
+        let known = point.and_then(|it| it.shards.into_iter().nth(shard as usize));
+        log.manifest = Manifest {
+            shard,
+            ..known.unwrap_or_default().manifest
+        };
+        for broker in self.writers(shard) {
+            let journal = self.journal(broker, false).await?;
+            if let Some(found) = journal
+                .shards
+                .get(&shard)
+                .filter(|it| it.epoch >= log.manifest.epoch)
+            {
+                log.manifest.epoch = found.epoch;
+                log.blocks.clear();
+                journal.continue_log(log);
+                present.gaps.clone_from(&journal.gaps);
+            }
+        }
+        // A shard that never had an owner has no record.
+        if present.revision > 0
+            || log.manifest.epoch > 0
+            || has_objects(storage, &shard_folder(shard)).await?
+        {
+            log.is_open_ended = true;
+            present.damage.push(format!(
+                "the record of shard {shard} in etcd is missing or cannot be read"
+            ));
+        }
+        Ok(present)
+    }
+
+    /// Ends the journals in which a broker without a lease could still continue a shard. False if etcd has changed.
+    pub(super) async fn fence(
+        &mut self,
+        shard: u32,
+        claim: &Claim<'_, E, B>,
+    ) -> Result<bool, Error> {
+        for broker in self.writers(shard) {
+            if self.replica.brokers.contains_key(&broker) {
+                continue;
+            }
+            let (record, revision) = self
+                .replica
+                .journals
+                .get(&broker)
+                .cloned()
+                .unwrap_or_default();
+            if !record.taken {
+                let checks = [
+                    Check::Revision(key(JOURNALS, broker), revision),
+                    Check::Revision(key(BROKERS, broker), 0),
+                ];
+                let taken = JournalRecord {
+                    taken: true,
+                    ..record
+                }
+                .encode_to_vec();
+                if !claim
+                    .commit(&checks, Op::Put(key(JOURNALS, broker), taken.into(), None))
+                    .await?
+                {
+                    return Ok(false);
+                }
+            }
+            self.journal(broker, true).await?;
+        }
+        Ok(true)
+    }
+
+    /// Removes the records of taken journals that no shard needs any more.
+    pub(super) async fn end_journals(&mut self, claim: &Claim<'_, E, B>) -> Result<(), Error> {
+        let is_needed = |replica: &Replica, id| {
+            replica
+                .shards
+                .iter()
+                .any(|it| it.as_ref().is_none_or(|(it, _)| it.owner == id))
+        };
+        self.refresh().await?;
+        for (broker, (record, revision)) in self.replica.journals.clone() {
+            if record.taken && !is_needed(&self.replica, broker) {
+                self.journal(broker, true).await?;
+                // Only after the fence does etcd have every shard of which the broker has committed anything.
+                self.refresh().await?;
+                if !is_needed(&self.replica, broker) {
+                    // A conflict means that the leader has done it.
+                    let unchanged = Check::Revision(key(JOURNALS, broker), revision);
+                    claim
+                        .commit(&[unchanged], Op::Delete(key(JOURNALS, broker)))
+                        .await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,200 @@
+//! The steps of a repair.
+
+use prost::Message;
+use vela_log::repair::{LOST_AND_FOUND, Lost, Report};
+use vela_objects::{Bucket, Error};
+
+use super::claim::{Claim, Request};
+use super::examine::{Examiner, check_shards};
+use super::logs::Logs;
+use super::rewrite::rewrite;
+use super::{Access, Command, Findings, catalog, local};
+use crate::etcd::{Check, Etcd, Op};
+use crate::format::{META, SHARDS, ShardRecord, key};
+use crate::points::{Hold, Point};
+use crate::replica::Replica;
+
+/// How often the repair of a shard begins, if its record changes meanwhile.
+const ATTEMPTS: usize = 5;
+/// A restore falls back to the point before the newest, so a repair stores both.
+const POINTS: usize = 2;
+
+fn refuse_earlier_versions(replica: &Replica) -> Result<(), Error> {
+    let mut running = replica
+        .brokers
+        .keys()
+        .filter_map(|id| replica.journals.get(id));
+    match running.find(|(journal, _)| journal.format < 2) {
+        None => Ok(()),
+        Some((journal, _)) => Err(Error::Refused(format!(
+            "broker {} has an earlier version, which does not make way for a repair: upgrade it, or stop it",
+            journal.name
+        ))),
+    }
+}
+
+/// Has the running owners of damaged shards store what they have in memory, and checks those shards again. This gives
+/// nothing up, and interrupts no client.
+///
+/// # Errors
+/// `Refused` if another repair runs, or a broker does not help; those of the requests.
+pub async fn save<B: Bucket + 'static>(
+    access: &Access<B, impl Etcd>,
+    command: &dyn Command,
+    findings: &mut Findings,
+) -> Result<(), Error> {
+    let owned = || findings.damaged().filter(|(_, it)| it.has_owner);
+    let mut damage = Vec::from_iter(owned().flat_map(|(_, it)| it.report.damage.clone()));
+    let request = Request {
+        save: owned().map(|(shard, _)| shard).collect(),
+        take: None,
+    };
+    if request.save.is_empty() {
+        return Ok(());
+    }
+    refuse_earlier_versions(&Logs::read(access).await?.replica)?;
+    Claim::during(&access.etcd, &access.storage.0, async |claim| {
+        claim.ask(&request).await
+    })
+    .await?;
+    Box::pin(check_shards(access, command, request.save, findings)).await?;
+    damage.retain(|what| {
+        findings
+            .damaged()
+            .all(|(_, it)| !it.report.damage.contains(what))
+    });
+    findings.saved.extend(damage);
+    Ok(())
+}
+
+/// Does what the findings say, one shard at a time. It stores restore points even if nothing is damaged, since an
+/// earlier run may have ended just before that.
+///
+/// # Errors
+/// As [`save`], and `Refused` if the command does not accept a further loss. The repair can be run again.
+pub async fn repair<B: Bucket + 'static>(
+    access: &Access<B, impl Etcd>,
+    command: &dyn Command,
+    findings: &Findings,
+) -> Result<(), Error> {
+    let (etcd, storage) = (&access.etcd, &*access.storage);
+    Claim::during(etcd, &storage.0, async |claim| {
+        let mut logs = Logs::read(access).await?;
+        // The operator may have taken hours to answer.
+        catalog::check_stores(access, &logs.replica).await?;
+        let examiner = Examiner::new(&access.storage, command, logs.replica.cluster.0.shards);
+        let shards = Box::pin(repair_shards(&examiner, &mut logs, claim, findings));
+        Hold::all(storage, command.random())
+            .await?
+            .during(storage, shards)
+            .await??;
+        logs.end_journals(claim).await?;
+        // Damaged objects of the journals that have ended just now are among these.
+        logs.refresh().await?;
+        let ended = catalog::check_ended(&access.journal, &logs.replica).await?;
+        for _ in 0..POINTS {
+            Point::store_now(etcd, storage).await?;
+        }
+        // Last: until its mark is back, no broker takes an emptied store for empty journals.
+        for (flaw, _) in ended.iter().chain(&findings.flaws) {
+            catalog::mend(access, flaw).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn repair_shards<B: Bucket + 'static, E: Etcd>(
+    examiner: &Examiner<'_, B>,
+    logs: &mut Logs<'_, B, E>,
+    claim: &Claim<'_, E, B>,
+    findings: &Findings,
+) -> Result<(), Error> {
+    let shards = logs.by_owner(findings.damaged().map(|(shard, _)| shard));
+    'shards: for (shard, finding) in shards
+        .iter()
+        .filter_map(|it| findings.shards.get_key_value(it))
+    {
+        refuse_earlier_versions(&logs.replica)?;
+        for _ in 0..ATTEMPTS {
+            if attempt(examiner, logs, claim, *shard, &finding.report).await? {
+                continue 'shards;
+            }
+        }
+        return Err(local(format!("the record of shard {shard} keeps changing")));
+    }
+    claim.give_back().await
+}
+
+/// Whether a report gives up nothing that the `listed` one does not.
+fn is_within(report: &Report, listed: &Report) -> bool {
+    let is_listed = |run: &Lost| {
+        (listed.lost.iter())
+            .any(|it| it.first <= run.first && run.last <= it.last && it.topic == run.topic)
+    };
+    report.lost.iter().all(is_listed) && report.changes.iter().all(|it| listed.changes.contains(it))
+}
+
+/// Takes a shard, checks it again, and repairs it. False if etcd has changed meanwhile, as by a take-over.
+async fn attempt<B: Bucket + 'static, E: Etcd>(
+    examiner: &Examiner<'_, B>,
+    logs: &mut Logs<'_, B, E>,
+    claim: &Claim<'_, E, B>,
+    shard: u32,
+    listed: &Report,
+) -> Result<bool, Error> {
+    claim
+        .ask(&Request {
+            save: Vec::new(),
+            take: Some(shard),
+        })
+        .await?;
+    logs.refresh().await?;
+    // A broker that has got its lease back may still have the shard.
+    if claim.silent_broker().await?.is_some() || !logs.fence(shard, claim).await? {
+        return Ok(false);
+    }
+    let (present, command) = (logs.present(shard).await?, examiner.command);
+    if present.has_owner {
+        return Ok(false);
+    }
+    let examined = examiner.examine(&present).await?;
+    let report = &examined.checked.report;
+    if report.is_sound() {
+        return Ok(true);
+    }
+    if !is_within(report, listed) && !command.accepts(shard, report) {
+        return Err(Error::Refused(format!(
+            "shard {shard} has lost more than was listed, and stays as it is"
+        )));
+    }
+    let nameless = format!("persistent://{LOST_AND_FOUND}/");
+    if examined
+        .checked
+        .topics()
+        .any(|it| it.name.starts_with(&nameless))
+    {
+        for (key, value) in command.lost_and_found() {
+            let key = format!("{META}{key}");
+            claim
+                .commit(
+                    &[Check::Revision(key.clone(), 0)],
+                    Op::Put(key, value, None),
+                )
+                .await?;
+        }
+    }
+    let manifest = Box::pin(rewrite(examiner, examined, &present.log)).await?;
+    let record = ShardRecord {
+        repaired: manifest.epoch,
+        manifest,
+        ..ShardRecord::default()
+    };
+    let put = Op::Put(key(SHARDS, shard), record.encode_to_vec().into(), None);
+    claim
+        .commit(
+            &[Check::Revision(key(SHARDS, shard), present.revision)],
+            put,
+        )
+        .await
+}

@@ -1,0 +1,146 @@
+//! Writes the objects of a repaired shard, with numbers above all that may be in use.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use vela_log::LedgerIds;
+use vela_log::block::Block;
+use vela_log::repair::Target;
+use vela_objects::{Bucket, Error};
+
+use super::create_only::files;
+use super::examine::{Examined, Examiner};
+use super::folder::BLOCKS_SKIPPED;
+use super::{Log, local};
+use crate::files::{Files, ShardDisk, packed};
+use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
+
+/// Table ids that are left out: a job of an earlier owner may still be writing.
+const TABLES_SKIPPED: u64 = 1 << 20;
+/// Epochs that are left out if a manifest may be lost.
+const EPOCHS_SKIPPED: u64 = 1 << 10;
+/// Ledger ids of all shards that are left out then.
+const LEDGERS_SKIPPED: u64 = 1 << 24;
+/// Bytes of a segment, about.
+const SEGMENT_BYTES: u64 = 4 << 20;
+
+/// The manifest of the repaired shard before anything is written.
+fn beginning<B: Bucket + 'static>(examined: &Examined<B>, log: &Log, shards: u32) -> Manifest {
+    let (old, checked) = (&log.manifest, &examined.checked);
+    let (mut epoch, mut last, mut table) = (old.epoch, checked.next_seq(), old.last_table);
+    for file in examined.stored.listed() {
+        match file {
+            File::Segment(_, end) => last = last.max(end),
+            File::Checkpoint(of, number) => (epoch, last) = (epoch.max(of), last.max(number)),
+            File::Table(id) => table = table.max(id.as_part().map_or(0, |(table, _)| table)),
+        }
+    }
+    let floor = checked
+        .topics()
+        .map(|it| it.ledgers.end().ledger + 1)
+        .max()
+        .unwrap_or(0);
+    // Each topic may have opened ledgers of which no record is left.
+    let ledgers = LEDGERS_SKIPPED / u64::from(shards) + 4 * checked.topics().count() as u64;
+    let (epochs, ledgers) = if log.is_open_ended {
+        (EPOCHS_SKIPPED, ledgers)
+    } else {
+        (0, 0)
+    };
+    Manifest {
+        shard: old.shard,
+        epoch: epoch + epochs + 1,
+        last: last + BLOCKS_SKIPPED,
+        ledger_mark: LedgerIds::begin(old.shard, shards, Some(&old.ledger_mark), floor, ledgers).1,
+        last_table: table + TABLES_SKIPPED,
+        ..Manifest::default()
+    }
+}
+
+/// Uploads blocks as segments, and adds those to a manifest.
+struct Segments<'a, B> {
+    files: &'a Files<B>,
+    manifest: &'a mut Manifest,
+    waiting: Vec<Bytes>,
+    /// The memory of those blocks.
+    bytes: u64,
+}
+
+impl<B: Bucket + 'static> Segments<'_, B> {
+    async fn append(&mut self, block: Block) -> Result<(), Error> {
+        if self.bytes + block.bytes().len() as u64 > SEGMENT_BYTES {
+            self.flush().await?;
+        }
+        self.bytes += block.bytes().len() as u64;
+        self.waiting.push(packed(&block));
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result<(), Error> {
+        let (manifest, blocks) = (&mut *self.manifest, std::mem::take(&mut self.waiting));
+        let put =
+            self.files
+                .put_segments(manifest.shard, manifest.last + 1, &blocks, SEGMENT_BYTES);
+        manifest.segments.extend(put.await?);
+        manifest.last += blocks.len() as u64;
+        self.bytes = 0;
+        Ok(())
+    }
+}
+
+/// Returns the manifest that makes the repair count. It has been loaded once.
+pub(super) async fn rewrite<B: Bucket + 'static>(
+    examiner: &Examiner<'_, B>,
+    examined: Examined<B>,
+    log: &Log,
+) -> Result<Manifest, Error> {
+    let (files, mut manifest) = (
+        files(examiner.storage),
+        beginning(&examined, log, examiner.shards),
+    );
+    let (shard, epoch, first_seq) = (manifest.shard, manifest.epoch, manifest.last + 1);
+    let to = Target {
+        tables: &ShardDisk::new(Rc::clone(&files), shard, Arc::default(), Arc::default()),
+        epoch,
+        nonce: examiner.command.random(),
+        first_seq,
+        first_table: manifest.last_table + 1,
+    };
+    let mut new = Segments {
+        files: &files,
+        manifest: &mut manifest,
+        waiting: Vec::new(),
+        bytes: 0,
+    };
+    let append = async |block| new.append(block).await.map_err(io::Error::other);
+    let Examined {
+        stored, checked, ..
+    } = examined;
+    let repair = examiner.with_context(shard, async |cx| {
+        checked.repair(&stored, to, append, cx).await
+    });
+    let repaired = repair.await.map_err(local)?;
+    new.flush().await?;
+
+    let tables = repaired.state.tables.all().iter().map(|table| table.id);
+    manifest.last_table = tables.fold(manifest.last_table, u64::max);
+    drop((stored, repaired.state));
+    let kept = repaired.kept.iter().map(|it| SegmentRef {
+        first: it.first_seq,
+        last: it.last_seq,
+        bytes: it.bytes,
+    });
+    let checkpoint = StoredCheckpoint {
+        segments: kept.chain(manifest.segments.drain(..)).collect(),
+        data: repaired.checkpoint.data,
+    };
+    manifest.checkpoint = Some(
+        files
+            .put_checkpoint(shard, (epoch, first_seq), checkpoint)
+            .await?,
+    );
+    files.recover(&manifest).await.map_err(local)?;
+    Ok(manifest)
+}

@@ -1,0 +1,568 @@
+//! `vela check` and `vela repair`, on copies of a small cluster whose brokers were killed.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use vela_bucket::{Client, Error};
+use vela_cluster::Etcd;
+use vela_cluster::etcd::Op;
+use vela_cluster::files::Files;
+use vela_cluster::format::{journal_name, parse_journal_name};
+use vela_cluster::repair::{self, Access, ClusterShard, Command, Findings};
+use vela_log::Position;
+use vela_log::repair::{Checked, Report};
+use vela_log::stored::contract::violations;
+use vela_simulator::client::{Got, say};
+use vela_simulator::cluster::{Cluster, Link, Planted};
+use vela_simulator::rng::seeds;
+
+use super::clients::Topic;
+use super::opening::open;
+use super::{MINUTE, Run, config};
+
+const SHARDS: u32 = 2;
+const MESSAGES: u64 = 60;
+
+/// The number in each message of a topic.
+type Messages = BTreeMap<Position, u64>;
+
+struct Operator {
+    link: Link,
+    says_yes: bool,
+}
+
+impl Command for Operator {
+    fn shard_of(&self, topic: &str, shards: u32) -> u32 {
+        vela_engine::name::shard_of_stored(topic, shards)
+    }
+
+    fn review(&self, shard: &mut Checked) -> usize {
+        shard.topics().count()
+    }
+
+    fn lost_and_found(&self) -> Vec<(String, Bytes)> {
+        vec![("namespace/pulsar/lost-found".into(), "{}".into())]
+    }
+
+    fn accepts(&self, _: u32, _: &Report) -> bool {
+        self.says_yes
+    }
+
+    fn progress(&self, _: &str, _: u64, _: u64) {}
+
+    fn random(&self) -> u64 {
+        self.link.servers.below(u64::MAX)
+    }
+}
+
+impl Operator {
+    fn new(run: &Run) -> Self {
+        let link = Link {
+            servers: Rc::clone(&run.cluster.servers),
+            cuts: Rc::default(),
+            skew_ms: 0,
+        };
+        Self {
+            link,
+            says_yes: true,
+        }
+    }
+
+    fn access(&self) -> Access<Link, Link> {
+        let bucket = || Client(self.link.clone());
+        Access {
+            etcd: self.link.clone(),
+            storage: Rc::new(bucket()),
+            journal: bucket(),
+        }
+    }
+
+    async fn check(self) -> Result<Findings, Error> {
+        repair::check(&self.access(), &self).await
+    }
+
+    async fn check_point(self) -> Result<Findings, Error> {
+        repair::check_point(&self.access().storage, None, &self).await
+    }
+
+    async fn repair(self, mut findings: Findings) -> Result<(), Error> {
+        repair::save(&self.access(), &self, &mut findings).await?;
+        repair::repair(&self.access(), &self, &findings).await
+    }
+}
+
+fn finish<T: 'static>(run: &Run, work: impl Future<Output = T> + 'static) -> T {
+    let (outcome, work) = (Rc::new(RefCell::new(None)), Box::pin(work));
+    let slot = Rc::clone(&outcome);
+    run.cluster
+        .spawn(async move { drop(slot.replace(Some(work.await))) });
+    assert!(
+        run.cluster
+            .pass_until(5 * MINUTE, || outcome.borrow().is_some()),
+        "it does not end"
+    );
+    outcome.take().unwrap()
+}
+
+fn check(run: &Run) -> Findings {
+    finish(run, Operator::new(run).check()).unwrap()
+}
+
+fn assert_sound(run: &Run) {
+    for findings in [
+        check(run),
+        finish(run, Operator::new(run).check_point()).unwrap(),
+    ] {
+        assert!(findings.is_sound(), "{findings:#?}");
+    }
+}
+
+fn mend(run: &Run, findings: Findings) {
+    finish(run, Operator::new(run).repair(findings)).unwrap();
+    assert_sound(run);
+}
+
+fn topic(shard: u32) -> String {
+    let mut names = (0..100).map(|it| format!("persistent://public/default/t{it}"));
+    names
+        .find(|it| vela_engine::name::shard_of_stored(it, SHARDS) == shard)
+        .unwrap()
+}
+
+fn payload(shard: u32, number: u64) -> Vec<u8> {
+    format!("<{shard} {number:04}>").repeat(25).into_bytes()
+}
+
+async fn publish(cluster: Rc<Cluster>, shard: u32, numbers: std::ops::Range<u64>) -> Messages {
+    let (name, mut sent) = (topic(shard), Messages::new());
+    let connection = open(&cluster, &name, None, &say::producer(&name, 1, 1, None)).await;
+    for number in numbers {
+        connection.send(say::send(1, number, None, 1, &payload(shard, number)));
+        let answer = connection
+            .next(cluster.servers.now() + MINUTE)
+            .await
+            .unwrap();
+        let id = answer.command.send_receipt.unwrap().message_id.unwrap();
+        sent.insert(
+            Position::new(id.ledger_id as i64, id.entry_id as i64),
+            number,
+        );
+    }
+    sent
+}
+
+async fn consume(cluster: Rc<Cluster>, shard: u32) -> Messages {
+    let (name, mut messages) = (topic(shard), Messages::new());
+    let subscribe = say::subscribe_command(say::subscribe(&name, "s", false, 1, 1));
+    let connection = open(&cluster, &name, None, &subscribe).await;
+    connection.say(&say::flow(1, 1000));
+    while let Ok(incoming) = connection.next(cluster.servers.now() + 1000).await {
+        if let Some(got) = Got::from(&incoming) {
+            let number = str::from_utf8(&got.payload[3..7]).unwrap().parse().unwrap();
+            assert_eq!(got.payload[..], payload(shard, number));
+            messages.insert(Position::new(got.ledger as i64, got.entry as i64), number);
+        }
+    }
+    messages
+}
+
+fn stopped(seed: u64) -> Run {
+    let mut config = config(seed, Planted::None);
+    (config.brokers, config.cores, config.latency_ms) = (2, 1, 3);
+    let node = &mut config.node;
+    (node.shards, node.balances, node.beat_ms, node.round_ms) = (SHARDS, false, 20, 2000);
+    (node.held_bytes, node.segment_bytes) = (64 << 10, 4096);
+    (config.shard.beat_ms, config.shard.extents) = (20, 48);
+    config.points.retention_ms = 60 * MINUTE;
+    let (cluster, is_calm) = (Cluster::new(seed, config), false);
+    cluster
+        .machines
+        .iter()
+        .for_each(|it| it.down_until.set(u64::MAX));
+    Run { cluster, is_calm }
+}
+
+fn kill(run: &Run) {
+    run.cluster
+        .machines
+        .iter()
+        .for_each(|it| it.down_until.set(u64::MAX));
+    run.cluster.processes().for_each(|it| it.kill());
+    run.cluster.pass(10_000);
+}
+
+fn start(run: &Run) {
+    run.heal();
+    run.await_owners();
+}
+
+/// It has tables, segments after its checkpoints, fences, and messages that only a journal has.
+struct Original {
+    seed: u64,
+    run: Run,
+    sent: Vec<Messages>,
+}
+
+impl Original {
+    fn new(seed: u64) -> Self {
+        let (run, mut sent) = (stopped(seed), vec![Messages::new(); SHARDS as usize]);
+        start(&run);
+        (0..SHARDS).for_each(|shard| drop(finish(&run, consume(Rc::clone(&run.cluster), shard))));
+        for numbers in [0..50, 50..56, 56..MESSAGES] {
+            if numbers.start == 50 {
+                kill(&run);
+                start(&run);
+            }
+            run.cluster.pass(3000);
+            for (shard, sent) in (0..).zip(&mut sent) {
+                sent.extend(finish(
+                    &run,
+                    publish(Rc::clone(&run.cluster), shard, numbers.clone()),
+                ));
+            }
+        }
+        kill(&run);
+        Self { seed, run, sent }
+    }
+
+    fn objects(&self) -> BTreeMap<String, Bytes> {
+        self.run.cluster.servers.store.objects.borrow().clone()
+    }
+
+    /// The name and the bytes of the object of this kind that has a message of shard 0.
+    fn holder(&self, kind: &str, number: u64) -> (String, Bytes) {
+        let mut objects = self.objects().into_iter();
+        objects
+            .rfind(|(name, bytes)| name.contains(kind) && has(bytes, 0, number))
+            .unwrap()
+    }
+
+    fn copy(&self) -> Run {
+        let (run, from) = (stopped(self.seed), &self.run.cluster.servers);
+        let servers = &run.cluster.servers;
+        servers.books.borrow_mut().is_closed = true;
+        servers
+            .store
+            .rng
+            .replace(vela_simulator::rng::Rng::new(from.below(u64::MAX)));
+        servers.store.objects.replace(self.objects());
+        servers.etcd.borrow_mut().keys = from.etcd.borrow().keys.clone();
+        servers.etcd.borrow_mut().revision = from.etcd.borrow().revision;
+        servers.etcd.borrow_mut().compact();
+        run.cluster.pass(from.now());
+        run
+    }
+
+    /// Checks that new ids are higher, and that only messages of the `lost` bytes are missing. Returns those.
+    fn missing(&self, run: &Run, lost: &[u8]) -> Vec<(u32, Position)> {
+        start(run);
+        let mut missing = Vec::new();
+        for (shard, sent) in (0..).zip(&self.sent) {
+            let new = finish(run, publish(Rc::clone(&run.cluster), shard, 99..100));
+            assert!(
+                new.keys().next() > sent.keys().last(),
+                "an id is given again"
+            );
+            let got = finish(run, consume(Rc::clone(&run.cluster), shard));
+            for (at, number) in sent
+                .iter()
+                .chain(&new)
+                .filter(|(at, it)| got.get(*at) != Some(*it))
+            {
+                assert!(
+                    has(lost, shard, *number),
+                    "message {number} of shard {shard} is lost"
+                );
+                missing.push((shard, *at));
+            }
+        }
+        missing
+    }
+}
+
+fn has(object: &[u8], shard: u32, number: u64) -> bool {
+    let wanted = payload(shard, number);
+    object.windows(8).any(|it| *it == wanted[..8])
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Harm {
+    Lose,
+    Flip,
+    Cut,
+}
+
+fn harm(run: &Run, name: &str, how: Harm) {
+    let store = &run.cluster.servers.store;
+    let mut objects = store.objects.borrow_mut();
+    let Some(mut bytes) = objects.remove(name).map(Vec::from) else {
+        return;
+    };
+    let at = store.below(bytes.len() as u64) as usize;
+    match how {
+        Harm::Lose => return,
+        Harm::Flip => bytes[at] ^= 1 << store.below(8),
+        Harm::Cut => bytes.truncate(at.max(1)),
+    }
+    objects.insert(name.into(), bytes.into());
+}
+
+/// Brokers start before the harm, after it, or after the repair. Returns whether the check has found damage.
+fn try_object(original: &Original, (name, bytes): (&str, &[u8]), how: Harm, moment: u64) -> bool {
+    let run = &original.copy();
+    if moment == 0 && name != "cluster" {
+        start(run);
+    }
+    harm(run, name, how);
+    if moment == 1 && name != "cluster" {
+        run.heal();
+        run.cluster.pass(3000);
+    }
+    let findings = check(run);
+    let is_damaged = !findings.is_sound();
+    if is_damaged {
+        assert!(format!("{findings:?}").contains(name), "{findings:#?}");
+        mend(run, check(run));
+    }
+    let missing = original.missing(run, bytes);
+    assert!(
+        how != Harm::Flip || missing.len() <= 1,
+        "{missing:?} for one bit"
+    );
+    for (shard, at) in missing {
+        let report = &findings.shards[&shard].report;
+        let is_listed = report
+            .lost
+            .iter()
+            .any(|it| (it.first..=it.last).contains(&at));
+        assert!(
+            is_listed || !report.changes.is_empty(),
+            "{at} is lost in silence"
+        );
+    }
+    is_damaged
+}
+
+#[test]
+fn each_lost_or_damaged_object_is_harmless_or_is_named_and_costs_only_its_messages() {
+    for seed in seeds(1) {
+        let (original, mut named) = (Original::new(seed), Vec::new());
+        let (objects, servers) = (original.objects(), &original.run.cluster.servers);
+        for (name, bytes) in &objects {
+            let place = parse_journal_name(name);
+            let is_old = |(id, n)| servers.journal_record(id).is_none_or(|it| n < it.first);
+            if place.is_some_and(is_old) && servers.below(16) > 0 {
+                continue;
+            }
+            // Nothing tells of the last object of a journal.
+            let is_last =
+                place.is_some_and(|(id, n)| !objects.contains_key(&journal_name(id, n + 1)));
+            let first = servers.below(3);
+            for (moment, how) in (first..)
+                .zip([Harm::Lose, Harm::Flip, Harm::Cut])
+                .skip(is_last.into())
+            {
+                println!(
+                    "VELA_SIM_SEED={seed}: {how:?} {name} at moment {}",
+                    moment % 3
+                );
+                named.extend(try_object(&original, (name, bytes), how, moment % 3).then_some(name));
+            }
+        }
+        // Other seeds may lack a kind.
+        for kind in [
+            "cluster",
+            "journal/",
+            "points/",
+            "metadata/",
+            ".segment",
+            ".checkpoint",
+            ".index",
+            ".sorted",
+        ] {
+            assert!(
+                seed > 0 || named.iter().any(|it| it.contains(kind)),
+                "no {kind} was needed"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_shard_of_a_cluster_keeps_the_contract_of_stored_shards() {
+    let run = &Original::new(0).run;
+    let files = Files::new(Operator::new(run).link, 1 << 20);
+    let record = run.cluster.servers.shard_record(0);
+    let broken = finish(run, async move {
+        violations(&ClusterShard::open(files, &record.manifest).await.unwrap()).await
+    });
+    assert_eq!(broken.unwrap(), [""; 0]);
+}
+
+#[test]
+fn a_check_beside_busy_and_dying_brokers_finds_nothing() {
+    for seed in seeds(3) {
+        let (cluster, is_calm) = (Cluster::new(seed, config(seed, Planted::None)), false);
+        let run = &Run { cluster, is_calm };
+        run.await_owners();
+        (0..3).for_each(|it| drop(Topic::start(&run.cluster, it, false)));
+        for _ in 0..10 {
+            run.cluster.pass(run.cluster.servers.below(8000));
+            match run.cluster.any_machine().process() {
+                Some(process) if run.cluster.servers.below(2) == 0 => process.kill(),
+                _ => run.plan(),
+            }
+            let findings = check(run);
+            assert!(findings.is_sound(), "seed {seed}: {findings:#?}");
+        }
+    }
+}
+
+/// Until it goes on, a paused repair is the same as a killed one.
+#[test]
+fn a_repair_that_is_paused_at_any_step_and_overtaken_does_no_harm() {
+    let original = Original::new(0);
+    for (name, bytes) in [
+        original.holder(".segment", 52),
+        original.holder("journal/", 57),
+    ] {
+        for steps in (1..).step_by(9) {
+            let (run, left) = (&original.copy(), Rc::new(Cell::new(steps)));
+            harm(run, &name, Harm::Lose);
+            if steps % 2 == 0 {
+                run.heal();
+            }
+            let mut first = Box::pin(Operator::new(run).repair(check(run)));
+            let (servers, budget) = (Rc::clone(&run.cluster.servers), Rc::clone(&left));
+            run.cluster.spawn(poll_fn(move |cx| {
+                if budget.get() == 0 {
+                    servers.store.wake_at(servers.now() + 1000, cx.waker());
+                    return Poll::Pending;
+                }
+                budget.update(|it: u64| it - 1);
+                first.as_mut().poll(cx).map(drop)
+            }));
+            let has_ended = || Rc::strong_count(&left) == 1;
+            assert!(
+                run.cluster
+                    .pass_until(MINUTE, || left.get() == 0 || has_ended())
+            );
+            if has_ended() {
+                break;
+            }
+            println!("{name} after {steps} steps");
+            mend(run, check(run));
+            let missing = original.missing(run, &bytes);
+            left.set(u64::MAX);
+            assert!(run.cluster.pass_until(5 * MINUTE, has_ended));
+            assert_sound(run);
+            assert_eq!(original.missing(run, &bytes), missing);
+        }
+    }
+}
+
+#[test]
+fn an_unreadable_record_of_a_shard_is_replaced_with_nothing_lost() {
+    let (original, key) = (Original::new(0), || "shards/1".to_owned());
+    let garbage = Op::Put(key(), vec![0xff; 9].into(), None);
+    for (op, runs) in [
+        (garbage.clone(), true),
+        (garbage, false),
+        (Op::Delete(key()), false),
+    ] {
+        let (run, mut later) = (&original.copy(), Messages::new());
+        if runs {
+            start(run);
+            later = finish(run, publish(Rc::clone(&run.cluster), 1, 70..73));
+        }
+        let link = Operator::new(run).link;
+        finish(run, async move { link.commit(&[], &[op]).await }).unwrap();
+        let findings = check(run);
+        assert_eq!(Vec::from_iter(findings.damaged().map(|it| it.0)), [1]);
+        mend(run, findings);
+        assert_eq!(original.missing(run, &[]), []);
+        let got = finish(run, consume(Rc::clone(&run.cluster), 1));
+        assert!(later.keys().all(|at| got.contains_key(at)));
+    }
+}
+
+#[test]
+fn without_any_journal_the_segments_that_no_manifest_names_are_kept() {
+    let original = Original::new(0);
+    let (run, mut lost) = (&original.copy(), Vec::new());
+    let servers = &run.cluster.servers;
+    servers
+        .store
+        .objects
+        .borrow_mut()
+        .retain(|name, _| !name.starts_with("journal/"));
+    for owner in (0..SHARDS).map(|shard| servers.shard_record(shard).owner) {
+        let mut record = servers.journal_record(owner).unwrap();
+        record.manifests.clear();
+        let keys = &mut servers.etcd.borrow_mut().keys;
+        keys.get_mut(&format!("journals/{owner}")).unwrap().bytes =
+            prost::Message::encode_to_vec(&record).into();
+    }
+    mend(run, check(run));
+    (0..SHARDS).for_each(|shard| lost.extend((56..MESSAGES).flat_map(|it| payload(shard, it))));
+    assert!(!original.missing(run, &lost).is_empty());
+}
+
+#[test]
+fn a_running_owner_replaces_its_lost_checkpoints_without_a_move() {
+    let original = Original::new(0);
+    let run = &original.copy();
+    start(run);
+    run.cluster.pass(3000);
+    let (servers, before) = (&run.cluster.servers, run.cluster.servers.shard_record(0));
+    servers
+        .store
+        .objects
+        .borrow_mut()
+        .retain(|name, _| !name.contains(".checkpoint"));
+    let findings = check(run);
+    assert!(!findings.is_sound());
+    mend(run, findings);
+    assert_eq!(servers.shard_record(0), before);
+    kill(run);
+    assert_eq!(original.missing(run, &[]), []);
+}
+
+#[test]
+fn a_loss_after_the_question_is_not_given_up_unasked() {
+    let original = Original::new(0);
+    let run = &original.copy();
+    harm(run, &original.holder("journal/", 57).0, Harm::Lose);
+    let (findings, before) = (check(run), run.cluster.servers.shard_record(0));
+    harm(run, &original.holder(".segment", 52).0, Harm::Lose);
+    let operator = Operator {
+        says_yes: false,
+        ..Operator::new(run)
+    };
+    assert!(matches!(
+        finish(run, operator.repair(findings)),
+        Err(Error::Refused(_))
+    ));
+    assert_eq!(run.cluster.servers.shard_record(0), before);
+}
+
+#[test]
+fn an_empty_or_silent_bucket_is_not_taken_for_damage() {
+    let run = &Original::new(0).copy();
+    let store = &run.cluster.servers.store;
+    store.away_until.set(u64::MAX);
+    assert!(matches!(
+        finish(run, Operator::new(run).check()),
+        Err(Error::Failed(_))
+    ));
+    store.away_until.set(0);
+    store.objects.take();
+    assert!(matches!(
+        finish(run, Operator::new(run).check()),
+        Err(Error::Refused(_))
+    ));
+}

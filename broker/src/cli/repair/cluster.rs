@@ -1,0 +1,151 @@
+//! `vela check` and `vela repair` for a cluster.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::io;
+
+use bytes::Bytes;
+use vela_cluster::repair::{self, Command, Findings};
+use vela_config::Settings;
+use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
+use vela_log::repair::{Checked, LOST_AND_FOUND, Report};
+use vela_store::file::random_nonce;
+
+use super::{backup, confirmed, progress, say};
+use crate::runtime::repair::{lines, namespace_keys, orphaned_views};
+
+struct Terminal<'a, P> {
+    settings: &'a Settings,
+    yes: bool,
+    progress: P,
+}
+
+fn terminal(settings: &Settings, yes: bool) -> impl Command {
+    let progress = progress();
+    Terminal {
+        settings,
+        yes,
+        progress,
+    }
+}
+
+impl<P: Fn(&str, u64, u64)> Command for Terminal<'_, P> {
+    fn shard_of(&self, topic: &str, shards: u32) -> u32 {
+        shard_of_stored(topic, shards)
+    }
+
+    fn review(&self, shard: &mut Checked) -> usize {
+        if !shard.report.changes.is_empty() {
+            let views = orphaned_views(shard.topics());
+            shard.report.changes.extend(views);
+        }
+        shard
+            .topics()
+            .filter(|it| !it.name.starts_with(COMPANION_PREFIX))
+            .count()
+    }
+
+    fn lost_and_found(&self) -> Vec<(String, Bytes)> {
+        namespace_keys(LOST_AND_FOUND, &self.settings.cluster_name).into()
+    }
+
+    /// Nothing is given up that was not printed.
+    fn accepts(&self, shard: u32, report: &Report) -> bool {
+        lines(shard, report).iter().all(|line| say(line).is_ok()) && self.yes
+    }
+
+    fn progress(&self, work: &str, done: u64, all: u64) {
+        (self.progress)(work, done, all);
+    }
+
+    fn random(&self) -> u64 {
+        random_nonce()
+    }
+}
+
+fn report(findings: &Findings) -> io::Result<()> {
+    let saved = findings
+        .saved
+        .iter()
+        .map(|what| format!("note: no longer needed: {what}"));
+    let damage = findings.damage().map(|what| format!("damaged: {what}"));
+    let of_shards = findings
+        .damaged()
+        .flat_map(|(shard, it)| lines(shard, &it.report));
+    // All shards of a broker report the gap in its journal.
+    let mut said = BTreeSet::new();
+    for line in saved.chain(damage).chain(of_shards) {
+        if said.insert(line.clone()) {
+            say(&line)?;
+        }
+    }
+    let shards = || findings.shards.values();
+    say(&format!(
+        "shards: {}, topics: {}, intact entries: {}, lost entries: {}",
+        shards().count(),
+        shards().map(|it| it.topics).sum::<usize>(),
+        shards().map(|it| it.report.entries).sum::<u64>(),
+        shards().map(|it| it.report.lost_entries()).sum::<u64>(),
+    ))
+}
+
+/// Checks the cluster as of now if the settings name its etcd and there is no time; else a restore point.
+pub(super) fn check(settings: &Settings, at: Option<u64>) -> Result<bool, Box<dyn Error>> {
+    let command = &terminal(settings, false);
+    let findings = match settings.is_cluster() && at.is_none() {
+        true => vela_node::with_access(settings, async |access| {
+            repair::check(access, command).await
+        })??,
+        false => vela_node::check_restore_point(settings, at, command)?,
+    };
+    if let Some(wall_ms) = findings.point_ms {
+        say(&format!(
+            "note: this is the restore point of {}",
+            backup::time(wall_ms)
+        ))?;
+    }
+    if findings.damaged().any(|(_, it)| it.has_owner) {
+        say(
+            "note: running brokers may have some of this in memory: repair before you restart them",
+        )?;
+    }
+    report(&findings)?;
+    say(match findings.point_ms {
+        _ if findings.is_sound() => "Nothing is damaged.",
+        None => {
+            "The cluster is damaged. `vela repair` with the same flags makes the changes above, and keeps the rest."
+        }
+        Some(_) => {
+            "The restore point is damaged. Another one may be whole: see `vela restore --list` and --at. With \
+             --metadata-store-url, `vela check` and `vela repair` work on the cluster as it is now."
+        }
+    })?;
+    Ok(findings.is_sound())
+}
+
+pub(super) fn repair(settings: &Settings, yes: bool) -> Result<bool, Box<dyn Error>> {
+    let command = &terminal(settings, yes);
+    let again = |error| format!("{error}. Remove the cause and run the command again");
+    vela_node::with_access(settings, async |access| {
+        let mut findings = repair::check(access, command).await?;
+        let was_sound = findings.is_sound();
+        repair::save(access, command, &mut findings)
+            .await
+            .map_err(again)?;
+        report(&findings)?;
+        if !findings.is_sound() && !yes && !confirmed()? {
+            say("Nothing was given up. To repair, answer yes or pass --yes.")?;
+            return Ok(false);
+        }
+        repair::repair(access, command, &findings)
+            .await
+            .map_err(again)?;
+        say(match was_sound {
+            true => "Nothing is damaged.",
+            false => {
+                "The cluster is repaired. Earlier restore points keep their damage until they expire."
+            }
+        })?;
+        Ok(true)
+    })?
+}
