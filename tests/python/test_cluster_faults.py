@@ -287,6 +287,23 @@ def test_a_broker_stops_when_etcd_has_lost_its_data(make_cluster):
     assert "a cluster that etcd does not know" in broker.log()
 
 
+@pytest.mark.long
+def test_a_broker_stops_when_etcd_has_gone_back(make_cluster, tmp_path):
+    cluster = make_cluster(LONG_LEASE).start(1)
+    [broker], [member] = cluster.brokers, cluster.etcd.members
+    member.kill()
+    copy = shutil.copytree(member.folder / member.name, tmp_path / "copy")
+    member.start([member])
+    cluster.etcd.leader()
+    broker.call("PUT", "/admin/v2/namespaces/public/later")
+    member.kill()
+    shutil.rmtree(member.folder / member.name)
+    shutil.move(copy, member.folder / member.name)
+    member.start([member])
+    until(lambda: not broker.running, "the broker has stopped")
+    assert "etcd is older than the bucket" in broker.log() and "`vela restore`" in broker.log()
+
+
 def test_a_broker_without_etcd_does_not_take_the_prefix_of_a_cluster_for_its_backup(make_cluster, tmp_path):
     single = make_cluster().start(1).add(f"--data-dir={tmp_path / 'data'}")
     single.command = [word.replace("=etcd:", "=") for word in single.command]
@@ -321,7 +338,7 @@ def test_a_slow_store_makes_receipts_late_and_loses_none(start):
     load.check(allows_duplicates=False)
 
 
-@pytest.mark.parametrize("damage", ["a flipped bit", "cut short"])
+@pytest.mark.parametrize("damage", ["a flipped bit", "cut short", "emptied"])
 @pytest.mark.long
 def test_a_damaged_journal_stops_the_take_over_until_it_is_repaired(start, damage):
     cluster, load = start()
@@ -332,11 +349,12 @@ def test_a_damaged_journal_stops_the_take_over_until_it_is_repaired(start, damag
     # A later object may be beyond the journal's end, and an earlier one before its beginning.
     key = sorted(cluster.objects(journal[1:]))[-3]
     whole = flip(cluster, key)
-    if damage == "cut short":
-        cluster.bucket.request("PUT", key, body=whole[:-1])
+    if damage != "a flipped bit":
+        cluster.bucket.request("PUT", key, body=whole[:-1] if damage == "cut short" else b"")
     leader.proxy.come_back()
     until(lambda: leader.figure("vela_cluster_take_overs_failing"), "the take-over fails")
     assert key.split(JOURNAL)[1] in leader.log(1000)
+    until(lambda: "`vela repair`" in leader.log(1000), "the log names the remedy")
     assert leader.figure("vela_cluster_shards_without_owner")
     cluster.bucket.request("PUT", key, body=whole)
     load.check()

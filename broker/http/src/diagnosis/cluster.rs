@@ -42,7 +42,11 @@ const ETCD_FAILS: Kind = (
     "publishing and consuming go on: check etcd and the way to it",
 );
 const LOAD_FAILS: Kind = ("load-fails", Stopped, CHECK_BUCKET);
-const TAKE_OVER_FAILS: Kind = ("take-over-fails", Stopped, CHECK_BUCKET);
+const TAKE_OVER_FAILS: Kind = (
+    "take-over-fails",
+    Stopped,
+    "it is tried again by itself: check the bucket and etcd. Lost objects take `vela repair`, lost records `vela restore`",
+);
 const NO_OWNER: Kind = (
     "no-owner",
     Stopped,

@@ -179,6 +179,11 @@ impl Cluster {
         !self.servers.is_replaced(owner) && self.processes().any(has_it)
     }
 
+    /// Checks that etcd and the bucket together have every committed block.
+    pub fn check_shards(&self) {
+        (0..self.config.node.shards).for_each(|shard| drop(self.servers.recover(shard)));
+    }
+
     /// Ends all brokers and clients, which refer to the cluster.
     pub fn end(&self) {
         self.processes().for_each(|it| it.kill());

@@ -6,12 +6,15 @@
 mod admins;
 mod clients;
 mod features;
+mod journals;
 mod membership;
 mod opening;
 mod points;
 mod repairs;
 mod restores;
+mod rollbacks;
 mod slow_bucket;
+mod upgrades;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

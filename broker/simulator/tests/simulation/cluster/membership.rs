@@ -10,7 +10,7 @@ use super::clients::Topic;
 use super::{MINUTE, Run, config};
 
 /// Three brokers at rest with a shard each, and their processes by age.
-fn start(seed: u64) -> (Run, Vec<Rc<Process>>) {
+pub fn start(seed: u64) -> (Run, Vec<Rc<Process>>) {
     println!("VELA_SIM_SEED={seed}");
     let mut config = config(seed, Planted::None);
     (config.brokers, config.node.shards, config.node.balances) = (3, 3, true);
@@ -24,7 +24,7 @@ fn start(seed: u64) -> (Run, Vec<Rc<Process>>) {
     (run, brokers)
 }
 
-fn machine<'a>(cluster: &'a Cluster, broker: &Process) -> &'a Machine {
+pub fn machine<'a>(cluster: &'a Cluster, broker: &Process) -> &'a Machine {
     let mut machines = cluster.machines.iter();
     machines.find(|it| it.name == broker.name).unwrap()
 }
@@ -33,7 +33,7 @@ fn shard_of(broker: &Process) -> Option<u32> {
     (0..3).find(|shard| broker.routing.is_here(*shard))
 }
 
-fn status(cluster: &Cluster, broker: &Process) -> Status {
+pub fn status(cluster: &Cluster, broker: &Process) -> Status {
     let (handle, (sender, answer)) = (broker.handle(), std::sync::mpsc::channel());
     cluster.spawn(async move { sender.send(handle.status().await).unwrap() });
     cluster.pass(10);

@@ -1,0 +1,146 @@
+//! etcd is restored from a snapshot, or emptied.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use vela_bucket::{Client, Error};
+use vela_cluster::format::{CLUSTER, ClusterRecord};
+use vela_cluster::{Founding, found_or_read};
+use vela_simulator::cluster::etcd::Value;
+use vela_simulator::cluster::{Cluster, Process};
+use vela_simulator::rng::seeds;
+
+use super::MINUTE;
+use super::journals::{assert_all_delivered, change, load, metadata_in_etcd, outcome};
+use super::membership::start;
+
+#[derive(Default)]
+struct Snapshot {
+    keys: BTreeMap<String, Value>,
+    revision: u64,
+}
+
+impl Snapshot {
+    fn of(cluster: &Cluster) -> Self {
+        let etcd = cluster.servers.etcd.borrow();
+        let (keys, revision) = (etcd.keys.clone(), etcd.revision);
+        Self { keys, revision }
+    }
+
+    /// `bumps`: as with `--bump-revision`, or in an etcd that others write to.
+    fn restore(&self, cluster: &Cluster, bumps: bool) {
+        let mut etcd = cluster.servers.etcd.borrow_mut();
+        etcd.keys.clone_from(&self.keys);
+        etcd.history
+            .retain(|revision, _| *revision <= self.revision);
+        etcd.revision = self.revision + u64::from(bumps) * 1_000_000;
+    }
+
+    fn lasting(&self) -> Vec<(&String, u64)> {
+        let lasting = self.keys.iter().filter(|(_, it)| it.lease.is_none());
+        lasting.map(|(key, it)| (key, it.changed)).collect()
+    }
+}
+
+/// Whether a start on the machine of this broker is refused, with the command that helps.
+fn is_refused(cluster: &Cluster, broker: &Process) -> bool {
+    let (link, record, metadata) = (broker.link.clone(), ClusterRecord::default(), Vec::new());
+    let found = outcome(cluster, async move {
+        let bucket = Client(link.clone());
+        found_or_read(&link, &bucket, &bucket, &Founding { record, metadata }).await
+    });
+    match found {
+        Ok(_) => false,
+        Err(Error::Refused(text)) if text.contains("`vela restore`") => true,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+fn keep_down(cluster: &Cluster) {
+    (cluster.machines.iter()).for_each(|it| it.down_until.set(u64::MAX));
+}
+
+#[test]
+fn a_start_refuses_each_earlier_revision_of_etcd_that_would_lose_anything() {
+    for seed in seeds(6) {
+        let (run, brokers) = start(seed);
+        let (cluster, _topics, mut snapshots) = (&run.cluster, load(&run.cluster), BTreeMap::new());
+        let mut pass = |ms| {
+            for _ in 0..ms {
+                let revision = cluster.servers.etcd.borrow().revision;
+                snapshots
+                    .entry(revision)
+                    .or_insert_with(|| Snapshot::of(cluster));
+                cluster.pass(1);
+            }
+        };
+        for _ in 0..3 {
+            run.plan();
+            pass(2000);
+        }
+        pass(5000);
+        let broker = cluster.processes().next().unwrap();
+        assert!(change(cluster, &broker, "key", Some(Bytes::new())));
+        pass(cluster.servers.below(3000));
+        match seed % 2 {
+            0 => cluster.processes().for_each(|it| it.kill()),
+            _ => cluster.machines.iter().for_each(|it| run.stop(it, 0)),
+        }
+        keep_down(cluster);
+        pass(10_000);
+        assert!(cluster.processes().next().is_none() && !is_refused(cluster, &brokers[0]));
+        let metadata = metadata_in_etcd(cluster);
+        for snapshot in snapshots.values() {
+            snapshot.restore(cluster, true);
+            if !is_refused(cluster, &brokers[0]) {
+                assert_eq!(metadata_in_etcd(cluster), metadata);
+                cluster.check_shards();
+            }
+        }
+        Snapshot::default().restore(cluster, false);
+        cluster.servers.store.objects.borrow_mut().remove(CLUSTER);
+        assert!(is_refused(cluster, &brokers[0]));
+    }
+}
+
+#[test]
+fn running_brokers_end_before_they_change_an_etcd_that_has_gone_back() {
+    for seed in seeds(8) {
+        let (run, brokers) = start(seed);
+        let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
+        cluster.pass(2000);
+        assert_all_delivered(&run, &topics);
+        cluster.pass(MINUTE);
+        let snapshot = match seed % 3 {
+            0 => Snapshot::default(),
+            _ => Snapshot::of(cluster),
+        };
+        assert!(change(cluster, &brokers[0], "key", Some(Bytes::new())));
+        keep_down(cluster);
+        // A request that is under way dies with the old etcd.
+        while servers.last_effect.get() > servers.now() {
+            cluster.pass(1);
+        }
+        // Behind a proxy no connection breaks.
+        if seed % 4 < 2 {
+            servers.take_etcd_away(1, true);
+        }
+        let (current, objects) = (
+            Snapshot::of(cluster),
+            servers.store.objects.borrow().clone(),
+        );
+        snapshot.restore(cluster, seed % 2 == 0);
+        assert!(!change(cluster, &brokers[1], "other", Some(Bytes::new())));
+        assert!(cluster.pass_until(7000, || brokers.iter().all(|it| it.is_dead())));
+        assert_eq!(Snapshot::of(cluster).lasting(), snapshot.lasting());
+        assert!(
+            objects
+                .keys()
+                .all(|it| servers.store.objects.borrow().contains_key(it))
+        );
+        assert!(is_refused(cluster, &brokers[0]));
+        current.restore(cluster, true);
+        assert!(!is_refused(cluster, &brokers[0]));
+        cluster.check_shards();
+    }
+}

@@ -1,0 +1,183 @@
+//! A cluster of format 1 gets format 2. A broker stands in for an earlier version by what it leaves in the stores.
+
+use std::rc::Rc;
+
+use prost::Message;
+use vela_cluster::etcd::{Check, Op};
+use vela_cluster::format::{
+    CLUSTER, ClusterRecord, JOURNALS, JournalObject, JournalRecord, key, parse_starts,
+};
+use vela_cluster::{BrokerId, Etcd};
+use vela_simulator::cluster::etcd::Value;
+use vela_simulator::cluster::{Cluster, Link, Planted};
+use vela_simulator::rng::seeds;
+
+use super::journals::{
+    assert_all_delivered, assert_waits_for, journal, kill_busiest, load, outcome,
+};
+use super::{MINUTE, Run, config};
+
+fn start(seed: u64) -> Run {
+    println!("VELA_SIM_SEED={seed}");
+    let mut config = config(seed, Planted::None);
+    (config.brokers, config.node.shards, config.node.balances) = (3, 3, true);
+    (config.node.lease_ms, config.node.round_ms) = (5000, 2000);
+    let (cluster, is_calm) = (Cluster::new(seed, config), false);
+    let record = ClusterRecord {
+        format: 1,
+        shards: 3,
+        ..ClusterRecord::default()
+    };
+    for (key, bytes) in [
+        (CLUSTER, record.encode_to_vec().into()),
+        ("meta/namespace/public/default", "{}".into()),
+    ] {
+        let value = Value {
+            bytes,
+            created: 1,
+            changed: 1,
+            version: 1,
+            lease: None,
+        };
+        cluster
+            .servers
+            .etcd
+            .borrow_mut()
+            .keys
+            .insert(key.into(), value);
+    }
+    let run = Run { cluster, is_calm };
+    run.await_owners();
+    for broker in run.cluster.processes() {
+        outdate_record(&run.cluster, broker.id.get());
+    }
+    run
+}
+
+fn format(cluster: &Cluster) -> u32 {
+    let record = cluster
+        .servers
+        .etcd
+        .borrow()
+        .record::<ClusterRecord>(CLUSTER);
+    record.unwrap().format
+}
+
+/// Leaves a journal's record only the fields of format 1.
+fn outdate_record(cluster: &Cluster, broker: BrokerId) {
+    let (servers, key) = (Rc::clone(&cluster.servers), key(JOURNALS, broker));
+    let JournalRecord { name, first, .. } = servers.journal_record(broker).unwrap();
+    let record = JournalRecord {
+        name,
+        first,
+        ..JournalRecord::default()
+    };
+    let check = Check::Revision(key.clone(), servers.etcd.borrow().keys[&key].changed);
+    let put = Op::Put(key, record.encode_to_vec().into(), None);
+    let link = Link {
+        servers,
+        cuts: Rc::default(),
+        skew_ms: 0,
+    };
+    let commit = async move { link.commit(&[check], &[put]).await };
+    assert!(outcome(cluster, commit).unwrap().is_some());
+}
+
+/// The same for its objects.
+fn outdate_objects(cluster: &Cluster, broker: BrokerId) {
+    for (name, stored) in journal(cluster, broker, 0) {
+        let JournalObject {
+            manifests,
+            blocks,
+            kind,
+            ..
+        } = JournalObject::read(&name, &stored).unwrap();
+        let object = JournalObject {
+            manifests,
+            blocks,
+            kind,
+            ..JournalObject::default()
+        };
+        let stored = vela_bucket::object::encode(&name, &object.encode_to_vec());
+        cluster
+            .servers
+            .store
+            .objects
+            .borrow_mut()
+            .insert(name, stored);
+    }
+}
+
+fn await_format_2(cluster: &Cluster) {
+    let keeps_files = |id| (cluster.servers.journal_record(id)).is_some_and(|it| it.keeps_files);
+    let is_done = || format(cluster) == 2 && cluster.processes().all(|it| keeps_files(it.id.get()));
+    assert!(cluster.pass_until(MINUTE, is_done));
+    // A broker of format 1 registers only if this is a number, or does not exist.
+    let starts = cluster.servers.etcd.borrow().keys["starts"].bytes.clone();
+    assert!(
+        std::str::from_utf8(&starts)
+            .unwrap()
+            .parse::<u64>()
+            .is_err()
+    );
+    assert!(
+        cluster
+            .processes()
+            .all(|it| Some(it.id.get()) <= parse_starts(&starts))
+    );
+}
+
+#[test]
+fn the_format_rises_when_the_last_journal_of_format_1_is_taken_over() {
+    for seed in seeds(3) {
+        let run = start(seed);
+        let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
+        cluster.pass(12_000);
+        assert!(
+            servers
+                .books
+                .borrow()
+                .counts
+                .contains_key("trimmed journal objects")
+        );
+        let dead = kill_busiest(cluster);
+        outdate_record(cluster, dead);
+        outdate_objects(cluster, dead);
+        cluster.processes().for_each(|it| it.kill());
+        let watching = Rc::clone(cluster);
+        cluster.spawn(async move {
+            while watching.servers.journal_record(dead).is_some() {
+                assert_eq!(format(&watching), 1);
+                watching.servers.sleep(100).await;
+            }
+        });
+        assert_waits_for(
+            cluster,
+            dead,
+            servers.journal_record(dead).unwrap().first,
+            false,
+        );
+        await_format_2(cluster);
+        assert_all_delivered(&run, &topics);
+        await_format_2(cluster);
+    }
+}
+
+#[test]
+fn an_upgrade_amid_faults_loses_nothing() {
+    for seed in seeds(4) {
+        let run = start(seed);
+        let (cluster, servers) = (&run.cluster, &run.cluster.servers);
+        let (earlier, topics) = (Vec::from_iter(cluster.processes()), load(cluster));
+        servers.store.fault_one_in.set(100);
+        for step in 0..16 {
+            run.strike();
+            cluster.pass(servers.below(4000));
+            let has_journal = |id| servers.journal_record(id).is_some();
+            assert!(format(cluster) == 1 || !earlier.iter().any(|it| has_journal(it.id.get())));
+            earlier.iter().take(step / 3).for_each(|it| it.kill());
+        }
+        assert_all_delivered(&run, &topics);
+        await_format_2(cluster);
+    }
+}
