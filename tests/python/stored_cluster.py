@@ -1,6 +1,6 @@
 """Makes the bucket and the etcd keys of a cluster that later versions must open whole.
 
-    .venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-1
+    .venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-2
 
 migrates the directory of format 4 and continues it. It writes `data.tar.gz` with the folder `bucket` and `etcd.json`, as a
 broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -36,14 +36,17 @@ def load(cluster: Cluster, stored: Path) -> None:
     with tarfile.open(stored / "data.tar.gz") as archive:
         files = {each.name: source.read() for each in archive if (source := archive.extractfile(each))}
     for pair in json.loads(files.pop("etcd.json")):
-        assert cluster.etcd.members[0].call("kv/put", pair)
+        # From format 2 on the bucket names revisions, so no key may get a lower one than it had.
+        revision = int(pair.pop("mod_revision", 0))
+        while int(cluster.etcd.members[0].call("kv/put", pair)["header"]["revision"]) < revision:
+            pass
     for name, content in files.items():
         cluster.bucket.request("PUT", name.removeprefix("bucket/"), body=content)
 
 
 def save(cluster: Cluster, folder: Path, target: Path) -> None:
     pairs = cluster.etcd.members[0].call("kv/range", ALL_KEYS)["kvs"]
-    lasting = [{"key": pair["key"], "value": pair.get("value", "")} for pair in pairs if "lease" not in pair]
+    lasting = [{field: pair.get(field, "") for field in ("key", "value", "mod_revision")} for pair in pairs if "lease" not in pair]
     (folder / "etcd.json").write_text(json.dumps(lasting, indent=0))
     for name in cluster.objects():
         (folder / "bucket" / name).parent.mkdir(parents=True, exist_ok=True)

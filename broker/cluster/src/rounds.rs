@@ -83,6 +83,8 @@ async fn until_due<H: Host>(node: &Node<H>) {
 /// Uploads the committed blocks of all shards as segments, whenever that is due.
 pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
     let (journal, rounds, config) = (&node.journal, &node.journal.rounds, &node.config);
+    // From the first round on etcd knows that the journal has objects, so the loss of all of them is noticed.
+    rounds.asked_ms.set(Some(0));
     loop {
         until_due(&node).await;
         rounds.asked_ms.set(None);

@@ -105,6 +105,8 @@ fn unnoticed(cluster: &Cluster, broker: BrokerId) -> Vec<String> {
     let mut all = journal(cluster, broker, record.first);
     let (whole, mut unnoticed) = (read(&mut all, broker, &record, false), Vec::new());
     assert_eq!(whole.losses(), []);
+    let nothing = read(&mut Objects::new(), broker, &record, false);
+    assert_eq!(nothing.gaps().count(), 1);
     for (number, is_damaged) in (record.first..whole.end()).flat_map(|it| [(it, false), (it, true)])
     {
         let (name, mut objects) = (journal_name(broker, number), all.clone());

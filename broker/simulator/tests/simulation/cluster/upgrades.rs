@@ -48,6 +48,7 @@ fn start(seed: u64) -> Run {
     }
     let run = Run { cluster, is_calm };
     run.await_owners();
+    run.cluster.pass(1000);
     for broker in run.cluster.processes() {
         outdate_record(&run.cluster, broker.id.get());
     }
