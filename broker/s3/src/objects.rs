@@ -296,6 +296,7 @@ impl Bucket for Objects {
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
         let most = range.as_ref().map_or(WHOLE_MAX, |it| it.end - it.start);
+        let start = range.as_ref().map(|it| it.start);
         let options = GetOptions {
             range: range.map(Into::into),
             ..GetOptions::default()
@@ -314,6 +315,22 @@ impl Bucket for Objects {
                     self.within(|| seconds_for(unseen), body).await
                 }
                 Err(object_store::Error::NotFound { .. }) => Err(Error::Absent(name.to_owned())),
+                // The library has no kind of error for a range beyond the end, and each store has its own words.
+                Err(error)
+                    if start.is_some() && error.to_string().to_lowercase().contains("range") =>
+                {
+                    let options = GetOptions {
+                        head: true,
+                        ..GetOptions::default()
+                    };
+                    let head = async { Ok(self.store.get_opts(&path, options).await) };
+                    match self.within(|| SILENCE_SECONDS, head).await? {
+                        Ok(found) if Some(found.meta.size) <= start => {
+                            Err(Error::Damaged(name.to_owned()))
+                        }
+                        _ => Err(failed(&error)),
+                    }
+                }
                 Err(error) => Err(failed(&error)),
             }
         };
