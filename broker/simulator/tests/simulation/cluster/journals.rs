@@ -207,11 +207,21 @@ pub fn metadata_in_etcd(cluster: &Cluster) -> Vec<(String, Bytes)> {
     )
 }
 
-/// A copy of every object that the journals ever have.
-#[derive(Default)]
-struct Archive(Objects);
+/// The metadata at one time, as in a restore point, and a copy of every object that the journals have from then on.
+struct Archive {
+    base: MetadataLog,
+    objects: Objects,
+}
 
 impl Archive {
+    fn new(cluster: &Cluster) -> Self {
+        let revision = cluster.servers.etcd.borrow().revision;
+        Self {
+            base: MetadataLog::at(revision, metadata_in_etcd(cluster)),
+            objects: Objects::new(),
+        }
+    }
+
     fn pass(&mut self, cluster: &Cluster, ms: u64) {
         for _ in 0..ms / 100 {
             cluster.pass(100);
@@ -221,12 +231,15 @@ impl Archive {
 
     fn update(&mut self, cluster: &Cluster) {
         let ids = cluster.processes().map(|it| it.id.get());
-        self.0.extend(ids.flat_map(|id| journal(cluster, id, 0)));
+        self.objects
+            .extend(ids.flat_map(|id| journal(cluster, id, 0)));
     }
 
     fn metadata(&mut self, broker: BrokerId) -> MetadataLog {
-        let reader = read(&mut self.0, broker, &JournalRecord::default(), false);
-        reader.finish().metadata
+        let reader = read(&mut self.objects, broker, &JournalRecord::default(), false);
+        let mut log = self.base.clone();
+        log.merge(reader.finish().metadata);
+        log
     }
 }
 
@@ -234,9 +247,11 @@ impl Archive {
 fn a_change_of_metadata_is_in_the_journal_when_it_is_answered_and_in_all_soon_after() {
     for seed in seeds(4) {
         let (run, brokers) = start(seed);
-        let (cluster, servers, mut archive) =
-            (&run.cluster, &run.cluster.servers, Archive::default());
-        archive.update(cluster);
+        let (cluster, servers, mut archive) = (
+            &run.cluster,
+            &run.cluster.servers,
+            Archive::new(&run.cluster),
+        );
         let _topic = Topic::start(cluster, seed, false);
         for step in 0..24 {
             // One broker misses a change, and reads everything again.
@@ -279,7 +294,7 @@ fn a_change_of_metadata_is_in_the_journal_when_it_is_answered_and_in_all_soon_af
                 );
             }
         }
-        for (name, stored) in &archive.0 {
+        for (name, stored) in &archive.objects {
             let object = JournalObject::read(name, stored).unwrap();
             let is_behind = object.metadata.last().is_some_and(|it| !it.is_last);
             assert!(!is_behind || object.blocks.is_empty());
@@ -290,7 +305,11 @@ fn a_change_of_metadata_is_in_the_journal_when_it_is_answered_and_in_all_soon_af
 #[test]
 fn a_lost_change_of_metadata_is_missing_until_another_journal_supplies_it() {
     let (run, brokers) = start(0);
-    let (cluster, mut archive, id) = (&run.cluster, Archive::default(), brokers[0].id.get());
+    let (cluster, mut archive, id) = (
+        &run.cluster,
+        Archive::new(&run.cluster),
+        brokers[0].id.get(),
+    );
     for key in ["lost", "later"] {
         assert!(change(cluster, &brokers[0], key, Some(Bytes::new())));
         archive.pass(cluster, 2000);
@@ -303,7 +322,7 @@ fn a_lost_change_of_metadata_is_missing_until_another_journal_supplies_it() {
                 .flat_map(|it| &it.changes)
                 .any(|it| it.key == "lost")
     };
-    archive.0.retain(|name, stored| !is_it(name, stored));
+    archive.objects.retain(|name, stored| !is_it(name, stored));
     let mut log = archive.metadata(id);
     let revision = cluster.servers.etcd.borrow().keys["meta/lost"].changed;
     assert!(log.missing().unwrap().contains(&revision));
