@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use vela_cluster::Status;
-use vela_simulator::cluster::{Cluster, Machine, Planted, Process};
+use vela_simulator::cluster::{Cluster, ClusterConfig, Machine, Planted, Process};
 use vela_simulator::rng::seeds;
 
 use super::clients::Topic;
@@ -11,8 +11,11 @@ use super::{MINUTE, Run, config};
 
 /// Three brokers at rest with a shard each, and their processes by age.
 pub fn start(seed: u64) -> (Run, Vec<Rc<Process>>) {
+    start_with(seed, config(seed, Planted::None))
+}
+
+pub fn start_with(seed: u64, mut config: ClusterConfig) -> (Run, Vec<Rc<Process>>) {
     println!("VELA_SIM_SEED={seed}");
-    let mut config = config(seed, Planted::None);
     (config.brokers, config.node.shards, config.node.balances) = (3, 3, true);
     (config.node.lease_ms, config.node.round_ms) = (5000, 2000);
     let (cluster, is_calm) = (Cluster::new(seed, config), false);

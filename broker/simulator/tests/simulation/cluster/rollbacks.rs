@@ -7,12 +7,12 @@ use vela_bucket::{Client, Error};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::{Founding, found_or_read};
 use vela_simulator::cluster::etcd::Value;
-use vela_simulator::cluster::{Cluster, Process};
+use vela_simulator::cluster::{Cluster, Planted, Process};
 use vela_simulator::rng::seeds;
 
-use super::MINUTE;
 use super::journals::{assert_all_delivered, change, load, metadata_in_etcd, outcome};
-use super::membership::start;
+use super::membership::{start, start_with};
+use super::{MINUTE, config};
 
 #[derive(Default)]
 struct Snapshot {
@@ -106,7 +106,10 @@ fn a_start_refuses_each_earlier_revision_of_etcd_that_would_lose_anything() {
 #[test]
 fn running_brokers_end_before_they_change_an_etcd_that_has_gone_back() {
     for seed in seeds(8) {
-        let (run, brokers) = start(seed);
+        // No point follows the snapshot, and none expires.
+        let mut config = config(seed, Planted::None);
+        (config.points.interval_ms, config.points.retention_ms) = (60 * MINUTE, 600 * MINUTE);
+        let (run, brokers) = start_with(seed, config);
         let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
         cluster.pass(2000);
         assert_all_delivered(&run, &topics);
