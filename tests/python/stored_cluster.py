@@ -19,6 +19,7 @@ from harness.polling import eventually
 from stored_directory import CLEANING, FILLING, connect, fill, publish
 
 BEFORE = Path(__file__).parents[1] / "data" / "format-4"
+POINTS = ["--backup-retention-seconds=60"]
 ALL_KEYS = {"key": b64encode(b"/").decode(), "range_end": b64encode(b"0").decode()}
 
 
@@ -58,8 +59,8 @@ def save(cluster: Cluster, folder: Path, target: Path) -> None:
 
 
 def write(binary: Path, target: Path) -> None:
-    """A table that points into segments, a hand-over, and a journal that nobody has taken over."""
-    with tempfile.TemporaryDirectory() as name, cluster_with_minio(binary, Path(name), CLEANING) as cluster:
+    """A table that points into segments, a hand-over, restore points, an inventory, and a journal that nobody has taken over."""
+    with tempfile.TemporaryDirectory() as name, cluster_with_minio(binary, Path(name), [*CLEANING, *POINTS]) as cluster:
         folder = Path(name)
         with tarfile.open(BEFORE / "data.tar.gz") as archive:
             archive.extractall(folder, filter="data")
@@ -73,8 +74,10 @@ def write(binary: Path, target: Path) -> None:
         client.close()
         eventually(lambda: any(".index" in each for each in set(cluster.objects("shards")) - before), "they are sorted")
         left |= fill(broker, "third")
+        eventually(lambda: cluster.objects("inventories"), "an inventory is stored", 120)
         broker.stop()
         left |= fill(broker.start(), "fourth")
+        broker.call("PUT", "/admin/v2/namespaces/public/last")
         broker.kill()
         save(cluster, folder, target)
     (target / "expected.json").write_text(json.dumps(left, indent=0) + "\n")

@@ -1,4 +1,4 @@
-"""Stored data in a cluster: `vela migrate`, the first format, and stores that do not belong together."""
+"""Stored data in a cluster: `vela migrate`, each format, and stores that do not belong together."""
 
 import subprocess
 
@@ -15,6 +15,7 @@ from test_data_directories import STORED, assert_whole, unpack
 
 pytestmark = pytest.mark.restart
 CLUSTER_1 = STORED[0].with_name("cluster-1")
+CLUSTER_2 = STORED[0].with_name("cluster-2")
 
 
 @pytest.fixture(scope="module")
@@ -111,6 +112,29 @@ def test_the_first_format_of_a_cluster_has_everything(empty):
     assert_whole(empty.start(2).brokers[0], CLUSTER_1)
 
 
+@pytest.mark.long
+def test_the_first_format_is_upgraded_and_then_restored_from_the_bucket(empty):
+    load(empty, CLUSTER_1)
+    broker = empty.start(1).brokers[0]
+    eventually(lambda: empty.objects("points"), "the cluster has a restore point", 120)
+    assert "the cluster was upgraded to format 2" in broker.log(1000)
+    empty.destroy()
+    empty.run("restore")
+    assert_whole(empty.start(1).brokers[0], CLUSTER_1)
+
+
+@pytest.mark.parametrize("etcd", ["kept", pytest.param("lost", marks=pytest.mark.long)])
+def test_the_second_format_of_a_cluster_has_everything(empty, etcd):
+    load(empty, CLUSTER_2)
+    assert len(empty.objects("journal/00000002")) > 1 and empty.objects("points") and empty.objects("inventories")
+    if etcd == "lost":
+        empty.destroy()
+        empty.run("restore")
+    broker = empty.start(1).brokers[0]
+    assert "public/last" in broker.call("GET", "/admin/v2/namespaces/public")
+    assert_whole(broker, CLUSTER_2)
+
+
 def test_stores_that_do_not_belong_together_are_refused(empty):
     broker, etcd = empty.add().start(), empty.etcd.members[0]
     send(broker, "kept", b"kept")
@@ -126,7 +150,7 @@ def test_stores_that_do_not_belong_together_are_refused(empty):
     client.close()
     broker.stop()
     for pair in snapshot:
-        etcd.call("kv/put", {"key": pair["key"], "value": pair["value"]})
+        etcd.call("kv/put", {"key": pair["key"], "value": pair.get("value", "")})
     assert "etcd is older than the bucket" in refusal(empty)
 
 
