@@ -119,7 +119,7 @@ fn a_copy_is_as_protected_as_its_source_and_can_become_stricter() {
     for (from, to) in [(CLUSTER, ""), (CLUSTER, CLUSTER), ("", CLUSTER)] {
         let (mut source, mut copy) = (Site::with(from), Site::with(to));
         source
-            .start(&format!("{TOKENS} backupRetentionSeconds=9999999"))
+            .start(&format!("{TOKENS} backupRetentionSeconds=604800"))
             .unwrap();
         copy.stored = Some(Record::for_copy(&source.stored.unwrap(), to == CLUSTER));
         assert!(
