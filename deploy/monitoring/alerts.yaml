@@ -74,8 +74,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found stored entries that are damaged"
           description: >-
-            A subscription stops at a damaged entry; the log names topic and position. Skip the entry, or stop the broker
-            and run `vela check` and `vela repair`. The alert ends when the broker is restarted.
+            A subscription stops at a damaged entry; the log names topic and position. Give it up with the call that
+            `vela why` names, or run `vela check` and `vela repair`. The alert ends when the broker is restarted.
 
       - alert: VelaDiskFull
         expr: max by (job, instance) (vela_shard_disk_full) == 1

@@ -1,5 +1,6 @@
 """`vela check` and `vela repair` on a directory with offloaded files."""
 
+import json
 import re
 import shutil
 import subprocess
@@ -38,10 +39,7 @@ def early_object(rig):
     return min(key for key, size in rig.objects("data/").items() if size > MIB // 2)
 
 
-@pytest.mark.parametrize("how", ["deleted", *(pytest.param(how, marks=pytest.mark.long) for how in ("flipped", "cut", "emptied"))])
-def test_a_repair_gives_up_exactly_the_entries_of_a_lost_object(rig, how):
-    broker, numbers = offloaded(rig)
-    assert f"intact entries: {len(numbers)}" in rig.check("--data-dir", broker.data)
+def damage(rig, how):
     key = early_object(rig)
     content = bytearray(rig.bucket.request("GET", key))
     content[50_000] ^= 1
@@ -49,6 +47,25 @@ def test_a_repair_gives_up_exactly_the_entries_of_a_lost_object(rig, how):
         rig.bucket.request("DELETE", key)
     else:
         rig.bucket.request("PUT", key, body=bytes(content[:{"flipped": None, "cut": 300_000, "emptied": 0}[how]]))
+    return key, content
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["deleted", "flipped", "cut"])
+def test_a_running_broker_gives_up_the_entries_that_a_check_names(rig, how):
+    broker, numbers = offloaded(rig)
+    damage(rig, how)
+    lost = named(rig.check("--data-dir", broker.data, status=1))
+    answer = json.loads(broker.start().http("/admin/v2/brokers/giveUpUnreadable", "POST", timeout=120))
+    assert (answer["entries"], len(answer["ranges"])) == (len(lost), 1)
+    assert waiting(broker, TOPIC) == sorted(set(numbers) - lost)
+
+
+@pytest.mark.parametrize("how", ["deleted", *(pytest.param(how, marks=pytest.mark.long) for how in ("flipped", "cut", "emptied"))])
+def test_a_repair_gives_up_exactly_the_entries_of_a_lost_object(rig, how):
+    broker, numbers = offloaded(rig)
+    assert f"intact entries: {len(numbers)}" in rig.check("--data-dir", broker.data)
+    key, content = damage(rig, how)
     rig.proxy.requests.clear()
     report = repair(rig, "--storage-url", rig.url)
     assert {method for method, _ in rig.proxy.requests} <= {"GET", "HEAD"}

@@ -10,8 +10,10 @@ use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
+use vela_log::sorted::FileId;
 use vela_objects::cache::{Origin, ReadAhead, ReadCache};
 use vela_objects::object::Chunk;
+use vela_objects::salvage::Losses;
 use vela_objects::{Client, Error};
 use vela_s3::Objects;
 use vela_store::file::RemoteRead;
@@ -31,6 +33,7 @@ pub(crate) struct Reads {
     /// While reads fail: when the next one may ask the bucket, and the last error.
     failure: RefCell<Option<(Instant, Error)>>,
     complaint: RefCell<RateLimitedWarning>,
+    losses: Losses,
 }
 
 impl Reads {
@@ -47,6 +50,7 @@ impl Reads {
             cache: ReadCache::new(file, ReadAhead::new(cache_bytes), loads_max),
             failure: RefCell::default(),
             complaint: RefCell::default(),
+            losses: Losses::default(),
         })
     }
 
@@ -55,7 +59,11 @@ impl Reads {
         let parts = read.file.chunks(read.range.clone()).into_iter();
         let parts = parts.map(|(at, chunk)| {
             let end = (read.range.end - at).min(chunk.len);
-            self.part(chunk, read.range.start.saturating_sub(at)..end)
+            self.remains(
+                FileId(read.file.id),
+                chunk,
+                read.range.start.saturating_sub(at)..end,
+            )
         });
         // The wanted chunks are requested first.
         let (parts, ()) =
@@ -78,6 +86,36 @@ impl Reads {
             let chunks = read.file.chunks(end..end + ahead).into_iter().chain(later);
             self.cache.read_ahead(self, chunks.map(|(_, chunk)| chunk));
         }
+    }
+
+    /// What is left of a range of a chunk's content. The checksums of the records tell which of them are intact.
+    async fn remains(
+        self: &Rc<Self>,
+        file: FileId,
+        chunk: Chunk,
+        range: Range<u64>,
+    ) -> Result<Bytes, Error> {
+        let name = chunk.object.to_string();
+        if !self.losses.has(&name) || self.failure.borrow().is_some() {
+            match self.part(chunk, range.clone()).await {
+                Err(Error::Absent(_) | Error::Damaged(_)) => {}
+                outcome => return outcome,
+            }
+        }
+        let read = self
+            .losses
+            .read(&self.client, &name, chunk.start..chunk.start + chunk.len);
+        let read = timeout(READ_WAIT, read)
+            .await
+            .unwrap_or_else(|_| Err(late()));
+        let (content, loss) = read.inspect_err(|error| self.note(Some(error)))?;
+        self.note(loss.as_ref());
+        let content = content.slice(range.start as usize..range.end as usize);
+        // The page of another shard's index would match its own checksum.
+        Ok(match loss.is_some() && file.is_index() {
+            true => vec![0; content.len()].into(),
+            false => content,
+        })
     }
 
     /// A range of a chunk's content.
@@ -110,10 +148,9 @@ impl Reads {
             }
             *until = Instant::now() + READ_WAIT;
         }
-        let late = |_| Err(Error::Failed(format!("no answer within {READ_WAIT:?}")));
         self.cache.begin(self, chunk);
         let outcome = timeout(READ_WAIT, self.cache.load(self, chunk)).await;
-        let outcome = outcome.unwrap_or_else(late);
+        let outcome = outcome.unwrap_or_else(|_| Err(late()));
         if let Err(error) = &outcome {
             self.note(Some(error));
         }
@@ -125,17 +162,18 @@ impl Reads {
         let failure = error.filter(|it| matches!(it, Error::Failed(_)));
         (self.failure).replace(failure.map(|it| (Instant::now() + FAIL_FOR, it.clone())));
         if let Some(error) = error {
-            let text = || {
-                format!(
-                    "offloaded messages cannot be read, and are tried again each second: {error}"
-                )
-            };
+            let text =
+                || format!("offloaded messages cannot be read, and are tried again: {error}");
             self.complaint.borrow_mut().say(text);
         }
         let report = self.client.0.report();
         report
             .change(|status| status.read_failure = error.map(|it| (status.now_ms, it.to_string())));
     }
+}
+
+fn late() -> Error {
+    Error::Failed(format!("no answer within {READ_WAIT:?}"))
 }
 
 impl Origin<Chunk> for Reads {

@@ -10,6 +10,7 @@
 //! etcd    cluster, starts                      a ClusterRecord; the last BrokerId
 //!         brokers/B, applied/B, loads/B, lock  with the lease of broker B
 //!         stamp                                empty; set with each change that a broker makes to a key without a lease
+//!         stuck/B                              likewise: the shards that B finds too damaged to serve
 //!         migration                            names the copy of a data directory that the cluster was filled from
 //!         restore, ended/G                     the ClusterRecord during a restore; empty, for each earlier generation
 //!         journals/B                           a JournalRecord, until the journal is no longer needed
@@ -32,6 +33,7 @@ use vela_log::wal::Segment;
 use vela_objects::{Error, object};
 
 use crate::BrokerId;
+pub use crate::namespaces::Namespaces;
 
 /// The format of a cluster's bucket and of its keys in etcd.
 pub const CLUSTER_FORMAT: u32 = 2;
@@ -226,6 +228,9 @@ pub struct Manifest {
     /// No file has a higher table id.
     #[prost(uint64, tag = 7)]
     pub last_table: u64,
+    /// The namespaces of its topics, if they are known.
+    #[prost(message, optional, tag = 14)]
+    pub namespaces: Option<Namespaces>,
 }
 
 impl Manifest {

@@ -17,6 +17,7 @@ pub(crate) enum Command {
     Metadata(MetadataRequest, Done),
     Leave(Reply<()>),
     Status(Reply<Status>),
+    StuckWithout(String, Reply<Vec<u32>>),
     Lock(Reply<Lock>),
     Move(u32, Option<BrokerId>, Reply<()>),
 }
@@ -67,6 +68,12 @@ impl Handle {
     /// The node's condition.
     pub async fn status(&self) -> Result<Status, String> {
         self.ask(Command::Status).await
+    }
+
+    /// The shards that this broker cannot load, and that are certain to have no topic of `tenant/namespace`.
+    pub async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String> {
+        self.ask(|reply| Command::StuckWithout(namespace, reply))
+            .await
     }
 
     /// Takes the lock. A broker must not ask for it twice at once.

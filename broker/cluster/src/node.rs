@@ -21,6 +21,7 @@ use crate::monitor::Monitor;
 use crate::points::{self, Keeper, Schedule};
 use crate::replica::{self, Replica};
 use crate::shard::{self, Shard};
+use crate::stuck::{self, Stuck};
 use crate::tasks::{Limit, Signal, Spawner, within};
 use crate::{
     BrokerId, BucketWal, Handle, Status, View, generation, leader, moves, owner, rollback, rounds,
@@ -85,6 +86,9 @@ pub trait Host: 'static {
     /// The members or the owners have changed.
     fn view_changed(&self, view: View);
 
+    /// These shards cannot be served until an object is back or a repair has run, so nobody should wait for them.
+    fn stuck_changed(&self, _shards: &[u32]) {}
+
     /// A key of metadata has changed, or is seen for the first time. `applied` is to be dropped when all cores go by it.
     fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied);
 
@@ -148,6 +152,7 @@ pub struct Node<H: Host> {
     pub(crate) points: Keeper,
     /// The shards whose manifests the journal has to keep.
     pub(crate) shards: RefCell<BTreeMap<u32, Rc<Shard>>>,
+    pub(crate) stuck: Stuck,
     pub(crate) loads: Limit,
     pub(crate) sorts: Limit,
     pub(crate) merges: Limit,
@@ -178,6 +183,7 @@ impl<H: Host> Node<H> {
             journal: Journal::default(),
             points: Keeper::default(),
             shards: RefCell::default(),
+            stuck: Stuck::default(),
             loads: Limit::default(),
             sorts: Limit::default(),
             merges: Limit::default(),
@@ -239,6 +245,8 @@ impl<H: Host> Node<H> {
         self.spawn(owner::own_all);
         self.spawn(crate::repair::assist);
         self.spawn(owner::report_load);
+        self.spawn(stuck::report);
+        self.spawn(stuck::follow);
         self.spawn(leader::lead);
         self.spawn(leader::take_over_all);
         self.spawn(points::keep);
@@ -255,6 +263,9 @@ impl<H: Host> Node<H> {
                 Command::Log(number, call) => shard::call(self, number, call),
                 Command::Metadata(request, done) => metadata::request(self, request, done),
                 Command::Status(reply) => drop(reply.send(Ok(self.current_status()))),
+                Command::StuckWithout(name, reply) => {
+                    drop(reply.send(Ok(self.stuck.without(&name))))
+                }
                 Command::Lock(reply) => self.spawn(|node| metadata::lock(node, reply)),
                 Command::Move(shard, to, reply) => {
                     self.spawn(async move |node| {

@@ -7,15 +7,16 @@ use std::sync::Arc;
 
 use futures_channel::mpsc;
 use prost::Message;
-use vela_log::LedgerIds;
+use vela_log::wal::{WalError, WalEvent};
+use vela_log::{CLUSTER_REMEDY, LedgerIds, REMEDY, RecoverError};
 
 use crate::etcd::{Check, Etcd, Op};
 use crate::files::{Files, Needed, Recovered, ShardDisk};
-use crate::format::{LOADS, LoadRecord, Manifest, SHARDS, ShardRecord, key};
+use crate::format::{LOADS, LoadRecord, Manifest, Namespaces, SHARDS, ShardRecord, key};
 use crate::node::{Host, Loaded, Node, RETRY_MS};
 use crate::replica::Replica;
 use crate::shard::{self, Shard};
-use crate::{BrokerId, BucketWal};
+use crate::{BrokerId, BucketWal, stuck};
 
 /// Shards that are loaded at once; further ones wait.
 const LOADS_MAX: usize = 8;
@@ -23,6 +24,8 @@ const LOADS_MAX: usize = 8;
 const LEDGERS_MIN: u64 = 1024;
 /// Until a shard that could not be loaded is tried again, milliseconds.
 const RELOAD_MS: u64 = 1000;
+/// With each attempt that meets damage the pause doubles, up to this.
+const STUCK_RELOAD_MS: u64 = 15_000;
 /// A new owner sweeps after this time, when the last one's requests have ended, milliseconds.
 const SWEEP_MS: u64 = 60_000;
 /// Time between two measurements of the shards' rates, milliseconds.
@@ -71,16 +74,12 @@ async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {
     let is_to_leave = |replica: &Replica| destination(node, replica, number).is_some();
     // A broker that is stopping may be about to give up its journal.
     let is_wanted = || !node.lease.leaving.get() && !is_to_leave(&node.replica.borrow());
-    let mut recovered = None;
-    while recovered.is_none() && is_wanted() {
-        recovered = recover(node, &manifest).await;
-    }
-    node.status
-        .borrow_mut()
-        .load_errors
-        .retain(|(shard, _)| *shard != number);
-    if let Some(recovered) = recovered.filter(|_| is_wanted()) {
+    if let Some((recovered, is_damaged)) = load(node, &manifest, is_wanted).await {
         let shard = attach(node, manifest, recovered).await;
+        if is_damaged {
+            // Then nobody has to replay that segment again.
+            shard.report(WalEvent::CheckpointDue);
+        }
         node.until(|replica| is_to_leave(replica) || shard.is_closed())
             .await;
         while !shard.is_closed() {
@@ -105,33 +104,54 @@ async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {
     node.shards.borrow_mut().remove(&number);
 }
 
-/// One attempt. After a failure it has waited.
-async fn recover<H: Host>(node: &Node<H>, manifest: &Manifest) -> Option<Recovered> {
-    let (number, manifest) = (manifest.shard, manifest.clone());
-    let recover = node
-        .reads
-        .run(async move |files: Rc<Files<_>>| files.recover(&manifest).await);
-    let error = match node.loads.run(LOADS_MAX, recover).await {
-        Ok(recovered) => return Some(recovered),
-        // The remedy is that of a data directory.
-        Err(error) => error
-            .to_string()
-            .replace(&format!(". {}", vela_log::REMEDY), ""),
-    };
-    {
+/// [`Files::load`], again and again while the shard is wanted here.
+async fn load<H: Host>(
+    node: &Node<H>,
+    manifest: &Manifest,
+    is_wanted: impl Fn() -> bool,
+) -> Option<(Recovered, bool)> {
+    let (number, mut loaded, mut pause) = (manifest.shard, None, RELOAD_MS);
+    let forget_error = || {
         let errors = &mut node.status.borrow_mut().load_errors;
-        if errors.extract_if(.., |(shard, _)| *shard == number).count() == 0 {
+        errors.extract_if(.., |(shard, _)| *shard == number).count() > 0
+    };
+    while is_wanted() {
+        let own = manifest.clone();
+        let load = node
+            .reads
+            .run(async move |files: Rc<Files<_>>| files.load(&own).await);
+        let error = match node.loads.run(LOADS_MAX, load).await {
+            Ok(found) => {
+                loaded = Some(found);
+                break;
+            }
+            Err(error) => error,
+        };
+        let is_stuck = !matches!(error, RecoverError::Log(WalError::Bucket(_)));
+        let error = error.to_string();
+        if !forget_error() || (is_stuck && pause == RELOAD_MS) {
+            let error = error.replace(REMEDY, CLUSTER_REMEDY);
             tracing::error!(
                 shard = number,
                 "the shard cannot be loaded, which is tried again: {error}"
             );
         }
-        errors.push((number, error));
+        node.status
+            .borrow_mut()
+            .load_errors
+            .push((number, error.replace(&format!(". {REMEDY}"), "")));
+        if is_stuck {
+            stuck::note_load(node, manifest, true);
+            pause = STUCK_RELOAD_MS.min(2 * pause);
+        } else {
+            // If it cannot reach the bucket, the write that this begins costs it the lease, and another broker gets the shard.
+            node.journal.probe(node.now());
+        }
+        node.until_within(pause, |_| !is_wanted()).await;
     }
-    // If it cannot reach the bucket, the write that this begins costs it the lease, and another broker gets the shard.
-    node.journal.probe(node.now());
-    node.sleep(RELOAD_MS).await;
-    None
+    forget_error();
+    stuck::note_load(node, manifest, false);
+    loaded.filter(|_| is_wanted())
 }
 
 /// Gives a shard to a core, once the journal has its manifest. That proves that nobody has taken this broker over.
@@ -161,6 +181,7 @@ async fn attach<H: Host>(
         reserve,
     );
     manifest.ledger_mark = mark;
+    manifest.namespaces = Some(Namespaces::of(&state, last));
     let sizes = state
         .tables
         .all()

@@ -11,6 +11,7 @@ use crate::etcd::{Entry, Etcd, EtcdError};
 use crate::format::{self, BrokerRecord, ClusterRecord, JournalRecord, LoadRecord, ShardRecord};
 use crate::node::{End, Host, Node, RETRY_MS};
 use crate::points::{COUNTER, Counter};
+use crate::stuck::{STUCK, StuckRecord};
 use crate::{BrokerId, Member, Placement, View, metadata, repair};
 
 /// A record, and the revision of its last change.
@@ -34,6 +35,7 @@ pub(crate) struct Replica {
     pub(crate) rates: Vec<u64>,
     /// What `vela repair` asks for.
     pub(crate) repair: Option<Stored<repair::Request>>,
+    pub(crate) stuck: BTreeMap<BrokerId, StuckRecord>,
     pub(crate) lock: Option<Stored<BrokerId>>,
     pub(crate) metadata: BTreeMap<String, Stored<Bytes>>,
     pub(crate) metadata_bytes: u64,
@@ -97,6 +99,7 @@ impl Replica {
                 id,
                 record(entry).map(|it| (it, revision)),
             ),
+            (STUCK, Ok(id)) => set(&mut self.stuck, id, record(entry)),
             (format::APPLIED, Ok(id)) => set(&mut self.applied, id, value),
             (format::SHARDS, Ok(shard)) => {
                 if let Some(slot) = self.shards.get_mut(shard as usize) {

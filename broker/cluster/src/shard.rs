@@ -161,7 +161,7 @@ impl Shard {
         }
     }
 
-    fn report(&self, event: WalEvent) {
+    pub(crate) fn report(&self, event: WalEvent) {
         self.notify(Notice::Event(event));
     }
 
@@ -192,7 +192,7 @@ impl Shard {
         let (state, number, closed) = (self.state.borrow(), self.number, Arc::clone(&self.closed));
         let (segments, sizes) = (Arc::clone(&state.segments), Arc::clone(&state.sizes));
         move |files| {
-            let mut disk = ShardDisk::new(files, number, segments, sizes);
+            let mut disk = ShardDisk::new(files, number, segments, sizes).salvaging();
             disk.abandoned = closed;
             disk
         }
@@ -334,15 +334,18 @@ pub(crate) async fn upload<H: Host>(node: &Node<H>, shard: &Shard) -> Result<(),
         if count == 0 {
             return Ok(());
         }
+        let namespaces = shard.state.borrow().manifest.namespaces.clone();
         let put = async move |files: Rc<Files<_>>| {
-            files
+            let segments = files
                 .put_segments(number, first, &blocks, segment_bytes)
-                .await
+                .await?;
+            Ok::<_, Error>((segments, namespaces.and_then(|it| it.after(first, &blocks))))
         };
-        let segments = node.writes.run(put).await?;
+        let (segments, namespaces) = node.writes.run(put).await?;
         let mut state = shard.state.borrow_mut();
         state.pending.drain(..count);
         state.manifest.last += count as u64;
+        state.manifest.namespaces = namespaces;
         state.manifest.segments.extend(&segments);
         Arc::make_mut(&mut state.segments).extend(segments);
         drop(state);

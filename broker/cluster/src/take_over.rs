@@ -104,6 +104,11 @@ pub(crate) async fn attempt<H: Host>(node: &Node<H>, dead: BrokerId, name: &str)
             }
         }
     }
+    let is_stuck = matches!(
+        outcome,
+        Err(Failure::Gap(_) | Failure::MissingBlock(..) | Failure::Outdated(_))
+    );
+    crate::stuck::note_take_over(node, dead, is_stuck);
     match &outcome {
         Err(Failure::Gap(loss)) => await_remedy(node, dead, Some(loss)).await,
         Err(Failure::MissingBlock(..) | Failure::Outdated(_)) => {

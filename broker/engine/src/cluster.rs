@@ -8,6 +8,9 @@ use crate::settings::ServiceAddress;
 /// One run of a broker's process. A restart has a new id, and older brokers have lower ones.
 pub type BrokerId = u64;
 
+/// Ends the error of a request for a shard that is [stuck](crate::RoutingTable::is_stuck).
+pub const STUCK: &str = "is not served until its lost or damaged data is back, or `vela repair` has run; see `vela why`, and try again";
+
 /// A live broker of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {

@@ -323,6 +323,14 @@ impl Context {
         self.post_to_shard(route, ToShard::Admin { responder, request });
     }
 
+    /// The advice for damaged data.
+    pub(super) fn remedy(&self) -> &'static str {
+        match self.cluster {
+            Some(_) => vela_log::CLUSTER_REMEDY,
+            None => vela_log::REMEDY,
+        }
+    }
+
     /// Whether another broker is to be asked about a shard: this one neither has it nor expects it.
     pub(super) fn is_elsewhere(&self, shard: ShardId) -> bool {
         let map = self.cluster.as_ref();
@@ -334,6 +342,7 @@ impl Context {
     pub(super) fn may_arrive(&self, shard: ShardId) -> bool {
         let map = self.cluster.as_ref();
         map.is_some_and(|map| map.serving(shard).is_none() || !self.is_elsewhere(shard))
+            && !self.routing.is_stuck(shard)
     }
 
     /// The route of a new producer or consumer.

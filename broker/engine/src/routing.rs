@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 
 use crate::client::{CoreId, Route, ShardId};
-use crate::cluster::BrokerId;
+use crate::cluster::{BrokerId, STUCK};
 use crate::name::TopicName;
 
 /// Stands for no broker in [`RoutingTable::assigned`].
@@ -21,6 +21,8 @@ pub struct RoutingTable {
     arriving: Box<[AtomicBool]>,
     /// For each shard, the broker that it is being released to, or that it was last released to.
     assigned: Box<[AtomicU64]>,
+    /// For each shard, whether damage keeps every broker of the cluster from serving it.
+    stuck: Box<[AtomicBool]>,
     cores: CoreId,
     /// Shards that have left a core since the start.
     departures: AtomicU64,
@@ -52,6 +54,7 @@ impl RoutingTable {
             here: (0..shards).map(|_| AtomicBool::new(here)).collect(),
             arriving: (0..shards).map(|_| AtomicBool::new(false)).collect(),
             assigned: (0..shards).map(|_| AtomicU64::new(NOBODY)).collect(),
+            stuck: (0..shards).map(|_| AtomicBool::new(false)).collect(),
             cores,
             departures: AtomicU64::new(0),
             arrivals: AtomicU64::new(0),
@@ -78,6 +81,22 @@ impl RoutingTable {
     /// Whether a shard is attached to a core of this broker, or on its way to one.
     pub fn is_here(&self, shard: ShardId) -> bool {
         is_set(&self.here, shard)
+    }
+
+    /// Names the shards that wait for a lost object or for a repair.
+    pub fn set_stuck(&self, shards: &[ShardId]) {
+        (0..self.shards()).for_each(|shard| set(&self.stuck, shard, shards.contains(&shard)));
+    }
+
+    /// Whether a shard is one of those. Requests for it fail at once.
+    pub fn is_stuck(&self, shard: ShardId) -> bool {
+        is_set(&self.stuck, shard) && !self.is_here(shard)
+    }
+
+    /// What such a request is told.
+    pub fn stuck_refusal(&self, shard: ShardId) -> Option<String> {
+        self.is_stuck(shard)
+            .then(|| format!("Shard {shard} {STUCK}"))
     }
 
     /// Whether a shard is here, and has been attached since it was admitted.

@@ -13,6 +13,8 @@ pub(crate) enum Timer {
     Topic(TopicKey, TopicTimer),
     /// Blocks that could not be read are requested again.
     Reread,
+    /// What was found damaged is requested again.
+    Recheck,
     /// A periodic check begins or continues.
     Sweep(Check),
     /// A periodic check begins again with the first topic.

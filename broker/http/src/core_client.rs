@@ -36,7 +36,7 @@ fn failed(text: &str) -> ApiError {
 #[derive(Clone)]
 pub(super) struct CoreClient {
     broker: Arc<dyn Broker>,
-    peers: Option<Arc<Peers>>,
+    pub(super) peers: Option<Arc<Peers>>,
     pub(super) routing: Arc<RoutingTable>,
     in_flight: Arc<Semaphore>,
     /// How long a request may take, waiting included.
@@ -269,9 +269,9 @@ impl CoreClient {
     }
 
     /// Fails while a shard is damaged, because [`Self::topics_of`] leaves out its topics.
-    pub(super) async fn check_shards(&self) -> Result<(), ApiError> {
+    pub(super) async fn check_shards(&self, namespace: &str) -> Result<(), ApiError> {
         if let Some(peers) = &self.peers {
-            let shards = forward::inventory(self, peers, None).await?;
+            let shards = forward::inventory(self, peers, Some(namespace)).await?;
             let damage = shards.into_iter().find_map(|shard| shard.damage);
             return damage.map_or(Ok(()), |text| Err(failed(&text)));
         }

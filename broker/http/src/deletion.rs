@@ -105,7 +105,7 @@ pub(super) async fn check_namespace(
     name: &str,
     force: bool,
 ) -> Result<(), ApiError> {
-    api.cores.check_shards().await?;
+    api.cores.check_shards(name).await?;
     transactions::check_removable(api, name).await?;
     if !force && !is_empty(api, name).await? {
         return Err(response::conflict("Cannot delete non empty namespace"));

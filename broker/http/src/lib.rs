@@ -59,6 +59,7 @@ mod tests;
 mod topics;
 mod transactions;
 mod ui;
+mod unreadable;
 mod unused_features;
 mod urls;
 mod write_timeout;
@@ -335,6 +336,7 @@ fn resources(is_cluster: bool) -> Routes {
         .merge(publish_rates::routes())
         .merge(brokers::routes())
         .merge(shards::routes())
+        .merge(unreadable::routes())
         .merge(diagnosis::routes())
         .merge(ui::routes())
         .merge(page::routes())

@@ -231,6 +231,7 @@ impl BlockBuilder {
             bytes,
             header,
             retained,
+            is_salvaged: false,
         }
     }
 
@@ -371,6 +372,7 @@ pub struct Block {
     bytes: Bytes,
     header: BlockHeader,
     retained: usize,
+    is_salvaged: bool,
 }
 
 /// The outcome of reading a block: its intact records, and what is wrong after them, if anything.
@@ -448,6 +450,7 @@ impl Block {
                 bytes,
                 header,
                 retained,
+                is_salvaged: false,
             },
             damage,
         })
@@ -493,6 +496,7 @@ impl Block {
             bytes: Bytes::copy_from_slice(bytes),
             header: self.header,
             retained: len,
+            is_salvaged: self.is_salvaged,
         })
     }
 

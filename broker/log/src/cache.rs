@@ -117,6 +117,15 @@ impl Slot {
             .2;
         self.scan(offset, 0, topic, at)
     }
+
+    /// A salvaged block has other offsets than the stored one, so a reader must not keep any.
+    #[cold]
+    fn look_up_salvaged(&self, topic: TopicId, at: Position) -> Option<FoundEntry> {
+        Some(FoundEntry {
+            next_offset: HEADER_LEN as u32,
+            ..self.look_up(topic, at)?
+        })
+    }
 }
 
 /// Blocks by number. Uncommitted blocks are pinned. Of the others, the recently used ones are kept within a byte limit,
@@ -153,12 +162,15 @@ impl BlockCache {
         ) {
             return;
         }
-        let slot = Slot {
+        let mut slot = Slot {
             block,
             index: Vec::new(),
             pinned,
             used: true,
         };
+        if slot.block.is_salvaged() {
+            slot.make_index();
+        }
         self.bytes += slot.bytes();
         if pinned {
             self.pinned_bytes += slot.bytes();
@@ -240,6 +252,8 @@ impl BlockCache {
         slot.used = true;
         let steps = if slot.index.is_empty() {
             SCAN_MAX
+        } else if slot.block.is_salvaged() {
+            return Some((&slot.block, slot.look_up_salvaged(topic, at)));
         } else {
             SCAN_INDEXED
         };
@@ -256,6 +270,14 @@ impl BlockCache {
             found = slot.look_up(topic, at);
         }
         Some((&slot.block, found))
+    }
+
+    /// Evicts what is left of damaged blocks.
+    pub(super) fn evict_salvaged(&mut self) {
+        for (_, slot) in self.slots.extract_if(|_, slot| slot.block.is_salvaged()) {
+            subtract!(self.bytes, slot.bytes(), "bytes of the cache");
+        }
+        self.queue.retain(|seq| self.slots.contains_key(seq));
     }
 
     fn evict(&mut self) {

@@ -19,6 +19,7 @@ pub mod cache;
 pub mod checkpoint;
 pub mod cursor;
 mod fields;
+pub mod given_up;
 pub mod ids;
 pub mod ledgers;
 pub mod memory;
@@ -53,3 +54,7 @@ pub use state::{CursorState, Damage, ShardState, TopicState};
 /// The advice at the end of every error about damaged data.
 pub const REMEDY: &str = "With the broker stopped, `vela check --data-dir DIR` lists what is damaged, and `vela repair` gives up only \
     that. Or restore the whole data directory from one backup";
+
+/// The same in a cluster.
+pub const CLUSTER_REMEDY: &str = "Put the object back, or run `vela repair --storage-url URL --metadata-store-url ETCD`, which \
+    gives up only what is damaged";

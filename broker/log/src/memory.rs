@@ -14,8 +14,10 @@ use vela_base::invariant::invariant;
 
 pub use self::files::Lane;
 use self::files::{MemoryFile, Task};
-use super::block::{Block, BlockBuilder, BufferPool, padded};
+use super::block::salvage::pieces;
+use super::block::{Block, BlockBuilder, BufferPool, HEADER_LEN, padded};
 use super::sorted::FileId;
+use super::stored::header_in;
 use super::tail::{self, End, Seen};
 use super::wal::{
     BlockSource, Checkpoint, Recovery, Segment, Space, TornTail, Wake, WalError, WalEvent,
@@ -261,6 +263,12 @@ impl BlockSource for MemorySource {
     }
 }
 
+fn salvage(bytes: &Bytes) -> Option<Block> {
+    let (header, _) = header_in(bytes)?;
+    let end = HEADER_LEN + header.payload_len as usize;
+    Block::salvaged(header.shard, header.seq, &pieces(bytes, end, header.salt))
+}
+
 fn parse_whole(shard: u32, seq: u64, bytes: &Bytes) -> Result<Block, WalError> {
     let parsed = Block::parse(bytes.clone()).map_err(|e| damage(shard, seq, &e.to_string()))?;
     match parsed.damage {
@@ -435,7 +443,8 @@ impl MemoryWal {
                 return false;
             };
             let result = match s.disk.blocks.get(&seq) {
-                Some(bytes) => parse_whole(s.disk.shard, seq, bytes),
+                Some(bytes) => parse_whole(s.disk.shard, seq, bytes)
+                    .or_else(|error| salvage(bytes).ok_or(error)),
                 None => Err(WalError::Trimmed),
             };
             s.events.push(WalEvent::Read { token, seq, result });
@@ -476,6 +485,21 @@ impl MemoryWal {
     pub fn damage(&self, seq: u64) {
         if let Some(bytes) = self.lock().disk.block_mut(seq) {
             *bytes = vec![0; bytes.len()].into();
+        }
+    }
+
+    /// Lets `change` damage or mend the bytes of each stored block and of each data file of a table.
+    pub fn edit(&self, mut change: impl FnMut(&mut [u8])) {
+        let disk = &mut self.lock().disk;
+        for block in disk.blocks.values_mut() {
+            let mut bytes = block.to_vec();
+            change(&mut bytes);
+            *block = bytes.into();
+        }
+        for (id, file) in &mut disk.files {
+            if !id.is_index() {
+                change(&mut file.bytes);
+            }
         }
     }
 

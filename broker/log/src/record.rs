@@ -301,6 +301,17 @@ pub enum Malformed {
     Inconsistent(&'static str),
 }
 
+/// The name in a [`Record::TopicCreated`]. Of any other record only the first byte is read.
+#[inline]
+pub fn created_topic(body: &[u8]) -> Option<&str> {
+    body.first()
+        .filter(|kind| **kind == encoding::TOPIC_CREATED)?;
+    match Record::decode(body) {
+        Ok(Record::TopicCreated { name, .. }) => Some(name),
+        _ => None,
+    }
+}
+
 impl<'a> Record<'a> {
     /// The topic this record is about; 0 for [`Record::Tables`].
     pub fn topic(&self) -> TopicId {

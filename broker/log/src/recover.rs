@@ -1,9 +1,11 @@
 //! Recovery: the newest checkpoint, and the records of the blocks after it.
 
-use super::record::{Malformed, Record};
-use super::{Damage, ShardState, checkpoint};
+use super::record::{Malformed, Record, TopicId, entry_of};
+use super::{Damage, Position, ShardState, checkpoint};
 use crate::REMEDY;
 use crate::block::Block;
+use crate::block::salvage::{Condition, Piece};
+use crate::stored::Scanned;
 use crate::wal::{Recovery, WalError};
 
 /// Why a shard's state cannot be recovered. The broker must not start on it.
@@ -88,6 +90,64 @@ pub fn replay(
     }
     *last_seq = seq;
     Ok(())
+}
+
+/// [`replay`] of a block of which only the data of entries may be damaged. Returns those entries, which keep their
+/// positions and cannot be read. `None` if anything else may be damaged: the state is of no use then.
+pub fn replay_damaged(
+    state: &mut ShardState,
+    last_seq: &mut u64,
+    block: &Scanned,
+) -> Option<Vec<(TopicId, Position)>> {
+    let (seq, mut damaged) = (*last_seq + 1, Vec::new());
+    // With the right count, no damaged stretch hides a second record.
+    if block.seqs != (seq..=seq) || block.has_gap || block.pieces.len() != block.records as usize {
+        return None;
+    }
+    for piece in &block.pieces {
+        match piece.condition {
+            Condition::Intact => state
+                .apply(Record::decode(&piece.body).ok()?, seq, piece.offset)
+                .ok()?,
+            Condition::Corrected | Condition::Damaged => {
+                damaged.push(keep_position(state, piece, seq)?)
+            }
+        }
+    }
+    *last_seq = seq;
+    Some(damaged)
+}
+
+/// Applies a damaged record, if its head names exactly the next entry of a topic. Its sequence id is not trusted: one that
+/// is too high would make later messages duplicates.
+fn keep_position(state: &mut ShardState, piece: &Piece, seq: u64) -> Option<(TopicId, Position)> {
+    let (topic, at) = entry_of(&piece.body)?;
+    let known = state
+        .topics
+        .get(&topic)
+        .filter(|it| it.ledgers.next_position() == Some(at))?;
+    let record = Record::decode(&piece.body).ok()?;
+    let zeros = vec![0; record.payload().len()];
+    let data = match (known.next_index, piece.condition) {
+        (_, Condition::Corrected) => record.payload(),
+        (0, _) => &zeros,
+        // The data has the index that the next message continues.
+        _ => return None,
+    };
+    let (ledger, entry) = (at.ledger, at.entry);
+    state
+        .apply(
+            Record::Entry {
+                topic,
+                ledger,
+                entry,
+                data,
+            },
+            seq,
+            piece.offset,
+        )
+        .ok()?;
+    Some((topic, at))
 }
 
 /// [`recover`] from what a log found when it was opened. Waits for disk reads.

@@ -125,7 +125,7 @@ pub enum WalEvent {
         token: u64,
         /// Number of the block.
         seq: u64,
-        /// The verified block, or why there is none.
+        /// The verified block, or [what is left](Block::salvaged) of a damaged one, or why there is none.
         result: Result<Block, WalError>,
     },
     /// Answer to [`Wal::put_checkpoint`].

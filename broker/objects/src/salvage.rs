@@ -1,9 +1,10 @@
 //! Reads files that are stored as objects, whatever is lost of them, for the commands that check, repair or copy.
 //!
-//! A broker fails a read at the first bad frame. Here a bad frame is passed on, since the records in it have their own
+//! A bad frame is passed on, since the records in it have their own
 //! checksums, and a lost one reads as zeros. Reading ahead is part of a read that has to wait anyway, so no request is
 //! under way between two calls.
 
+mod losses;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
+pub use self::losses::Losses;
 use crate::cache::{Memory, ReadAhead};
 use crate::object::{self, CHUNK_BYTES, FRAME_BYTES, stored_len};
 use crate::{Bucket, Client, Error};
@@ -236,7 +238,11 @@ async fn fetch(
     let range = stored_len(first.content().start)..stored_len(last.content().end);
     let (mut found, mut is_repeated) = (Vec::new(), false);
     let attempt = async || {
-        let stored = client.get(name, Some(range.clone())).await?;
+        let stored = match client.get(name, Some(range.clone())).await {
+            // The object ends before the range.
+            Err(Error::Damaged(_)) => Bytes::new(),
+            stored => stored?,
+        };
         let mut stored = stored.chunks(stored_len(FRAME_BYTES) as usize);
         let answer = Vec::from_iter(
             run.iter()

@@ -14,7 +14,7 @@ use crate::format::{File, SegmentRef};
 use crate::tasks::Limit;
 
 /// Bytes of a file that are fetched and cached together.
-const CHUNK_BYTES: u64 = 512 << 10;
+pub(super) const CHUNK_BYTES: u64 = 512 << 10;
 /// Chunks that one thread fetches at once; further reads wait.
 const FETCHES_MAX: usize = 32;
 /// Chunks that a reader in order is read ahead, at most; and no more than a quarter of the cache.

@@ -10,9 +10,11 @@ use bytes::Bytes;
 use vela_base::invariant::invariant;
 use vela_log::block::{Block, BlockHeader, HEADER_LEN};
 use vela_log::sorted::{Disk, Done, FileId, Job, JobLimits, Output, SegmentMap, Table, Work};
+use vela_log::stored::{LiveSegment, Span};
 use vela_log::wal::WalError;
-use vela_objects::Bucket;
+use vela_objects::{Bucket, Error};
 
+use super::remains::{Remains, is_known};
 use super::{Files, PART_BYTES, damage, log_error, packed_len, unpack};
 use crate::format::{File, SegmentRef};
 
@@ -34,6 +36,8 @@ pub struct ShardDisk<B> {
     ahead_us: Cell<u64>,
     /// The shard has left this broker, so a job is of no use.
     pub(crate) abandoned: Arc<AtomicBool>,
+    /// `None` if damage fails a read.
+    remains: Option<Remains>,
 }
 
 impl<B: Bucket + 'static> ShardDisk<B> {
@@ -53,7 +57,23 @@ impl<B: Bucket + 'static> ShardDisk<B> {
             limits: JobLimits::default(),
             ahead_us: Cell::new(0),
             abandoned: Arc::default(),
+            remains: None,
         }
+    }
+
+    /// Has reads give what is left of damaged segments and data files. An index must still be intact: the page of another
+    /// shard's would match its own checksum.
+    pub(crate) fn salvaging(mut self) -> Self {
+        self.remains = Some(Remains::default());
+        self
+    }
+
+    /// One of its segments, to be searched for intact records.
+    pub(super) fn segment(&self, segment: &SegmentRef) -> LiveSegment<'_, Self> {
+        let span = |it: &SegmentRef| Span::packed(it.first, it.last, it.bytes);
+        let index = self.segments.partition_point(|it| it.first < segment.first);
+        let around = self.segments.iter().skip(index.saturating_sub(1)).take(3);
+        LiveSegment::new(self, span(segment), around.map(span))
     }
 
     /// The files of a table other than segments, each with its size.
@@ -73,7 +93,26 @@ impl<B: Bucket + 'static> ShardDisk<B> {
     pub async fn block(&self, seq: u64) -> Result<Block, WalError> {
         let index = self.segments.partition_point(|it| it.last < seq);
         let segment = self.segments.get(index).filter(|it| it.first <= seq);
-        let file = FileId::segment(segment.ok_or(WalError::Trimmed)?.first);
+        let segment = segment.ok_or(WalError::Trimmed)?;
+        let found = self.intact_block(FileId::segment(segment.first), seq).await;
+        let (Err(WalError::Corrupt { .. }), Some(remains)) = (&found, &self.remains) else {
+            return found;
+        };
+        let name = File::from(*segment).name(self.shard, 0);
+        if segment.bytes <= PART_BYTES && remains.is_absent(&name) {
+            return Err(log_error(Error::Absent(name)));
+        }
+        let scanned = Box::pin(self.segment(segment).scan(seq).next()).await?;
+        let scanned = scanned.filter(|it| *it.seqs.end() == seq);
+        let block = scanned.and_then(|it| {
+            it.block
+                .ok()
+                .or_else(|| Block::salvaged(self.shard, seq, &it.pieces))
+        });
+        block.map_or(found, Ok)
+    }
+
+    async fn intact_block(&self, file: FileId, seq: u64) -> Result<Block, WalError> {
         let (mut offset, mut window) = (0, Bytes::new());
         loop {
             if window.len() < HEADER_LEN {
@@ -82,7 +121,10 @@ impl<B: Bucket + 'static> ShardDisk<B> {
             let broken = |error: &dyn ToString| self.damage(file, offset, &error.to_string());
             let header = BlockHeader::decode(&window).map_err(|error| broken(&error))?;
             let len = packed_len(&header);
-            if header.seq >= seq {
+            if header.shard != self.shard || header.seq > seq {
+                return Err(broken(&"another block is in its place"));
+            }
+            if header.seq == seq {
                 let block = self.read(file, offset, len).await?;
                 return unpack(&block).map_err(|error| broken(&error));
             }
@@ -171,9 +213,26 @@ impl<B: Bucket + 'static> Disk for ShardDisk<B> {
         };
         let (stored, size, following) =
             found.ok_or_else(|| self.damage(file, 0, "the file does not exist"))?;
-        self.files
-            .read((self.shard, stored, size), (offset, len), following)
-            .await
+        let (whole, range) = (
+            (self.shard, stored, size),
+            offset..size.min(offset + len as u64),
+        );
+        let read = self.files.read(whole, (offset, len), following);
+        let Some(remains) = self
+            .remains
+            .as_ref()
+            .filter(|_| !file.is_index() && !range.is_empty())
+        else {
+            return read.await;
+        };
+        if !is_known(&self.files, self.shard, stored, &range) {
+            match read.await {
+                Ok(short) if offset + (short.len() as u64) < range.end => {}
+                Err(WalError::Corrupt { .. }) => {}
+                outcome => return outcome,
+            }
+        }
+        Box::pin(remains.read(&self.files, whole, range)).await
     }
 
     async fn append(&self, file: FileId, _: u64, data: &[u8]) -> Result<(), WalError> {

@@ -1,14 +1,18 @@
 //! Recovery of a shard from the bucket.
 
+use std::rc::Rc;
+use std::sync::Arc;
+
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use prost::Message;
 use vela_log::block::{Block, BlockError, BlockHeader, padded};
-use vela_log::recover::{recover, replay};
+use vela_log::recover::{recover, replay, replay_damaged};
+use vela_log::wal::WalError;
 use vela_log::{RecoverError, ShardState};
 use vela_objects::Bucket;
 
-use super::{Files, damage, packed_len};
+use super::{Files, ShardDisk, damage, packed_len};
 use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
 
 /// Segments that one recovery downloads at once.
@@ -45,6 +49,56 @@ impl<B: Bucket + 'static> Files<B> {
     /// # Errors
     /// The bucket does not answer, or something is damaged or missing.
     pub async fn recover(&self, manifest: &Manifest) -> Result<Recovered, RecoverError> {
+        self.replay_all(manifest, async |_, _, _, error| Err(error.into()))
+            .await
+    }
+
+    /// [`Self::recover`], but it goes on if only the data of entries is damaged. True if a segment was damaged.
+    pub(crate) async fn load(
+        self: &Rc<Self>,
+        manifest: &Manifest,
+    ) -> Result<(Recovered, bool), RecoverError> {
+        let (shard, mut is_damaged) = (manifest.shard, false);
+        let salvage = async |state: &mut ShardState,
+                             last: &mut u64,
+                             segment: SegmentRef,
+                             error: WalError| {
+            is_damaged = true;
+            let disk = ShardDisk::new(
+                Rc::clone(self),
+                shard,
+                Arc::new(vec![segment]),
+                Arc::default(),
+            )
+            .salvaging();
+            let stored = disk.segment(&segment);
+            let mut scan = stored.scan(*last + 1);
+            while let Some(block) = scan.next().await? {
+                for (topic, position) in
+                    replay_damaged(state, last, &block).ok_or_else(|| error.clone())?
+                {
+                    let topic = state.topics.get(&topic).map(|it| it.name.as_str());
+                    let object = File::from(segment).name(shard, 0);
+                    tracing::error!(shard, topic, %position, object, "an entry is damaged: its subscriptions will stop there");
+                }
+            }
+            Ok(())
+        };
+        let recovered = self.replay_all(manifest, salvage).await?;
+        Ok((recovered, is_damaged))
+    }
+
+    /// A segment that is damaged or absent is left to `salvage`.
+    async fn replay_all(
+        &self,
+        manifest: &Manifest,
+        mut salvage: impl AsyncFnMut(
+            &mut ShardState,
+            &mut u64,
+            SegmentRef,
+            WalError,
+        ) -> Result<(), RecoverError>,
+    ) -> Result<Recovered, RecoverError> {
         let (shard, mut checkpoint) = (manifest.shard, None);
         if let Some(stored) = manifest.checkpoint {
             let bytes = self.download(shard, stored.into(), stored.bytes).await?;
@@ -61,12 +115,19 @@ impl<B: Bucket + 'static> Files<B> {
             let bytes = self
                 .download(shard, File::from(*segment), segment.bytes)
                 .await;
-            bytes.map(|bytes| (*segment, bytes))
+            (*segment, bytes)
         };
         let mut downloads = stream::iter(segments.iter().skip(covered))
             .map(download)
             .buffered(SEGMENTS_AHEAD);
-        while let Some((segment, mut bytes)) = downloads.try_next().await? {
+        while let Some((segment, bytes)) = downloads.next().await {
+            let mut bytes = match bytes {
+                Err(error @ WalError::Corrupt { .. }) => {
+                    salvage(&mut state, &mut last, segment, error).await?;
+                    continue;
+                }
+                bytes => bytes?,
+            };
             while !bytes.is_empty() {
                 let offset = segment.bytes - bytes.len() as u64;
                 let broken = |e: BlockError| {

@@ -6,6 +6,7 @@
 mod cache;
 mod disk;
 mod load;
+mod remains;
 mod sweep;
 
 use std::cell::RefCell;
@@ -21,6 +22,7 @@ use prost::Message;
 use vela_log::block::{BlockHeader, HEADER_LEN};
 use vela_log::sorted::PageCache;
 use vela_log::wal::WalError;
+use vela_objects::salvage::Losses;
 use vela_objects::{Bucket, Client, Error, object};
 
 use self::cache::Cache;
@@ -78,6 +80,7 @@ pub struct Files<B> {
     pub(crate) salvage: vela_objects::salvage::Reader,
     cache: Cache,
     pages: PageCache,
+    losses: Losses,
     uploads: Limit,
     tasks: Spawner,
     /// Why the bucket has failed the last read.
@@ -92,6 +95,7 @@ impl<B: Bucket + 'static> Files<B> {
             salvage: vela_objects::salvage::Reader::new(cache_bytes),
             cache: Cache::new(cache_bytes),
             pages: PageCache::new(cache_bytes / 8),
+            losses: Losses::default(),
             uploads: Limit::default(),
             tasks: Spawner::default(),
             read_error: RefCell::default(),

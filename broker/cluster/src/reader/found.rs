@@ -77,6 +77,7 @@ impl Found {
             ));
         }
         manifest.last = last;
+        manifest.namespaces = manifest.namespaces.and_then(|it| it.after(first, &blocks));
         manifest.segments.extend(segments);
         Ok(manifest)
     }

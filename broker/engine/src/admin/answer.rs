@@ -66,6 +66,8 @@ pub enum Answer {
     Transaction(super::transactions::TransactionAnswer),
     /// The analysis of a backlog.
     Backlog(BacklogAnalysis),
+    /// Entries that are damaged or missing.
+    Unreadable(Box<super::Unreadable>),
     /// Names.
     Names(Vec<String>),
     /// Counters by resource group.

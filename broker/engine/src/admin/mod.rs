@@ -10,6 +10,7 @@ pub mod diagnosis;
 mod metrics;
 mod policies;
 pub mod transactions;
+mod unreadable;
 pub mod web_login;
 mod wire;
 
@@ -26,6 +27,7 @@ pub use self::policies::{
     GroupCharge, GroupUsage, QuotaExceeded, QuotaKind, QuotaStats, RateLevel, ThrottleStats,
     Throttled,
 };
+pub use self::unreadable::{Unreadable, UnreadableSearch};
 
 pub use super::meter::Writes;
 
@@ -231,6 +233,8 @@ pub enum TopicRequest {
         /// Milliseconds since the Unix epoch.
         before_ms: u64,
     },
+    /// Finds entries that are damaged or missing, and may give them up: [`Answer::Unreadable`].
+    Unreadable(UnreadableSearch),
     /// About a transaction.
     Transaction(transactions::TransactionRequest),
     /// About one of its subscriptions.
@@ -243,7 +247,7 @@ pub enum TopicRequest {
 }
 
 impl TopicRequest {
-    /// Whether the request changes nothing, so that it may be repeated when its answer is lost.
+    /// Whether the request may be repeated when its answer is lost, because that changes nothing.
     pub fn only_reads(&self) -> bool {
         use SubscriptionRequest::{Analyze, Peek, Properties};
         matches!(
@@ -261,6 +265,7 @@ impl TopicRequest {
                 | Self::Entry(_)
                 | Self::BacklogSize(_)
                 | Self::Transaction(_)
+                | Self::Unreadable(_)
                 | Self::Subscription {
                     request: Peek(_) | Analyze(_) | Properties,
                     ..

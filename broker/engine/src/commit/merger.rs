@@ -63,6 +63,7 @@ impl Slot {
                 self.retry_at = Some(now.ms + RETRY_MS);
                 cx.counters.merge_errors += 1;
                 if is_new {
+                    let error = error.to_string().replace(vela_log::REMEDY, cx.remedy());
                     tracing::warn!(shard, %error, "old entries cannot be sorted or merged; this is tried again");
                 }
             })
@@ -308,7 +309,7 @@ impl Merger {
         for file in report.damaged {
             tracing::error!(
                 shard = commits.number, %file,
-                "a file has damaged entries or a damaged index, and stays until they are trimmed. {}", vela_log::REMEDY
+                "a file has damaged entries or a damaged index, and stays until they are trimmed. {}", cx.remedy()
             );
             cx.counters.damaged_blocks += 1;
             self.stuck.insert(file, now.ms + STUCK_MS);

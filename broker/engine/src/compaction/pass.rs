@@ -210,7 +210,7 @@ impl Pass {
         step: &mut PassContext<'_>,
         after: Position,
     ) -> Result<Option<ViewEntry>, Unread> {
-        let TopicState { ledgers, id, .. } = step.topic;
+        let ledgers = &step.topic.ledgers;
         let mut next = ledgers.next(after);
         while let Some(aborted) = next.and_then(|at| step.topic.aborted(at)) {
             next = ledgers.next(*aborted.end());
@@ -218,10 +218,7 @@ impl Pass {
         let Some(at) = next.filter(|at| *at <= self.new.horizon) else {
             return Ok(None);
         };
-        let read = step
-            .commits
-            .log
-            .read_entry(ledgers, *id, at, &mut self.hint);
+        let read = step.commits.log.read_kept(step.topic, at, &mut self.hint);
         Ok(Some(ViewEntry::original(at, Unread::check(read, at)?)))
     }
 }

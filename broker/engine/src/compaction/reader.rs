@@ -96,9 +96,7 @@ impl Search {
             broken!("{view:?} has no companion");
             return Err(Unread::Damaged(at));
         };
-        let read = commits
-            .log
-            .read_entry(&state.ledgers, state.id, at, &mut self.hint);
+        let read = commits.log.read_kept(state, at, &mut self.hint);
         Unread::check(read, at)
     }
 }

@@ -109,7 +109,11 @@ impl Waiting {
             "Topic {} is not served by this broker at present: look it up again",
             waiter.opening.topic()
         );
-        let error = (ServerError::ServiceNotReady, text);
+        let error = match cx.routing.stuck_refusal(waiter.shard) {
+            // After ServiceNotReady clients would close the connection again and again, with all topics on it.
+            Some(text) => (ServerError::MetadataError, text),
+            None => (ServerError::ServiceNotReady, text),
+        };
         self.commands
             .refuse(cx, waiter.client, &waiter.opening, error);
     }

@@ -143,6 +143,13 @@ fn check_lookup(
 
 /// The answer to a lookup; `None` while no broker of the cluster serves its shard.
 fn owner_of(conn: &Connection, cx: &Context, lookup: &OwnerLookup) -> Option<BaseCommand> {
+    if let Some(text) = cx.routing.stuck_refusal(lookup.shard) {
+        return Some(reply::lookup_failed(
+            lookup.request_id,
+            ServerError::MetadataError,
+            text,
+        ));
+    }
     let peer = match &cx.cluster {
         Some(map) => Some(map.serving(lookup.shard)?).filter(|peer| peer.id != map.me),
         None => None,

@@ -54,6 +54,7 @@ impl Shard {
         let (number, state) = (parts.number, parts.state);
         let mut commits = CommitLog::new(number, parts.log, state.next_topic, log_budget);
         commits.log.set_tables(state.tables);
+        commits.log.forget_damage();
         (commits.space, commits.offload) = (parts.space, parts.offload);
         let extents = state.topics.values().map(|it| it.ledgers.extents()).sum();
         commits.index = IndexLoad::new(extents);
@@ -94,6 +95,7 @@ impl Shard {
             age_reads: Vec::new(),
             requests: 0,
             rereading: false,
+            damage: super::Damage::default(),
             beat_at: None,
             leaving_for: None,
             reads_until: 0,

@@ -6,6 +6,7 @@ use vela_log::sorted::Done;
 use vela_log::wal::{OffloadState, WalError};
 use vela_log::{Position, TopicId};
 
+use super::damage::Place;
 use super::storage::first_id;
 use super::{Shard, ShardContext};
 use crate::commit::Survey;
@@ -32,9 +33,7 @@ impl Shard {
                 match self.commits.log.found(topic, target, result) {
                     Ok(()) => {}
                     Err(error @ WalError::Corrupt { .. }) => {
-                        cx.engine.counters.damaged_blocks += 1;
-                        let shard = self.commits.number;
-                        tracing::error!(shard, %error, "sorted entries cannot be read");
+                        self.note_damage(cx, Place::Sorted(topic, target), &error.to_string());
                     }
                     Err(error) => self.read_failed(cx, &error),
                 }

@@ -4,6 +4,7 @@
 //! What it shares with the other shards of its core, it is handed as a [`ShardContext`].
 
 mod admin;
+mod damage;
 mod deletion;
 mod directory;
 mod lifecycle;
@@ -16,6 +17,7 @@ use std::collections::BTreeMap;
 
 use vela_base::histogram::Histogram;
 
+use self::damage::Damage;
 use self::deletion::Deletion;
 use self::directory::Directory;
 pub(crate) use self::lifecycle::Destination;
@@ -79,6 +81,7 @@ pub(crate) struct Shard {
     requests: usize,
     /// A read has failed, and the timer for the next attempt is set.
     rereading: bool,
+    damage: Damage,
     /// When the open block is sealed, if it waits for the beat of the log.
     beat_at: Option<u64>,
     /// Where it is moving. Until it has drained, it accepts nothing new.
@@ -195,6 +198,10 @@ impl Shard {
                 }
                 Timer::Sweep(check) => self.sweep(cx, check, budget),
                 Timer::RestartSweep(check) => self.restart_pass(cx, check, budget),
+                Timer::Recheck => {
+                    self.damage.recheck(&mut self.commits);
+                    self.wake_readers();
+                }
                 Timer::Reread => {
                     self.rereading = false;
                     self.wake_readers();

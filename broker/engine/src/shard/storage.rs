@@ -7,9 +7,10 @@ use vela_limiter::Reason;
 use vela_log::block::Block;
 use vela_log::sorted::Work;
 use vela_log::wal::{Segment, Space, WalError};
-use vela_log::{LedgerIds, TopicId};
+use vela_log::{LedgerIds, REMEDY, TopicId};
 use vela_proto::ServerError;
 
+use super::damage::Place;
 use super::directory::Directory;
 use super::{Shard, ShardContext};
 use crate::admin::Answer;
@@ -288,12 +289,27 @@ impl Shard {
         block: Result<Block, WalError>,
     ) {
         subtract!(self.requests, 1, "requests of a shard");
-        cx.engine.counters.damaged_blocks +=
-            u64::from(matches!(block, Err(WalError::Corrupt { .. })));
+        match &block {
+            Err(error @ WalError::Corrupt { .. }) => {
+                self.note_damage(cx, Place::Block(seq), &error.to_string())
+            }
+            Ok(block) if block.is_salvaged() => {
+                let error = format!(
+                    "block {seq} is damaged, and only its intact entries are served. {REMEDY}"
+                );
+                self.note_damage(cx, Place::Block(seq), &error);
+            }
+            _ => {}
+        }
         if let Err(error) = self.commits.log.loaded(seq, block) {
             self.read_failed(cx, &error);
         }
         self.wake_served();
+    }
+
+    pub(super) fn note_damage(&mut self, cx: &mut ShardContext<'_>, place: Place, error: &str) {
+        self.damage
+            .note(cx, &mut self.commits, &mut self.timers, place, error);
     }
 
     /// Has all readers try again later: a request at once would fail at once.

@@ -39,20 +39,29 @@ pub(crate) enum NoMessage {
     Marker,
     /// The metadata is malformed. Such a SEND is refused, so the entry is from an older log, or damaged.
     Unreadable,
-    /// The entry was damaged, and `vela repair` has left an empty one in its place.
+    /// The entry was damaged, and is empty since `vela repair` or an admin call has given it up.
     GivenUp,
 }
 
 impl NoMessage {
-    /// Logs and counts that an entry is skipped.
-    pub(crate) fn report(self, cx: &mut Context, topic: &str, sub: &str, position: Position) {
+    /// Logs and counts that an entry is skipped. One that was given up is not logged if it `follows` another that was
+    /// skipped: a lost file has many.
+    pub(crate) fn report(
+        self,
+        cx: &mut Context,
+        topic: &str,
+        sub: &str,
+        position: Position,
+        follows: bool,
+    ) {
         cx.counters.entries_hidden += 1;
         match self {
             NoMessage::Marker => {
                 tracing::debug!(topic, subscription = sub, %position, "a marker is not delivered");
             }
+            NoMessage::GivenUp if follows => {}
             NoMessage::GivenUp => {
-                tracing::warn!(topic, subscription = sub, %position, "an entry is not delivered: `vela repair` has given it up");
+                tracing::warn!(topic, subscription = sub, %position, "an entry is not delivered: `vela repair` or an admin call has given it up");
             }
             NoMessage::Unreadable => {
                 tracing::warn!(topic, subscription = sub, %position, "an entry is not delivered: its metadata cannot be read");

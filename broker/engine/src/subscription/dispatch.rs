@@ -20,7 +20,7 @@ use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::lapses::Lapse;
 use crate::message::{Delivery, ToSession};
 use crate::time::Now;
-use vela_log::{AckedId, Position, Read};
+use vela_log::{AckedId, Position, Read, given_up};
 
 /// Entries that one subscription dispatches before others have their turn.
 const TURN_ENTRIES: usize = 4096;
@@ -105,6 +105,9 @@ impl Subscription {
         if trims {
             self.defer_hidden(&mut log, &mut hidden);
             acknowledge_hidden(&mut log, self, &hidden);
+        }
+        if self.unreadable.is_some() && !log.commits.readers.contains(&key.0) {
+            self.unreadable = None;
         }
         Dispatched { again, trims }
     }
@@ -231,7 +234,8 @@ impl DispatchPass<'_, '_> {
         let content = match content(&data, self.sub.dispatcher.is_keyed()) {
             Content::Messages(content) => content,
             Content::Hidden(why) => {
-                why.report(cx, &self.log.state.name, &self.sub.name, position);
+                let follows = self.hidden.last() == Some(&position.before());
+                why.report(cx, &self.log.state.name, &self.sub.name, position, follows);
                 return self.hide(position, source);
             }
         };
@@ -346,24 +350,17 @@ impl DispatchPass<'_, '_> {
             Read::Entry(data) => Some(Some(data)),
             Read::Gone => Some(None),
             Read::Miss => self.wait(Unread::Miss),
+            Read::Corrupt if given_up::contains(state, position) => Some(Some(Bytes::new())),
             Read::Corrupt => self.wait(Unread::Damaged(position)),
         }
     }
 
-    /// Stops delivery at an entry that is not in memory or is damaged. A damaged one is never skipped silently: its
-    /// position is logged, and a restart checks the file.
+    /// Stops delivery at an entry that is not in memory or is damaged. The topic is polled again after the next read.
     #[cold]
     fn wait<T>(&mut self, why: Unread) -> Option<T> {
-        let Unread::Damaged(position) = why else {
-            self.log.commits.readers.insert(self.key.0);
-            return None;
-        };
-        if self.sub.unreadable.replace(position) != Some(position) {
-            tracing::error!(
-                topic = %self.log.state.name, %position, subscription = %self.sub.name,
-                "a stored entry cannot be read: nothing behind it is delivered until it is skipped (topics skip -n 1) \
-                 or the subscription is moved. `vela repair` saves the other entries of its block"
-            );
+        self.log.commits.readers.insert(self.key.0);
+        if let Unread::Damaged(position) = why {
+            self.sub.stop_at(self.log.state, position);
         }
         None
     }

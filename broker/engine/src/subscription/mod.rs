@@ -177,6 +177,17 @@ impl Subscription {
         self.blocked = false;
     }
 
+    /// Notes that a damaged entry stops dispatch. Only an operator may give it up.
+    fn stop_at(&mut self, topic: &TopicState, position: Position) {
+        if self.unreadable.replace(position) != Some(position) {
+            tracing::error!(
+                topic = %topic.name, %position, subscription = %self.name,
+                "a stored entry cannot be read: nothing behind it is delivered until its file is back, or \
+                 `POST /admin/v2/persistent/TENANT/NAMESPACE/TOPIC/giveUpUnreadable` or `vela repair` has given it up"
+            );
+        }
+    }
+
     /// FLOW: a consumer grants permits.
     pub(crate) fn flow(&mut self, consumer: ConsumerKey, permits: u32, now_ms: u64) {
         self.consumers.flow(consumer, permits);

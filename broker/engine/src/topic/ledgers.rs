@@ -132,9 +132,7 @@ impl Topic {
     /// Reads an entry from memory. On a miss its block is requested from the disk.
     pub(super) fn read(&self, commits: &mut CommitLog, position: Position) -> Read {
         let hint = &mut ReadHint::default();
-        commits
-            .log
-            .read_entry(&self.state.ledgers, self.state.id, position, hint)
+        commits.log.read_kept(&self.state, position, hint)
     }
 
     /// Whether there are entries after the compacted view's horizon, up to and including `end`.

@@ -90,7 +90,7 @@ fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
     let keyed = topic.subs.values().any(|sub| sub.dispatcher.is_keyed());
     let messages = match content(frame.rest(), keyed) {
         Content::Messages(messages) => messages,
-        Content::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID),
+        Content::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID, false),
     };
     let (count, key_hash) = (messages.count, messages.key_hash);
     let Some(permits) = Permits::finalize(count, &[]) else {

@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use vela_engine::admin::calls::{Call, Outcome, Question, WAIT_MS};
 use vela_engine::admin::{Answer, Request, Responder, TopicRequest};
+use vela_engine::cluster::STUCK;
 use vela_engine::message::CoreId;
 use vela_engine::watch::Tally;
 
@@ -72,7 +73,9 @@ async fn carry_out(
             };
             let status;
             (status, last) = reason(error).await;
-            if ![StatusCode::SERVICE_UNAVAILABLE, StatusCode::GATEWAY_TIMEOUT].contains(&status) {
+            if ![StatusCode::SERVICE_UNAVAILABLE, StatusCode::GATEWAY_TIMEOUT].contains(&status)
+                || last.ends_with(STUCK)
+            {
                 return None;
             }
             sleep(RETRY).await;
@@ -142,7 +145,7 @@ pub(super) async fn own_tallies(
 }
 
 /// The status of an error, and its text.
-async fn reason(error: ApiError) -> (StatusCode, String) {
+pub(crate) async fn reason(error: ApiError) -> (StatusCode, String) {
     let (head, body) = error.into_response().into_parts();
     let body = axum::body::to_bytes(body, REASON_MAX)
         .await

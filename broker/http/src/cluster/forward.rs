@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
+use vela_engine::RoutingTable;
 use vela_engine::admin::{Answer, Request, ShardInventory, TopicRequest};
 use vela_engine::cluster::{BrokerId, ClusterMap, Peer};
 use vela_engine::message::CoreId;
@@ -70,14 +71,16 @@ struct Attempts {
     map: watch::Receiver<Arc<ClusterMap>>,
     deadline: Instant,
     limit: Duration,
+    routing: Arc<RoutingTable>,
 }
 
 impl Attempts {
-    fn new(cluster: &Cluster, limit: Duration) -> Self {
+    fn new(cluster: &Cluster, cores: &CoreClient) -> Self {
         Self {
             map: cluster.map.clone(),
-            deadline: Instant::now() + limit,
-            limit,
+            deadline: Instant::now() + cores.timeout,
+            limit: cores.timeout,
+            routing: Arc::clone(&cores.routing),
         }
     }
 
@@ -85,8 +88,16 @@ impl Attempts {
         Arc::clone(&self.map.borrow_and_update())
     }
 
+    /// 503 for a shard that no waiting brings back.
+    fn refuse_stuck(&self, shard: u32) -> Result<(), ApiError> {
+        self.routing
+            .stuck_refusal(shard)
+            .map_or(Ok(()), |text| Err(response::unavailable(&text)))
+    }
+
     /// Waits until another attempt is due; 503 if the time is up. `why` is what the last one has found.
     async fn pause(&mut self, shard: u32, why: &str) -> Result<(), ApiError> {
+        self.refuse_stuck(shard)?;
         if Instant::now() + RETRY >= self.deadline {
             let seconds = self.limit.as_secs();
             return Err(response::unavailable(&format!(
@@ -113,8 +124,9 @@ pub(crate) async fn locate(api: &ApiState, topic: &TopicName) -> Result<Option<P
         return Ok(None);
     };
     let shard = topic.shard(api.cores.routing.shards());
-    let mut attempts = Attempts::new(&peers.cluster, api.cores.timeout);
+    let mut attempts = Attempts::new(&peers.cluster, &api.cores);
     loop {
+        attempts.refuse_stuck(shard)?;
         let map = attempts.map();
         let why = match (map.serving(shard), owner(&map, shard)) {
             (Some(peer), _) => return Ok((peer.id != map.me).then(|| peer.clone())),
@@ -132,7 +144,7 @@ pub(crate) async fn ask(
     request: ShardRequest,
 ) -> Result<Answer, ApiError> {
     let shard = request.shard(cores.routing.shards());
-    let mut attempts = Attempts::new(&peers.cluster, cores.timeout);
+    let mut attempts = Attempts::new(&peers.cluster, cores);
     loop {
         let (map, deadline) = (attempts.map(), attempts.deadline);
         let Some(owner) = owner(&map, shard) else {
@@ -202,7 +214,7 @@ pub(crate) async fn inventory(
     namespace: Option<&str>,
 ) -> Result<Vec<ShardInventory>, ApiError> {
     let mut missing: BTreeSet<u32> = (0..cores.routing.shards()).collect();
-    let (mut attempts, mut whole) = (Attempts::new(&peers.cluster, cores.timeout), Vec::new());
+    let (mut attempts, mut whole) = (Attempts::new(&peers.cluster, cores), Vec::new());
     loop {
         let (map, deadline) = (attempts.map(), attempts.deadline);
         let mut by_owner: BTreeMap<BrokerId, Vec<u32>> = BTreeMap::new();
@@ -245,6 +257,7 @@ pub(crate) async fn inventory(
 }
 
 /// Those of the wanted shards that this broker's cores have. One that moves between them may be there twice.
+/// One that the broker cannot load is among them if it is known to have nothing of the namespace.
 pub(super) async fn own_inventory(
     cores: &CoreClient,
     Wanted { shards, namespace }: Wanted,
@@ -259,6 +272,19 @@ pub(super) async fn own_inventory(
         match answer? {
             Answer::Inventory(more) => all.extend(more),
             other => return Err(unexpected(&other)),
+        }
+    }
+    if let Some((peers, namespace)) = cores.peers.as_ref().zip(namespace)
+        && shards.iter().any(|it| cores.routing.is_stuck(*it))
+    {
+        let empty = timeout_at(deadline, peers.cluster.node.stuck_without(namespace)).await;
+        // Without an answer they are missing, which fails the list.
+        for shard in empty.into_iter().flatten().flatten() {
+            all.push(ShardInventory {
+                shard,
+                topics: Vec::new(),
+                damage: None,
+            });
         }
     }
     Ok(all)

@@ -23,6 +23,8 @@ const SHARDS_NAMED: usize = 16;
 
 const CHECK_BUCKET: &str =
     "it is tried again by itself: check the bucket, its credentials and the network";
+const MEND_BUCKET: &str = "it is tried again by itself: check the bucket, and if an object is lost or damaged, put it back \
+    or run `vela repair --storage-url URL --metadata-store-url ETCD`";
 
 /// A kind of finding: its reason, its severity, and its remedy.
 type Kind = (&'static str, Severity, &'static str);
@@ -41,7 +43,7 @@ const ETCD_FAILS: Kind = (
     Stopped,
     "publishing and consuming go on: check etcd and the way to it",
 );
-const LOAD_FAILS: Kind = ("load-fails", Stopped, CHECK_BUCKET);
+const LOAD_FAILS: Kind = ("load-fails", Stopped, MEND_BUCKET);
 const TAKE_OVER_FAILS: Kind = (
     "take-over-fails",
     Stopped,

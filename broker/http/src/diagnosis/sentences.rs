@@ -4,6 +4,7 @@
 
 use super::{bucket, transactions};
 use crate::messages::time;
+use crate::params::encode;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use vela_engine::admin::RateLevel;
@@ -22,6 +23,10 @@ pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
     let holder = transactions::holder(&wait.cause);
     let mut remedy = remedy(wait).to_owned();
     remedy.extend(holder.map(transactions::abort_command));
+    if let (Cause::Unreadable(_), Some(topic)) = (&wait.cause, &subject.topic) {
+        let (namespace, local) = (topic.namespace(), encode(topic.local()));
+        remedy += &format!("`POST /admin/v2/persistent/{namespace}/{local}/giveUpUnreadable`");
+    }
     let cause = cause(wait);
     let (subject_text, state) = (subject_text(subject, &wait.cause), state(wait.severity));
     let sentence = match (wait.severity, now_ms.saturating_sub(wait.since_ms)) {
@@ -200,7 +205,7 @@ pub(super) fn cause(wait: &Wait) -> String {
         Cause::Standby => "another consumer of the Failover subscription is active".into(),
         Cause::FailoverDelay => "it has only just become the active consumer".into(),
         Cause::Seeking => "the cursor is being moved".into(),
-        Cause::Unreadable(position) => format!("entry {position} is damaged on disk"),
+        Cause::Unreadable(position) => format!("entry {position} is damaged or missing"),
         Cause::DamagedShard(shard) => format!("the log of shard {shard} is damaged"),
         Cause::Bucket(cause) => bucket::cause(cause),
     }
@@ -302,9 +307,7 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::Redelivered { .. } => "give the consumers a dead letter policy, or skip the entry",
         Cause::OpenTransaction(_) | Cause::TransactionAcks(_) => transactions::REMEDY,
         Cause::Unauthorized { .. } => "grant the role that permission, or stop the client",
-        Cause::Unreadable(_) => {
-            "skip it, or stop the broker and run `vela repair`, which saves the other entries of its block"
-        }
+        Cause::Unreadable(_) => "put its file back, or give up only what is unreadable with ",
         Cause::DamagedShard(_) => "stop the broker, and run `vela check` and `vela repair`",
         Cause::Bucket(ref cause) => bucket::remedy(cause),
     }

@@ -6,7 +6,11 @@
 
 use bytes::Bytes;
 
-use super::{BlockHeader, FRAME_LEN, HEADER_LEN, check_record, header_crc, put_at, u32_at};
+use super::{
+    BLOCK_LEN_MAX, Block, BlockBuilder, BlockHeader, BufferPool, FRAME_LEN, HEADER_LEN,
+    check_record, header_crc, put_at, u32_at,
+};
+use crate::record::entry_of;
 
 /// The CRC-32C polynomial, reflected.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -36,6 +40,29 @@ pub struct Piece {
     pub body: Bytes,
     /// Whether it is intact.
     pub condition: Condition,
+}
+
+impl Block {
+    /// The intact entries of the damaged block `seq`, as a block that is only good for reading them: they have other
+    /// offsets. `None` if there is no such entry.
+    pub fn salvaged(shard: u32, seq: u64, pieces: &[Piece]) -> Option<Self> {
+        let mut builder = BlockBuilder::new(&BufferPool::new(0, 0), BLOCK_LEN_MAX);
+        for piece in pieces {
+            if piece.condition == Condition::Intact && entry_of(&piece.body).is_some() {
+                builder.append(&[&piece.body])?;
+            }
+        }
+        (!builder.is_empty()).then(|| Self {
+            is_salvaged: true,
+            ..builder.seal(0, shard, seq, 0)
+        })
+    }
+
+    /// Whether the block comes from [`Self::salvaged`].
+    #[inline]
+    pub fn is_salvaged(&self) -> bool {
+        self.is_salvaged
+    }
 }
 
 /// Undoes the one wrong byte that explains why `bytes` have the checksum `computed` instead of `stored`. `Some(true)`

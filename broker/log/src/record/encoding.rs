@@ -6,7 +6,7 @@ use super::super::fields::{
 };
 use super::{AckedId, Malformed, Record, TopicId, entry_head, sequenced_head};
 
-const TOPIC_CREATED: u8 = 1;
+pub(super) const TOPIC_CREATED: u8 = 1;
 const TOPIC_DELETED: u8 = 2;
 const LEDGER_OPENED: u8 = 3;
 pub(super) const ENTRY: u8 = 4;

@@ -3,13 +3,14 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
+use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{Read, ReadHint, ShardLog};
 use crate::block::Block;
 use crate::sorted::{Change, Found, Query, Table, Tables, Target};
 use crate::wal::WalError;
-use crate::{Damage, Ledgers, Position, TopicId};
+use crate::{Damage, Ledgers, Position, TopicId, TopicState, given_up};
 use vela_base::invariant::invariant;
 
 /// Reads of blocks that may be in flight.
@@ -33,6 +34,8 @@ pub(super) struct Loading {
     wanted_set: FxHashSet<u64>,
     requested: FxHashSet<u64>,
     bad: FxHashMap<u64, Bad>,
+    /// The cache may have salvaged blocks.
+    has_salvaged: bool,
     /// Blocks, and the topics that wait for each.
     waiting: BTreeSet<(u64, TopicId)>,
     /// Topics whose request found no room, in order.
@@ -50,6 +53,29 @@ impl Loading {
 }
 
 impl ShardLog {
+    /// [`Self::read_entry`], but an unreadable entry that was [given up](given_up) is empty, as after a repair.
+    #[inline]
+    pub fn read_kept(&mut self, topic: &TopicState, at: Position, hint: &mut ReadHint) -> Read {
+        match self.read_entry(&topic.ledgers, topic.id, at, hint) {
+            Read::Corrupt if given_up::contains(topic, at) => Read::Entry(Bytes::new()),
+            read => read,
+        }
+    }
+
+    /// Of an entry that is [`Read::Corrupt`]: whether its own bytes are damaged or missing, and not only the way to them.
+    pub fn is_lost(&self, topic: &TopicState, at: Position) -> bool {
+        topic.ledgers.sorted_ledger(at).is_none() || self.cold.is_lost(topic.id, at)
+    }
+
+    /// Has whatever was found damaged read again when it is next needed. A file may have come back.
+    pub fn forget_damage(&mut self) {
+        self.loading.bad.retain(|_, bad| *bad == Bad::Gone);
+        self.cold.forget_damage();
+        if std::mem::take(&mut self.loading.has_salvaged) {
+            self.cache.evict_salvaged();
+        }
+    }
+
     /// An entry is not in a cached block: it is sorted, or its block has to be read, or there is no such entry.
     #[inline(never)]
     pub(super) fn missed(
@@ -215,6 +241,7 @@ impl ShardLog {
         if loading.bad.len() >= BAD_MAX {
             loading.bad.clear();
         }
+        loading.has_salvaged |= result.as_ref().is_ok_and(Block::is_salvaged);
         match result {
             Ok(block) if block.seq() == seq => self.cache.insert(block, false),
             Ok(_) | Err(WalError::Corrupt { .. }) => drop(loading.bad.insert(seq, Bad::Corrupt)),

@@ -64,6 +64,8 @@ pub struct ColdCache {
     bytes: usize,
     bytes_max: usize,
     answers: FxHashMap<(TopicId, Target), Answer>,
+    /// Runs of lost entries: the first of each, by topic and the position after the last.
+    lost: BTreeMap<(TopicId, Position), Position>,
     wanted: VecDeque<Wanted>,
     /// The queries that wait or are under way. For each: whether the tables have changed since it was made.
     asked: FxHashMap<(TopicId, Target), bool>,
@@ -156,6 +158,28 @@ impl ColdCache {
 
     pub(crate) fn is_damaged(&self, topic: TopicId, target: Target) -> bool {
         matches!(self.answers.get(&key(topic, target)), Some(Answer::Damaged))
+            || matches!(target, Target::Entry(at) if self.is_lost(topic, at))
+    }
+
+    pub(crate) fn is_lost(&self, topic: TopicId, at: Position) -> bool {
+        let after = Position::new(at.ledger, at.entry + 1);
+        let mut runs = self.lost.range((topic, after)..(topic, Position::LATEST));
+        runs.next().is_some_and(|(_, first)| *first <= at)
+    }
+
+    pub(crate) fn forget_damage(&mut self) {
+        self.lost.clear();
+        self.answers.retain(|_, it| !matches!(it, Answer::Damaged));
+    }
+
+    fn note_lost(&mut self, topic: TopicId, run: Range<Position>) {
+        if self.lost.len() >= ANSWERS_MAX {
+            self.lost.clear();
+        }
+        // Runs that end within the new one would hide it.
+        let within = (topic, run.start)..(topic, run.end);
+        (self.lost.extract_if(within, |(_, end), _| *end > run.start)).for_each(drop);
+        self.lost.insert((topic, run.end), run.start);
     }
 
     /// Requests a query. False if there is no room for it.
@@ -247,7 +271,11 @@ impl ColdCache {
                 self.insert(topic, entries);
             }
             Ok(Found::Piece(piece)) => drop(self.answers.insert(key, Answer::Piece(piece))),
-            Err(_) if stale == Some(true) => {}
+            Ok(Found::Lost(..)) | Err(_) if stale == Some(true) => {}
+            Ok(Found::Lost(run, error)) => {
+                self.note_lost(topic, run);
+                return Err(error);
+            }
             Err(error) => {
                 if matches!(error, WalError::Corrupt { .. }) {
                     self.answers.insert(key, Answer::Damaged);

@@ -53,6 +53,11 @@ impl FileId {
         }
     }
 
+    /// Whether the file is the index of a table.
+    pub const fn is_index(self) -> bool {
+        matches!(self.as_part(), Some((_, 0)))
+    }
+
     /// Whether the file has short pieces, which the next merge copies.
     pub fn has_short_pieces(self) -> bool {
         self.as_part().is_some_and(|(_, part)| part % 2 == 1)

@@ -52,7 +52,8 @@ pub struct Row {
     pub file: FileId,
     /// Where in the file the first record begins.
     pub offset: u32,
-    /// Bytes from there that hold all of the records. 0: the entries were found damaged in this segment.
+    /// Bytes from there that hold all of the records. 0: a sort found nothing of their block. Then `offset` is where the
+    /// damage begins and `salt` has the low bits of the block's number, unless both are 0.
     pub len: u32,
     /// Start value of the records' checksums.
     pub salt: u32,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::index::Page;
 use super::records::entries_of;
-use super::{Disk, FileId, PageCache, Row, Table};
+use super::{Disk, FileId, PageCache, Row, Table, salvage};
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
@@ -64,6 +64,8 @@ pub enum Found {
     Entries(Entries),
     /// For a time: the positions of the piece, if there is one.
     Piece(Option<Range<Position>>),
+    /// For [`Target::Entry`], and only from [`Work`](super::Work): these entries around it are damaged or missing.
+    Lost(Range<Position>, WalError),
 }
 
 /// Consecutive, verified entries of one ledger.
@@ -81,6 +83,28 @@ pub struct Entries {
 }
 
 impl Entries {
+    /// Entries of a piece from `start` on, with so many bytes of the piece before them.
+    pub(super) fn of<'a>(
+        row: &Row,
+        start: Position,
+        skipped: usize,
+        entries: impl Iterator<Item = &'a [u8]>,
+    ) -> Self {
+        let (mut data, mut ends) = (Vec::new(), Vec::new());
+        for entry in entries {
+            data.extend_from_slice(entry);
+            ends.push(data.len() as u32);
+        }
+        data.shrink_to_fit();
+        Self {
+            start,
+            before: row.before + skipped as u64,
+            stored_ms: row.stored_ms,
+            data: data.into(),
+            ends,
+        }
+    }
+
     /// The position after the last one.
     pub fn end(&self) -> Position {
         Position::new(self.start.ledger, self.start.entry + self.ends.len() as i64)
@@ -160,6 +184,23 @@ impl Query {
             rows.push(row);
         }
         read(disk, &rows, at).await.map(Found::Entries)
+    }
+
+    /// [`Self::run`], but a damaged piece is searched record by record. So for an entry, `Corrupt` means that the index
+    /// does not lead to it.
+    pub(super) async fn run_salvaging(
+        &self,
+        disk: &impl Disk,
+        pages: &PageCache,
+    ) -> Result<Found, WalError> {
+        let found = self.run(disk, pages).await;
+        if let (Err(WalError::Corrupt { .. }), Target::Entry(at)) = (&found, self.target)
+            && let Some((.., row)) = self.search(disk, pages).await?
+            && row.holds(self.topic, at)
+        {
+            return Box::pin(salvage::read(disk, &row, at)).await;
+        }
+        found
     }
 
     async fn search(

@@ -19,6 +19,7 @@ mod lookup;
 mod merge;
 pub mod policy;
 mod records;
+mod salvage;
 mod sort;
 mod tables;
 #[cfg(test)]
@@ -122,7 +123,7 @@ impl Work {
             Self::Read(query) => Done::Read {
                 topic: query.topic,
                 target: query.target,
-                result: query.run(disk, pages).await,
+                result: query.run_salvaging(disk, pages).await,
             },
             Self::Job(Job::Sort(job), _) => Done::Sorted(job.run(disk, output, segments).await),
             Self::Job(Job::Merge(job), _) => Done::Merged(job.run(disk, output).await),

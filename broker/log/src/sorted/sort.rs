@@ -3,7 +3,7 @@
 //! The job goes through the blocks in their order. An extent that is long and dense stays in its segment and only gets
 //! a row. The entries of all others are gathered in memory, and written in the order of topic and position.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use super::{Change, Disk, FileId, LONG_BYTES, Output, Report, Row, TableWriter};
 use crate::block::{BlockHeader, FRAME_LEN, HEADER_LEN, PAGE, u32_at};
 use crate::ledgers::ENTRY_OVERHEAD;
 use crate::record::{entry_data, entry_head};
+use crate::stored::{Framing, LiveSegment, Scanned, Span};
 use crate::wal::{Segment, WalError};
 use crate::{Extent, Position, TopicId};
 
@@ -51,6 +52,33 @@ impl SegmentMap {
             epoch: 0,
             pages: Vec::new(),
             is_packed: true,
+        }
+    }
+
+    fn span(&self) -> Span {
+        let Segment {
+            id,
+            first_seq,
+            last_seq,
+            bytes,
+            ..
+        } = self.segment;
+        let packed = Span {
+            id,
+            ..Span::packed(first_seq, last_seq, bytes)
+        };
+        let framing = Framing::Padded {
+            epoch: self.epoch,
+            nonce: self.nonce,
+            is_offloaded: false,
+        };
+        match self.is_packed {
+            true => packed,
+            false => Span {
+                bytes: bytes + PAGE as u64,
+                framing,
+                ..packed
+            },
         }
     }
 }
@@ -135,12 +163,28 @@ struct Gathered {
     copied: Vec<Copied>,
     /// The rows of the extents that stay in their segments, each with the index of the extent.
     kept: Vec<(u32, Row)>,
+    /// By block, where the records are that could not all be copied: a row with only a location.
+    damaged: FxHashMap<u64, Row>,
 }
 
 impl Gathered {
     /// Bytes of the table, if it has a row for each of so many extents.
     fn table_bytes(&self, extents: usize) -> u64 {
         (self.data.len() + self.copied.len() * ENTRY_OVERHEAD as usize + extents * ROW_LEN) as u64
+    }
+
+    /// Notes where the records of the block at `offset` are, counted from there.
+    fn note_damage(&mut self, seq: u64, offset: u64, records: Range<u32>, salt: u32) {
+        let (offset, len) = (offset as u32 + records.start, records.end - records.start);
+        self.damaged.insert(
+            seq,
+            Row {
+                offset,
+                len,
+                salt,
+                ..Row::default()
+            },
+        );
     }
 
     /// Takes the intact entries of some extents out of the records of their block.
@@ -265,7 +309,11 @@ impl SortJob {
             let count = copied.iter().take_while(|it| it.extent == index).count();
             let own = copied.split_off(..count).unwrap_or_default();
             if count != planned.count as usize {
-                // The row keeps the segment, so that `vela repair` can save what is intact in it.
+                // The row keeps the segment, in which reads find what is intact.
+                let place = gathered.damaged.get(&{ planned.extent.seq });
+                let Row {
+                    offset, len, salt, ..
+                } = place.copied().unwrap_or_default();
                 let map = segment_of(segments, planned.extent.seq);
                 let file = FileId::segment(map.map_or(0, |map| map.segment.id));
                 if !report.damaged.contains(&file) {
@@ -274,6 +322,9 @@ impl SortJob {
                 let lost = Row {
                     stored_ms,
                     file,
+                    offset,
+                    len,
+                    salt,
                     ..planned.row()
                 };
                 writer.keep(lost, 0).await?;
@@ -319,6 +370,9 @@ struct Blocks<'a, D> {
     may_give_up: usize,
     /// Bytes to read with the next header.
     ahead: usize,
+    /// The last blocks that took a scan, because a header is damaged.
+    scanned: Option<Scanned>,
+    gives_up: bool,
 }
 
 impl<'a, D: Disk> Blocks<'a, D> {
@@ -331,6 +385,8 @@ impl<'a, D: Disk> Blocks<'a, D> {
             last: job.resume,
             may_give_up: usize::from(job.gives_up) * UNREADABLE_MAX,
             ahead: PAGE,
+            scanned: None,
+            gives_up: job.gives_up,
         }
     }
 
@@ -344,7 +400,58 @@ impl<'a, D: Disk> Blocks<'a, D> {
                 return Ok(vec![0; len].into());
             }
         }
-        read
+        match read {
+            // The segment is missing.
+            Err(WalError::Corrupt { .. }) => Ok(Bytes::new()),
+            read => read,
+        }
+    }
+
+    /// [`Self::find`] beyond a damaged header. If the block is not intact, this notes what is left of it.
+    async fn search(
+        &mut self,
+        seq: u64,
+        gathered: &mut Gathered,
+    ) -> Result<Option<(FileId, u64, BlockHeader)>, WalError> {
+        let span = segment_of(self.segments, seq)
+            .ok_or(WalError::Trimmed)?
+            .span();
+        if !self.has_scanned(seq) {
+            let segment =
+                LiveSegment::new(self.disk, span, self.segments.iter().map(SegmentMap::span));
+            self.scanned = match segment.scan(seq).next().await {
+                Err(WalError::Unavailable(_)) if self.gives_up => None,
+                scanned => scanned?,
+            };
+        }
+        let Some(scanned) = &self.scanned else {
+            return Ok(None);
+        };
+        let (segment, offset) = (span.id, scanned.offset);
+        if let Ok(block) = &scanned.block {
+            self.last = BlockPlace {
+                segment,
+                seq,
+                offset,
+            };
+            return Ok(Some((span.file(), offset, *block.header())));
+        }
+        let (start, end, salt) = match scanned.pieces.first().zip(scanned.pieces.last()) {
+            Some((first, last)) if *scanned.seqs.end() == seq => (
+                first.offset,
+                last.offset + (FRAME_LEN + last.body.len()) as u32,
+                scanned.salt,
+            ),
+            _ => (0, 0, seq as u32),
+        };
+        gathered.note_damage(seq, offset, start..end, salt);
+        Ok(None)
+    }
+
+    fn has_scanned(&self, seq: u64) -> bool {
+        self.scanned
+            .as_ref()
+            .is_some_and(|it| it.seqs.contains(&seq))
     }
 
     /// The location and the header of a block; `None` if the header is damaged. Goes from header to header, and page by
@@ -396,7 +503,14 @@ impl<'a, D: Disk> Blocks<'a, D> {
         gathered: &mut Gathered,
     ) -> Result<(), WalError> {
         let seq = group.first().map_or(0, |(_, planned)| planned.extent.seq);
-        let Some((file, offset, header)) = self.find(seq).await? else {
+        let mut found = None;
+        if !self.has_scanned(seq) {
+            found = self.find(seq).await?;
+        }
+        if found.is_none() {
+            found = Box::pin(self.search(seq, gathered)).await?;
+        }
+        let Some((file, offset, header)) = found else {
             return Ok(());
         };
         let is_dense = file
@@ -421,7 +535,13 @@ impl<'a, D: Disk> Blocks<'a, D> {
         };
         let len = (HEADER_LEN + header.payload_len as usize).saturating_sub(start as usize);
         let records = self.get((file, offset + u64::from(start)), len).await?;
+        let wanted: usize = to_copy.iter().map(|(_, it)| it.count as usize).sum();
+        let before = gathered.copied.len();
         gathered.copy(&to_copy, &records, header.salt);
+        if gathered.copied.len() != before + wanted {
+            let records = HEADER_LEN as u32..HEADER_LEN as u32 + header.payload_len;
+            gathered.note_damage(seq, offset, records, header.salt);
+        }
         Ok(())
     }
 

@@ -162,7 +162,7 @@ impl Model {
     fn entries(&self, topic: TopicId, target: Target, guess: usize) -> Result<Entries, WalError> {
         self.find(topic, target, guess).map(|found| match found {
             Found::Entries(entries) => entries,
-            Found::Piece(piece) => panic!("{piece:?}"),
+            other => panic!("{other:?}"),
         })
     }
 

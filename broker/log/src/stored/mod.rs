@@ -6,6 +6,7 @@
 
 pub mod contract;
 mod intact;
+mod live;
 mod packed;
 pub mod rows;
 mod scan;
@@ -17,6 +18,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 pub use self::intact::{Blocks, Intact, recover};
+pub use self::live::LiveSegment;
 pub use self::scan::{Scan, Scanned, header_in};
 use crate::sorted::{FileId, Tables};
 use crate::wal::{Checkpoint, TornTail, WalError};

@@ -20,6 +20,8 @@ pub struct Scanned {
     pub pieces: Vec<Piece>,
     /// Start value of the checksums of the pieces.
     pub salt: u32,
+    /// The number of records that the header states; 0 without a header.
+    pub records: u32,
     /// The verified block, or what is wrong.
     pub block: Result<Block, String>,
     /// Whether records may be missing that no piece stands for.
@@ -208,6 +210,7 @@ impl<'a, S: StoredShard> Scan<'a, S> {
             end: self.offset,
             pieces,
             salt: header.salt,
+            records: header.records,
             block,
             has_gap: raw.len() < end,
             one_byte,
@@ -245,6 +248,7 @@ impl<'a, S: StoredShard> Scan<'a, S> {
             salt,
             block: Err(damage.unwrap_or_else(|| what.to_owned())),
             has_gap: true,
+            records: 0,
             one_byte: false,
         })
     }

@@ -170,7 +170,8 @@ impl Core {
         now: Now,
     ) {
         let (process, shard) = (&self.process, wal.shard());
-        let mut log = ShardLog::new(shard, wal.epoch(), wal.next_seq(), process.config.shard);
+        let mut log = ShardLog::new(shard, wal.epoch(), wal.next_seq(), process.config.shard)
+            .with_nonce(!wal.epoch());
         log.ids = ids;
         let ready = Arc::clone(&self.ready);
         let waker = process.cores[usize::from(self.number)].thread.waker();

@@ -42,6 +42,8 @@ pub struct Books {
     pub(super) points: super::points::Points,
     /// The bucket as requests have left it.
     pub(super) written: BTreeMap<String, Bytes>,
+    /// The objects that brokers get damaged, or not at all. The checks go on seeing them as they were.
+    pub altered: BTreeMap<String, Option<Bytes>>,
     /// How often things have happened, so that a test can tell whether it has tried them.
     pub counts: BTreeMap<&'static str, u64>,
 }

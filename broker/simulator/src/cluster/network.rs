@@ -48,6 +48,19 @@ impl Servers {
         refusal.contains("etcd is older") && !self.names("generations").is_empty()
     }
 
+    fn get_altered(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+        let Some(altered) = self.books.borrow().altered.get(name).cloned() else {
+            return self.store.get(name, range);
+        };
+        self.count("reads of altered objects");
+        let bytes = altered.ok_or_else(|| Error::Absent(name.to_owned()))?;
+        match range.map(|it| it.start as usize..bytes.len().min(it.end as usize)) {
+            Some(range) if range.is_empty() => Err(Error::Damaged(name.to_owned())),
+            Some(range) => Ok(bytes.slice(range)),
+            None => Ok(bytes),
+        }
+    }
+
     pub fn now(&self) -> u64 {
         self.store.now()
     }
@@ -228,7 +241,7 @@ impl Bucket for Link {
         let (own, servers) = (name.to_owned(), &self.servers);
         let get = move |servers: &Rc<Servers>| match servers.store.is_misrouted() {
             true => Err(Error::Absent(own)),
-            false => servers.store.get(&own, range),
+            false => servers.get_altered(&own, range),
         };
         let bytes = self.ask_bucket(0, get).await?;
         // A shard's file that is garbled at the last attempt would count as damaged.
@@ -249,7 +262,14 @@ impl Bucket for Link {
         let (before, after) = (look().await?, look().await?);
         let changed = before.symmetric_difference(&after);
         let some = changed.filter(|_| self.servers.below(2) == 0);
-        let names = before.intersection(&after).chain(some).cloned().collect();
+        let is_there =
+            |name: &&String| self.servers.books.borrow().altered.get(*name) != Some(&None);
+        let names = before
+            .intersection(&after)
+            .chain(some)
+            .filter(is_there)
+            .cloned()
+            .collect();
         self.servers.shuffled(names).iter().for_each(|it| found(it));
         Ok(())
     }
@@ -271,7 +291,8 @@ impl Bucket for Link {
     async fn has(&self, name: &str) -> Result<bool, Error> {
         let name = name.to_owned();
         self.ask_bucket(0, move |it| {
-            Ok(it.store.objects.borrow().contains_key(&name))
+            let is_lost = it.books.borrow().altered.get(&name) == Some(&None);
+            Ok(!is_lost && it.store.objects.borrow().contains_key(&name))
         })
         .await
     }

@@ -38,6 +38,7 @@ impl Servers {
                 .written
                 .iter()
                 .any(|(name, data)| objects.get(name) != Some(data))
+            || books.counts.contains_key("altered objects")
     }
 
     fn objects_of(&self, manifest: &Manifest) -> Rc<BTreeSet<String>> {

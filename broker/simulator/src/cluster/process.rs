@@ -209,6 +209,10 @@ impl Host for Broker {
         self.0.order_all(|| Order::Map(Arc::clone(&map)));
     }
 
+    fn stuck_changed(&self, shards: &[u32]) {
+        self.0.routing.set_stuck(shards);
+    }
+
     fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied) {
         self.0
             .order_all(|| Order::Metadata(key.into(), value.cloned(), applied.clone()));

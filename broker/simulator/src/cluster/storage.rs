@@ -47,7 +47,12 @@ impl WatchedWal {
             let is_owner =
                 record.manifest.epoch == self.wal.epoch() && !servers.is_replaced(record.owner);
             assert!(
-                !is_owner,
+                !is_owner
+                    || servers
+                        .books
+                        .borrow()
+                        .counts
+                        .contains_key("altered objects"),
                 "the owner of shard {shard} finds damage: {damage}"
             );
         }

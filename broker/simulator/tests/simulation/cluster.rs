@@ -14,6 +14,7 @@ mod repairs;
 mod restores;
 mod rollbacks;
 mod slow_bucket;
+mod unreadable;
 mod upgrades;
 
 use std::collections::BTreeMap;

@@ -83,4 +83,5 @@ mod subscription_expiry;
 mod terminate;
 mod transactions;
 mod truncate;
+mod unreadable;
 mod watching;

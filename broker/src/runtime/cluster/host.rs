@@ -137,6 +137,12 @@ impl vela_cluster::Host for NodeHost {
         });
     }
 
+    fn stuck_changed(&self, shards: &[u32]) {
+        self.routing.set_stuck(shards);
+        // That wakes whatever waits for a shard.
+        self.maps.publish(ClusterMap::clone(&self.maps.now()));
+    }
+
     fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied) {
         self.subscribers.notify(key, value, Some(Arc::new(applied)));
     }

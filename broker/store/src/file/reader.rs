@@ -8,9 +8,14 @@ use std::path::{Path, PathBuf};
 use super::super::regular;
 use super::Operation;
 use super::errors::wal_error;
-use super::segment::{Expected, SEGMENT_HEADER_LEN, read_block, read_header, segment_path};
+use super::recover::corrupt;
+use super::segment::{
+    Expected, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
+};
 use super::shared::{Completion, Shared};
-use vela_log::block::{Block, PAGE};
+use vela_log::block::salvage::pieces;
+use vela_log::block::{Block, HEADER_LEN, PAGE, salt_of};
+use vela_log::stored::header_in;
 use vela_log::wal::WalError;
 
 /// Segments whose block offsets the reader keeps (64 KiB each at most, for 64 MiB segments). Those of the segment that
@@ -18,6 +23,9 @@ use vela_log::wal::WalError;
 const TABLES_MAX: usize = 128;
 /// Segment files that the reader keeps open: those that it has read last.
 const FILES_MAX: usize = 16;
+
+/// Bytes that are searched for the records of a block that has no header, and no block after it.
+const LAST_BLOCK_BYTES: usize = 8 << 20;
 
 /// One block to read.
 #[derive(Debug)]
@@ -82,14 +90,27 @@ impl BlockReader {
             .take()
             .map_or_else(|| regular::open(&table.path), Ok);
         let file = file.map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound => WalError::Trimmed,
+            // The log knows whether it has dropped the segment.
+            io::ErrorKind::NotFound => corrupt(
+                &table.path,
+                0,
+                job.block.seq,
+                "the file does not exist".into(),
+            ),
             _ => wal_error("reading", &table.path, &e),
         })?;
         let offset = job
             .offset
             .map_or_else(|| table.locate(&file, job.block), Ok);
-        let result = offset.and_then(|at| read_block(&file, &table.path, at, job.block));
-        table.file = Some(file);
+        let mut result = offset.and_then(|at| read_block(&file, &table.path, at, job.block));
+        if let Err(damage @ WalError::Corrupt { .. }) = result {
+            // The file is closed, because a good copy may take its place.
+            result = table
+                .salvage(&file, job)
+                .and_then(|block| block.ok_or(damage));
+        } else {
+            table.file = Some(file);
+        }
         self.tables.push_back(table);
         if let Some(older) = self.tables.iter_mut().nth_back(FILES_MAX) {
             older.file = None;
@@ -102,6 +123,38 @@ impl BlockReader {
 }
 
 impl Table {
+    /// The intact entries of a damaged block. Without its header they are searched for up to the next block.
+    fn salvage(&mut self, file: &File, job: &ReadJob) -> Result<Option<Block>, WalError> {
+        let Expected { segment, seq, .. } = job.block;
+        let mut place = |seq| match self.locate(file, Expected { seq, ..job.block }) {
+            Err(WalError::Corrupt { .. }) => Ok(None),
+            offset => offset.map(Some),
+        };
+        let before = match seq > segment.first_seq {
+            true => place(seq - 1)?,
+            false => Some(SEGMENT_HEADER_LEN as u64),
+        };
+        let (Some(start), end) = (job.offset.or(place(seq)?).or(before), place(seq + 1)?) else {
+            return Ok(None);
+        };
+        let read =
+            |len| read_at(file, start, len).map_err(|e| wal_error("reading", &self.path, &e));
+        let header =
+            header_in(&read(HEADER_LEN)?).filter(|(it, _)| segment.owns(it) && it.seq == seq);
+        let (len, salt) = match header {
+            Some((header, _)) => (HEADER_LEN + header.payload_len as usize, header.salt),
+            None => (
+                end.map_or(LAST_BLOCK_BYTES, |end| end.saturating_sub(start) as usize),
+                salt_of(segment.epoch, segment.nonce, seq),
+            ),
+        };
+        Ok(Block::salvaged(
+            segment.shard,
+            seq,
+            &pieces(&read(len)?, len, salt),
+        ))
+    }
+
     /// The offset of a block. Scans from header to header, and page by page over a damaged header.
     fn locate(&mut self, file: &File, want: Expected) -> Result<u64, WalError> {
         let first_seq = want.segment.first_seq;

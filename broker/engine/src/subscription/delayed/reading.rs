@@ -33,10 +33,12 @@ pub(crate) fn read_on(
             sub.delayed.has_read(position);
         } else {
             let hint = &mut sub.delayed.hint;
-            match commits
-                .log
-                .read_entry(&state.ledgers, state.id, position, hint)
-            {
+            match commits.log.read_kept(state, position, hint) {
+                // It was given up. Dispatch acknowledges it.
+                Read::Entry(data) if data.is_empty() => {
+                    sub.delayed.has_read(position);
+                    sub.delayed.due.insert(position);
+                }
                 Read::Entry(data) => {
                     sub.delayed.has_read(position);
                     if let Content::Messages(content) = content(&data, false)
@@ -57,7 +59,8 @@ pub(crate) fn read_on(
                 }
                 Read::Gone => sub.delayed.has_read(position),
                 Read::Corrupt => {
-                    tracing::error!(topic = %state.name, %position, subscription = %sub.name, "a stored entry cannot be read: nothing behind it is delivered until it is skipped (topics skip -n 1) or the subscription is moved");
+                    commits.readers.insert(topic_key);
+                    sub.stop_at(state, position);
                     return false;
                 }
             }

@@ -13,7 +13,7 @@ use super::consume::cursor;
 use super::ledgers::roll_policy;
 use super::lifetime::{offload, retention};
 use super::produce::terminate;
-use super::reads::{self, AdminRead, AfterSearch, PendingRead};
+use super::reads::{self, AdminRead, AfterSearch, PendingRead, unreadable};
 use super::{Topic, TopicContext, compaction, transactions};
 use crate::admin::{Answer, CompactionStatus, Responder, SubscriptionRequest, TopicRequest};
 use crate::commit::BROKEN;
@@ -44,6 +44,7 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
         TopicRequest::ClearBacklog
         | TopicRequest::Compact
         | TopicRequest::Offload(_)
+        | TopicRequest::Unreadable(_)
         | TopicRequest::ExpireAll { .. } => (true, true),
         TopicRequest::Subscription { request, .. } => match request {
             SubscriptionRequest::Properties => (false, false),
@@ -126,6 +127,7 @@ pub(crate) fn handle(
         TopicRequest::Examine { earliest, number } => {
             return read_entry(topic, cx, responder, nth_entry(topic, earliest, number));
         }
+        TopicRequest::Unreadable(it) => return unreadable::begin(topic, cx, responder, it),
         TopicRequest::Entry(at) => return entry_at(topic, cx, responder, at),
         TopicRequest::Delete { .. } | TopicRequest::Unload => {
             broken!("{request:?} of {} is its shard's to handle", topic.name);

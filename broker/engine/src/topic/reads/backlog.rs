@@ -55,11 +55,7 @@ impl BacklogScan {
                 found.aborted = next.is_some();
                 return Some(Answer::Backlog(*found));
             };
-            let data = match cx
-                .commits
-                .log
-                .read_entry(ledgers, topic.state.id, at, &mut self.hint)
-            {
+            let data = match cx.commits.log.read_kept(&topic.state, at, &mut self.hint) {
                 Read::Entry(data) => data,
                 Read::Miss => return None,
                 Read::Gone | Read::Corrupt => {

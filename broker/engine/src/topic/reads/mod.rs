@@ -7,6 +7,7 @@ mod backlog;
 mod by_age;
 mod by_time;
 mod last_message;
+pub(super) mod unreadable;
 
 use std::collections::BTreeMap;
 
@@ -69,6 +70,7 @@ pub(super) enum AdminRead {
     LastMessageId,
     Entry(Position),
     Backlog(Box<BacklogScan>),
+    Unreadable(Box<unreadable::Step>),
     /// The statistics, with the publish time of the first entry of each backlog: its position, and the time once read.
     Stats(BTreeMap<String, (Position, Option<u64>)>),
     /// Expires the old start of one subscription's backlog, or of all.
@@ -273,6 +275,13 @@ fn poll_admin(
             Read::Corrupt => Some(Answer::Failed(CORRUPT.into())),
         },
         AdminRead::Backlog(scan) => scan.poll(topic, cx),
+        AdminRead::Unreadable(step) => match step.poll(topic, cx) {
+            Progress::Waiting => None,
+            Progress::Done => {
+                step.finish(topic, cx, responder);
+                return None;
+            }
+        },
         AdminRead::Stats(oldest) => admin::stats::with_oldest(topic, cx, oldest),
         AdminRead::Expire(search, only) => match search.poll(topic, cx) {
             Progress::Waiting => None,

@@ -7,7 +7,7 @@ use vela_simulator::cluster::{Cluster, Connection};
 /// How long a client waits for the answer to CONNECT, LOOKUP, PRODUCER or SUBSCRIBE.
 const OPENING_MS: u64 = 3000;
 
-fn lookup(topic: &str) -> BaseCommand {
+pub fn lookup(topic: &str) -> BaseCommand {
     let lookup = proto::CommandLookupTopic {
         topic: topic.into(),
         request_id: 1,

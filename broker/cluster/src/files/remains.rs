@@ -1,0 +1,94 @@
+//! What is left of damaged and absent objects, as one read or job of a shard's owner sees it.
+//!
+//! Records have their own checksums, so the bytes of a damaged frame are passed on, and lost ones are zeros.
+
+use std::cell::RefCell;
+use std::ops::Range;
+
+use bytes::Bytes;
+use vela_log::wal::WalError;
+use vela_objects::{Bucket, Error};
+
+use super::cache::CHUNK_BYTES;
+use super::{Files, PART_BYTES, log_error};
+use crate::format::File;
+
+/// A chunk, and what is wrong with it.
+struct Chunk {
+    name: String,
+    start: u64,
+    content: Bytes,
+    loss: Option<Error>,
+}
+
+/// See the module. It keeps the last chunk, since no cache does.
+#[derive(Default)]
+pub(super) struct Remains(RefCell<Option<Chunk>>);
+
+impl Remains {
+    /// Whether the last read has found this object absent.
+    pub(super) fn is_absent(&self, name: &str) -> bool {
+        matches!(&*self.0.borrow(), Some(Chunk { loss: Some(Error::Absent(it)), .. }) if it == name)
+    }
+
+    /// A range within a file of `size` bytes.
+    pub(super) async fn read<B: Bucket + 'static>(
+        &self,
+        files: &Files<B>,
+        (shard, file, size): (u32, File, u64),
+        range: Range<u64>,
+    ) -> Result<Bytes, WalError> {
+        let mut content = Vec::with_capacity((range.end - range.start) as usize);
+        for offset in
+            (range.start / CHUNK_BYTES * CHUNK_BYTES..range.end).step_by(CHUNK_BYTES as usize)
+        {
+            let (name, start) = (file.name(shard, offset / PART_BYTES), offset % PART_BYTES);
+            let len = CHUNK_BYTES.min(size - offset);
+            let wanted =
+                range.start.saturating_sub(offset) as usize..len.min(range.end - offset) as usize;
+            if self.is_absent(&name) {
+                content.resize(content.len() + wanted.len(), 0);
+                continue;
+            }
+            let chunk = match self
+                .0
+                .take()
+                .filter(|it| it.name == name && it.start == start)
+            {
+                Some(chunk) => chunk,
+                None => fetch(files, name, start..start + len).await?,
+            };
+            content.extend_from_slice(&chunk.content.slice(wanted));
+            self.0.replace(Some(chunk));
+        }
+        Ok(content.into())
+    }
+}
+
+/// Whether a range is in an object that was last found damaged or absent.
+pub(super) fn is_known<B>(files: &Files<B>, shard: u32, file: File, range: &Range<u64>) -> bool {
+    let mut parts = range.start / PART_BYTES..range.end.div_ceil(PART_BYTES);
+    !files.losses.is_empty() && parts.any(|part| files.losses.has(&file.name(shard, part)))
+}
+
+async fn fetch<B: Bucket + 'static>(
+    files: &Files<B>,
+    name: String,
+    range: Range<u64>,
+) -> Result<Chunk, WalError> {
+    let (start, is_new) = (range.start, !files.losses.has(&name));
+    let (content, loss) = files
+        .losses
+        .read(&files.bucket, &name, range)
+        .await
+        .map_err(log_error)?;
+    if let Some(loss) = loss.as_ref().filter(|_| is_new) {
+        tracing::warn!("only the intact records of a file are read: {loss}");
+    }
+    Ok(Chunk {
+        name,
+        start,
+        content,
+        loss,
+    })
+}

@@ -1,0 +1,157 @@
+//! Finding the entries of a topic that are damaged or missing, and [giving them up](given_up).
+//!
+//! No cursor moves here. Each subscription and reader passes over such an entry when it gets there.
+
+use vela_log::given_up::{self, GIVEN_UP_MAX};
+use vela_log::state::REPAIRED;
+use vela_log::{Read, ReadHint, Record};
+
+use super::{AdminRead, PendingRead, Progress, READS_PER_ROUND};
+use crate::admin::{Answer, Responder, Unreadable, UnreadableSearch};
+use crate::topic::{Topic, TopicContext, compaction};
+
+/// A step ends after this time, milliseconds.
+const STEP_MS: u64 = 2000;
+/// It also ends with so many runs.
+const STEP_RUNS: usize = 1024;
+
+/// A running step.
+pub(crate) struct Step {
+    /// What is left to do.
+    search: UnreadableSearch,
+    deadline_ms: u64,
+    hint: ReadHint,
+    found: Unreadable,
+}
+
+pub(crate) fn begin(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: Responder,
+    mut search: UnreadableSearch,
+) {
+    if !search.in_view {
+        search.through = search.through.min(topic.confirmed);
+    }
+    // Only what is read from now on counts.
+    cx.commits.log.forget_damage();
+    let step = Box::new(Step {
+        search,
+        deadline_ms: cx.now.ms + STEP_MS,
+        hint: ReadHint::default(),
+        found: Unreadable::default(),
+    });
+    super::push(
+        topic,
+        cx,
+        PendingRead::Admin(responder, AdminRead::Unreadable(step)),
+    );
+}
+
+impl Step {
+    pub(super) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Progress {
+        let (log, search) = (&mut cx.commits.log, &mut self.search);
+        let state = match search.in_view {
+            true => topic
+                .view()
+                .and_then(|it| cx.commits.companions.get(&it.companion)),
+            false => Some(&topic.state),
+        };
+        let Some(state) = state else {
+            return Progress::Done;
+        };
+        let mut reads = 0..READS_PER_ROUND;
+        while reads.next().is_some() {
+            let Some(at) = state
+                .ledgers
+                .next(search.after)
+                .filter(|at| *at <= search.through)
+            else {
+                return Progress::Done;
+            };
+            match log.read_entry(&state.ledgers, state.id, at, &mut self.hint) {
+                Read::Entry(_) | Read::Gone => {}
+                Read::Miss => break,
+                Read::Corrupt if log.is_lost(state, at) => {
+                    given_up::push(&mut self.found.runs, at..=at)
+                }
+                Read::Corrupt => {
+                    let remedy = cx.engine.remedy();
+                    self.found.obstacle = Some(format!(
+                        "the index is damaged at entry {at}, which may be intact. {remedy}"
+                    ));
+                    return Progress::Done;
+                }
+            }
+            search.after = at;
+        }
+        if cx.now.ms >= self.deadline_ms || self.found.runs.len() >= STEP_RUNS {
+            self.found.next = Some(*search);
+            return Progress::Done;
+        }
+        if reads.is_empty() {
+            topic.mark_dirty(cx.dirty);
+        }
+        Progress::Waiting
+    }
+
+    pub(super) fn finish(
+        &mut self,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+        responder: Responder,
+    ) {
+        if self.search.gives_up && !self.found.runs.is_empty() {
+            self.give_up(topic, cx);
+        }
+        // The last message id of a view must not be that of a lost entry, so the view is written anew.
+        if self.search.gives_up
+            && self.search.in_view
+            && self.found.next.is_none()
+            && topic.view().is_some_and(|it| it.is_repaired(cx.commits))
+        {
+            // It is refused if one is running, which does the same.
+            compaction::start(topic, cx);
+        }
+        let answer = Answer::Unreadable(Box::new(std::mem::take(&mut self.found)));
+        topic.answer_after_commit(cx, responder, answer);
+    }
+
+    fn give_up(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) {
+        let (commits, in_view) = (&mut *cx.commits, self.search.in_view);
+        let state = match in_view {
+            true => topic
+                .view()
+                .and_then(|it| commits.companions.get_mut(&it.companion)),
+            false => Some(&mut topic.state),
+        };
+        // The view may have been deleted meanwhile.
+        let Some(state) = state else { return };
+        let Some(value) = given_up::with(state, &self.found.runs) else {
+            let text = format!(
+                "more than {GIVEN_UP_MAX} ranges of entries are unreadable. {}",
+                cx.engine.remedy()
+            );
+            self.found = Unreadable {
+                obstacle: Some(text),
+                ..Unreadable::default()
+            };
+            return;
+        };
+        let (id, state) = (state.id, state.change(&mut commits.checkpoint));
+        let properties = [(given_up::PROPERTY, &value[..]), (REPAIRED, b"1")];
+        properties
+            .iter()
+            .for_each(|(key, value)| state.set_property(key, value));
+        for (key, value) in properties {
+            commits.append(&Record::TopicProperty {
+                topic: id,
+                key,
+                value,
+            });
+        }
+        for (first, last) in self.found.runs.iter().map(|run| (run.start(), run.end())) {
+            tracing::warn!(topic = %topic.name, in_view, %first, %last, "unreadable entries are given up");
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! `.../giveUpUnreadable`: reads the stored entries of topics, and gives up those that are damaged or missing.
+
+use crate::cluster::engine_calls::reason;
+use crate::namespaces::parsed;
+use crate::params::Params;
+use crate::response::{self, ApiError};
+use crate::routes::Operation::{MaintainTopic, ManageBroker};
+use crate::routes::{Routes, post};
+use crate::target::{self, TopicTarget};
+use crate::{ApiResult, ApiState};
+use axum::extract::Path;
+use axum::http::StatusCode;
+use futures_util::{StreamExt, stream};
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::time::Instant;
+use vela_engine::admin::{Answer, TopicRequest, Unreadable, UnreadableSearch};
+use vela_engine::metadata::NAMESPACE;
+use vela_engine::name::{Domain, TopicName};
+use vela_log::Position;
+use vela_log::given_up::{self, Run};
+
+/// Topics that one call reads at once.
+const TOPICS_AT_ONCE: usize = 8;
+/// Ranges that an answer lists. The entries of further ones are only counted, and the owner's log has them.
+const LISTED_MAX: usize = 10_000;
+/// A topic of which nothing can be read for so long fails.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// The pause before a step is repeated.
+const RETRY: Duration = Duration::from_millis(100);
+
+pub(super) fn routes() -> Routes {
+    Routes::under("/admin/v2")
+        .route(
+            "/persistent/{tenant}/{namespace}/{topic}/giveUpUnreadable",
+            post(MaintainTopic, of_topic),
+        )
+        .route(
+            "/namespaces/{tenant}/{namespace}/giveUpUnreadable",
+            post(MaintainTopic, of_namespace),
+        )
+        .route("/brokers/giveUpUnreadable", post(ManageBroker, of_all))
+}
+
+async fn of_topic(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
+    let mut call = Call::new(&params)?;
+    if target.partitions.is_none()
+        && matches!(
+            api.cores.ask(&target.name, TopicRequest::Clients).await?,
+            Answer::NoTopic
+        )
+    {
+        return Err(target.missing());
+    }
+    call.visit(&api, target.topics()).await;
+    call.answer().await
+}
+
+async fn of_namespace(
+    api: ApiState,
+    Path((tenant, name)): Path<(String, String)>,
+    params: Params,
+) -> ApiResult {
+    api.store.policies(&tenant, &name).await?;
+    of_namespaces(&api, vec![format!("{tenant}/{name}")], &params).await
+}
+
+async fn of_all(api: ApiState, params: Params) -> ApiResult {
+    of_namespaces(&api, api.store.names(NAMESPACE).await?, &params).await
+}
+
+async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &Params) -> ApiResult {
+    let mut call = Call::new(params)?;
+    for namespace in namespaces {
+        let topics = async {
+            api.cores.check_shards(&namespace).await?;
+            api.cores.topics_of(&namespace).await
+        };
+        match topics.await {
+            Ok(topics) => call.visit(api, parsed(&topics)).await,
+            Err(error) => call.failure = call.failure.or(Some(error)),
+        }
+    }
+    call.answer().await
+}
+
+/// A call, and what it has found. A topic that fails does not stop the others.
+struct Call {
+    search: UnreadableSearch,
+    entries: u64,
+    ranges: Vec<Value>,
+    failure: Option<ApiError>,
+}
+
+impl Call {
+    fn new(params: &Params) -> Result<Self, ApiError> {
+        let position = |name| {
+            let parse = |text: &str| {
+                let (ledger, entry) = text.split_once(':')?;
+                Some(Position::new(
+                    ledger.parse().ok()?,
+                    entry.parse::<u32>().ok()?.into(),
+                ))
+            };
+            let invalid = || response::invalid(&format!("`{name}` must be LEDGER:ENTRY"));
+            params
+                .get(name)
+                .map(|text| parse(text).ok_or_else(invalid))
+                .transpose()
+        };
+        let search = UnreadableSearch {
+            after: position("from")?.map_or(Position::EARLIEST, |it| it.before()),
+            through: position("to")?.unwrap_or(Position::LATEST),
+            in_view: false,
+            gives_up: params
+                .get("dryRun")
+                .is_none_or(|it| it.eq_ignore_ascii_case("false")),
+        };
+        Ok(Self {
+            search,
+            entries: 0,
+            ranges: Vec::new(),
+            failure: None,
+        })
+    }
+
+    async fn visit(&mut self, api: &ApiState, mut names: Vec<TopicName>) {
+        names.retain(|name| name.domain() == Domain::Persistent);
+        let search = self.search;
+        let topics = stream::iter(names).map(|name| async move {
+            let mut found = [Found::default(), Found::default()];
+            let [in_log, in_view] = &mut found;
+            let mut outcome = in_log.search(api, &name, search).await;
+            if outcome.is_ok() {
+                outcome = in_view
+                    .search(
+                        api,
+                        &name,
+                        UnreadableSearch {
+                            in_view: true,
+                            ..search
+                        },
+                    )
+                    .await;
+            }
+            (name, found, outcome)
+        });
+        let mut topics = topics.buffered(TOPICS_AT_ONCE);
+        while let Some((name, found, outcome)) = topics.next().await {
+            for (found, compacted) in found.iter().zip([false, true]) {
+                self.entries += found.entries;
+                let listed = found.runs.iter().take(LISTED_MAX - self.ranges.len());
+                self.ranges.extend(listed.map(|run| {
+                    let (first, last) = (run.start().to_string(), run.end().to_string());
+                    json!({ "topic": name.as_str(), "first": first, "last": last, "compacted": compacted })
+                }));
+            }
+            self.failure = self.failure.take().or(outcome.err());
+        }
+    }
+
+    /// An error lists what was given up too.
+    async fn answer(self) -> ApiResult {
+        let (status, reason) = match self.failure {
+            Some(error) => {
+                let (status, text) = reason(error).await;
+                (status, Some(text))
+            }
+            None => (StatusCode::OK, None),
+        };
+        let mut response = response::value(
+            &json!({ "entries": self.entries, "ranges": self.ranges, "reason": reason }),
+        );
+        *response.status_mut() = status;
+        Ok(response)
+    }
+}
+
+/// The unreadable entries of one topic, or of its compacted view.
+#[derive(Default)]
+struct Found {
+    entries: u64,
+    runs: Vec<Run>,
+}
+
+impl Found {
+    async fn search(
+        &mut self,
+        api: &ApiState,
+        name: &TopicName,
+        mut search: UnreadableSearch,
+    ) -> Result<(), ApiError> {
+        let mut deadline = Instant::now() + PATIENCE;
+        while Instant::now() < deadline {
+            let Unreadable {
+                runs,
+                next,
+                obstacle,
+            } = match api.cores.ask(name, TopicRequest::Unreadable(search)).await {
+                Ok(Answer::Unreadable(step)) => *step,
+                Ok(Answer::NoTopic) => return Ok(()),
+                // The shard is moving.
+                Ok(Answer::Crowded(_)) => {
+                    tokio::time::sleep(RETRY).await;
+                    continue;
+                }
+                Ok(other) => return Err(target::error(name, "", other)),
+                Err(error) if error.status() == StatusCode::GATEWAY_TIMEOUT => continue,
+                Err(error) => return Err(error),
+            };
+            for run in runs {
+                self.entries += run.end().entry.abs_diff(run.start().entry) + 1;
+                given_up::push(&mut self.runs, run);
+            }
+            self.runs.truncate(LISTED_MAX);
+            if let Some(text) = obstacle {
+                return Err(response::conflict(&format!("In topic {name} {text}")));
+            }
+            let Some(next) = next else { return Ok(()) };
+            if next.after > search.after {
+                deadline = Instant::now() + PATIENCE;
+            }
+            search = next;
+        }
+        Err(response::unavailable(&format!(
+            "The entry after {} of topic {name} cannot be read at present, which is no proof of damage; see `vela why`",
+            search.after
+        )))
+    }
+}

@@ -1,0 +1,84 @@
+//! Reads a damaged piece: which of its entries are intact, and which are lost.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::disk::Window;
+use super::{Disk, Entries, Found, Row};
+use crate::Position;
+use crate::block::salvage::{Condition, Piece, pieces};
+use crate::block::{BlockHeader, HEADER_LEN};
+use crate::record::{entry_data, entry_head, entry_of};
+use crate::wal::WalError;
+
+/// Bytes that are read at once in the search for a block.
+const AHEAD_BYTES: usize = 256 << 10;
+
+/// The run of intact entries that begins with `wanted`, or the run of lost ones around it.
+pub(super) async fn read(disk: &impl Disk, row: &Row, wanted: Position) -> Result<Found, WalError> {
+    let damage = |what: &str| disk.damage(row.file, row.offset.into(), what);
+    let records = match (row.len, row.salt) {
+        (0, 0) => return Err(damage("a sort has lost track of entries")),
+        (0, _) => of_block(disk, row).await,
+        _ => of_piece(disk, row).await,
+    };
+    let records = match records {
+        Err(missing @ WalError::Corrupt { .. }) => {
+            return Ok(Found::Lost(row.start()..row.end(), missing));
+        }
+        records => records?,
+    };
+    let intact = records
+        .iter()
+        .filter(|it| it.condition == Condition::Intact);
+    let intact = BTreeMap::from_iter(intact.filter_map(|Piece { body, .. }| {
+        let (topic, at) = entry_of(body).filter(|(topic, at)| row.holds(*topic, *at))?;
+        let begin = entry_data(body, &entry_head(topic, at.ledger, at.entry))?;
+        Some((at, body.get(begin..)?))
+    }));
+    let (mut before, mut after) = (intact.range(..wanted), intact.range(wanted..));
+    if intact.contains_key(&wanted) {
+        let run = after
+            .zip(wanted.entry..)
+            .map_while(|((at, data), entry)| (at.entry == entry).then_some(*data));
+        let skipped = before.map(|(_, data)| data.len()).sum();
+        return Ok(Found::Entries(Entries::of(row, wanted, skipped, run)));
+    }
+    let start = before.next_back().map_or(row.start(), |(at, _)| {
+        Position::new(at.ledger, at.entry + 1)
+    });
+    let end = after.next().map_or(row.end(), |(at, _)| *at);
+    let what = format!("entry {start} does not match its checksum");
+    Ok(Found::Lost(start..end, damage(&what)))
+}
+
+async fn of_piece(disk: &impl Disk, row: &Row) -> Result<Vec<Piece>, WalError> {
+    let records = disk
+        .read(row.file, row.offset.into(), row.len as usize)
+        .await?;
+    let block = Bytes::from([&[0; HEADER_LEN], &records[..]].concat());
+    Ok(pieces(&block, block.len(), row.salt))
+}
+
+/// The records of a block that was missing when it was sorted, if its segment has come back.
+async fn of_block(disk: &impl Disk, row: &Row) -> Result<Vec<Piece>, WalError> {
+    let mut window = Window::default();
+    // Where the next block begins in a packed segment, and in a padded one.
+    let mut places = vec![u64::from(row.offset)];
+    while let Some(offset) = places.pop() {
+        let raw = window
+            .get(disk, (row.file, offset), HEADER_LEN, AHEAD_BYTES)
+            .await?;
+        let Ok(header) = BlockHeader::decode(&raw) else {
+            continue;
+        };
+        let len = HEADER_LEN + header.payload_len as usize;
+        if header.seq as u32 == row.salt {
+            let block = window.get(disk, (row.file, offset), len, 0).await?;
+            return Ok(pieces(&block, len, header.salt));
+        }
+        places = vec![offset + header.padded_len() as u64, offset + len as u64];
+    }
+    Ok(Vec::new())
+}

@@ -1,0 +1,107 @@
+//! The same for a running broker, which must notice when an object is back.
+//!
+//! So no damaged bytes are kept, and each read asks the bucket. Only the first confirmation of damage takes the pauses of
+//! several attempts: later an answer counts if it equals the confirmed one.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
+use std::ops::Range;
+
+use bytes::Bytes;
+use rustc_hash::FxBuildHasher;
+
+use super::{Frame, Part, State, fetch, frames};
+use crate::object::{FRAME_BYTES, stored_len};
+use crate::{Bucket, Client, Error};
+
+/// Objects whose damage is remembered. A full list is cleared, and the next read confirms the damage again.
+const LOSSES_MAX: usize = 1024;
+
+/// The damaged chunks that reads have met: by object and start, a hash of what is left.
+#[derive(Debug, Default)]
+pub struct Losses(RefCell<BTreeMap<String, BTreeMap<u64, u64>>>);
+
+impl Losses {
+    /// Whether an object was last found damaged or absent, so that an ordinary read would be in vain.
+    pub fn has(&self, name: &str) -> bool {
+        self.0.borrow().contains_key(name)
+    }
+
+    /// Whether no such object is known.
+    pub fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
+    /// The content of whole frames, and their confirmed loss: `Damaged` with the bytes as they are, or `Absent` with zeros.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn read(
+        &self,
+        client: &Client<impl Bucket>,
+        name: &str,
+        chunk: Range<u64>,
+    ) -> Result<(Bytes, Option<Error>), Error> {
+        let (start, len) = (chunk.start, chunk.end);
+        let part = Part {
+            name: name.to_owned(),
+            len,
+        };
+        let frames = frames([&part], chunk);
+        let known = self
+            .0
+            .borrow()
+            .get(name)
+            .and_then(|it| it.get(&start).copied());
+        if known.is_some() {
+            let (content, loss) = join(&frames, ask_once(client, name, &frames, start..len).await?);
+            if loss.is_some() && known == Some(FxBuildHasher.hash_one(&content)) {
+                return Ok((content, loss));
+            }
+        }
+        let (content, loss) = join(&frames, fetch(client, &frames).await?);
+        let mut all = self.0.borrow_mut();
+        if all.len() >= LOSSES_MAX {
+            all.clear();
+        }
+        if loss.is_some() {
+            all.entry(name.to_owned())
+                .or_default()
+                .insert(start, FxBuildHasher.hash_one(&content));
+        } else if known.is_some() {
+            all.remove(name);
+        }
+        Ok((content, loss))
+    }
+}
+
+async fn ask_once(
+    client: &Client<impl Bucket>,
+    name: &str,
+    frames: &[Frame<'_>],
+    chunk: Range<u64>,
+) -> Result<Vec<(State, Bytes)>, Error> {
+    let range = stored_len(chunk.start)..stored_len(chunk.end);
+    let stored = match client.get(name, Some(range)).await {
+        Err(Error::Absent(_)) => return Ok(vec![(State::Absent, Bytes::new()); frames.len()]),
+        Err(Error::Damaged(_)) => Bytes::new(),
+        stored => stored?,
+    };
+    let mut stored = stored.chunks(stored_len(FRAME_BYTES) as usize);
+    Ok(frames
+        .iter()
+        .map(|it| it.salvage(stored.next().unwrap_or_default()))
+        .collect())
+}
+
+fn join(frames: &[Frame<'_>], found: Vec<(State, Bytes)>) -> (Bytes, Option<Error>) {
+    let (mut content, mut loss) = (Vec::new(), None);
+    for (frame, (state, bytes)) in frames.iter().zip(found) {
+        let end = content.len() + (frame.content().end - frame.content().start) as usize;
+        content.extend_from_slice(&bytes);
+        content.resize(end, 0);
+        loss = loss.or(state.loss(frame.part));
+    }
+    (content.into(), loss)
+}
