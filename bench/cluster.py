@@ -7,7 +7,7 @@
 
 Brokers have one core and default settings. MinIO and etcd keep their data in --bucket-dir.
 
-In the first five rows all processes share two CPUs. The official Python client publishes 50 messages a second to each of six
+In the first six rows all processes share two CPUs. The official Python client publishes 50 messages a second to each of six
 topics, and a consumer acknowledges them. A pause is the longest time between two receipts of a topic. Afterwards every message
 and every acknowledgement with a receipt must be there, in order.
 
@@ -17,6 +17,8 @@ rolling    Each of three brokers is stopped and started.
 etcd       etcd is paused for 60 s.
 take-over  A broker that has nearly all shards gets kill -9, and a second one takes over: with nothing kept, and with 20 million
            messages of 64 bytes, each an entry, in 200 topics. The time is that from the kill until all shards are loaded.
+restore    etcd and the broker are destroyed with those 20 million messages kept. The time is that from the start of `vela restore`
+           until three new brokers have loaded all shards.
 
 In the other rows one broker runs on CPU 0. The load, MinIO, etcd and the proxy share CPU 1.
 
@@ -58,7 +60,7 @@ from cluster_load import Load  # noqa: E402
 from harness.cluster import Cluster, ClusterBroker  # noqa: E402
 from harness.minio import Bucket  # noqa: E402
 
-ROWS = ["kill", "restart", "rolling", "etcd", "take-over", "slow", "cpu"]
+ROWS = ["kill", "restart", "rolling", "etcd", "take-over", "restore", "slow", "cpu"]
 LEASE_SECONDS = 5
 PARALLEL_PUTS, PUT_BYTES = 8, 8 * MIB
 
@@ -166,13 +168,16 @@ class ClusterBenchmark(Benchmark):
         self.row(f"etcd is away for {seconds:.0f} s", "publishing and consuming go on",
                  f"{acked:,} messages consumed meanwhile; longest pause {during:.2f} s, and {after:.2f} s at its return", during <= 1)
 
+    def keep(self, broker: ClusterBroker, messages: int) -> None:
+        report = self.load(broker, "run deep-backlog --same-topics --quiet --backlog=0 --subscriptions=0 --rate=0",
+                           topics=200, window=32000, messages=messages)
+        require(report["publish"]["acknowledged"] >= messages, "not all messages were published in time")
+
     def seconds_of_take_over(self, messages: int) -> float:
         with self.cluster("--load-balancer-enabled=false", *KEEP_ALL) as cluster:
             victim = cluster.start(1).brokers[0]
             if messages:
-                report = self.load(victim, "run deep-backlog --same-topics --quiet --backlog=0 --subscriptions=0 --rate=0",
-                                   topics=200, window=32000, messages=messages)
-                require(report["publish"]["acknowledged"] >= messages, "not all messages were published in time")
+                self.keep(victim, messages)
             cluster.add().start()
             with Load(cluster, official=True) as load:
                 began = time.monotonic()
@@ -187,6 +192,22 @@ class ClusterBenchmark(Benchmark):
         empty, full = self.seconds_of_take_over(0), self.seconds_of_take_over(messages)
         self.row(f"a take-over with {messages:,} messages kept", "as quick as with none, within 2 s",
                  f"{full:.2f} s against {empty:.2f} s, each with the lease", full <= empty + 2)
+
+    def restore(self) -> None:
+        messages = round(20_000_000 * self.args.scale)
+        with self.cluster(*KEEP_ALL) as cluster:
+            self.keep(cluster.start(1).brokers[0], messages)
+            cluster.destroy()
+            began = time.monotonic()
+            cluster.run("restore")
+            restored = time.monotonic() - began
+            broker = cluster.start().brokers[0]
+            seconds = time.monotonic() - began
+            topics = (topic.replace("://", "/") for topic in broker.call("GET", "/admin/v2/persistent/public/default"))
+            kept = sum(broker.call("GET", f"/admin/v2/{topic}/internalStats")["numberOfEntries"] for topic in topics)
+            require(kept >= messages, f"only {kept} messages are restored")
+        self.row(f"etcd and all brokers are lost with {messages:,} messages kept", "serves within 30 s",
+                 f"{seconds:.1f} s, of which the restore takes {restored:.1f} s", seconds <= 30)
 
     def paced(self, broker: Any, watch: Callable[[], object] = lambda: None) -> Any:
         """The report of the scenario iot."""
@@ -231,7 +252,7 @@ class ClusterBenchmark(Benchmark):
                  f"({listed(costs[False])}); publish p50 {p50:.0f} ms, p99 {p99:.0f} ms", clustered <= 1.5 * embedded)
 
     def stages(self) -> dict[str, Callable[[], None]]:
-        return dict(zip(ROWS, (self.kill, self.restart, self.rolling, self.etcd, self.take_over, self.slow, self.cpu), strict=True))
+        return {row: getattr(self, row.replace("-", "_")) for row in ROWS}
 
 
 def arguments() -> argparse.Namespace:

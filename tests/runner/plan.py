@@ -14,7 +14,7 @@ AFTER_DOWNLOADS = ("setup", "binary", "downloads")
 
 SIMULATED = "package(vela-simulator) | test(/^client_simulation::/)"
 #: Rust tests without a clock, which no load on the machine can disturb.
-PURE = (f"{SIMULATED} | package(/^vela-(base|bucket|cluster|codec|config|engine|input|log)$/) | "
+PURE = (f"{SIMULATED} | package(/^vela-(base|bucket|cluster|codec|config|engine|input|log|objects)$/) | "
         "package(vela-client) & test(/^core::/)")
 LOOM = "RUSTFLAGS='--cfg loom' tests/runner/nextest -p vela-limiter --locked --cargo-profile ci --target-dir target/loom --lib loom"
 
@@ -97,6 +97,8 @@ def faults(rounds: int, tests: str, workers: int = 0) -> str:
     return given(pytest(f"-raP tests/python/{tests}", workers, "worksteal"), VELA_FAULT_ROUNDS=rounds)
 
 
+#: The release that introduced cluster format 1.
+OLD_BUILD = "tests/runner/old-build 652b71df00bcbd618ce96e5fb2ebc0e60ab040ab"
 FRESH_SEED = "$((RANDOM << 30 | RANDOM << 15 | RANDOM))"
 LONG = {
     "disk": [
@@ -121,6 +123,13 @@ LONG = {
         Step("cluster-whole", "all of `cluster`", pytest(CLUSTER), Kind.TIMED, "cluster", lock="cluster"),
         Step("planned-moves", "1,000 moves of shards under load",
              faults(200, "test_cluster_faults.py -k planned"), Kind.TIMED, "cluster", lock="cluster"),
+    ],
+    "recovery": [
+        Step("old-build", "builds a broker with cluster format 1", OLD_BUILD, Kind.COMPILES),
+        Step("disasters", "50 restores after the loss of etcd and all brokers; a rolling upgrade; the size of the bucket",
+             given(faults(50, "test_cluster_disasters.py"), VELA_OLD_BIN=f"$({OLD_BUILD})"), Kind.TIMED, "cluster",
+             ("setup", "binary", "old-build"), only_here=("tests/python/test_cluster_disasters.py::test_a_rolling_upgrade",)),
+        Step("lost-objects", "200 lost or damaged objects", faults(200, "test_cluster_lost_objects.py", 3), Kind.TIMED, "cluster"),
     ],
     "seeds": [
         Step("loom-whole", "`loom`, with a third preemption in its largest model", LOOM, after=("setup", "compile-loom")),

@@ -104,13 +104,14 @@ class Cluster:
         assert done.returncode == status, f"vela {name} has ended with {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 
-    def destroy(self) -> None:
-        """Kills and forgets all brokers, and leaves an empty etcd. Only the bucket stays."""
+    def destroy(self, keeps_addresses: bool = False) -> None:
+        """Kills all brokers and leaves an empty etcd, so only the bucket stays. Brokers are forgotten unless they keep their addresses."""
         for broker in self.running():
             broker.child.kill()
         for broker in self.brokers:
             broker.kill()
-        self.brokers.clear()
+        if not keeps_addresses:
+            self.brokers.clear()
         self.etcd.wipe()
 
     def add(self, *flags: str, port: int = 0, web_port: int = 0) -> ClusterBroker:

@@ -1,0 +1,159 @@
+"""What the bucket of a loaded cluster is good for over time: restores after a total loss, an upgrade, and a bounded size."""
+
+import itertools
+import json
+import os
+import signal
+import time
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from bucket_rig import until
+from cluster_load import Load
+from harness.cluster import cluster_with_minio
+from numbered import seeded
+
+pytestmark = [pytest.mark.restart, pytest.mark.long]
+
+ROUNDS = int(os.environ.get("VELA_FAULT_ROUNDS", "3"))
+RETENTION_SECONDS = 10
+FLAGS = ["--shards=12", "--load-balancer-shedding-grace-period-minutes=0", "--segment-cleaning-interval-seconds=1",
+         "--backup-interval-seconds=1", f"--backup-retention-seconds={RETENTION_SECONDS}"]
+SHORT_LEASE, LONG_LEASE = (f"--metadata-store-session-timeout-millis={seconds}s" for seconds in (3, 60))
+QUICK_EXPIRY = ["--retention-check-interval-in-seconds=1", "--message-expiry-check-interval-in-minutes=0"]
+
+
+@contextmanager
+def started(binary, folder, *flags):
+    with cluster_with_minio(binary, folder, [*FLAGS, *flags]) as cluster:
+        try:
+            yield cluster.start()
+        finally:
+            print(*(broker.log(30) for broker in cluster.brokers), sep="\n")
+
+
+class Administrator:
+    """Changes schemas, policies and permissions beside a load, and remembers what was confirmed."""
+
+    def __init__(self, load):
+        self.load, self.expected = load, []
+        load.spawn(self.run)
+
+    def run(self):
+        for number, broker in enumerate(itertools.cycle(self.load.cluster.brokers)):
+            if self.load.stopping.wait(0.2):
+                return
+            with suppress(OSError):
+                self.change(broker, number)
+
+    def change(self, broker, number):
+        space, schema = f"/admin/v2/namespaces/public/n{number}", f"/admin/v2/schemas/public/n{number}/t/schema"
+        text = json.dumps({"type": "record", "name": f"R{number}", "fields": []})
+        broker.call("PUT", space, {"message_ttl_in_seconds": number + 1}, timeout=3)
+        self.expected.append((f"{space}/messageTTL", lambda found: found == number + 1))
+        broker.call("POST", schema, {"type": "AVRO", "schema": text, "properties": {}}, timeout=3)
+        self.expected.append((schema, lambda found: found["data"] == text))
+        for role in ("revoked", "kept"):
+            broker.call("POST", f"{space}/permissions/{role}", ["consume"], timeout=3)
+        self.expected.append((f"{space}/permissions", lambda found: found.get("kept") == ["consume"]))
+        broker.call("DELETE", f"{space}/permissions/revoked", timeout=3)
+        self.expected.append((f"{space}/permissions", lambda found: "revoked" not in found))
+
+    def check(self):
+        assert self.expected
+        for path, is_right in self.expected:
+            found = self.load.cluster.brokers[0].call("GET", path)
+            assert is_right(found), f"a confirmed change of {path} is lost: {found}"
+
+
+def destroy_and_restore(cluster):
+    """The new brokers have the old addresses, so that the load finds them."""
+    cluster.destroy(keeps_addresses=True)
+    cluster.run("restore")
+    for broker in cluster.brokers:
+        broker.launch()
+    for broker in cluster.brokers:
+        broker.await_ready()
+    cluster.settle()
+
+
+def disturb(cluster, load, rng):
+    """Begins something that the end of the cluster may interrupt. Returns about how many seconds it takes."""
+    broker = rng.choice(cluster.brokers)
+    match rng.choice(["nothing", "move", "stop", "kill", "restart"]):
+        case "move":
+            with suppress(OSError):
+                cluster.move(rng.choice(load.topics).name, broker)
+            return 0.05
+        case "stop":
+            broker.signal(signal.SIGTERM)
+            return 0.4
+        case "kill":
+            broker.kill()
+            return 4
+        case "restart":
+            broker.kill()
+            broker.launch()
+            return 1
+    return 4
+
+
+def test_a_restore_has_all_that_was_confirmed_whenever_etcd_and_the_brokers_are_destroyed(vela_binary, tmp_path):
+    rng = seeded()
+    with started(vela_binary, tmp_path, SHORT_LEASE) as cluster, Load(cluster) as load:
+        administrator = Administrator(load)
+        for _ in range(ROUNDS):
+            load.await_progress(messages=rng.randrange(1, 100))
+            time.sleep(rng.random() * disturb(cluster, load, rng))
+            destroy_and_restore(cluster)
+        load.check()
+        administrator.check()
+        cluster.run("check")
+    receipts, acks = sum(len(topic.receipts) for topic in load.topics), sum(len(topic.acked) for topic in load.topics)
+    print(f"{ROUNDS} restores kept {receipts} messages, {acks} acknowledgments and {len(administrator.expected)} changes")
+
+
+@pytest.mark.skipif("VELA_OLD_BIN" not in os.environ, reason="needs a build with cluster format 1 in VELA_OLD_BIN")
+def test_a_rolling_upgrade_from_format_1_fails_no_send_and_makes_the_cluster_restorable(vela_binary, tmp_path):
+    old = Path(os.environ["VELA_OLD_BIN"])
+
+    def restart(broker, binary):
+        assert broker.stop() == 0
+        broker.command[broker.command.index("broker") - 1] = str(binary)
+        broker.start()
+        cluster.settle()
+        load.await_progress(messages=50)
+
+    with started(old, tmp_path, LONG_LEASE) as cluster, Load(cluster, official=True) as load:
+        administrator, (first, second, last) = Administrator(load), cluster.by_age()
+        for broker, binary in [(first, vela_binary), (second, vela_binary), (last, old), (first, old), (first, vela_binary)]:
+            restart(broker, binary)
+        restart(last, vela_binary)
+        until(lambda: cluster.objects("points"), "the cluster has a restore point")
+        with pytest.raises(RuntimeError, match="the cluster has format 2"):
+            cluster.add().start()
+        cluster.brokers.pop()
+        load.finish()
+        cluster.binary = vela_binary
+        destroy_and_restore(cluster)
+        load.check(allows_duplicates=False)
+        administrator.check()
+    print(f"{sum(len(topic.receipts) for topic in load.topics)} sends, none failed, lost or doubled")
+
+
+def test_the_bucket_stops_growing_under_steady_load(vela_binary, tmp_path):
+    with started(vela_binary, tmp_path, LONG_LEASE, *QUICK_EXPIRY) as cluster, Load(cluster, keeps=False) as load:
+        # Without it, the messages that the consumers hold back would be a growing backlog.
+        for namespace in ("default", "once"):
+            cluster.brokers[0].call("POST", f"/admin/v2/namespaces/public/{namespace}/messageTTL", 5)
+        periods, seen = [], {}
+        for _ in range(24):
+            load.await_progress(messages=40 * RETENTION_SECONDS)
+            objects = cluster.objects()
+            seen |= objects
+            periods.append((len(objects), sum(objects.values())))
+    print(f"objects and bytes in each period: {periods}; in all {len(seen)} and {sum(seen.values())}")
+    for sizes in zip(*periods, strict=True):
+        assert max(sizes[16:]) < 1.25 * max(sizes[:12]), sizes
