@@ -63,7 +63,7 @@ def test_a_listed_point_or_a_time_is_restored_as_it_was(rig):
 
 
 @pytest.mark.long
-def test_a_deleted_topic_comes_back_by_the_recipe_of_the_manual(rig):
+def test_a_deleted_topic_comes_back_from_a_copy(rig):
     broker = rig.start()
     numbers = publish(broker, MIB)
     await_backup(broker)
