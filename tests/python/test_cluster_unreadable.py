@@ -33,7 +33,8 @@ def test_a_shard_waits_for_a_lost_segment_alone_and_is_served_with_a_damaged_mes
             for index, number in enumerate(NUMBERS):
                 connection.publish(body(number, 64), index)
         first.call("PUT", f"{NAMESPACES}/other")
-        for broker in (first, second):
+        # A next owner would write a checkpoint, and need the segment no more.
+        for broker in (second, first):
             assert broker.stop() == 0
         segments = {key: bucket.request("GET", key) for key in cluster.objects("shards/") if ".segment." in key}
         key, content = next(it for it in segments.items() if body(NUMBERS[2], 64) in it[1])

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_channel::mpsc;
 use prost::Message;
-use vela_log::wal::{WalError, WalEvent};
+use vela_log::wal::WalError;
 use vela_log::{CLUSTER_REMEDY, LedgerIds, REMEDY, RecoverError};
 
 use crate::etcd::{Check, Etcd, Op};
@@ -74,12 +74,8 @@ async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {
     let is_to_leave = |replica: &Replica| destination(node, replica, number).is_some();
     // A broker that is stopping may be about to give up its journal.
     let is_wanted = || !node.lease.leaving.get() && !is_to_leave(&node.replica.borrow());
-    if let Some((recovered, is_damaged)) = load(node, &manifest, is_wanted).await {
+    if let Some(recovered) = load(node, &manifest, is_wanted).await {
         let shard = attach(node, manifest, recovered).await;
-        if is_damaged {
-            // Then nobody has to replay that segment again.
-            shard.report(WalEvent::CheckpointDue);
-        }
         node.until(|replica| is_to_leave(replica) || shard.is_closed())
             .await;
         while !shard.is_closed() {
@@ -109,7 +105,7 @@ async fn load<H: Host>(
     node: &Node<H>,
     manifest: &Manifest,
     is_wanted: impl Fn() -> bool,
-) -> Option<(Recovered, bool)> {
+) -> Option<Recovered> {
     let (number, mut loaded, mut pause) = (manifest.shard, None, RELOAD_MS);
     let forget_error = || {
         let errors = &mut node.status.borrow_mut().load_errors;

@@ -161,7 +161,7 @@ impl Shard {
         }
     }
 
-    pub(crate) fn report(&self, event: WalEvent) {
+    fn report(&self, event: WalEvent) {
         self.notify(Notice::Event(event));
     }
 

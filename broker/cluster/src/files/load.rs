@@ -53,17 +53,16 @@ impl<B: Bucket + 'static> Files<B> {
             .await
     }
 
-    /// [`Self::recover`], but it goes on if only the data of entries is damaged. True if a segment was damaged.
+    /// [`Self::recover`], but it goes on if only the data of entries is damaged.
     pub(crate) async fn load(
         self: &Rc<Self>,
         manifest: &Manifest,
-    ) -> Result<(Recovered, bool), RecoverError> {
-        let (shard, mut is_damaged) = (manifest.shard, false);
+    ) -> Result<Recovered, RecoverError> {
+        let shard = manifest.shard;
         let salvage = async |state: &mut ShardState,
                              last: &mut u64,
                              segment: SegmentRef,
                              error: WalError| {
-            is_damaged = true;
             let disk = ShardDisk::new(
                 Rc::clone(self),
                 shard,
@@ -84,8 +83,7 @@ impl<B: Bucket + 'static> Files<B> {
             }
             Ok(())
         };
-        let recovered = self.replay_all(manifest, salvage).await?;
-        Ok((recovered, is_damaged))
+        self.replay_all(manifest, salvage).await
     }
 
     /// A segment that is damaged or absent is left to `salvage`.
