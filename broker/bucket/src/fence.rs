@@ -43,7 +43,7 @@ impl Fence {
         let ends = objects.map(async |it| {
             (
                 it.object,
-                client.frames(it.around(&(it.len - 1..it.len))).await,
+                client.chunk(it.around(&(it.len - 1..it.len))).await,
             )
         });
         let (mut ends, mut lost) = (ends.buffer_unordered(VERIFIED_MAX), ObjectSet::default());

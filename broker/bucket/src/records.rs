@@ -1,10 +1,6 @@
 //! Reads the restore points and the writers of a backup.
 
-use bytes::Bytes;
-use vela_objects::salvage::content_len;
-
 use crate::format::{BUCKET_FORMAT, Catalog, Point, Writer};
-use crate::object::{Chunk, OBJECT_BYTES};
 use crate::{Bucket, Client, Error, PointId};
 
 const WRITERS: &str = "writers";
@@ -14,9 +10,6 @@ pub(crate) fn writer_name(generation: u64) -> String {
 }
 
 pub(crate) trait Records {
-    /// The verified frames of a chunk. `Damaged` also if the object ends before them, for which a store fails the request.
-    async fn frames(&self, chunk: Chunk) -> Result<Bytes, Error>;
-
     async fn point(&self, id: PointId) -> Result<Point, Error>;
 
     async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error>;
@@ -35,29 +28,14 @@ pub(crate) trait Records {
 }
 
 impl<B: Bucket> Records for Client<B> {
-    async fn frames(&self, chunk: Chunk) -> Result<Bytes, Error> {
-        let (name, read) = (chunk.object.to_string(), self.chunk(chunk).await);
-        if let Err(Error::Failed(_)) = read
-            && (content_len(self, &name, OBJECT_BYTES).await?).is_some_and(|len| len <= chunk.start)
-        {
-            return Err(Error::Damaged(name));
-        }
-        read.map(|(stored, _)| stored)
-    }
-
     async fn point(&self, id: PointId) -> Result<Point, Error> {
         self.get_sealed(&id.to_string()).await
     }
 
     async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error> {
         let point = self.point(id).await?;
-        let catalog = self.load(point.catalog).await;
-        if let Err(Error::Failed(_)) = catalog {
-            for chunk in point.catalog.objects() {
-                self.frames(chunk).await?;
-            }
-        }
-        Ok((point, catalog?))
+        let catalog = self.load(point.catalog).await?;
+        Ok((point, catalog))
     }
 
     async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error> {

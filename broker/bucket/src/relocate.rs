@@ -226,7 +226,7 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
     /// False if the object is left out.
     async fn copy(&self, chunk: Chunk) -> Result<bool, Error> {
         let name = chunk.object.to_string();
-        match self.from.0.frames(chunk).await {
+        match self.from.0.chunk(chunk).await.map(|(stored, _)| stored) {
             Ok(stored) => self.to.put_frames(&name, stored).await.map(|()| true),
             Err(Error::Absent(_) | Error::Damaged(_)) => self.leave_out(&name).map(|()| false),
             Err(error) => Err(error),

@@ -92,10 +92,8 @@ pub(crate) async fn sweep(
 
     let mut audit = losses.begin_audit();
     // Many points share them, and nothing else reads them before a restore does.
-    for chunk in losses.heads().into_iter().flat_map(Run::objects) {
-        if let Err(error) = client.frames(chunk).await {
-            audit.absorb(error)?;
-        }
+    if let Err(error) = client.download(&losses.heads(), |_| Ok(())).await {
+        audit.absorb(error)?;
     }
     let needed = Needed::read(client, &kept, &mut audit).await?;
     let is_garbage = |id: &ObjectId| id.generation <= generation && !needed.has(*id);
