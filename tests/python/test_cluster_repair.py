@@ -70,12 +70,13 @@ def test_a_flipped_bit_costs_one_message_and_the_other_shard_stays_in_service(sm
 
 
 @pytest.mark.long
-def test_a_gap_in_a_journal_is_given_up_only_on_request_and_a_restore_keeps_the_repair(small):
+@pytest.mark.parametrize("method", ["DELETE", "PUT"], ids=["lost", "emptied"])
+def test_a_gap_in_a_journal_is_given_up_only_on_request_and_a_restore_keeps_the_repair(small, method):
     broker, = small.start(1).brokers
     ids = publish(broker, TEXTS)
     broker.kill()
     key, _ = holder(small, "journal", TEXTS[6])
-    small.bucket.request("DELETE", key)
+    small.bucket.request(method, key, body=b"")
     assert key.removeprefix(f"{PREFIX}/") in small.run("check", status=1)
     assert "Nothing was given up" in small.run("repair", status=1)
     assert "lost entries: 1" in small.run("repair", "--yes")

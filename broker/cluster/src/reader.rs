@@ -74,7 +74,19 @@ pub async fn get(
     let name = journal_name(broker, number);
     let get =
         async || JournalObject::read(&name, &bucket.get(&name, Some(0..OBJECT_BYTES_MAX)).await?);
-    bucket.retry(get).await
+    match bucket.retry(get).await {
+        // A store fails any range of an object that was emptied.
+        Err(Error::Failed(_))
+            if bucket
+                .0
+                .get(&name, None)
+                .await
+                .is_ok_and(|it| it.is_empty()) =>
+        {
+            Err(Error::Damaged(name))
+        }
+        outcome => outcome,
+    }
 }
 
 /// Creates a fence. False if the number is taken, perhaps by an earlier attempt.
