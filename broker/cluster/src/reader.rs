@@ -74,19 +74,7 @@ pub async fn get(
     let name = journal_name(broker, number);
     let get =
         async || JournalObject::read(&name, &bucket.get(&name, Some(0..OBJECT_BYTES_MAX)).await?);
-    match bucket.retry(get).await {
-        // A store fails any range of an object that was emptied.
-        Err(Error::Failed(_))
-            if bucket
-                .0
-                .get(&name, None)
-                .await
-                .is_ok_and(|it| it.is_empty()) =>
-        {
-            Err(Error::Damaged(name))
-        }
-        outcome => outcome,
-    }
+    bucket.retry(get).await
 }
 
 /// Creates a fence. False if the number is taken, perhaps by an earlier attempt.
