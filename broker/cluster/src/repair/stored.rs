@@ -192,7 +192,7 @@ impl<B: Bucket + 'static> ClusterShard<B> {
     }
 
     /// The segments before the checkpoint that are absent although these topics have entries in them, a sentence each.
-    pub(super) fn absent<'a>(&self, topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
+    pub fn absent<'a>(&self, topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
         let ledgers = topics.flat_map(|topic| topic.ledgers.unsorted());
         let extents = ledgers.flat_map(|ledger| ledger.extents.iter());
         let needed = extents.filter_map(|extent| self.segment_with(extent.seq));
