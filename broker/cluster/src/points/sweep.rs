@@ -21,6 +21,8 @@ use crate::replica::record;
 
 /// Kept points whose objects one sweep looks for, evenly spread.
 const SAMPLES_MAX: usize = 32;
+/// A point that is dated further ahead than this was stored with a wrong clock, milliseconds.
+const AHEAD_MS: u64 = 86_400_000;
 
 /// One sweep by a leader whose last two points are `own`. False if it is put off.
 pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<bool, Error> {
@@ -66,6 +68,16 @@ pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<
     Ok(true)
 }
 
+/// The points that a retention from `since_ms` to `now_ms` does not need. One that is dated far ahead expires by the
+/// times of those after it, or it would stop all deleting until its date.
+fn expired(points: &[PointId], since_ms: u64, now_ms: u64) -> impl Iterator<Item = &PointId> {
+    let mut dated = points.to_vec();
+    dated.retain(|it| it.wall_ms <= now_ms + AHEAD_MS);
+    let oldest = dated.get(PointId::expired(&dated, since_ms)).copied();
+    let oldest = oldest.filter(|it| it.wall_ms <= since_ms);
+    points.iter().take_while(move |it| Some(**it) < oldest)
+}
+
 #[derive(Default)]
 struct Sweep {
     generation: u64,
@@ -101,11 +113,12 @@ impl Sweep {
             let text = "the cluster was restored into another etcd: stop this broker";
             return Err(Error::Refused(text.into()));
         }
-        let since_ms = bucket.0.wall_ms().saturating_sub(retention_ms);
+        let now_ms = bucket.0.wall_ms();
+        let since_ms = now_ms.saturating_sub(retention_ms);
         let kept = hold::oldest(bucket)
             .await?
             .map_or(before, |it| it.at(0).min(before));
-        let expired = points.iter().take(PointId::expired(&points, since_ms));
+        let expired = expired(&points, since_ms, now_ms);
         if delete(bucket, expired.filter(|it| **it < kept)).await? > 0 {
             // A deletion takes a 404 for success.
             points = bucket.points().await?;
@@ -193,6 +206,8 @@ impl Sweep {
                 .remove(&shard)
                 .filter(|it| it.manifest.epoch >= repaired);
             let rule = needed.as_ref().zip(floor.shards.get(shard as usize));
+            // Revisions begin anew if the keys of a stopped cluster are copied to another etcd. Epochs do not.
+            let rule = rule.filter(|(needed, kept)| needed.manifest.epoch <= kept.manifest.epoch);
             let is_orphan = |file| {
                 rule.is_some_and(|(needed, kept)| {
                     needed.is_orphan(file) && may_delete(&kept.manifest, file)
@@ -226,5 +241,29 @@ impl Sweep {
             self.lack = None;
         }
         delete(bucket, due).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{AHEAD_MS, PointId, expired};
+
+    #[test]
+    fn a_point_that_is_dated_far_ahead_expires_with_those_after_it() {
+        let count = |times: &[u64]| {
+            let point = |(number, &wall_ms): (u64, &u64)| PointId {
+                generation: 0,
+                number,
+                wall_ms,
+            };
+            let points = Vec::from_iter((1..).zip(times).map(point));
+            expired(&points, 100, 200).count()
+        };
+        let wrong = 2 * AHEAD_MS;
+        assert_eq!(count(&[10, 20, 150]), 1);
+        assert_eq!(count(&[10, wrong, 20, 150]), 2);
+        assert_eq!(count(&[10, wrong, 150]), 0);
+        assert_eq!(count(&[wrong, 150]), 0);
+        assert_eq!(count(&[150, 10, 20]), 0);
     }
 }
