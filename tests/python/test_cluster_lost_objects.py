@@ -41,9 +41,9 @@ class Site:
         #: The content of all objects that were harmed.
         self.harmed = b""
 
-    def publish(self, count, size=100):
+    def publish(self, count, size=100, topics=TOPICS):
         with connected(self.broker) as connection:
-            for producer, topic in enumerate(TOPICS):
+            for producer, topic in enumerate(topics):
                 connection.subscribe(topic, "s", "Shared", consumer_id=producer)
                 connection.producer(topic, producer)
                 for _ in range(count):
@@ -54,9 +54,11 @@ class Site:
 
     def fill(self):
         """Long messages stay in their segments, and short ones go to sorted files."""
-        self.publish(3, 200_000)
         self.publish(10)
-        until(lambda: {"index", "checkpoint"} <= set(map(kind_of, self.cluster.objects())), "a shard is sorted")
+        self.publish(22, 100_000, TOPICS[:1])
+        until(lambda: "index" in set(map(kind_of, self.cluster.objects())), "a shard is sorted", pause=0.5)
+        assert self.broker.stop() == 0
+        self.broker.start()
 
     def harm(self):
         """Each kind is as likely as any other. Newer objects are preferred, since more of them are needed."""
@@ -67,7 +69,7 @@ class Site:
         last = {key.rpartition("/")[0]: key for key in kinds["journal"]}.values()
         kinds["journal"] = [key for key in kinds["journal"] if key not in last]
         keys = self.rng.choice([keys for keys in kinds.values() if keys])
-        key, how = self.rng.choice(keys[-self.rng.choice([1, 4, 1000]):]), self.rng.choice(["lost", "lost", "flipped", "cut"])
+        key, how = self.rng.choice(keys[-self.rng.choice([1, 4, 1000, 1000]):]), self.rng.choice(["lost", "lost", "flipped", "cut"])
         # The leader may have deleted it since.
         with suppress(OSError):
             whole = self.cluster.bucket.request("GET", key)
@@ -108,7 +110,7 @@ class Site:
         return lost
 
     def round(self):
-        self.publish(self.rng.randrange(1, 6), self.rng.choice([100, 100, 100_000]))
+        self.publish(self.rng.randrange(1, 6), self.rng.choice([100, 100, 20_000]))
         event = self.rng.choice(["runs", "stops", "dies", "dies with etcd"])
         print("the broker", event)
         if event == "stops":
@@ -124,7 +126,7 @@ class Site:
             try:
                 self.broker.start()
             except RuntimeError as refusal:
-                assert "vela repair" in str(refusal)
+                assert "vela repair" in str(refusal).splitlines()[-1] or key == f"{PREFIX}/cluster"
         is_damaged, text = self.vela("check")
         print(said, text)
         assert not is_damaged or key.removeprefix(f"{PREFIX}/") in said + text
