@@ -126,7 +126,7 @@ class Site:
             try:
                 self.broker.start()
             except RuntimeError as refusal:
-                assert "vela repair" in str(refusal).splitlines()[-1] or key == f"{PREFIX}/cluster"
+                assert "vela repair" in str(refusal).splitlines()[-1]
         is_damaged, text = self.vela("check")
         print(said, text)
         assert not is_damaged or key.removeprefix(f"{PREFIX}/") in said + text

@@ -16,6 +16,8 @@ const RACES: u64 = 4;
 const RACERS: u8 = 4;
 /// The folder of a backup's writers.
 const BACKUP_WRITERS: &str = "writers";
+const MARK_REMEDY: &str =
+    "`vela repair --storage-url URL --metadata-store-url ETCD` stores it again";
 /// Why a start is refused if etcd has no record of the bucket's cluster.
 const UNKNOWN: &str = "the bucket belongs to a cluster that etcd does not know: check metadataStoreUrl and clusterName, \
                        or give a new cluster an empty prefix. If etcd has lost its data, fill it with `vela restore`";
@@ -185,7 +187,11 @@ pub async fn found_or_read<B: Bucket>(
     founding: &Founding,
 ) -> Result<ClusterRecord, Error> {
     // The buckets first: whatever they have, etcd had before.
-    let mut ids = [read_id(storage).await?, read_id(journal).await?];
+    let read = async |bucket| match read_id(bucket).await {
+        Err(error @ Error::Damaged(_)) => Err(Error::Refused(format!("{error}: {MARK_REMEDY}"))),
+        outcome => outcome,
+    };
+    let mut ids = [read(storage).await?, read(journal).await?];
     let refuse = |text: &str| Err(Error::Refused(text.into()));
     if ids == [None; 2] && read_key(etcd, CLUSTER).await?.is_none() {
         found(etcd, storage, journal, founding).await?;
@@ -202,10 +208,14 @@ pub async fn found_or_read<B: Bucket>(
             *id = read_id(bucket).await?;
         }
     }
+    let if_lost = match ids.contains(&None) {
+        true => format!(". If the URL is right, its object {CLUSTER} is lost: {MARK_REMEDY}"),
+        false => String::new(),
+    };
     match ids.map(|id| id == Some(record.id)) {
-        [false, _] => refuse(
-            "storageUrl is not the bucket of the cluster that etcd knows: give every broker the same one",
-        ),
+        [false, _] => refuse(&format!(
+            "storageUrl is not the bucket of the cluster that etcd knows: give every broker the same one{if_lost}"
+        )),
         _ if record.journal_url != founding.record.journal_url
             || ids.last() != Some(&Some(record.id)) =>
         {
@@ -213,7 +223,7 @@ pub async fn found_or_read<B: Bucket>(
                 .filter(|url| !url.is_empty())
                 .unwrap_or("not set");
             refuse(&format!(
-                "journalUrl of this cluster is {url}, and cannot be changed"
+                "journalUrl of this cluster is {url}, and cannot be changed{if_lost}"
             ))
         }
         _ => {
