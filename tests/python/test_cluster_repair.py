@@ -134,3 +134,21 @@ def test_a_wrong_url_is_refused_instead_of_being_taken_for_a_loss(small):
     publish(small.start(1).brokers[0], TEXTS)
     assert "journalUrl is not" in small.run("repair", "--yes", f"--journal-url={small.url}-other", status=2)
     assert "--metadata-store-url" in small.run("repair", "--yes", status=2, etcd=False)
+
+
+@pytest.mark.long
+def test_an_older_copy_of_the_bucket_is_refused(small):
+    broker, = small.start(1).brokers
+    assert broker.stop() == 0
+    for key in small.bucket.objects(f"{PREFIX}/"):
+        small.bucket.request("PUT", f"copy/{key}", body=small.bucket.request("GET", key))
+    ids = publish(broker.start(), TEXTS)
+    assert broker.stop() == 0
+    publish(broker.start(), [b"loaded"])
+    copy = f"--storage-url=s3://{small.bucket.name}/copy/{PREFIX}"
+    assert "not a copy of it" in small.run("repair", "--yes", copy, status=2)
+    assert broker.stop() == 0
+    assert "--bucket-is-lost" in small.run("repair", "--yes", copy, status=2)
+    assert backlog(broker.start(), ids[-1]) == [*TEXTS, b"loaded"]
+    assert broker.stop() == 0
+    assert "is repaired" in small.run("repair", "--yes", copy, "--bucket-is-lost")

@@ -31,7 +31,7 @@ pub(super) fn commands() -> [Command; 2] {
         .action(ArgAction::SetTrue);
     let lost = Arg::new("bucket-is-lost")
         .long("bucket-is-lost")
-        .help("Give up the offloaded files of --data-dir if their bucket is empty, cannot be reached or is not named")
+        .help("Give up the offloaded files of --data-dir if their bucket is empty, cannot be reached or is not named. For a cluster: go on with an older copy of its bucket")
         .action(ArgAction::SetTrue);
     [
         Command::new("check")
@@ -147,7 +147,11 @@ fn repair(
 ) -> Result<bool, Box<dyn Error>> {
     let names = |setting| flags.contains_id(setting) || outer.contains_id(setting);
     if means_cluster(settings, names) {
-        return cluster::repair(settings, flags.get_flag("yes"));
+        return cluster::repair(
+            settings,
+            flags.get_flag("yes"),
+            flags.get_flag("bucket-is-lost"),
+        );
     }
     if names("storageUrl") && !names("dataDir") && !has_directory(settings) {
         return Err(

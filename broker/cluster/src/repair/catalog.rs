@@ -9,9 +9,11 @@ use vela_objects::{Bucket, Client, Error, PointId, object};
 use super::folder::READS_AT_ONCE;
 use super::{Access, or_loss};
 use crate::etcd::Etcd;
-use crate::format::{CLUSTER, File, JOURNAL, JournalObject, journal_name, parse_journal_name};
+use crate::format::{
+    CLUSTER, File, JOURNAL, JournalObject, Manifest, journal_name, parse_journal_name,
+};
 use crate::join::{read_id, read_record, restore_mark};
-use crate::points::{Part, Point, refuse_older_etcd};
+use crate::points::{Counter, Part, Point, refuse_older_etcd};
 use crate::replica::Replica;
 use crate::{BrokerId, generation, reader, rollback};
 
@@ -78,6 +80,67 @@ async fn is_recognised(storage: &Client<impl Bucket>, replica: &Replica) -> Resu
     Ok(false)
 }
 
+/// Refuses a bucket that is not the cluster's, and returns what is wrong with its mark.
+pub(super) async fn check_storage(
+    storage: &Client<impl Bucket>,
+    replica: &Replica,
+) -> Result<Option<String>, Error> {
+    let mark = check_mark(storage, "storageUrl", replica.cluster.0.id).await?;
+    match mark.is_none() || is_recognised(storage, replica).await? {
+        true => Ok(mark),
+        false => Err(Error::Refused(
+            "storageUrl is not the bucket of the cluster that etcd knows".into(),
+        )),
+    }
+}
+
+/// Whether a bucket lacks the last two points that etcd has numbered. One may be on its way.
+pub(super) async fn is_behind(
+    storage: &Client<impl Bucket>,
+    replica: &Replica,
+) -> Result<bool, Error> {
+    let mut next = storage
+        .points()
+        .await?
+        .pop()
+        .map(Counter::from)
+        .unwrap_or_default();
+    next.number += 1;
+    Ok(next < replica.counter.0)
+}
+
+/// The newest manifest of a shard in etcd.
+fn published(replica: &Replica, shard: u32) -> Option<&Manifest> {
+    let (record, _) = replica.shard(shard)?;
+    Some(record.newest(replica.journals.get(&record.owner).map(|(it, _)| it)))
+}
+
+/// Refuses a bucket that has none of the checkpoints which owners have stored between two looks at etcd. A copy has the
+/// cluster's mark too, and all that is newer than it would seem lost.
+pub(super) async fn refuse_copy(
+    storage: &Client<impl Bucket>,
+    before: &Replica,
+    after: &Replica,
+) -> Result<(), Error> {
+    let mut lacking = None;
+    for new in (0..after.cluster.0.shards).filter_map(|shard| published(after, shard)) {
+        let old = published(before, new.shard);
+        if old.is_some_and(|old| old.epoch == new.epoch && old.checkpoint != new.checkpoint)
+            && let Some(name) = new.checkpoint.map(|it| File::from(it).name(new.shard, 0))
+        {
+            if storage.retry(async || storage.0.has(&name).await).await? {
+                return Ok(());
+            }
+            lacking = Some(name);
+        }
+    }
+    lacking.map_or(Ok(()), |name| {
+        Err(Error::Refused(format!(
+            "storageUrl lacks {name}, which a broker has just stored: name the brokers' own bucket, not a copy of it"
+        )))
+    })
+}
+
 /// Refuses stores that do not belong together, and returns what is wrong with their marks.
 pub(super) async fn check_stores(
     access: &Access<impl Bucket, impl Etcd>,
@@ -90,10 +153,7 @@ pub(super) async fn check_stores(
             "a command has begun to fill this cluster and has not ended: run that again",
         );
     }
-    let mark = check_mark(storage, "storageUrl", cluster.id).await?;
-    if mark.is_some() && !is_recognised(storage, replica).await? {
-        return refuse("storageUrl is not the bucket of the cluster that etcd knows");
-    }
+    let mark = check_storage(storage, replica).await?;
     let mut flaws = Vec::from_iter(mark.map(|it| (Flaw::StorageMark, it)));
     if !cluster.journal_url.is_empty() {
         let mark = check_mark(&access.journal, "journalUrl", cluster.id).await?;

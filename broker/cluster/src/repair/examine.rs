@@ -141,6 +141,7 @@ pub async fn check<B: Bucket + 'static>(
     let replica = Logs::read(access).await?.replica;
     let mut findings = Findings {
         flaws: catalog::check_stores(access, &replica).await?,
+        is_behind: catalog::is_behind(&access.storage, &replica).await?,
         ..Findings::default()
     };
     findings

@@ -37,7 +37,7 @@ fn refuse_earlier_versions(replica: &Replica) -> Result<(), Error> {
 /// nothing up, and interrupts no client.
 ///
 /// # Errors
-/// `Refused` if another repair runs, or a broker does not help; those of the requests.
+/// `Refused` if another repair runs, or a broker does not help or writes to another bucket; those of the requests.
 pub async fn save<B: Bucket + 'static>(
     access: &Access<B, impl Etcd>,
     command: &dyn Command,
@@ -52,11 +52,13 @@ pub async fn save<B: Bucket + 'static>(
     if request.save.is_empty() {
         return Ok(());
     }
-    refuse_earlier_versions(&Logs::read(access).await?.replica)?;
+    let before = Logs::read(access).await?.replica;
+    refuse_earlier_versions(&before)?;
     Claim::during(&access.etcd, &access.storage.0, async |claim| {
         claim.ask(&request).await
     })
     .await?;
+    catalog::refuse_copy(&access.storage, &before, &Logs::read(access).await?.replica).await?;
     Box::pin(check_shards(access, command, request.save, findings)).await?;
     damage.retain(|what| {
         findings
@@ -163,6 +165,8 @@ async fn attempt<B: Bucket + 'static, E: Etcd>(
     if report.is_sound() {
         return Ok(true);
     }
+    // A file system that was unmounted meanwhile denies every object.
+    catalog::check_storage(examiner.storage, &logs.replica).await?;
     if !is_within(report, listed) && !command.accepts(shard, report) {
         return Err(Error::Refused(format!(
             "shard {shard} has lost more than was listed, and stays as it is"

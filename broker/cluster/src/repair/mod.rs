@@ -87,6 +87,8 @@ pub struct Findings {
     /// The damage that running brokers have made up for, a sentence each.
     pub saved: Vec<String>,
     flaws: Vec<(catalog::Flaw, String)>,
+    /// The bucket lacks the newest restore points that etcd knows.
+    is_behind: bool,
 }
 
 impl Findings {
@@ -99,6 +101,11 @@ impl Findings {
     pub fn damaged(&self) -> impl Iterator<Item = (u32, &Finding)> {
         let shards = self.shards.iter().map(|(shard, it)| (*shard, it));
         shards.filter(|(_, it)| !it.report.is_sound())
+    }
+
+    /// Whether shards may only seem damaged, because the bucket is an older copy of the cluster's.
+    pub fn may_be_of_a_copy(&self) -> bool {
+        self.is_behind && self.damaged().next().is_some()
     }
 
     /// Whether there is nothing to repair.

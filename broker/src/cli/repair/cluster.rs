@@ -14,6 +14,9 @@ use vela_store::file::random_nonce;
 use super::{backup, confirmed, progress, say};
 use crate::runtime::repair::{lines, namespace_keys, orphaned_views};
 
+const BEHIND: &str = "storageUrl lacks the newest restore points that etcd knows, so it may be an older copy of the \
+                      cluster's bucket. If there is no newer one, repair with --bucket-is-lost";
+
 struct Terminal<'a, P> {
     settings: &'a Settings,
     yes: bool,
@@ -109,6 +112,9 @@ pub(super) fn check(settings: &Settings, at: Option<u64>) -> Result<bool, Box<dy
             "note: running brokers may have some of this in memory: repair before you restart them",
         )?;
     }
+    if findings.may_be_of_a_copy() {
+        say(&format!("note: {BEHIND}"))?;
+    }
     report(&findings)?;
     say(match findings.point_ms {
         _ if findings.is_sound() => "Nothing is damaged.",
@@ -123,7 +129,11 @@ pub(super) fn check(settings: &Settings, at: Option<u64>) -> Result<bool, Box<dy
     Ok(findings.is_sound())
 }
 
-pub(super) fn repair(settings: &Settings, yes: bool) -> Result<bool, Box<dyn Error>> {
+pub(super) fn repair(
+    settings: &Settings,
+    yes: bool,
+    is_bucket_lost: bool,
+) -> Result<bool, Box<dyn Error>> {
     let command = &terminal(settings, yes);
     let again = |error| format!("{error}. Remove the cause and run the command again");
     vela_node::with_access(settings, async |access| {
@@ -132,6 +142,9 @@ pub(super) fn repair(settings: &Settings, yes: bool) -> Result<bool, Box<dyn Err
         repair::save(access, command, &mut findings)
             .await
             .map_err(again)?;
+        if findings.may_be_of_a_copy() && !is_bucket_lost {
+            return Err(BEHIND.into());
+        }
         report(&findings)?;
         if !findings.is_sound() && !yes && !confirmed()? {
             say("Nothing was given up. To repair, answer yes or pass --yes.")?;

@@ -566,3 +566,22 @@ fn an_empty_or_silent_bucket_is_not_taken_for_damage() {
         Err(Error::Refused(_))
     ));
 }
+
+#[test]
+fn a_bucket_that_vanishes_during_a_repair_costs_no_shard() {
+    let original = Original::new(0);
+    let run = &original.copy();
+    let servers = Rc::clone(&run.cluster.servers);
+    harm(run, &original.holder(".segment", 52).0, Harm::Lose);
+    let before = servers.shard_record(0);
+    let mut repair = Box::pin(Operator::new(run).repair(check(run)));
+    let unmounting = poll_fn(move |cx| {
+        let objects = &servers.store.objects;
+        if objects.borrow().keys().any(|it| it.starts_with("holds/")) {
+            objects.take();
+        }
+        repair.as_mut().poll(cx)
+    });
+    assert!(matches!(finish(run, unmounting), Err(Error::Refused(_))));
+    assert_eq!(run.cluster.servers.shard_record(0), before);
+}
