@@ -101,7 +101,8 @@ def test_a_lost_store_of_journals_costs_only_what_no_segment_has(small, loses_et
         small.destroy()
         small.run("restore", "--salvage", status=1)
         broker = small.add()
-    assert "Later entries and acknowledgments are lost" in small.run("repair", "--yes")
+    assert loses_etcd or "--bucket-is-lost" in small.run("repair", "--yes", status=2)
+    assert "Later entries and acknowledgments are lost" in small.run("repair", "--yes", "--bucket-is-lost")
     small.run("check")
     assert backlog(broker.start(), last)[:12] == TEXTS
 

@@ -108,6 +108,12 @@ impl Findings {
         self.is_behind && self.damaged().next().is_some()
     }
 
+    /// Whether shards may only seem damaged, because `journalUrl` leads to an empty store, such as a bare mount point.
+    pub fn may_lack_the_journals(&self) -> bool {
+        let mut flaws = self.flaws.iter().map(|(flaw, _)| flaw);
+        flaws.any(|it| *it == catalog::Flaw::JournalMark) && self.damaged().next().is_some()
+    }
+
     /// Whether there is nothing to repair.
     pub fn is_sound(&self) -> bool {
         self.flaws.is_empty() && self.damaged().next().is_none()

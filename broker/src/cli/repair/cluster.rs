@@ -17,6 +17,15 @@ use crate::runtime::repair::{lines, namespace_keys, orphaned_views};
 const BEHIND: &str = "storageUrl lacks the newest restore points that etcd knows, so it may be an older copy of the \
                       cluster's bucket. If there is no newer one, repair with --bucket-is-lost";
 
+const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may be unmounted or at another endpoint. If \
+                           the journals are gone for good, repair with --bucket-is-lost";
+
+/// Why the damage may not be real.
+fn doubt(findings: &Findings) -> Option<&'static str> {
+    let behind = findings.may_be_of_a_copy().then_some(BEHIND);
+    behind.or(findings.may_lack_the_journals().then_some(NO_JOURNALS))
+}
+
 struct Terminal<'a, P> {
     settings: &'a Settings,
     yes: bool,
@@ -112,8 +121,8 @@ pub(super) fn check(settings: &Settings, at: Option<u64>) -> Result<bool, Box<dy
             "note: running brokers may have some of this in memory: repair before you restart them",
         )?;
     }
-    if findings.may_be_of_a_copy() {
-        say(&format!("note: {BEHIND}"))?;
+    if let Some(doubt) = doubt(&findings) {
+        say(&format!("note: {doubt}"))?;
     }
     report(&findings)?;
     say(match findings.point_ms {
@@ -142,8 +151,8 @@ pub(super) fn repair(
         repair::save(access, command, &mut findings)
             .await
             .map_err(again)?;
-        if findings.may_be_of_a_copy() && !is_bucket_lost {
-            return Err(BEHIND.into());
+        if let Some(doubt) = doubt(&findings).filter(|_| !is_bucket_lost) {
+            return Err(doubt.into());
         }
         report(&findings)?;
         if !findings.is_sound() && !yes && !confirmed()? {
