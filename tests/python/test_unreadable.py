@@ -72,5 +72,7 @@ def test_a_segment_that_is_deleted_under_the_broker_is_not_skipped_in_silence(ma
         connection.subscribe(topic, "s")
         connection.flow(10)
         eventually(lambda: "unreadable-entry" in broker.http("/admin/v2/brokers/why"))
+        with pytest.raises(OSError, match="HTTP Error 4"):
+            broker.http("/admin/v2/brokers/giveUpUnreadable?dryrun=true", "POST")
         assert json.loads(call(broker, "POST", f"{PATH}/giveUpUnreadable"))["entries"] == 5
         eventually(lambda: connection.stats()["msgBacklog"] == 0)

@@ -24,6 +24,12 @@ impl Params {
         self.0.get(name).map(String::as_str)
     }
 
+    /// A parameter that is not one of these.
+    pub(super) fn other_than(&self, known: &[&str]) -> Option<&str> {
+        let mut names = self.0.keys().map(String::as_str);
+        names.find(|name| !known.contains(name))
+    }
+
     /// A boolean; as in Pulsar, anything but `true` is false.
     pub(super) fn flag(&self, name: &str) -> bool {
         self.flag_or(name, false)

@@ -94,6 +94,12 @@ struct Call {
 
 impl Call {
     fn new(params: &Params) -> Result<Self, ApiError> {
+        // A mistyped `dryRun` must not give anything up.
+        if let Some(name) = params.other_than(&["dryRun", "from", "to", "authoritative"]) {
+            let text =
+                format!("{name:?} is no parameter of this call: it takes dryRun, from and to");
+            return Err(response::invalid(&text));
+        }
         let position = |name| {
             let parse = |text: &str| {
                 let (ledger, entry) = text.split_once(':')?;
