@@ -78,7 +78,9 @@ fn showing(flags: &'static [&'static str]) -> impl FnOnce(Command) -> Command {
     move |command| {
         command.mut_args(|flag| {
             let name = flag.get_long().unwrap_or_default();
-            let matters = matches!(name, "conf" | "data-dir") || flags.contains(&name);
+            let reaches_etcd = name.starts_with("etcd-") && flags.contains(&"metadata-store-url");
+            let matters =
+                matches!(name, "conf" | "data-dir") || reaches_etcd || flags.contains(&name);
             flag.hide(!matters)
                 .hide_short_help(false)
                 .help_heading(None)
@@ -128,9 +130,9 @@ pub fn command() -> Command {
         .mut_subcommand("relocate", showing(&["storage-url", "from", "salvage"]))
         .mut_subcommand("reshard", showing(&["shards", "segment-size-mb", "storage-url"]))
         .mut_subcommand("migrate", showing(&["storage-url", "metadata-store-url", "journal-url", "cluster-name", "shards"]))
-        .mut_subcommand("check", showing(&["storage-url", "at"]))
+        .mut_subcommand("check", showing(&["storage-url", "metadata-store-url", "cluster-name", "at"]))
         .mut_subcommand("restore", showing(restore::SHOWN))
-        .mut_subcommand("repair", showing(&["yes", "cluster-name"]))
+        .mut_subcommand("repair", showing(&["storage-url", "metadata-store-url", "cluster-name", "bucket-is-lost", "yes"]))
         // Settings mean nothing to the subcommands below.
         .subcommand(why::command())
         .subcommand(vela_security::authentication::cli::command())

@@ -132,7 +132,7 @@ pub fn read_cluster(
     if ![0, record.shards].contains(&settings.shards) {
         let (has, asked) = (record.shards, settings.shards);
         return Err(format!(
-            "the cluster has {has} shards, not {asked}, and that cannot be changed: leave --shards out"
+            "the cluster has {has} shards, not {asked}: leave --shards out, or copy it with `vela restore --to`"
         ));
     }
     Ok((record, report))

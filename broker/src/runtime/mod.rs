@@ -35,7 +35,7 @@ mod raw;
 mod reactor;
 mod reading;
 pub(crate) mod repair;
-mod reshard;
+pub(crate) mod reshard;
 mod shards;
 mod start;
 mod threads;

@@ -88,7 +88,7 @@ pub(super) fn copy_options(
 }
 
 /// Refuses any other user than the broker's, who has to own the files that a command writes.
-pub(super) fn check_owner(data: &Path) -> Result<(), String> {
+pub(crate) fn check_owner(data: &Path) -> Result<(), String> {
     // The directory itself may be a volume of another user.
     let mut files = ["lane-0", "meta.redb", "format"].iter();
     match files
@@ -96,7 +96,7 @@ pub(super) fn check_owner(data: &Path) -> Result<(), String> {
         .map(|file| file.uid())
     {
         Some(owner) if owner != rustix::process::geteuid().as_raw() => Err(format!(
-            "run it as the broker's user (uid {owner}), who has to own the new logs"
+            "run it as the broker's user (uid {owner}), who has to own the new files"
         )),
         _ => Ok(()),
     }

@@ -17,7 +17,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     cores: u16 = 0,
     "cores" in 0..=1024 as "cores";
 
-    /// Log streams of a new data directory; `vela reshard` changes them later. 0: one per core, and at most one for every 64 MiB of the volume; 64 for a new cluster.
+    /// Log streams of a new data directory; `vela reshard` changes them later. 0: one per core, and at most one for every 64 MiB of the volume; 64 for a new cluster. `vela restore --to` copies a cluster into another number, or with 0 into the same.
     shards: u32 = 0,
     "shards" in 0..=1024 as "shards";
 
