@@ -11,6 +11,7 @@ from playwright.sync_api import Browser, ConsoleMessage, Page, expect, sync_play
 from harness.broker import BrokerProcess
 from harness.polling import LIMIT_MS
 from harness.ports import free_port
+from rawpulsar import RawConnection
 
 SCREENSHOTS = Path(__file__).resolve().parents[2] / "target/page/screenshots"
 SCREENS = {"phone": (375, 740), "desktop": (1280, 800)}
@@ -50,6 +51,13 @@ def client(broker: BrokerProcess) -> Iterator[pulsar.Client]:
     client = pulsar.Client(broker.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
     yield client
     client.shutdown()
+
+
+@pytest.fixture
+def raw(broker: BrokerProcess) -> Iterator[RawConnection]:
+    with RawConnection(broker.host, broker.port) as connection:
+        connection.connect()
+        yield connection
 
 
 @pytest.fixture

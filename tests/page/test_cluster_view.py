@@ -1,6 +1,7 @@
 """The page of a broker in a cluster."""
 
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -37,7 +38,20 @@ def test_an_operator_sees_all_brokers_and_moves_a_shard(page, cluster, broker, c
     expect(link(page, "Disk")).to_have_count(0)
     look("cluster-overview")
 
+    link(page, "Subscriptions").click()
+    expect(column(page, "Subscription")).to_contain_text(["billing"])
+    expect(column(page, "Backlog")).to_have_text("24")
+    column(page, "Topic").get_by_role("link").click()
+    partitions = [f"{topic}-partition-{index}" for index in range(12)]
+    expect(column(page, "Shard")).to_have_text([str(cluster.shard(each)) for each in partitions])
+    link(page, "Partition 3").click()
+    cluster.move(partitions[3], cluster.brokers[1])
+    expect(page.get_by_text(f"shard {cluster.shard(partitions[3])} on {cluster.brokers[1].name}")).to_be_visible()
+
     link(page, "Cluster").click()
+    expect(column(page, "Version")).to_have_text([re.compile(r"^\d+\.\d+")] * 3)
+    for store in ["etcd", "Bucket"]:
+        expect(region(page, store)).to_contain_text("3 of 3 brokers")
     target = next(each for each in cluster.brokers if each.name != cluster.placement()["shards"][5]["broker"])
     button(page, "Move shard 5").click()
     page.get_by_role("dialog").get_by_label("To").select_option(target.name)
@@ -48,3 +62,21 @@ def test_an_operator_sees_all_brokers_and_moves_a_shard(page, cluster, broker, c
     cluster.brokers[2].signal(signal.SIGKILL)
     expect(column(region(page, "Brokers"), "Broker")).to_have_count(2)
     expect(region(page, "Shards").get_by_role("button")).to_have_count(64)
+    expect(region(page, "Recent events").get_by_text("was lost")).to_contain_text(cluster.brokers[2].name)
+    expect(page.get_by_text("has not returned")).to_be_visible()
+
+
+@pytest.mark.long
+def test_a_stop_is_no_loss_and_an_outage_of_etcd_is_red_while_it_lasts(page, cluster, look):
+    page.goto("/#/cluster")
+    events, red = region(page, "Recent events"), region(page, "etcd").locator(".stopped")
+    cluster.brokers[2].stop()
+    expect(events.get_by_text("stopped after handing over")).to_contain_text(cluster.brokers[2].name)
+    expect(page.get_by_text("was lost")).to_have_count(0)
+    cluster.etcd.members[0].kill()
+    expect(red).to_have_text("failing")
+    expect(events).to_contain_text("could not use etcd")
+    look("cluster-outage")
+    cluster.etcd.members[0].start(cluster.etcd.members)
+    expect(events).to_contain_text("reached etcd again")
+    expect(red).to_have_count(0)

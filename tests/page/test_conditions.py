@@ -47,8 +47,8 @@ def test_ten_thousand_partitions_over_a_slow_connection(page, broker, look):
     button(page, "Search").click()
     expect(column(page, "Value")).to_have_text(["x"])
     sizes = page.evaluate("performance.getEntriesByType('resource').map(each => [each.name, each.decodedBodySize])")
-    assert 0 < max(size for name, size in sizes if "/admin/" in name) < 20_000
-    assert 0 < sum(size for name, size in sizes if "/ui/" in name) < 140_000
+    assert 0 < max(size for name, size in sizes if "/admin/" in name) < 25_000
+    assert 0 < sum(size for name, size in sizes if "/ui/" in name) < 190_000
 
 
 def test_names_and_payloads_stay_text(page, client, look):

@@ -5,13 +5,12 @@ import json
 import struct
 from datetime import UTC, datetime
 
-import pytest
 from playwright.sync_api import expect
 
 from controls import BOTH, button, column, confirm, link, region
 from harness.polling import LIMIT_MS
 from publishing import admin, admin_path, make_partitions, publish_raw
-from rawpulsar import RawConnection, batch_payload
+from rawpulsar import batch_payload
 from rawpulsar.wire import varint
 
 ORDERS = "persistent://public/default/orders"
@@ -22,13 +21,6 @@ ORDER = {"type": "record", "name": "Order", "namespace": "shop", "fields": [
     {"name": "state", "type": {"type": "enum", "name": "State", "symbols": ["NEW", "PAID"]}},
     {"name": "history", "type": {"type": "array", "items": "State"}},
 ]}
-
-
-@pytest.fixture
-def raw(broker):
-    with RawConnection(broker.host, broker.port) as connection:
-        connection.connect()
-        yield connection
 
 
 def search(broker, topic=ORDERS, path="", **query):
@@ -107,6 +99,22 @@ def test_find_a_message_by_key_property_text_and_time(page, broker, raw, look):
     look("message")
 
 
+def test_a_search_finds_the_text_that_is_shown(page, broker, raw):
+    raw.producer(ORDERS)
+    raw.publish_batch([json.dumps({"name": name}).encode() for name in ["Zoë 😀", "Zoe", r"Zo\u00eb", "Zoë\u202e"]])
+    page.goto("/#/topic?name=orders&tab=messages&text=Zoë")
+    expect(column(page, "Value")).to_have_text([r'{"name": "Zoë\u202e"}', '{"name": "Zoë 😀"}'])
+
+    add_schema(broker, "typed", "AVRO", ORDER)
+    raw.producer("persistent://public/default/typed", producer_id=2)
+    raw.publish_batch([long(n) + long(0) + long(int(n == 7)) + long(0) for n in range(1100)], producer_id=2)
+    page.goto("/#/topic?name=typed&tab=messages&text=PAID")
+    expect(column(page, "Value")).to_have_text(['{"id":7,"note":null,"state":"PAID","history":[]}'])
+    page.get_by_label("only the stored bytes").check()
+    button(page, "Search").click()
+    expect(page.get_by_text("No message matches")).to_be_visible()
+
+
 def test_a_search_has_every_message_once_and_acknowledges_none(broker, raw):
     raw.subscribe(ORDERS, "billing", sub_type="Shared")
     positions = publish_raw(raw, ORDERS, 700)
@@ -128,6 +136,7 @@ def test_a_bad_search_is_refused_with_its_reason(broker, raw):
     for path, query, status, reason in [
         ("", [], 400, "JSON object"),
         ("", {"key": 7}, 400, "key must be a string"),
+        ("", {"bulk": 1}, 400, "true or false"),
         ("", {"from": -1}, 400, "from must be a time"),
         ("", {"order": "any"}, 400, "newest or oldest"),
         ("", {"id": "1:-1"}, 400, "ledger:entry"),

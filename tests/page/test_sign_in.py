@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import expect
 
 from certificates import openssl
-from controls import BOTH, button, column, confirm, link, region
+from controls import BOTH, button, column, confirm, link, press, region
 from secured import Secured
 from tokens import SecretKey
 
@@ -104,7 +104,7 @@ def test_the_admin_of_tenants_sees_those_and_no_other(page, key, tenants, look):
     expect(waiting).to_contain_text("The connection has exceeded a topic's publish rate limit")
     expect(column(page, "Topic")).to_contain_text(["orders"])
     expect(column(page, "Namespace")).to_contain_text(["shop/eu"])
-    expect(page.get_by_label("Views").get_by_role("link")).to_have_text(["Overview", "Topics", "Namespaces", "Why"])
+    expect(page.get_by_label("Views").get_by_role("link")).to_have_text(["Overview", "Topics", "Subscriptions", "Namespaces", "Why"])
     look("tenant", BOTH)
 
     link(page, "shop/eu").click()
@@ -128,7 +128,8 @@ def test_the_admin_of_tenants_sees_those_and_no_other(page, key, tenants, look):
     expect(page.get_by_text("persistent://tools/us/builds", exact=True)).to_be_visible()
     assert [each.url for each in answers[1:] if each.status in (401, 403)] == []
 
-    for path in ["overview", "overview?group=namespace", "overview?namespace=shop-rival/eu", "why", "why?producer=checkout"]:
+    groups = [f"overview?group={group}" for group in ["tenant", "namespace", "subscription"]]
+    for path in ["overview", *groups, "overview?namespace=shop-rival/eu", "why", "why?producer=checkout"]:
         status, text = tenants.call("owner", "GET", f"/admin/v2/tenants/shop/{path}")
         assert status == 200 and "rival" not in str(text), (path, text)
     assert "secrets" in str(tenants.call("admin", "GET", "/admin/v2/brokers/why?topic=shop/eu/orders")[1])
@@ -141,8 +142,74 @@ def test_any_other_role_opens_its_own_topics(page, key, tenants, look):
     page.get_by_label("Topic", exact=True).fill("shop/eu/orders")
     page.keyboard.press("Enter")
     expect(page.get_by_label("Parts").get_by_role("link")).to_have_text(["Overview", "Messages", "Schema"])
+    expect(column(page, "Backlog")).to_have_text(["1"])
+    expect(button(page, "Delete topic")).to_have_count(0)
     button(page, "Peek archive").click()
     expect(column(page, "Value")).to_have_text(["an order"])
     page.goto("/#/topic?name=shop-rival/eu/secrets&tab=messages")
     expect(page.get_by_role("dialog")).to_contain_text("do not allow this view")
     expect(page.get_by_role("main")).to_be_empty()
+
+
+@pytest.mark.long
+def test_a_tenant_is_set_up_and_removed_by_keyboard(page, broker, key, look):
+    secured, dialog, role = Secured(broker, key), page.get_by_role("dialog"), "<i>app</i> 50%+é"
+
+    def enter(opener, keys, verb, refusal=None):
+        press(page, button(page, opener))
+        expect(dialog).to_be_visible()
+        for index, text in enumerate(keys):
+            if index:
+                page.keyboard.press("Tab")
+            page.keyboard.type(text)
+        press(page, button(dialog, verb))
+        if refusal:
+            expect(dialog.get_by_role("alert")).to_contain_text(refusal)
+            look(opener.lower().replace(" ", "-"))
+            page.keyboard.press("Escape")
+        expect(dialog).to_have_count(0)
+
+    def may_read(who):
+        return secured.call(who, "POST", "/admin/v2/persistent/shop/eu/orders/searchMessages", {})[0] == 200
+
+    sign_in(page, key.token("admin"), "/#/tenants")
+    enter("Create tenant", ["shop", "owner"], "Create")
+    enter("Create namespace", ["eu"], "Create")
+    enter("Create topic", ["orders", "2"], "Create")
+    enter("Add partitions", [], "Add")
+    expect(column(page, "Partition")).to_have_count(3)
+    assert may_read("owner") and not may_read(role)
+
+    page.goto("/#/namespace?name=shop/eu&tab=permissions")
+    enter("Grant permission", [role], "Grant", "at least one action")
+    enter("Grant permission", [role, " "], "Grant")
+    enter("Delete namespace", [], "Delete", "non empty")
+    page.goto("/#/topic?name=shop/eu/orders&tab=permissions")
+    expect(link(page, "the whole namespace")).to_be_visible()
+    enter("Grant permission", [role, " "], "Grant")
+    enter(f"Change {role}", [" ", " "], "Save")
+    expect(column(page, "May")).to_have_text(["consume", "produce"])
+    expect(column(page, "Role")).to_have_text([role, role])
+    look("permissions")
+    assert may_read(role)
+    enter(f"Revoke {role}", [], "Revoke")
+    assert not may_read(role)
+
+    page.goto("/#/tenants")
+    enter("Admins of shop", ["deputy\n"], "Save")
+    assert may_read("deputy") and may_read("owner")
+    enter("Delete shop", [], "Delete", "still has active namespaces")
+    look("tenants")
+    page.goto("/#/topic?name=shop/eu/orders")
+    with secured.connect("owner") as connection:
+        connection.producer("persistent://shop/eu/orders-partition-0")
+        enter("Delete topic", ["order", " "], "Delete", "not the name")
+        enter("Delete topic", ["orders"], "Delete", "producers")
+        enter("Delete topic", ["orders", " "], "Delete")
+        connection.expect("CLOSE_PRODUCER")
+    enter("Delete namespace", [], "Delete")
+    expect(page.get_by_text("No namespaces yet")).to_be_visible()
+    page.goto("/#/tenants")
+    enter("Delete shop", [], "Delete")
+    expect(link(page, "shop")).to_have_count(0)
+    assert secured.call("admin", "GET", "/admin/v2/tenants/shop")[0] == 404

@@ -307,6 +307,7 @@ fn start_with(
                 tokio::spawn(cluster::settings::watch(api.clone()));
                 cluster::engine_calls::serve_cores(&api);
                 tokio::spawn(cluster::group_rates::share(api.clone()));
+                tokio::spawn(diagnosis::events::watch(api.clone()));
                 tokio::spawn(intents::watch(api.clone()));
                 tokio::spawn(inactive_partitioned::watch(api));
                 let served: JoinSet<()> = served.into_iter().collect();

@@ -5,6 +5,7 @@ use crate::authorization::authorize;
 use crate::body::{self, RequestBody};
 use crate::intents::{Intent, Scope, Turn};
 use crate::namespaces::{NamespacePath, Policies};
+use crate::params::Params;
 use crate::policies::topic::topic_policies;
 use crate::response::{self, ApiError};
 use crate::routes::{Operation, Routes, delete, get, post};
@@ -300,10 +301,14 @@ async fn revoke_subscription(
     change_permissions(&api, &actor, &tenant, &name, SUBSCRIPTION_ROLES, change).await
 }
 
-/// All permissions that apply to the topic, including the namespace's.
-async fn show_topic(api: ApiState, target: TopicTarget) -> ApiResult {
+/// All permissions that apply to the topic, including the namespace's. With `onlyOwn`, which is for the web page,
+/// those that were granted on exactly this name.
+async fn show_topic(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
     let name = &target.name;
     let mut own = topic_document(&api, &target).await?;
+    if params.flag("onlyOwn") {
+        return Ok(response::value(&granted_on(name, own).into()));
+    }
     let mut by_name = take(&mut own, DESTINATION_AUTH);
     let mut namespace = api.store.namespace_of(name).await?;
     let mut all = take(&mut take(&mut namespace, AUTH_POLICIES), NAMESPACE_AUTH);

@@ -23,9 +23,10 @@ const ASSETS: &[(&str, &str, &str)] = assets! {
     "text/css; charset=utf-8": "style.css";
     "image/svg+xml": "icon.svg";
     "text/javascript; charset=utf-8":
-        "actions.js", "api.js", "avro.js", "bytes.js", "cluster.js", "dialog.js", "disk.js", "dom.js", "format.js",
-        "main.js", "messages.js", "namespaces.js", "overview.js", "payload.js", "policies.js", "protobuf.js",
-        "publish.js", "schemas.js", "session.js", "topic.js", "topics.js", "traffic.js", "why.js", "widgets.js";
+        "actions.js", "api.js", "avro.js", "backlog.js", "bytes.js", "cluster.js", "dialog.js", "disk.js", "dom.js",
+        "events.js", "format.js", "health.js", "main.js", "messages.js", "namespaces.js", "overview.js", "payload.js",
+        "permissions.js", "policies.js", "protobuf.js", "publish.js", "save.js", "schemas.js", "search.js",
+        "session.js", "subscriptions.js", "tenants.js", "topic.js", "topics.js", "traffic.js", "why.js", "widgets.js";
 };
 
 pub(super) fn routes() -> Routes {

@@ -1,6 +1,7 @@
 // Changes of namespaces, topics and subscriptions. Each action says what it will do and waits for a confirmation.
 
 import { namespacePath, request, subscriptionPath, topicPath } from "./api.js";
+import { backlogWords } from "./backlog.js";
 import { checkbox, choice, confirm, field, toast } from "./dialog.js";
 import { h } from "./dom.js";
 import { parseTopic, plural } from "./format.js";
@@ -56,6 +57,48 @@ export const createTopic = (namespace = "public/default") => confirm({
   },
 });
 
+/** Deletes what the view is about, and goes to another `address`. */
+async function remove(path, name, address) {
+  await request(path, { method: "DELETE" });
+  toast(`Deleted ${name}`);
+  location.hash = address;
+}
+
+export const deleteNamespace = (namespace) => confirm({
+  title: "Delete namespace",
+  text: ["This deletes ", strong(namespace), " with its policies and permissions. Its topics must be deleted first."],
+  verb: "Delete",
+  danger: true,
+  run: () => remove(namespacePath(namespace), namespace, href("namespaces", { tenant: namespace.split("/")[0] })),
+});
+
+export const deleteTopic = ({ full, local, namespace, partitions }) => confirm({
+  title: "Delete topic",
+  text: ["This deletes ", strong(full), partitions > 0 && ` and its ${plural(partitions, "partition")}`,
+    ", with all messages, subscriptions, schemas and policies."],
+  fields: [
+    field(h("span", null, "Type ", strong(local), " to confirm"), { name: "name", autofocus: true }),
+    checkbox("Disconnect its producers and consumers", "force"),
+    h("p.note", null, "A client that reconnects may create the topic again."),
+  ],
+  verb: "Delete",
+  danger: true,
+  run({ name, force }) {
+    if (name.trim() !== local.trim()) throw new Error("That is not the name of this topic.");
+    const path = `${topicPath(full)}${partitions ? "/partitions" : ""}?force=${!!force}`;
+    return remove(path, full, href("namespace", { name: namespace }));
+  },
+});
+
+export const addPartitions = ({ full, partitions }) => confirm({
+  title: "Add partitions",
+  text: [strong(full), ` has ${plural(partitions, "partition")}, and none can be removed later. Keys move to other `,
+    "partitions, so a new message can overtake older ones with its key."],
+  fields: field("Partitions in all", { name: "all", type: "number", min: partitions + 1, max: 10_000, value: partitions + 1 }),
+  verb: "Add",
+  run: ({ all }) => change("POST", `${topicPath(full)}/partitions`, Number(all), `${full} has ${all} partitions`),
+});
+
 export const createSubscription = (topic) => confirm({
   title: "Create subscription",
   text: [strong(topic), " will keep every message until this subscription has acknowledged it."],
@@ -94,11 +137,11 @@ const abortTransaction = ({ id, role }) => confirm({
 export const abortButton = ({ transaction }) => transaction && access.superUser &&
   rowButton("Abort", `transaction ${transaction.id}`, () => abortTransaction(transaction));
 
-export const deleteSubscription = ({ full, partitions }, { name, msgBacklog, consumers }) => confirm({
+export const deleteSubscription = ({ full, partitions }, { name, consumers, ...backlog }) => confirm({
   title: "Delete subscription",
   text: [
     "This deletes ", target(full, name), partitions > 0 && " on every partition", ", with its backlog of ",
-    plural(msgBacklog, "entry", "entries"), ". Messages that no other subscription and no retention keeps are lost.",
+    backlogWords(backlog), ". Messages that no other subscription and no retention keeps are lost.",
   ],
   fields: consumers.length > 0 && [
     checkbox(`Disconnect its ${plural(consumers.length, "consumer")}`, "force"),
@@ -111,14 +154,14 @@ export const deleteSubscription = ({ full, partitions }, { name, msgBacklog, con
 });
 
 // A number of entries and a message ID have a meaning only within one partition.
-export const skip = ({ full, partitions }, { name, msgBacklog }) => confirm({
+export const skip = ({ full, partitions }, { name, ...backlog }) => confirm({
   title: "Skip messages",
   text: ["Skipped messages count as acknowledged: ", target(full, name), " will not receive them."],
   fields: choice("what", "Skip", [
     !partitions && ["some", "The oldest entries",
       field("Number of entries (a batch is one)", { name: "count", type: "number", min: 1, max: INT_MAX, value: 1 })],
     ["old", "Messages above an age", field("Age in minutes", { name: "age", type: "number", min: 1, max: 1e7 })],
-    ["all", `The whole backlog (now ${plural(msgBacklog, "entry", "entries")})`],
+    ["all", `The whole backlog (now ${backlogWords(backlog)})`],
   ]),
   verb: "Skip",
   danger: true,

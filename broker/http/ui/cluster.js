@@ -1,53 +1,44 @@
 // The cluster: its brokers, the shards that each owns, and those that are moving or have no owner.
 
 import { change, strong } from "./actions.js";
+import { BACKLOG } from "./backlog.js";
 import { confirm, menu } from "./dialog.js";
 import { h } from "./dom.js";
 import { bytes, count, duration, plural, rate } from "./format.js";
-import { list } from "./session.js";
-import { card, empty, findings, heading, name, table } from "./widgets.js";
+import { access } from "./session.js";
+import { badge, card, empty, meter, name, table } from "./widgets.js";
 
-const STATES = { leader: "leader", leaving: "stopping", suspect: "not answering" };
-const OF_BUCKET = /^(backup|sweep|objects)-/;
-
-export function cluster() {
-  return {
-    title: "Cluster",
-    load: async (signal) => (await list("", {}, signal)).broker,
-    draw({ cluster, why }) {
-      if (!cluster) return [heading("Cluster"), card("Brokers", null, empty("This broker is part of no cluster."))];
-      const problems = why.findings.filter(({ subject, reason }) => subject || OF_BUCKET.test(reason));
-      return [
-        heading("Cluster", `${plural(cluster.brokers.length, "broker")} · ${plural(cluster.shards.length, "shard")}`),
-        problems.length > 0 && card("What is waiting", null, findings(problems)),
-        brokersCard(cluster),
-        shardsCard(cluster),
-        movesCard(cluster),
-      ];
-    },
-  };
+function brokerName(row) {
+  const tags = [row.leader && "leader", row.leaving && "stopping", row.name === access.broker && "serves this page"];
+  return [name(row.name), h("p", null,
+    (row.suspect || !row.totals) && badge("slowed", "not answering"),
+    tags.filter(Boolean).map((text) => [" ", h("span.tag", null, text)]))];
 }
 
-export function brokersCard({ broker, brokers }, aside) {
-  const tags = (row) => [
-    ...Object.keys(STATES).filter((state) => row[state]).map((state) => STATES[state]),
-    ...(row.name === broker ? ["serves this page"] : []),
-  ].map((text) => [" ", h("span.tag", null, text)]);
-  // A broker that has given no report has no figures.
-  const total = (label, key, format) => ({ label, cell: ({ totals }) => (totals ? format(totals[key]) : "–") });
+export function brokersCard(brokers, nowMs, aside) {
+  // A broker that has given no report has no figures, and one of an earlier version no vitals.
+  const of = (part, label, cell) => ({ label, cell: (row) => (row[part] ? cell(row[part], row) : "–") });
+  const gauge = (text, used, limit, title) => h("div.gauge", { title }, text, meter([["inbound", used]], limit || used));
+  const version = ({ vitals, totals }) =>
+    (vitals ? [vitals.version, h("p.note", null, vitals.commit.slice(0, 8))] : totals ? "earlier" : "–");
   return card("Brokers", aside, table([
-    { label: "Broker", text: true, cell: (row) => [name(row.name), tags(row)] },
-    { label: "Shards", cell: (row) => count(row.shards) },
-    total("Topics", "topics", count),
-    { label: "Connections", cell: (row) => (row.totals ? count(row.connections) : "–") },
-    total("In/s", "msgRateIn", rate),
-    total("Out/s", "msgRateOut", rate),
-    total("Backlog", "msgBacklog", rate),
-    total("Stored", "storageSize", bytes),
-    // Only the leader stores restore points.
-    { label: "Backup lag", cell: ({ backupLagMs }) => (Number.isFinite(backupLagMs) ? duration(backupLagMs) : "–") },
-  ], brokers));
+    { label: "Broker", text: true, cell: brokerName },
+    { label: "Version", cell: version },
+    of("vitals", "Up", ({ startedMs }) => duration(Math.max(0, nowMs - startedMs))),
+    of("vitals", "CPU", ({ cpuPercent: used, cpuLimit: limit }) =>
+      gauge(`${count((100 * used) / (limit || 100))} %`, used, limit, `of ${plural(limit / 100, "CPU")}`)),
+    of("vitals", "Memory", ({ memory, memoryLimit }) => gauge(bytes(memory), memory, memoryLimit, `of ${bytes(memoryLimit)}`)),
+    access.broker && { label: "Shards", cell: (row) => count(row.shards) },
+    of("totals", "Topics", ({ topics }) => count(topics)),
+    of("totals", "Connections", (_, row) => count(row.connections)),
+    of("totals", "In/s", ({ msgRateIn }) => rate(msgRateIn)),
+    of("totals", "Out/s", ({ msgRateOut }) => rate(msgRateOut)),
+    of("totals", "Backlog", BACKLOG.cell),
+    of("totals", "Stored", ({ storageSize }) => bytes(storageSize)),
+  ].filter(Boolean), brokers));
 }
+
+export const shardCards = (cluster) => [shardsCard(cluster), movesCard(cluster)];
 
 function shardsCard({ brokers, shards }) {
   const button = (row) => h(row.movingTo ? "button.slowed" : "button", {

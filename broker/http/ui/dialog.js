@@ -28,7 +28,8 @@ export function menu(label, name, options, chosen) {
   return h("label.field", null, label, h("select", { name, "aria-label": label }, items));
 }
 
-export const checkbox = (label, name) => h("label.radio", null, h("input", { type: "checkbox", name }), label);
+export const checkbox = (label, name, checked) =>
+  h("label.radio", null, h("input", { type: "checkbox", name, checked }), label);
 
 /** Radio buttons from `[value, label, ...fields]`. Only the fields of the chosen one are shown and submitted. */
 export function choice(name, legend, options) {

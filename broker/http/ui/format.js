@@ -8,6 +8,8 @@ export const count = (value) => whole.format(value ?? 0);
 export const rate = (value) => (value >= 100 && value < 10_000 ? whole : compact).format(value ?? 0);
 export const plural = (value, one, many = `${one}s`) => `${count(value)} ${value === 1 ? one : many}`;
 
+export const sum = (list, key) => list.reduce((total, each) => total + (each[key] ?? 0), 0);
+
 export function bytes(value = 0) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   const power = Math.min(units.length - 1, Math.floor(Math.log2(Math.max(value, 1)) / 10));

@@ -2,14 +2,16 @@
 // has `still` is loaded again only after a change, and `close()` is called when a view is left.
 
 import { isSignedIn, signIn, signOut } from "./api.js";
-import { cluster } from "./cluster.js";
 import { choice, confirm, field } from "./dialog.js";
 import { disk } from "./disk.js";
 import { h, render } from "./dom.js";
 import { parseTopic } from "./format.js";
+import { health } from "./health.js";
 import { namespace, namespaces } from "./namespaces.js";
 import { overview } from "./overview.js";
-import { access, defaultTenant, forgetAccess, loadAccess } from "./session.js";
+import { access, defaultTenant, forgetAccess, isWatched, loadAccess, updates } from "./session.js";
+import { subscriptions } from "./subscriptions.js";
+import { tenants } from "./tenants.js";
 import { topic } from "./topic.js";
 import { topics } from "./topics.js";
 import { why } from "./why.js";
@@ -19,12 +21,27 @@ import { empty, href } from "./widgets.js";
 const REFRESH_MS = 2000;
 const TYPING_MS = 200;
 const THEME = "vela.theme";
-const VIEWS = new Map(Object.entries({ topics, topic, namespaces, namespace, disk, cluster, why }));
-const LINKS = { "": "Overview", topics: "Topics", namespaces: "Namespaces", disk: "Disk", cluster: "Cluster", why: "Why" };
+const VIEWS = new Map(Object.entries({
+  topics, topic, subscriptions, namespaces, namespace, tenants, disk, why,
+  health: () => health("Health"),
+  cluster: () => health("Cluster"),
+}));
+/** The label of each link, and the path of its icon. */
+const LINKS = {
+  "": ["Overview", "M2 2h5v7H2zM10 2h4v3h-4zM10 8h4v6h-4zM2 12h5v2H2z"],
+  topics: ["Topics", "M2 4h12M2 8h12M2 12h8"],
+  subscriptions: ["Subscriptions", "M8 2v8M5 7l3 3 3-3M2 10v4h12v-4"],
+  namespaces: ["Namespaces", "M2 3h4l2 2h6v8H2z"],
+  tenants: ["Tenants", "M8 2a2.5 2.5 0 1 0 .01 0M3 14a5 4.5 0 0 1 10 0"],
+  disk: ["Disk", "M2 9l2-6h8l2 6v4H2zM2 9h12M11 11h1"],
+  health: ["Health", "M1 8h3l2-5 4 10 2-5h3"],
+  cluster: ["Cluster", "M6 2h4v4H6zM1 10h4v4H1zM11 10h4v4h-4zM7 6l-4 4M9 6l4 4"],
+  why: ["Why", "M5 5a3 3 0 1 1 4.5 2.6C8.5 8.2 8 9 8 10.5M8 13.5v.5"],
+};
 /** The views of one item, and the list that each belongs to. */
 const LISTS = new Map(Object.entries({ topic: "topics", namespace: "namespaces" }));
 
-const [main, nav] = ["main", ".bar nav"].map((selector) => document.querySelector(selector));
+const [main, nav] = ["main", ".side nav"].map((selector) => document.querySelector(selector));
 const [search, tenantMenu, pause, theme, account, problem] =
   ["search", "tenant", "pause", "theme", "account", "problem"].map((id) => document.getElementById(id));
 
@@ -33,7 +50,6 @@ let current = {};
 /** The tenant that the lists show; empty for all. */
 let tenant = "";
 let loading, refreshTimer, typingTimer;
-let paused = false;
 let signingIn = false;
 
 function navigate() {
@@ -55,7 +71,7 @@ function navigate() {
 /** Makes the view of the address. What it shows depends on the rights of the role, so those are loaded first. */
 function openView() {
   const { name, parameters } = current;
-  if (!LISTS.has(name)) tenant = parameters.tenant ?? defaultTenant();
+  if (!LISTS.has(name)) tenant = name === "tenants" ? "" : parameters.tenant ?? defaultTenant();
   else if (tenant || !access.superUser) {
     const owner = name === "topic" ? parseTopic(parameters.name ?? "").tenant : parameters.name?.split("/")[0];
     tenant = access.tenants.includes(owner) ? owner : defaultTenant();
@@ -70,19 +86,25 @@ function openView() {
 
 function drawBar() {
   const hasLists = access.superUser || access.tenants.length > 0;
-  const ofBroker = { disk: access.superUser && !access.broker, cluster: access.superUser && Boolean(access.broker) };
+  const { superUser, broker } = access;
+  const isSingle = superUser && !broker;
+  const ofBroker = { tenants: superUser, disk: isSingle, health: isSingle, cluster: superUser && !isSingle };
   const links = Object.entries(LINKS).filter(([name]) => !name || (ofBroker[name] ?? hasLists));
-  render(nav, links.map(([name, label]) => h("a", {
+  render(nav, links.map(([name, [label, d]]) => h("a", {
     href: href(name, { tenant }),
     "data-key": label,
     "aria-current": name === (LISTS.get(current.name) ?? current.name) && "page",
-  }, label)));
-  const tenants = [...(access.superUser ? [""] : []), ...access.tenants];
-  render(tenantMenu, tenants.map((value) => h("option", { value }, value || "All tenants")));
+  }, h("svg.icon", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d })), label)));
+  const choices = [...(access.superUser ? [""] : []), ...access.tenants];
+  render(tenantMenu, choices.map((value) => h("option", { value }, value || "All tenants")));
   tenantMenu.value = tenant;
   tenantMenu.hidden = access.tenants.length < 2 || Object.hasOwn(ofBroker, current.name);
   search.hidden = !hasLists;
+  search.ariaLabel = `Search ${searchedList()}`;
+  search.placeholder = `${search.ariaLabel}  ( / )`;
 }
+
+const searchedList = () => (current.name === "subscriptions" ? current.name : "topics");
 
 async function load(signal) {
   if (!current.view) {
@@ -116,7 +138,7 @@ async function refresh() {
   account.textContent = isSignedIn() ? "Sign out" : "Sign in";
   account.title = access.role ? `Signed in as ${access.role}` : "";
   if (error?.isDenied) askForCredentials();
-  if (!paused && !error?.isDenied) {
+  if (!updates.paused && !error?.isDenied) {
     const wait = error ? REFRESH_MS : Math.max(REFRESH_MS, 2 * (performance.now() - began));
     refreshTimer = setTimeout(refreshIfWatched, wait);
   }
@@ -125,7 +147,7 @@ async function refresh() {
 
 function refreshIfWatched() {
   const isStill = current.view?.still && current.data && !problem.textContent;
-  if (!paused && !signingIn && !document.hidden && !isStill) refresh();
+  if (isWatched() && !signingIn && !isStill) refresh();
 }
 
 async function askForCredentials() {
@@ -155,8 +177,8 @@ async function askForCredentials() {
 
 function showMatches() {
   clearTimeout(typingTimer);
-  const address = href("topics", { tenant, search: search.value, sort: current.parameters.sort });
-  history[current.name === "topics" ? "replaceState" : "pushState"](null, "", address);
+  const address = href(searchedList(), { tenant, search: search.value, sort: current.parameters.sort });
+  history[current.name === searchedList() ? "replaceState" : "pushState"](null, "", address);
   return navigate();
 }
 
@@ -176,7 +198,7 @@ tenantMenu.onchange = () => {
 };
 
 pause.onclick = () => {
-  paused = !paused;
+  const paused = (updates.paused = !updates.paused);
   pause.textContent = paused ? "Resume" : "Pause";
   pause.classList.toggle("primary", paused);
   refreshIfWatched();

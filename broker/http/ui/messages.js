@@ -1,11 +1,14 @@
 // The stored messages of a topic, with filters. The broker searches; nothing is consumed or acknowledged.
 
-import { get, request, subscriptionPath, topicPath } from "./api.js";
-import { field, menu, openDialog, toast } from "./dialog.js";
+import { get, topicPath } from "./api.js";
+import { entries } from "./backlog.js";
+import { checkbox, field, menu, openDialog, toast } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { bytes, count, parseTopic, plural, sentence, time } from "./format.js";
-import { decodeMessage, indent } from "./payload.js";
-import { schemaLoader } from "./schemas.js";
+import { indent } from "./payload.js";
+import { save } from "./save.js";
+import { Search, fullId } from "./search.js";
+import { updates } from "./session.js";
 import { card, empty, facts, href, table } from "./widgets.js";
 
 /** A search goes on until it has found this many more messages. */
@@ -14,91 +17,78 @@ const PAGE = 50;
 const PREVIEW = 300;
 /** Partitions that a menu lists. Beyond that the number is typed. */
 const MENU_PARTITIONS = 256;
-const FILTERS = ["key", "property", "text", "from", "to", "partition", "subscription", "order"];
-
-/** The body of a search. A filter `name=value` asks for that value of the property, and `name` for any. */
-function searchBody({ key, property, text, from, to, order }) {
-  const [, name, propertyValue] = /^([^=]+)(?:=(.*))?$/s.exec(property ?? "") ?? [];
-  // An address has times in UTC, so that it means the same to everybody.
-  const [start, end] = [from, to].map((each) => (each ? Math.max(0, Date.parse(each)) : undefined));
-  return { key, property: name, propertyValue, text, from: start, to: end, order };
-}
-
-async function post(path, body, signal) {
-  const response = await request(`${path}/searchMessages`, { method: "POST", changes: false, body, signal });
-  return response.json();
-}
+const FILTERS = ["key", "property", "text", "from", "to", "partition", "subscription", "order", "raw"];
 
 export function messages(topic, parameters, redraw) {
   const filter = Object.fromEntries(FILTERS.map((name) => [name, parameters[name] || undefined]));
-  const source = filter.partition ? `${topic.full}-partition-${filter.partition}` : topic.full;
-  /** The search that is shown: its `rows`, how far it has come, and whether it is `running`. */
-  let search;
+  const isFiltered = FILTERS.some((name) => name !== "order" && filter[name]);
+  /** The search, and the number of its rows that are drawn. */
+  let search, shown;
 
-  async function step(own, signal) {
-    const path = filter.subscription ? subscriptionPath(source, filter.subscription) : topicPath(source);
-    const { messages, entriesSearched, ...rest } = await post(path, { ...searchBody(filter), next: own.next }, signal);
-    const rows = await Promise.all(messages.map(async (message) => (
-      { ...message, ...decodeMessage(message, await own.schemaOf(message)) })));
+  async function load(signal) {
+    // A change, such as a message published from here, does not end following.
+    const fresh = search?.activity === "following" ? null : new Search(topic.full, filter, redraw);
+    if (fresh) search?.stop();
+    const [subscriptions] = await Promise.all([
+      get(`${topicPath(topic.full)}/subscriptions`, {}, signal),
+      fresh?.begin(signal),
+    ]);
     signal.throwIfAborted();
-    Object.assign(own, rest, { rows: [...own.rows, ...rows], searched: own.searched + entriesSearched });
+    if (fresh) {
+      search?.stop();
+      [search, shown] = [fresh, PAGE];
+      if (search.next) search.proceed(PAGE);
+    }
+    return { subscriptions };
   }
 
-  /** Continues the search until it has `wanted` rows, has ended, or is stopped. */
-  async function proceed(wanted) {
-    const own = search;
-    const { signal } = (own.running = new AbortController());
-    own.problem = null;
-    try {
-      while (own.next && own.rows.length < wanted) {
-        redraw();
-        await step(own, signal);
-      }
-    } catch (error) {
-      if (!signal.aborted) own.problem = error.message;
-    }
-    own.running = null;
+  function stop() {
+    search.stop();
     redraw();
   }
 
-  async function load(signal) {
-    search?.running?.abort();
-    const fresh = { rows: [], searched: 0, schemaOf: schemaLoader(topic.full) };
-    const refused = (error) => {
-      if (![400, 404, 409, 412].includes(error.status)) throw error;
-      fresh.problem = error.message;
-    };
-    const [subscriptions] = await Promise.all([
-      get(`${topicPath(topic.full)}/subscriptions`, {}, signal),
-      step(fresh, signal).catch(refused),
-    ]);
-    signal.throwIfAborted();
-    search = fresh;
-    if (search.next) proceed(PAGE);
-    return { subscriptions, search };
+  function showMore() {
+    shown = Math.min(shown, search.rows.length) + PAGE;
+    if (search.activity === "following") redraw();
+    else search.proceed(shown);
   }
 
-  const isFiltered = FILTERS.some((name) => name !== "order" && filter[name]);
-  function draw({ subscriptions, search: { rows, searched, next, entriesLeft, running, problem, schemaOf, ...rest } }) {
-    const progress = `${plural(rows.length, "message")} · searched ${count(searched)} of ${
-      plural(searched + entriesLeft, "entry", "entries")}`;
-    const onclick = () => (running ? running.abort() : proceed(rows.length + PAGE));
+  function toolbar({ rows, searched, entriesLeft, activity, arrived }) {
+    const isLive = activity === "following";
+    const listed = plural(rows.length, "message");
+    return h("div.buttons", null,
+      // A screen reader would never finish announcing a live count.
+      h("span.note", { role: !isLive && "status" }, isLive
+        ? [updates.paused ? "Paused" : [h("span.dot.ok"), " Live"], ` · ${count(arrived)} new · ${listed} kept`]
+        : [activity && "Searching… ", `${listed} · searched ${count(searched)} of ${entries(searched + entriesLeft)}`]),
+      search.canFollow && h("button", { onclick: isLive ? stop : () => search.follow(), "data-key": "follow" },
+        isLive ? "Stop following" : "Follow"),
+      h("button", { onclick: () => save(search, rows, topic.local), disabled: !rows.length, "data-key": "save" }, "Save"));
+  }
+
+  function draw({ subscriptions }) {
+    const { rows, next, activity, problem, skipped } = search;
+    const [isLive, isSearching] = [activity === "following", activity === "searching"];
+    const none = isLive ? "Waiting for new messages…" : isFiltered ? "No message matches." : "No messages are stored.";
+    const goesOn = next && !isLive;
     return [
-      form(topic, filter, subscriptions, isFiltered),
-      card("Messages", entriesLeft >= 0 && h("span.note", { role: "status" }, running && "Searching… ", progress),
-        rest.mayBeAcknowledged && h("p.warning", null, "The subscription has acknowledged so many separate ranges ",
+      form(topic, filter, subscriptions, isFiltered, search.isBinary),
+      card("Messages", search.entriesLeft >= 0 && toolbar(search),
+        search.mayBeAcknowledged && h("p.warning", null, "The subscription has acknowledged so many separate ranges ",
           "that the list may include acknowledged messages after the first thousand of them."),
-        rows.length > 0 && h("div.messages", null, table(columns(topic, schemaOf), rows)),
-        !rows.length && !next && !problem && empty(isFiltered ? "No message matches." : "No messages are stored."),
-        problem && h("p.problem", null, problem),
-        next && empty(h("button", { onclick, "data-key": "more" }, running ? "Stop" : "Show more"))),
+        skipped > 0 && h("p.warning", null, `Messages came faster than the page reads them, so it left out ${entries(skipped)}.`),
+        problem && h(isLive ? "p.warning" : "p.problem", null, problem),
+        rows.length > 0 && h("div.messages", null, table(columns(topic, search), rows.slice(0, shown))),
+        !rows.length && !goesOn && !problem && empty(none),
+        (goesOn || rows.length > shown) &&
+          empty(h("button", { onclick: isSearching ? stop : showMore, "data-key": "more" }, isSearching ? "Stop" : "Show more"))),
     ];
   }
 
-  return { still: true, load, draw, close: () => search?.running?.abort() };
+  return { still: true, load, draw, close: () => search?.stop() };
 }
 
-function form(topic, filter, subscriptions, isFiltered) {
+function form(topic, filter, subscriptions, isFiltered, isBinary) {
   const address = (filter) => href("topic", { name: topic.full, tab: "messages", ...filter });
   const onsubmit = (event) => {
     event.preventDefault();
@@ -128,14 +118,15 @@ function form(topic, filter, subscriptions, isFiltered) {
         : partitions.length > 0 && menu("Partition", "partition", [["", "All"], ...partitions], filter.partition)),
     h("div.buttons", null,
       h("button.primary", { "data-key": "search" }, "Search"),
-      isFiltered && h("a", { href: address({}) }, "Clear filters")));
+      isFiltered && h("a", { href: address({}) }, "Clear filters")),
+    isBinary && checkbox("Search only the stored bytes: faster, but it finds no numbers or field names", "raw", !!filter.raw));
 }
 
-const fullId = ({ id, batchIndex }) => (batchIndex === null ? id : `${id}:${batchIndex}`);
 const cut = (text) => (text.length > PREVIEW ? `${text.slice(0, PREVIEW)}…` : text);
 
-function columns(topic, schemaOf) {
-  const open = (row) => h("button.link", { onclick: () => showMessage(row, schemaOf) }, fullId(row));
+function columns(topic, search) {
+  const open = (row) => h("button.link",
+    { onclick: () => showMessage(row, search), "data-key": `${row.topic} ${fullId(row)}` }, fullId(row));
   const value = (row) => [
     h("div.value-text", null, h("code", null, cut(row.summary))),
     row.problem && h("p.note", null, sentence(row.problem)),
@@ -152,18 +143,18 @@ function columns(topic, schemaOf) {
 }
 
 /** Shows one message. A row has only the beginning of a long payload, so that is fetched again. */
-async function showMessage(row, schemaOf) {
+async function showMessage(row, search) {
   const content = h("div.entry", null, details(row));
   const copy = () => navigator.clipboard.writeText(content.querySelector("pre").textContent)
     .then(() => toast("Copied the value"), (error) => toast(`The value was not copied: ${error.message}`));
   const dialog = openDialog(`Message ${fullId(row)}`, content, h("div.buttons", null,
     navigator.clipboard && h("button", { onclick: copy }, "Copy value"),
+    h("button", { onclick: () => save(search, [row], `message-${fullId(row)}`) }, "Save"),
     h("button", { autofocus: true, onclick: () => dialog.close() }, "Close")));
-  if (row.fetched === row.size) return;
   try {
-    const { messages: [message] } = await post(topicPath(row.topic), { id: fullId(row) });
-    if (!message) throw new Error("The message is no longer stored.");
-    render(content, details({ ...message, ...decodeMessage(message, await schemaOf(message)) }));
+    const whole = await search.whole(row);
+    if (!whole) throw new Error("The message is no longer stored.");
+    render(content, details(whole));
   } catch (error) {
     content.prepend(h("p.problem", null, error.message));
   }

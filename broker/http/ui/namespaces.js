@@ -1,14 +1,15 @@
 // The list of namespaces, and one namespace with its topics, policies and permissions.
 
-import { createNamespace, createTopic } from "./actions.js";
+import { createNamespace, createTopic, deleteNamespace } from "./actions.js";
 import { get, namespacePath } from "./api.js";
 import { h } from "./dom.js";
 import { count, plural } from "./format.js";
+import { permissions } from "./permissions.js";
 import { policies } from "./policies.js";
 import { list } from "./session.js";
 import { FIGURES, TOPIC_NAME, noTopics } from "./topics.js";
 import {
-  badge, card, empty, figure, heading, href, name, namespaceLink, pagedTable, remember, table, tabs, tiles,
+  empty, figure, heading, href, name, namespaceLink, pagedTable, remember, table, tabs, tiles, topicBadge,
 } from "./widgets.js";
 
 /** Namespaces on a tenant's start page. */
@@ -19,7 +20,7 @@ const COLUMNS = [
     label: "Namespace",
     key: "name",
     text: true,
-    cell: (row) => [namespaceLink(row.name), " ", row.state && badge(row.state)],
+    cell: (row) => [namespaceLink(row.name), " ", topicBadge(row)],
   },
   figure("Topics", "topics", count),
   ...FIGURES,
@@ -51,7 +52,7 @@ export function namespace({ name: full = "", tab, sort = "name", offset = 0 }) {
   const parts = {
     Topics: () => topicsOf(full, { sort, offset }, (changes) => address({ sort, ...changes })),
     Policies: () => policies("namespace", full),
-    Permissions: () => permissions(full),
+    Permissions: () => permissions("namespace", full),
   };
   const labels = Object.keys(parts);
   const current = labels.find((label) => label.toLowerCase() === tab) ?? labels[0];
@@ -60,7 +61,9 @@ export function namespace({ name: full = "", tab, sort = "name", offset = 0 }) {
     title: full,
     load: part.load,
     draw: (data) => [
-      heading(name(full), "Namespace", h("button.primary", { onclick: () => createTopic(full) }, "Create topic")),
+      heading(name(full), "Namespace",
+        h("button.primary", { onclick: () => createTopic(full) }, "Create topic"),
+        h("button", { onclick: () => deleteNamespace(full) }, "Delete namespace")),
       tabs(labels.map((label) => [label, address({ tab: label.toLowerCase() })]), current),
       part.draw(data),
     ],
@@ -84,18 +87,5 @@ function topicsOf(namespace, query, address) {
       h("div.card", null,
         data.matching ? pagedTable([TOPIC_NAME, ...FIGURES], data, query.sort, address) : noTopics(namespace)),
     ],
-  };
-}
-
-function permissions(namespace) {
-  const columns = [
-    { label: "Role", text: true, cell: ([role]) => name(role) },
-    { label: "May", text: true, cell: ([, actions]) => actions.join(", ") },
-  ];
-  const note = "Super users and the tenant's admins need no permission. A topic can have further ones.";
-  return {
-    load: (signal) => get(`${namespacePath(namespace)}/permissions`, {}, signal).then(Object.entries),
-    draw: (roles) => card("Permissions", h("span.note", null, note),
-      roles.length ? table(columns, roles) : empty("No role has a permission on this namespace.")),
   };
 }

@@ -1,10 +1,12 @@
 // The start page. A super user sees the broker, a tenant's admin the tenant, and any other role a way to its topics.
 
 import { abortButton } from "./actions.js";
+import { BACKLOG } from "./backlog.js";
 import { brokersCard } from "./cluster.js";
 import { field } from "./dialog.js";
 import { diskCard, diskWarnings } from "./disk.js";
 import { h } from "./dom.js";
+import { lossWarnings } from "./events.js";
 import { bytes, count, duration, plural, rate, sentence } from "./format.js";
 import { namespaceTable } from "./namespaces.js";
 import { access, diagnose, list } from "./session.js";
@@ -26,22 +28,22 @@ export function overview({ tenant }) {
     title: tenant || "Overview",
     async load(signal) {
       const [data, why, namespaces] = await Promise.all([
-        list(tenant, { sort: "msgBacklog" }, signal),
+        list(tenant, { sort: BACKLOG.key }, signal),
         tenant && diagnose(tenant, {}, signal),
         tenant && list(tenant, { group: "namespace", sort: "storageSize" }, signal),
       ]);
       remember(history, { ...data.totals, timeMs: data.timeMs, cores: data.broker?.cores });
       return { ...data, why: why || data.broker.why, namespaces };
     },
-    draw: ({ broker, totals, rows, why, namespaces }) => [
+    draw: ({ broker, totals, rows, why, namespaces, timeMs }) => [
       heading(tenant ? `Tenant ${tenant}` : "Overview", summary(totals)),
-      broker && diskWarnings(broker.disk),
+      broker && [diskWarnings(broker.disk), lossWarnings(broker, timeMs)],
       tiles(history, `in ${plural(totals.topics, "topic")}`),
       waiting(why, tenant),
-      card("Largest backlogs", all("topics", "All topics", "msgBacklog"),
+      card("Largest backlogs", all("topics", "All topics", BACKLOG.key),
         rows.length ? topicTable(rows.slice(0, SHOWN)) : noTopics(namespaces?.rows?.[0]?.name)),
       namespaces && card("Namespaces", all("namespaces", "All namespaces"), namespaceTable(namespaces.rows, tenant)),
-      broker?.cluster && brokersCard(broker.cluster, h("a", { href: href("cluster") }, "Shards and moves")),
+      broker?.cluster && brokersCard(broker.cluster.brokers, timeMs, h("a", { href: href("cluster") }, "Health and shards")),
       broker && [
         h("div.pair", null, h("div.stack", null, diskCard(broker.disk), memory(broker.memory)), cores(history)),
         broker.heldCount > 0 && held(broker),
@@ -97,7 +99,7 @@ function memory({ budget, holders, inboundLimit, throttled }) {
         h("dt", null, h(`span.swatch.${holder}`), HOLDERS[holder] ?? holder),
         h("dd", null, bytes(size), holder === "inbound" && inboundLimit > 0 && ` of ${bytes(inboundLimit)}`),
       ])),
-      throttled && h("p.problem", null, "Incoming messages are over their limit: no connection is being read.")));
+      throttled && h("p.warning", null, "Incoming messages are over their limit: no connection is being read.")));
 }
 
 function cores(history) {

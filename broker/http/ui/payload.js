@@ -29,6 +29,20 @@ function text(bytes, { properties }, isCut) {
   return new TextDecoder(properties?.__charset ?? "utf-8", { fatal: true }).decode(bytes, { stream: isCut });
 }
 
+/** Whether the broker finds the text of such messages in their stored bytes. */
+export const isStoredAsText = (schema) => (["STRING", "JSON"].includes(schema?.type)
+  ? /^utf-?8$/i.test(schema.properties?.__charset ?? "utf-8")
+  : schema?.type !== "KEY_VALUE" && !Object.hasOwn(DECODERS, schema?.type));
+
+/** JSON without the escapes that it does not need. Characters that would be invisible keep theirs. */
+function unescaped(json) {
+  if (!/^\s*[[{"]/.test(json)) return json;
+  return json.replace(/\\(?:u[dD][89abAB][\da-fA-F]{2}\\u[dD][c-fC-F][\da-fA-F]{2}|u[\da-fA-F]{4}|[\\/])/g, (escape) => {
+    const character = JSON.parse(`"${escape}"`);
+    return /[\p{C}"\\]/u.test(character) ? escape : character;
+  });
+}
+
 const DECODERS = {
   STRING: text,
   JSON: text,
@@ -134,7 +148,10 @@ export function decodeMessage({ payload, size, key, keyIsBase64, problem }, sche
     value = decode(bytes, null, isCut);
   }
   const label = schema && `${schema.type}, version ${schema.version}`;
-  return { ...value, keyText, problem, fetched, shown: fetched - (value.omitted ?? 0), schema: label };
+  const summary = unescaped(value.summary);
+  const contains = (text) => (!value.hex && summary.includes(text)) ||
+    (bytes !== null && new TextDecoder().decode(bytes).includes(text));
+  return { ...value, summary, contains, keyText, problem, fetched, shown: fetched - (value.omitted ?? 0), schema: label };
 }
 
 /** Indents a JSON object or array without changing any of its values. Any other text stays as it is. */

@@ -22,11 +22,14 @@ export function forgetAccess() {
   loadedAt = -Infinity;
 }
 
+export const updates = { paused: false };
+export const isWatched = () => !updates.paused && !document.hidden;
+
 /** The tenant of an address that names none. Empty means the whole broker. */
 export const defaultTenant = () => (access.superUser ? "" : access.tenants[0] ?? "");
 export const administers = (tenant) => access.superUser || access.tenants.includes(tenant);
 
-/** One page of topics, or with `group: "namespace"` of namespaces. */
+/** One page of topics, or with a `group` of tenants, namespaces or subscriptions. */
 export function list(tenant, query, signal) {
   return get(tenant ? path("tenants", tenant, "overview") : "broker-stats/overview", query, signal);
 }

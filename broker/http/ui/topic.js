@@ -1,10 +1,11 @@
 // One topic, partitioned or not: its heading, and the part that the address names.
 
-import { createSubscription, unload } from "./actions.js";
+import { addPartitions, createSubscription, deleteTopic, unload } from "./actions.js";
 import { absentIf, get, topicPath } from "./api.js";
 import { h } from "./dom.js";
 import { parseTopic, plural } from "./format.js";
 import { messages } from "./messages.js";
+import { permissions } from "./permissions.js";
 import { policies } from "./policies.js";
 import { publish } from "./publish.js";
 import { schemas } from "./schemas.js";
@@ -22,6 +23,7 @@ export function topic(parameters, redraw) {
     Messages: stored && (() => messages(topic, parameters, redraw)),
     Schema: () => schemas(topic, parameters),
     Policies: isAdmin && (() => policies("topic", full)),
+    Permissions: isAdmin && (() => permissions("topic", full)),
   };
   const labels = Object.keys(parts).filter((label) => parts[label]);
   const current = labels.find((label) => label.toLowerCase() === parameters.tab) ?? labels[0];
@@ -36,16 +38,23 @@ export function topic(parameters, redraw) {
   }
 
   const link = (view, name, text) => h("a", { href: href(view, { name }) }, text);
-  const note = () => [
-    `${topic.domain}://`, isAdmin ? link("namespace", namespace, namespace) : namespace, "/",
-    base === full ? local : [link("topic", base, parseTopic(base).local), full.slice(base.length)],
+  const note = ({ place }) => [
+    h("span", null, `${topic.domain}://`, isAdmin ? link("namespace", namespace, namespace) : namespace, "/",
+      base === full ? local : [link("topic", base, parseTopic(base).local), full.slice(base.length)]),
     topic.partitions > 0 && ` · ${plural(topic.partitions, "partition")}`,
+    place?.shard >= 0 && ` · shard ${place.shard}`,
+    place?.broker !== undefined && ` on ${place.broker ?? "no live broker"}`,
   ];
   const draw = (data) => [
-    heading(name(local), note(),
+    heading(name(local), note(data),
       h("button.primary", { onclick: () => publish(topic) }, "Publish a message"),
       stored && h("button", { onclick: () => createSubscription(full) }, "Create subscription"),
-      isAdmin && h("button", { onclick: () => unload(full) }, "Unload")),
+      isAdmin && [
+        topic.partitions > 0 && h("button", { onclick: () => addPartitions(topic) }, "Add partitions"),
+        h("button", { onclick: () => unload(full) }, "Unload"),
+        // A partition is deleted with its topic.
+        base === full && h("button", { onclick: () => deleteTopic(topic) }, "Delete topic"),
+      ]),
     tabs(labels.map((label) => [label, address(label)]), current),
     part.draw(data),
   ];

@@ -1,10 +1,11 @@
 // The list of topics, with one row for a partitioned topic. The broker searches, sorts and pages it.
 
 import { createTopic } from "./actions.js";
+import { BACKLOG, OLDEST } from "./backlog.js";
 import { h } from "./dom.js";
 import { bytes, count, plural, rate } from "./format.js";
 import { list } from "./session.js";
-import { badge, empty, figure, heading, href, pagedTable, table, topicLink } from "./widgets.js";
+import { empty, figure, heading, href, pagedTable, table, topicBadge, topicLink } from "./widgets.js";
 
 export const TOPIC_NAME = {
   label: "Topic",
@@ -13,14 +14,15 @@ export const TOPIC_NAME = {
   cell: (row) => [
     topicLink(row.name), " ",
     row.partitions > 0 && h("span.tag", null, plural(row.partitions, "partition")), " ",
-    row.state && badge(row.state),
+    topicBadge(row),
   ],
 };
 
 export const FIGURES = [
   figure("In/s", "msgRateIn", rate),
   figure("Out/s", "msgRateOut", rate),
-  figure("Backlog", "msgBacklog", count),
+  BACKLOG,
+  OLDEST,
   figure("Unacked", "unackedMessages", count),
   figure("Stored", "storageSize", bytes),
   figure("Producers", "producers", count),

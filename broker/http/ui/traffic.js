@@ -2,24 +2,26 @@
 
 import { abortButton, deleteSubscription, reset, skip } from "./actions.js";
 import { get, topicPath } from "./api.js";
+import { BACKLOG, OLDEST, currentBacklog, totalBacklog } from "./backlog.js";
 import { h } from "./dom.js";
-import { bytes, count, parseTopic, rate } from "./format.js";
+import { bytes, count, parseTopic, rate, sum } from "./format.js";
 import { access, administers, diagnose } from "./session.js";
 import { FIGURES } from "./topics.js";
 import {
   allClear, badge, card, empty, findings, href, name, oncePerTopic, pagedTable, remember, rowButton, table, tiles,
+  topicBadge,
 } from "./widgets.js";
 
 /** Rows that a list has until more are asked for. */
 const ROWS = 25;
+/** How long the statistics wait for the snapshot of all topics, which a silent broker delays. */
+const SNAPSHOT_MS = 1500;
 const COUNTERS = {
   msgRateIn: "msgInCounter",
   msgRateOut: "msgOutCounter",
   msgThroughputIn: "bytesInCounter",
   msgThroughputOut: "bytesOutCounter",
 };
-
-const sum = (list, key) => list.reduce((total, each) => total + (each[key] ?? 0), 0);
 
 /** The statistics' own rates are those of the last whole minute. Counters give those of the last seconds. */
 function liveRates(now, before, seconds) {
@@ -33,7 +35,14 @@ export function traffic(topic, { sort = "name", offset = 0 }, redraw) {
   const { full, tenant, domain } = topic;
   const history = [];
   const shown = new Map();
-  let previous;
+  let previous, snapshot, pending;
+
+  function loadSnapshot() {
+    // Without it, backlogs are shown as at least their entries. The other requests report what fails.
+    pending ??= get(`${topicPath(full)}/subscriptions-overview`).catch(() => null)
+      .then((answer) => ([snapshot, pending] = [answer, null]));
+    return Promise.race([pending, new Promise((resolve) => setTimeout(resolve, SNAPSHOT_MS))]);
+  }
 
   async function load(signal) {
     const path = topicPath(full);
@@ -44,20 +53,27 @@ export function traffic(topic, { sort = "name", offset = 0 }, redraw) {
       topic.partitions > 0 && get(`${path}/partitioned-overview`, { sort, offset }, signal),
       administers(tenant) && diagnose(access.superUser ? "" : tenant, { topic: full, onlyWaiting: true }, signal)
         .catch((error) => ({ refusal: error.status !== 404 && error.message, findings: [] })),
+      loadSnapshot(),
     ]);
     const timeMs = performance.now();
     const seconds = (timeMs - history.at(-1)?.timeMs) / 1000;
-    const subscriptions = Object.entries(stats.subscriptions).map(([name, each]) => (
-      { ...each, ...liveRates(each, previous?.subscriptions[name], seconds), name }));
+    const rows = new Map(snapshot?.rows.map((row) => [row.subscription, row]));
+    const subscriptions = Object.entries(stats.subscriptions).map(([name, each]) => ({
+      ...each,
+      ...liveRates(each, previous?.subscriptions[name], seconds),
+      ...currentBacklog(each.msgBacklog, rows.get(name)),
+      name,
+      state: rows.get(name)?.state,
+    }));
     remember(history, {
       ...liveRates(stats, previous, seconds),
       timeMs,
       storageSize: stats.storageSize,
-      msgBacklog: sum(subscriptions, "msgBacklog"),
+      ...totalBacklog(subscriptions),
       unackedMessages: sum(subscriptions, "unackedMessages"),
     });
     previous = stats;
-    return { stats, subscriptions, partitions, why };
+    return { stats, subscriptions, partitions, why, place: snapshot };
   }
 
   function list(title, rows, draw, none) {
@@ -84,7 +100,7 @@ export function traffic(topic, { sort = "name", offset = 0 }, redraw) {
       list("Consumers", consumers, (rows) => table(CONSUMERS, rows), empty("No consumer is connected.")),
       list("Producers", stats.publishers, (rows) => table(PRODUCERS, rows), empty("No producer is connected.")),
       partitions && card("Partitions", h("span.note", null, count(topic.partitions)),
-        partitions.matching ? pagedTable([PARTITION, ...FIGURES], partitions, sort, address)
+        partitions.matching ? pagedTable(partitionColumns(), partitions, sort, address)
           : empty("No partition is in use yet.")),
     ];
   }
@@ -93,12 +109,17 @@ export function traffic(topic, { sort = "name", offset = 0 }, redraw) {
 }
 
 function subscriptionColumns(waits) {
-  const worst = (row) => waits.find((finding) => finding.subscription === row.name);
+  // The snapshot knows whether other consumers keep a subscription moving, and the findings are more recent.
+  const state = (row) => {
+    const worst = waits.find((finding) => finding.subscription === row.name);
+    return worst && badge(row.state ?? worst.state);
+  };
   return [
-    { label: "Subscription", text: true, cell: (row) => [name(row.name), " ", worst(row) && badge(worst(row).state)] },
+    { label: "Subscription", text: true, cell: (row) => [name(row.name), " ", state(row)] },
     { label: "Type", cell: (row) => (row.type === "None" ? "–" : row.type) },
     { label: "Out/s", cell: (row) => rate(row.msgRateOut) },
-    { label: "Backlog", cell: (row) => count(row.msgBacklog) },
+    BACKLOG,
+    OLDEST,
     { label: "Unacked", cell: (row) => count(row.unackedMessages) },
     { label: "Delayed", cell: (row) => count(row.msgDelayed) },
     { label: "Permits", cell: (row) => count(sum(row.consumers, "availablePermits")) },
@@ -122,9 +143,16 @@ const PARTITION = {
   text: true,
   cell: (row) => [
     h("a", { href: href("topic", { name: row.name }) }, `Partition ${parseTopic(row.name).partition}`), " ",
-    row.state && badge(row.state),
+    topicBadge(row),
   ],
 };
+
+const partitionColumns = () => [
+  PARTITION,
+  { label: "Shard", cell: (row) => String(row.shard) },
+  ...(access.broker ? [{ label: "Broker", text: true, cell: (row) => row.broker ?? "no live broker" }] : []),
+  ...FIGURES.filter(({ key }) => key !== "subscriptions"),
+];
 
 const CONNECTION = [
   { label: "Address", text: true, cell: (row) => row.address?.replace(/^\//, "") },

@@ -1,5 +1,6 @@
 // The parts that views are made of.
 
+import { backlogText } from "./backlog.js";
 import { h } from "./dom.js";
 import { bytes, count, duration, parseTopic, plural, rate, sentence } from "./format.js";
 
@@ -12,9 +13,15 @@ export function href(view, parameters = {}) {
   return `#/${view}${query.size ? `?${query}` : ""}`;
 }
 
-export const badge = (state) => h(`span.badge.${state}`, null, state);
+export const badge = (state, text = state) => h(`span.badge.${state}`, null, text);
 export const empty = (...text) => h("p.empty", null, text);
 export const name = (text) => h("bdi.name", null, text);
+
+/** The state of a topic or of several. A subscription that is stopped is red in its own row, and only amber here. */
+export function topicBadge({ state, subscriptionState }) {
+  if (state) return badge(state);
+  return ["stopped", "slowed"].includes(subscriptionState) && badge("slowed", "subscription behind");
+}
 
 export function heading(title, note, ...buttons) {
   return h("div.heading", null,
@@ -70,10 +77,12 @@ export function pagedTable(columns, { rows, matching, offset, pageSize }, sort, 
 
 export const namespaceLink = (namespace) => h("a", { href: href("namespace", { name: namespace }) }, name(namespace));
 
-export function topicLink(topic) {
+/** `row` tells it from links to the same topic in other rows. */
+export function topicLink(topic, row) {
   const { domain, namespace, local } = parseTopic(topic);
   const prefix = `${domain === "persistent" ? "" : `${domain}://`}${namespace}/`;
-  return h("a", { href: href("topic", { name: topic }) }, h("span.note", null, prefix), name(local));
+  const attributes = { href: href("topic", { name: topic }), "data-key": row && `${topic} ${row}` };
+  return h("a", attributes, h("span.note", null, prefix), name(local));
 }
 
 /** A column is `{ label, cell(row) }`, with `text` if it holds no numbers, and `head` and `sorted` if it sorts. */
@@ -126,11 +135,15 @@ export function tile(history, { label, key, format, unit, note }) {
 /** Rates, backlog and storage of one or more topics, from a history of samples. */
 export function tiles(history, storageNote) {
   const now = history.at(-1);
-  const entries = now.msgBacklog === 1 ? "entry" : "entries";
+  const backlog = {
+    format: () => backlogText(now, rate),
+    unit: now.backlogMessages === 1 ? "message" : "messages",
+    note: [now.backlogAgeMs > 0 && `oldest ${duration(now.backlogAgeMs)} · `, `${rate(now.unackedMessages)} unacked`],
+  };
   return h("div.tiles", null, [
     { label: "Published", key: "msgRateIn", unit: "msg/s", note: `${bytes(now.msgThroughputIn)}/s` },
     { label: "Delivered", key: "msgRateOut", unit: "msg/s", note: `${bytes(now.msgThroughputOut)}/s` },
-    { label: "Backlog", key: "msgBacklog", unit: entries, note: `${rate(now.unackedMessages)} unacknowledged` },
+    { label: "Backlog", key: "backlogMessages", ...backlog },
     { label: "Stored", key: "storageSize", format: bytes, note: storageNote },
   ].map((each) => tile(history, { format: rate, ...each })));
 }
@@ -140,7 +153,8 @@ function subject({ subject: text, producer, consumer, subscription, topic, addre
   if (producer !== null) return ["Producer ", name(producer)];
   if (consumer !== null) return ["Consumer ", name(consumer), " of ", name(subscription)];
   if (subscription !== null) return ["Subscription ", name(subscription)];
-  return topic ? "Topic" : ["Connection ", name(address)];
+  if (topic) return "Topic";
+  return address ? ["Connection ", name(address)] : "Storage";
 }
 
 /** Keeps one finding of those that partitions of one topic have in common, and counts them in `partitions`. */

@@ -82,6 +82,10 @@ pub struct TopicMetrics {
     pub name: TopicName,
     /// The topic's metrics apart from subscriptions; `None` if the previous page had them.
     pub own: Option<MetricValues>,
+    /// Entries published since the topic was loaded, as of this page.
+    pub entries_in: u64,
+    /// The messages in those entries.
+    pub messages_in: u64,
     /// The topic's producers, if they were requested.
     pub producers: Vec<ClientMetrics>,
     /// Subscriptions in the order of their names.
@@ -95,6 +99,8 @@ pub struct SubscriptionMetrics {
     pub name: String,
     /// The subscription's metrics, its consumers included.
     pub values: MetricValues,
+    /// Entries after the mark-delete position, acknowledged or not; 0 without a backlog.
+    pub backlog_span: u64,
     /// The subscription's consumers, if they were requested.
     pub consumers: Vec<ClientMetrics>,
 }

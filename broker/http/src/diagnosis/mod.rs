@@ -1,12 +1,16 @@
 //! `GET /admin/v2/brokers/why`: why producers, consumers and subscriptions wait. Also the web page's overview.
 
+mod backlogs;
 mod bucket;
 mod cluster;
+pub(crate) mod events;
 mod overview;
 mod rows;
 mod sentences;
 pub(crate) mod settings;
+mod survey;
 mod transactions;
+mod vitals;
 
 pub(crate) use self::overview::{OVERVIEW, own_part};
 
@@ -43,6 +47,8 @@ pub(super) struct Diagnostics {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
     /// The snapshots of all brokers, joined. Peers wait only for the other lock.
     joined: Mutex<Option<Arc<Snapshot>>>,
+    samples: backlogs::Samples,
+    history: Mutex<events::History>,
     /// The settings on which the brokers disagree. Only the leader knows them.
     pub(crate) differences: Mutex<Vec<Difference>>,
 }
@@ -53,6 +59,8 @@ impl Default for Diagnostics {
             running: Semaphore::new(DIAGNOSES),
             snapshot: Mutex::default(),
             joined: Mutex::default(),
+            samples: backlogs::Samples::default(),
+            history: Mutex::default(),
             differences: Mutex::default(),
         }
     }
@@ -66,6 +74,10 @@ pub(super) fn routes() -> Routes {
         .route(
             "/partitioned-overview",
             get(InspectTopic, overview::of_partitions),
+        )
+        .route(
+            "/subscriptions-overview",
+            get(InspectTopic, overview::of_topic),
         )
     };
     let of_tenant = Routes::under("/admin/v2/tenants/{tenant}")

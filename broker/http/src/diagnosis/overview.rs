@@ -1,15 +1,16 @@
-//! The lists of the web page: topics and namespaces of the broker or of a tenant, and the partitions of a topic.
+//! The lists of the web page: tenants, namespaces, topics, partitions and subscriptions.
 //!
 //! Searching, sorting and paging happen here, so a response is small however many topics there are. All viewers share
 //! one snapshot, so the cores do the same work for a hundred of them as for one. In a cluster it is joined from the
 //! snapshots of all brokers.
 
 use super::cluster::{self, PEER_TIMEOUT, set};
+use super::events::{self, Event};
 use super::rows::{self, COLUMNS, Column, Row};
-use super::{Diagnosis, busy, collect_held, diagnose, sentences};
+use super::survey::Survey;
+use super::{busy, collect_held, diagnose, sentences, vitals};
 use crate::cluster::peers::Peers;
-use crate::cluster::{own_name, placement};
-use crate::core_client::{CoreClient, ShardScan, unexpected};
+use crate::cluster::{own_name, owner, placement};
 use crate::params::Params;
 use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
@@ -19,14 +20,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use vela_engine::admin::diagnosis::{Filter, Query};
-use vela_engine::admin::{Answer, Request, TopicMetrics};
-use vela_engine::metadata::{NAMESPACE, PARTITIONED, PartitionedTopic};
+use vela_engine::admin::diagnosis::{Filter, Query, Severity};
+use vela_engine::metadata::{NAMESPACE, PARTITIONED, PartitionedTopic, TENANT};
+use vela_engine::name::TopicName;
 
 /// The call for a peer's [`Part`].
 pub(crate) const OVERVIEW: &str = "overview";
 /// Most topics, findings and held connections in one response, each.
 const ROWS: usize = 50;
+/// Most subscriptions of one topic whose backlogs a response has in messages. The page shows the entries of the others.
+const BACKLOGS: usize = 1000;
+/// Most subscriptions of partitions that a broker sends to a peer. Those with the smallest backlogs are only counted.
+const PEER_SUBSCRIPTIONS: usize = 50_000;
 /// A snapshot is reused for this multiple of the time it took to make, within the two bounds below.
 const REUSE_FACTOR: u32 = 10;
 const REUSE_LEAST: Duration = Duration::from_secs(1);
@@ -40,9 +45,8 @@ pub(super) struct Snapshot {
     expires: Instant,
     /// Milliseconds since the Unix epoch.
     time_ms: u64,
-    /// Partitions, and topics that have none. Sorted by name.
-    rows: Vec<Row>,
-    /// The same, with one row for each partitioned topic.
+    survey: Survey,
+    /// One row for each topic, partitioned or not. Sorted by name.
     topics: Vec<Row>,
     /// False if a shard moved during the scan. A missing topic would look like a new one when rates are measured.
     complete: bool,
@@ -81,7 +85,8 @@ impl Selection {
         let mut totals = Row::default();
         rows.iter().for_each(|row| totals.add(row));
         if !self.search.is_empty() {
-            rows.retain(|row| row.name.to_lowercase().contains(&self.search));
+            let matches = |name: &str| name.to_lowercase().contains(&self.search);
+            rows.retain(|row| matches(&row.name) || row.key().1.is_some_and(matches));
         }
         if let Some((_, value)) = self.sort {
             rows.sort_by(|a, b| value(b).total_cmp(&value(a)));
@@ -131,16 +136,68 @@ pub(super) async fn of_partitions(api: ApiState, target: TopicTarget, params: Pa
     };
     let snapshot = shared_snapshot(&api).await?;
     let belongs = |(base, index)| base == target.name.as_str() && index < partitions.topic.count;
-    let rows = snapshot.rows.iter();
+    let rows = snapshot.survey.partitions.iter();
     let mut rows: Vec<&Row> = rows
         .filter(|row| row.partition().is_some_and(belongs))
         .collect();
     rows.sort_by_key(|row| row.partition().map(|(_, index)| index));
-    let page = selection.page(rows, snapshot.time_ms);
+    let mut page = selection.page(rows, snapshot.time_ms);
+    let shown = page.get_mut("rows").and_then(Value::as_array_mut);
+    for row in shown.into_iter().flatten() {
+        if let Some(Ok(name)) = row
+            .get("name")
+            .and_then(Value::as_str)
+            .map(TopicName::parse)
+        {
+            locate(&api, &name, row);
+        }
+    }
     Ok(response::value(&page.into()))
 }
 
-/// The topics of the namespaces that begin with `prefix`; with `group=namespace`, those namespaces.
+/// The subscriptions of a topic or a partition, the largest backlog first, and where the topic is.
+pub(super) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
+    let snapshot = shared_snapshot(&api).await?;
+    let (name, all) = (target.name.as_str(), &snapshot.survey.subscriptions);
+    let (_, rest) = all.split_at(all.partition_point(|row| *row.name < *name));
+    let (similar, _) = rest.split_at(rest.partition_point(|row| row.name.starts_with(name)));
+    let mut answer = json!({});
+    let mut rows = match target.partitions {
+        Some(_) => rows::by_subscription(similar, &snapshot.topics),
+        None => {
+            locate(&api, &target.name, &mut answer);
+            similar.to_vec()
+        }
+    };
+    rows.retain(|row| *row.name == *name);
+    set(
+        &mut answer,
+        "rows",
+        Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(Row::json)),
+    );
+    Ok(response::value(&answer))
+}
+
+fn largest_backlogs(rows: &[Row], most: usize) -> impl Iterator<Item = &Row> {
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_by_key(|row| std::cmp::Reverse(row.backlog));
+    rows.into_iter().take(most)
+}
+
+/// Adds a topic's shard to `object`, and in a cluster the broker of that.
+fn locate(api: &ApiState, name: &TopicName, object: &mut Value) {
+    let shard = name.shard(api.cores.routing.shards());
+    set(object, "shard", shard);
+    if let Some(map) = api.peers.as_ref().map(|peers| peers.cluster.now()) {
+        set(
+            object,
+            "broker",
+            owner(&map, shard).map(|it| it.name.as_str()),
+        );
+    }
+}
+
+/// The topics of the namespaces that begin with `prefix`; with a `group`, their tenants, namespaces or subscriptions.
 async fn list(
     api: &ApiState,
     snapshot: &Snapshot,
@@ -160,30 +217,37 @@ async fn list(
                 .iter()
                 .map(|rest| Arc::from(format!("{prefix}{rest}")));
             let names = names.filter(|name: &Arc<str>| is_wanted(name));
-            let sums = rows::by_namespace(&topics, names.collect());
+            let sums = rows::by_group(&topics, names.collect(), Row::namespace);
             Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
         }
-        Some(_) => Err(response::failed("group must be namespace, or be left out")),
-    }
-}
-
-impl Snapshot {
-    /// Replaces the rates of `rows` by what their counters have gained since this snapshot.
-    fn measure(&self, rows: &mut [Row], now: Instant) {
-        let seconds = (now - self.taken).as_secs_f64();
-        let mut earlier = self.rows.iter().peekable();
-        for row in rows {
-            while earlier.next_if(|old| old.name < row.name).is_some() {}
-            let old = earlier.next_if(|old| old.name == row.name);
-            let counters = row
-                .counters
-                .into_iter()
-                .zip(old.map_or([0; 4], |old| old.counters));
-            for (rate, (now, before)) in row.rates.iter_mut().zip(counters) {
-                // Counters fall when a topic is unloaded, or deleted and created again.
-                *rate = now.saturating_sub(before) as f64 / seconds;
-            }
+        Some("tenant") => {
+            let names = api.store.names(TENANT).await?.into_iter();
+            let names = names.filter(|name| format!("{name}/").starts_with(prefix));
+            let sums = rows::by_group(&topics, names.map(Arc::from).collect(), Row::tenant);
+            Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
         }
+        Some("subscription") => {
+            let Survey {
+                partitions,
+                subscriptions,
+            } = &snapshot.survey;
+            let is_wanted = |row: &&Row| is_wanted(row.namespace());
+            let sums = rows::by_subscription(subscriptions, &snapshot.topics);
+            let mut page =
+                selection.page(sums.iter().filter(is_wanted).collect(), snapshot.time_ms);
+            let count = |rows: &[Row]| {
+                rows.iter()
+                    .filter(is_wanted)
+                    .map(|it| it.subscriptions)
+                    .sum::<u64>()
+            };
+            let unlisted = count(partitions).saturating_sub(count(subscriptions));
+            page.insert("unlisted".to_owned(), unlisted.into());
+            Ok(page)
+        }
+        Some(_) => Err(response::failed(
+            "group must be tenant, namespace or subscription, or be left out",
+        )),
     }
 }
 
@@ -206,21 +270,42 @@ async fn shared_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
 pub(crate) struct Part {
     time_ms: u64,
     rows: Vec<Row>,
+    /// `None` from a broker of an earlier version.
+    subscriptions: Option<Vec<Row>>,
+    #[serde(default)]
+    events: Vec<Event>,
     broker: Value,
 }
 
 pub(crate) async fn own_part(api: &ApiState) -> Result<Part, ApiError> {
     let snapshot = current_snapshot(api).await?;
+    let subscriptions = largest_backlogs(&snapshot.survey.subscriptions, PEER_SUBSCRIPTIONS);
     Ok(Part {
         time_ms: snapshot.time_ms,
-        rows: snapshot.rows.clone(),
+        rows: snapshot.survey.partitions.clone(),
+        subscriptions: Some(subscriptions.cloned().collect()),
+        events: api.diagnostics.history.lock().await.events(),
         broker: snapshot.broker.clone(),
     })
 }
 
 impl Part {
+    fn add_rows_to(mut self, survey: &mut Survey) {
+        match self.subscriptions {
+            Some(rows) => survey.subscriptions.extend(rows),
+            // An earlier version gives a topic the states of its subscriptions.
+            None => {
+                for row in self.rows.iter_mut().filter(|row| row.rates[0] > 0.0) {
+                    row.subscription_state = row.state.take_if(|it| *it != Severity::Slowed);
+                }
+            }
+        }
+        survey.partitions.append(&mut self.rows);
+    }
+
     /// Adds the broker's figures to its row in the list of brokers.
     fn describe(&self, row: &mut Value) {
+        set(row, "vitals", self.broker.get("vitals").cloned());
         let mut totals = Row::default();
         self.rows.iter().for_each(|row| totals.add(row));
         let cores = self.broker.get("cores").and_then(Value::as_array);
@@ -248,7 +333,8 @@ async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>,
     let (own, map) = (own?, peers.cluster.now());
     let time_ms = own.time_ms;
     let (mut broker, mut brokers) = (own.broker.clone(), placement::brokers_json(&map));
-    let (mut rows, mut found, mut diagnoses) = (Vec::new(), cluster::of_map(&map), Vec::new());
+    let (mut survey, mut seen) = (Survey::default(), Vec::new());
+    let (mut found, mut diagnoses) = (cluster::of_map(&map), Vec::new());
     let others = others.into_iter().map(|(peer, part)| (peer.id, part));
     for (id, part) in others.chain([(map.me, Ok(own))]) {
         // A broker may have left meanwhile.
@@ -264,14 +350,14 @@ async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>,
             Ok(mut part) => {
                 part.describe(row);
                 diagnoses.extend(part.broker.get_mut("why").map(Value::take));
-                rows.append(&mut part.rows);
+                seen.append(&mut part.events);
+                part.add_rows_to(&mut survey);
             }
             Err(error) => found.push(cluster::unreachable(&peer.name, &error.to_string())),
         }
     }
-    rows.sort_by(|a, b| a.name.cmp(&b.name));
-    // The snapshots of two brokers may both have a shard that has moved.
-    rows.dedup_by(|a, b| a.name == b.name);
+    survey.sort();
+    set(&mut broker, "events", json!(events::join(seen)));
     let shards = placement::shards_json(&map, &status.unwrap_or_default().shard_rates);
     set(&mut broker, "why", cluster::join(found, diagnoses, ROWS));
     set(
@@ -283,8 +369,8 @@ async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>,
         taken,
         expires: expiry(taken),
         time_ms,
-        topics: rows::by_topic(&rows, partitioned_topics(api).await?),
-        rows,
+        topics: rows::by_topic(&survey.partitions, partitioned_topics(api).await?),
+        survey,
         complete: false,
         broker,
     };
@@ -305,20 +391,22 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
     }
     let (sample, time_ms) = (api.broker.sample(), wall_ms());
     let scan = api.cores.scan();
-    let mut rows = topic_rows(&api.cores, &scan).await?;
+    let mut survey = Survey::take(api, &scan).await?;
     let complete = scan.is_complete();
     if let Some(last) = last
         .as_ref()
         .filter(|last| last.complete && taken - last.taken <= RATE_SPAN)
     {
-        last.measure(&mut rows, taken);
+        survey.measure(&last.survey, (taken - last.taken).as_secs_f64());
     }
     let query = collect_held(api, Filter::default()).await?;
     let report = diagnose(&api.cores, &query, None).await?;
-    mark(&mut rows, &report);
+    report.findings.iter().for_each(|it| survey.mark(it));
     let why = report.finish(api, Some(&sample), false, ROWS).await;
     let disk = crate::health::storage(api, &sample).await;
-    let topics = rows::by_topic(&rows, partitioned_topics(api).await?);
+    let topics = rows::by_topic(&survey.partitions, partitioned_topics(api).await?);
+    let vitals = vitals::of_broker(api, &sample).await;
+    let events = api.diagnostics.history.lock().await.events();
     let broker = json!({
         "memory": memory(&sample),
         "disk": disk,
@@ -326,29 +414,19 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
         "heldCount": query.held.len(),
         "held": held(&query, time_ms),
         "why": why,
+        "vitals": vitals,
+        "events": events,
     });
     let snapshot = Snapshot {
         taken,
         expires: expiry(taken),
         time_ms,
-        rows,
+        survey,
         topics,
         complete,
         broker,
     };
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
-}
-
-/// Gives each of the sorted `rows` the state of its most serious finding.
-fn mark(rows: &mut [Row], report: &Diagnosis) {
-    for finding in &report.findings {
-        if let Some(topic) = &finding.subject.topic
-            && let Ok(index) = rows.binary_search_by(|row| (*row.name).cmp(topic.as_str()))
-            && let Some(row) = rows.get_mut(index)
-        {
-            row.state.get_or_insert(finding.wait.severity);
-        }
-    }
 }
 
 /// The full name of each partitioned topic, and its number of partitions.
@@ -359,43 +437,6 @@ async fn partitioned_topics(api: &ApiState) -> Result<Vec<(Arc<str>, u32)>, ApiE
         Some((name.into(), PartitionedTopic::read(&stored.value)?.count))
     });
     Ok(topics.collect())
-}
-
-async fn topic_rows(cores: &CoreClient, scan: &ShardScan) -> Result<Vec<Row>, ApiError> {
-    let mut rows = Vec::new();
-    for core in cores.ids() {
-        let mut next = Some(None);
-        while let Some(from) = next {
-            let request = Request::Metrics {
-                from,
-                clients: false,
-                things: usize::MAX,
-            };
-            let page = match cores.ask_core(core, request).await? {
-                Answer::Metrics(page) => page,
-                other => return Err(unexpected(&other)),
-            };
-            for topic in &page.topics {
-                if scan.includes(core, &topic.name) {
-                    add(&mut rows, topic);
-                }
-            }
-            next = page.next.map(Some);
-        }
-    }
-    rows.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(rows)
-}
-
-/// Adds a topic, or further subscriptions of the previous one.
-fn add(rows: &mut Vec<Row>, topic: &TopicMetrics) {
-    let begun = rows.pop_if(|last| *last.name == *topic.name.as_str());
-    let mut row = begun.unwrap_or_else(|| Row::of_topic(&topic.name));
-    let subscriptions = topic.subscriptions.iter().map(|each| &each.values);
-    for values in topic.own.iter().chain(subscriptions) {
-        row.add_metrics(values);
-    }
-    rows.push(row);
 }
 
 fn memory(Sample { memory, .. }: &Sample) -> Value {

@@ -1,15 +1,16 @@
-//! The rows of the page's lists: the figures of partitions, topics and namespaces.
+//! The rows of the page's lists: the figures of subscriptions, partitions, topics, namespaces and tenants.
 
+use super::backlogs::Count;
 use super::sentences;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use vela_engine::admin::MetricValues;
 use vela_engine::admin::diagnosis::Severity;
+use vela_engine::admin::{MetricValues, SubscriptionMetrics};
 use vela_engine::name::TopicName;
 
-/// A partition, a topic, or the sum of several topics.
+/// A partition, a topic, a subscription of either, or the sum of several topics.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Row {
@@ -17,14 +18,24 @@ pub(super) struct Row {
     pub(super) name: Arc<str>,
     /// If the name is that of a partition: the length of its topic's name, and its index.
     partition: Option<(usize, u32)>,
-    /// The most serious finding.
+    subscription: Option<Box<str>>,
+    /// The most serious finding about the row itself, and the most serious state of its subscriptions.
     pub(super) state: Option<Severity>,
+    pub(super) subscription_state: Option<Severity>,
     topics: u64,
     partitions: u64,
     producers: u64,
-    subscriptions: u64,
+    pub(super) subscriptions: u64,
     consumers: u64,
-    backlog: u64,
+    /// In entries.
+    pub(super) backlog: u64,
+    /// Those of them whose messages were counted, and those whose messages were estimated.
+    counted: u64,
+    estimated: u64,
+    /// The messages that batches add to the entries.
+    batched: u64,
+    /// Of the oldest entry of the backlog; 0 if there is none or it is not known.
+    age_ms: u64,
     backlog_bytes: u64,
     unacked: u64,
     storage: u64,
@@ -44,13 +55,17 @@ fn read_name<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<str>, D::Error> 
 /// The name of a figure, and how it is read from a row.
 pub(super) type Column = (&'static str, fn(&Row) -> f64);
 
-pub(super) const COLUMNS: [Column; 13] = [
+pub(super) const COLUMNS: [Column; 15] = [
     ("topics", |row| row.topics as f64),
     ("partitions", |row| row.partitions as f64),
     ("producers", |row| row.producers as f64),
     ("subscriptions", |row| row.subscriptions as f64),
     ("consumers", |row| row.consumers as f64),
     ("msgBacklog", |row| row.backlog as f64),
+    ("backlogMessages", |row| {
+        row.backlog as f64 + row.batched as f64
+    }),
+    ("backlogAgeMs", |row| row.age_ms as f64),
     ("backlogSize", |row| row.backlog_bytes as f64),
     ("unackedMessages", |row| row.unacked as f64),
     ("storageSize", |row| row.storage as f64),
@@ -77,6 +92,11 @@ impl Row {
         }
     }
 
+    /// What tells the row from the others of its list.
+    pub(super) fn key(&self) -> (&str, Option<&str>) {
+        (&self.name, self.subscription.as_deref())
+    }
+
     /// The name of the partitioned topic, and the index in it.
     pub(super) fn partition(&self) -> Option<(&str, u32)> {
         let (length, index) = self.partition?;
@@ -90,11 +110,14 @@ impl Row {
         path.get(..end).unwrap_or_default()
     }
 
-    /// Adds what a core reports of the topic itself, or of one of its subscriptions.
-    pub(super) fn add_metrics(&mut self, more: &MetricValues) {
-        // Subscriptions share the stored entries, so the largest backlog holds all the others.
-        self.backlog_bytes = self.backlog_bytes.max(more.backlog_size);
-        self.add(&Self {
+    pub(super) fn tenant(&self) -> &str {
+        self.namespace().split('/').next().unwrap_or_default()
+    }
+
+    /// What a core reports of a topic itself, or of one of its subscriptions.
+    pub(super) fn of_metrics(more: &MetricValues) -> Self {
+        Self {
+            backlog_bytes: more.backlog_size,
             producers: more.producers,
             subscriptions: more.subscriptions,
             consumers: more.consumers,
@@ -114,7 +137,42 @@ impl Row {
                 more.throughput_out,
             ],
             ..Self::default()
-        });
+        }
+    }
+
+    /// Adds a subscription to its partition, and returns the subscription's own row.
+    pub(super) fn add_subscription(
+        &mut self,
+        metrics: &SubscriptionMetrics,
+        count: Count,
+        now_ms: u64,
+    ) -> Self {
+        let MetricValues {
+            backlog, oldest_ms, ..
+        } = metrics.values;
+        let (counted, estimated, messages) = match count {
+            Count::Exact(messages) => (backlog, 0, messages),
+            Count::Estimated(messages) => (0, backlog, messages),
+            Count::Unknown => (0, 0, backlog),
+        };
+        let row = Self {
+            name: Arc::clone(&self.name),
+            partition: self.partition,
+            subscription: Some(metrics.name.as_str().into()),
+            counted,
+            estimated,
+            batched: messages.saturating_sub(backlog),
+            age_ms: match oldest_ms {
+                0 => 0,
+                _ => now_ms.saturating_sub(oldest_ms).max(1),
+            },
+            ..Self::of_metrics(&metrics.values)
+        };
+        // Subscriptions share the stored entries, so the largest backlog holds all the others.
+        let bytes = self.backlog_bytes.max(row.backlog_bytes);
+        self.add(&row);
+        self.backlog_bytes = bytes;
+        row
     }
 
     /// Adds another topic.
@@ -137,7 +195,13 @@ impl Row {
 
     fn add_messages(&mut self, more: &Self) {
         self.state = self.state.into_iter().chain(more.state).min();
+        let states = [self.subscription_state, more.subscription_state];
+        self.subscription_state = states.into_iter().flatten().min();
         self.backlog += more.backlog;
+        self.counted += more.counted;
+        self.estimated += more.estimated;
+        self.batched = self.batched.saturating_add(more.batched);
+        self.age_ms = self.age_ms.max(more.age_ms);
         self.backlog_bytes += more.backlog_bytes;
         self.unacked += more.unacked;
         self.storage += more.storage;
@@ -150,10 +214,26 @@ impl Row {
     }
 
     pub(super) fn json(&self) -> Value {
+        let precision = match self.backlog.saturating_sub(self.counted) {
+            0 => None,
+            rest if rest == self.estimated => Some("about"),
+            _ => Some("atLeast"),
+        };
+        let own = [
+            ("subscription", self.subscription.as_deref()),
+            (
+                "subscriptionState",
+                self.subscription_state.map(sentences::state),
+            ),
+            ("backlogPrecision", precision),
+        ];
+        let own = own
+            .into_iter()
+            .filter_map(|(name, text)| Some((name, json!(text?))));
         let state = self.state.map(sentences::state);
-        let own = [("name", json!(*self.name)), ("state", json!(state))];
+        let own = own.chain([("name", json!(*self.name)), ("state", json!(state))]);
         let columns = COLUMNS.map(|(name, value)| (name, json!(value(self))));
-        own.into_iter().chain(columns).collect()
+        own.chain(columns).collect()
     }
 }
 
@@ -182,13 +262,42 @@ pub(super) fn by_topic(rows: &[Row], partitioned: Vec<(Arc<str>, u32)>) -> Vec<R
     topics
 }
 
-/// One row for each of the `namespaces`, sorted by name.
-pub(super) fn by_namespace(topics: &[&Row], namespaces: Vec<Arc<str>>) -> Vec<Row> {
+/// One row for each subscription of the sorted `topics`, from those of their partitions. Sorted by [`Row::key`].
+pub(super) fn by_subscription(rows: &[Row], topics: &[Row]) -> Vec<Row> {
+    let mut sums = BTreeMap::new();
+    for row in rows {
+        let topic = row.partition().and_then(|(base, index)| {
+            let found = topics.binary_search_by(|it| (*it.name).cmp(base)).ok()?;
+            topics
+                .get(found)
+                .filter(|it| u64::from(index) < it.partitions)
+        });
+        let Row {
+            name, partitions, ..
+        } = topic.unwrap_or(row);
+        let sum = sums
+            .entry((name, &row.subscription))
+            .or_insert_with(|| Row {
+                subscription: row.subscription.clone(),
+                partitions: *partitions,
+                ..Row::named(Arc::clone(name))
+            });
+        sum.add_partition(row);
+    }
+    sums.into_values().collect()
+}
+
+/// One row for each of the `groups`, which are namespaces or tenants. Sorted by name.
+pub(super) fn by_group(
+    topics: &[&Row],
+    groups: Vec<Arc<str>>,
+    group_of: fn(&Row) -> &str,
+) -> Vec<Row> {
     let row = |name: Arc<str>| (Arc::clone(&name), Row::named(name));
-    let mut sums: BTreeMap<_, _> = namespaces.into_iter().map(row).collect();
+    let mut sums: BTreeMap<_, _> = groups.into_iter().map(row).collect();
     for topic in topics {
-        // A namespace may have been deleted since the topics were collected.
-        if let Some(sum) = sums.get_mut(topic.namespace()) {
+        // A group may have been deleted since the topics were collected.
+        if let Some(sum) = sums.get_mut(group_of(topic)) {
             sum.add(topic);
         }
     }

@@ -90,7 +90,7 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
 pub(super) struct Metrics {
     recorder: PrometheusRecorder,
     handle: PrometheusHandle,
-    process: Process,
+    pub(super) process: Process,
     scrapes: Arc<Semaphore>,
     /// One lock per core, held during a page request, so that concurrent scrapes do not add up in one turn of the core.
     page_locks: OnceLock<Vec<Mutex<()>>>,

@@ -93,7 +93,7 @@ impl UsageSample {
     }
 }
 
-pub(super) struct Process {
+pub(crate) struct Process {
     started: Duration,
     /// The start of the current window, and of the next.
     readings: Mutex<[UsageSample; 2]>,
@@ -144,13 +144,13 @@ impl Process {
     }
 
     /// When the broker began to serve, since the Unix epoch.
-    pub(super) fn started(&self) -> Duration {
+    pub(crate) fn started(&self) -> Duration {
         self.started
     }
 
     /// Use and limit in the units of Pulsar's load report: CPU in percent of one, memory and buffers in MiB, bandwidth in
     /// and out in kbit/s. What the system does not report is 0.
-    pub(super) fn usage(
+    pub(crate) fn usage(
         &self,
         sample: &Sample,
         settings: &Settings,

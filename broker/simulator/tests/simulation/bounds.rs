@@ -152,12 +152,13 @@ const GIVES_UP: [&str; 5] = [
     "stays whole",
 ];
 /// The bounds at which that is no lapse.
-const NO_LAPSE: [&str; 8] = [
+const NO_LAPSE: [&str; 9] = [
     // Caches and reports.
     "security/authentication/basic.rs REMEMBERED",
     "objects/cache/ahead.rs STREAMS_MAX",
     "net/resolver.rs NAMES_MAX",
     "engine/authorization/refusals.rs REFUSALS_MAX",
+    "http/diagnosis/events.rs EVENTS",
     "http/page/messages/scan.rs READ_AHEAD",
     // Non-persistent topics promise no delivery, and count what they drop.
     "maxConcurrentNonPersistentMessagePerConnection",

@@ -107,6 +107,8 @@ pub(crate) fn of_topic(
     let mut metrics = TopicMetrics {
         name: topic.name.clone(),
         own: None,
+        entries_in: topic.counters.entries_added,
+        messages_in: topic.counters.inbound.messages.total(),
         producers: Vec::new(),
         subscriptions: Vec::with_capacity(topic.subs.len().min(budget.left)),
     };
@@ -188,6 +190,10 @@ fn of_subscription(
     budget.take(1 + ledgers.ledgers().len() / LEDGERS + sub.consumers.len());
     let acks = sub.acks(state);
     let backlog = acks.backlog(ledgers, confirmed);
+    let backlog_span = match backlog {
+        0 => 0,
+        _ => ledgers.entries_between(acks.mark_delete(), Position::LATEST),
+    };
     // A reader keeps nothing stored.
     let backlog_size = sub
         .cursor
@@ -235,6 +241,7 @@ fn of_subscription(
     SubscriptionMetrics {
         name: sub.name.clone(),
         values: metrics,
+        backlog_span,
         consumers,
     }
 }

@@ -168,10 +168,7 @@ impl Message<'_> {
             let mut all = self.metadata.properties.iter();
             all.any(|each| each.key == *name && value.as_ref().is_none_or(|v| each.value == *v))
         };
-        let has_text = |text: &String| {
-            let mut chunks = self.payload.utf8_chunks();
-            text.is_empty() || chunks.any(|chunk| chunk.valid().contains(text))
-        };
+        let has_text = |text: &String| super::text::contains(self.payload, text);
         query.key.as_ref().is_none_or(|key| self.has_key(key))
             && query.property.as_ref().is_none_or(has_property)
             && query.text.as_ref().is_none_or(has_text)

@@ -3,10 +3,13 @@
 //! The partitions of a topic are merged by time. A request works for a bounded time, and answers with the place at
 //! which the next one continues, so the broker keeps nothing between requests. Payloads go out as they were published:
 //! the browser applies the schema, where a malformed payload can harm nobody.
+//!
+//! A response also has the `end` of each partition. The page follows a topic by searching on from there.
 
 mod entry;
 mod query;
 mod scan;
+mod text;
 
 use self::entry::Unpacked;
 use self::query::{Place, Query};
@@ -17,7 +20,7 @@ use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState};
 use serde_json::{Value, json};
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::time::{Duration, Instant};
 
 /// Searches that run at once. Further ones wait, then get 503.
@@ -26,6 +29,8 @@ pub(crate) const SEARCHES: usize = 2;
 const PARTITIONS_MAX: usize = 1024;
 /// Most messages in a response. The next request gets the rest.
 const MESSAGES: usize = 50;
+/// The same in bulk.
+const BULK_MESSAGES: usize = 1000;
 /// A response takes no further message once it has this many bytes.
 const RESPONSE_BYTES: usize = 1 << 20;
 /// A request reads no further entries after this many milliseconds, and answers with what it has found.
@@ -52,12 +57,14 @@ pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody
     let entries: u64 = scans.iter().map(Scan::entries_left).sum();
     let messages = merge(&mut scans, &query).await?;
     let places: Vec<Value> = scans.iter().map(|scan| Place::json(scan.place())).collect();
+    let ends = Value::from_iter(scans.iter().map(|scan| Place::json(Some(scan.end()))));
     let left: u64 = scans.iter().map(Scan::entries_left).sum();
     let body = json!({
         "messages": messages,
         "entriesSearched": entries.saturating_sub(left),
         "entriesLeft": left,
         "next": (left > 0).then_some(places),
+        "end": ends,
         "mayBeAcknowledged": scans.iter().any(Scan::misses_acks),
     });
     let body = body.to_string().into_bytes();
@@ -77,7 +84,10 @@ async fn merge(scans: &mut [Scan<'_>], query: &Query) -> Result<Vec<Value>, ApiE
     }
     // The time begins here, so that every request gets further than the one before.
     let deadline = Instant::now() + Duration::from_millis(SEARCH_MS);
-    let mut page = Page::default();
+    let mut page = Page {
+        most: if query.bulk { BULK_MESSAGES } else { MESSAGES },
+        ..Page::default()
+    };
     while let Some((_, index)) = heads.pop()
         && let Some(scan) = scans.get_mut(index)
         && let Some(head) = scan.peek().await?
@@ -98,12 +108,13 @@ async fn merge(scans: &mut [Scan<'_>], query: &Query) -> Result<Vec<Value>, ApiE
 #[derive(Default)]
 struct Page {
     messages: Vec<Value>,
+    most: usize,
     bytes: usize,
 }
 
 impl Page {
     fn is_full(&self) -> bool {
-        self.messages.len() >= MESSAGES || self.bytes >= RESPONSE_BYTES
+        self.messages.len() >= self.most || self.bytes >= RESPONSE_BYTES
     }
 
     /// Adds the matching messages of an entry. Returns false if some are left for the next request.
@@ -123,7 +134,7 @@ impl Page {
             indexes.reverse();
         }
         let rest = indexes.get(scan.taken..).unwrap_or_default();
-        let wanted = rest.get(..MESSAGES).unwrap_or(rest);
+        let wanted = BTreeSet::from_iter(rest.iter().take(self.most).copied());
         let found = entry.matching(query);
         let mut found: Vec<_> = found.filter(|(index, _)| wanted.contains(index)).collect();
         if !query.oldest_first {

@@ -6,7 +6,7 @@ use vela_log::Position;
 
 /// Bytes of each payload that a list has. The rest is cut off.
 const PREVIEW_BYTES: usize = 4 << 10;
-/// The same for a message that is asked for by its id.
+/// The same for a message that is asked for by its id, or in bulk.
 const PAYLOAD_BYTES: usize = 1 << 20;
 
 /// Where the search of one partition continues.
@@ -59,6 +59,8 @@ pub(super) struct Query {
     /// One entry, and one message of its batch.
     pub(super) id: Option<(Position, Option<usize>)>,
     pub(super) oldest_first: bool,
+    /// The page reads many whole messages, to follow the topic or to search what it decodes.
+    pub(super) bulk: bool,
     /// One place for each partition; `None` begins a search.
     pub(super) next: Option<Vec<Option<Place>>>,
 }
@@ -99,6 +101,9 @@ impl Query {
                 Some("oldest") => true,
                 Some(_) => return Err(wrong("order", "newest or oldest")),
             },
+            bulk: given("bulk")
+                .map_or(Some(false), Value::as_bool)
+                .ok_or_else(|| wrong("bulk", "true or false"))?,
             next: next.transpose()?,
         })
     }
@@ -109,9 +114,9 @@ impl Query {
 
     /// How much of a payload the response has.
     pub(super) fn payload_bytes(&self) -> usize {
-        match self.id {
-            Some(_) => PAYLOAD_BYTES,
-            None => PREVIEW_BYTES,
+        match self.id.is_some() || self.bulk {
+            true => PAYLOAD_BYTES,
+            false => PREVIEW_BYTES,
         }
     }
 }

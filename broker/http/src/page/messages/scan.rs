@@ -116,6 +116,8 @@ pub(super) struct Scan<'a> {
     /// Messages of the next entry that responses have had.
     pub(super) taken: usize,
     misses_acks: bool,
+    /// Later entries are at this position or after it.
+    end: Position,
 }
 
 /// Begins or continues the search of each of `names`.
@@ -163,14 +165,17 @@ impl<'a> Scan<'a> {
             time_ms: if query.oldest_first { 0 } else { u64::MAX },
             taken: 0,
             misses_acks: false,
+            end: Position::new(0, 0),
         }
     }
 
     /// Takes all entries of the partition, or the backlog of a subscription. Returns whether that subscription exists.
     fn cover(&mut self, stats: &InternalStats, subscription: Option<&String>) -> bool {
+        let all = Spans::of(stats);
+        self.end = all.peek(false).map_or(self.end, after);
         let cursor = subscription.and_then(|name| stats.cursors.get(name));
         if subscription.is_none() || cursor.is_some() {
-            self.unread = Spans::of(stats);
+            self.unread = all;
         }
         if let Some(cursor) = cursor {
             self.unread.keep_from(after(cursor.mark_delete));
@@ -280,6 +285,14 @@ impl<'a> Scan<'a> {
         let position = examined.or_else(|| self.unread.peek(self.query.oldest_first))?;
         let taken = self.taken;
         Some(Place { position, taken })
+    }
+
+    /// Where a search for the entries that are not yet stored begins.
+    pub(super) fn end(&self) -> Place {
+        Place {
+            position: self.end,
+            taken: 0,
+        }
     }
 
     pub(super) fn entries_left(&self) -> u64 {

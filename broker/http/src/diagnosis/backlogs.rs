@@ -1,0 +1,246 @@
+//! How many messages a backlog has. The log counts entries, and a batch is one entry.
+//!
+//! A topic's counters often give the exact number. Otherwise a sample of the backlog's entries is read in the
+//! background, and later snapshots use it.
+
+use crate::ApiState;
+use crate::core_client::CoreClient;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use vela_codec::entry::Entry;
+use vela_engine::admin::{Answer, SubscriptionMetrics, TopicMetrics, TopicRequest};
+use vela_engine::name::TopicName;
+
+/// Most entries that are read of one backlog. The others are estimated from them.
+const SAMPLE_ENTRIES: u64 = 32;
+/// Entries that are read after one snapshot, one at a time. Smaller backlogs wait for a later one.
+const ROUND_ENTRIES: u64 = 256;
+/// A backlog that has changed is sampled again after this time, or when it has doubled or halved.
+const SAMPLE_LIFE: Duration = Duration::from_secs(300);
+
+/// A number of messages.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Count {
+    Exact(u64),
+    Estimated(u64),
+    Unknown,
+}
+
+/// A topic and a subscription.
+type Key = (TopicName, String);
+
+/// What a core reports of a backlog. While this stays the same, so do the backlog's entries.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Backlog {
+    entries: u64,
+    /// The backlog is among so many last entries of the topic.
+    span: u64,
+    oldest_ms: u64,
+    /// Published to the topic since it was loaded.
+    entries_in: u64,
+    messages_in: u64,
+}
+
+/// The entries that were read of a backlog.
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    of: Backlog,
+    taken: Instant,
+    entries: u64,
+    messages: u64,
+}
+
+impl Backlog {
+    fn count(self, sample: Option<Sample>) -> Count {
+        let scaled = |messages: u64, entries: u64| {
+            Count::Estimated(
+                (self.entries as f64 * messages as f64 / entries as f64).round() as u64,
+            )
+        };
+        let is_counted = self.span <= self.entries_in;
+        match sample.filter(|it| it.entries > 0) {
+            _ if self.entries == 0 => Count::Exact(0),
+            _ if is_counted && self.messages_in == self.entries_in => Count::Exact(self.entries),
+            _ if is_counted && self.entries == self.entries_in => Count::Exact(self.messages_in),
+            Some(it) if it.of == self && [self.entries, self.span] == [it.entries; 2] => {
+                Count::Exact(it.messages)
+            }
+            // The counters are better than a sample if the backlog has nearly all that they count.
+            _ if is_counted && self.entries >= self.entries_in - self.entries_in / 50 => {
+                scaled(self.messages_in, self.entries_in)
+            }
+            Some(it) => scaled(it.messages, it.entries),
+            None if is_counted => scaled(self.messages_in, self.entries_in),
+            None => Count::Unknown,
+        }
+    }
+
+    fn has_outgrown(self, sample: Sample) -> bool {
+        let (now, then) = (self.entries, sample.of.entries);
+        let may_improve = sample.of != self || sample.entries == 0;
+        now.max(then) / 2 >= now.min(then) || may_improve && sample.taken.elapsed() >= SAMPLE_LIFE
+    }
+
+    /// One entry of each equal part of the span, counted from the topic's last. The place in the part varies, because
+    /// the sizes of batches often repeat.
+    fn numbers(self) -> impl Iterator<Item = u64> {
+        let parts = self.span.min(SAMPLE_ENTRIES);
+        (0..parts).map(move |part| {
+            let [start, end] = [part, part + 1].map(|it| it.saturating_mul(self.span) / parts);
+            let scatter = (part + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+            1 + start + scatter % (end - start).max(1)
+        })
+    }
+
+    async fn read(self, cores: &CoreClient, topic: &TopicName) -> Sample {
+        let mut sample = Sample {
+            of: self,
+            taken: Instant::now(),
+            entries: 0,
+            messages: 0,
+        };
+        for number in self.numbers() {
+            let request = TopicRequest::Examine {
+                earliest: false,
+                number,
+            };
+            // The topic may be trimmed or deleted by now. Failures of the storage are the diagnosis's to report.
+            let Ok(Answer::Entry { data, .. }) = cores.ask(topic, request).await else {
+                break;
+            };
+            let metadata = Entry::parse(&data).ok().and_then(|it| it.metadata_view());
+            let batch = metadata.and_then(|it| it.num_messages_in_batch);
+            sample.entries += 1;
+            sample.messages += u64::from(batch.unwrap_or(1).max(1).unsigned_abs());
+        }
+        sample
+    }
+}
+
+/// The samples, at most one for each backlog of the last snapshot.
+#[derive(Default)]
+pub(super) struct Samples {
+    known: Mutex<HashMap<Key, Sample>>,
+    reading: tokio::sync::Mutex<()>,
+}
+
+impl Samples {
+    fn known(&self) -> MutexGuard<'_, HashMap<Key, Sample>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts the backlogs of one snapshot.
+pub(super) struct Census {
+    api: ApiState,
+    /// The samples whose backlogs were not met yet.
+    unused: HashMap<Key, Sample>,
+    wanted: Vec<(Key, Backlog)>,
+    /// Small backlogs that have changed. They are counted again with the reads that are left.
+    changed: Vec<(Key, Backlog)>,
+}
+
+impl Census {
+    pub(super) fn new(api: &ApiState) -> Self {
+        Self {
+            api: api.clone(),
+            unused: api.diagnostics.samples.known().clone(),
+            wanted: Vec::new(),
+            changed: Vec::new(),
+        }
+    }
+
+    pub(super) fn count(&mut self, topic: &TopicMetrics, of: &SubscriptionMetrics) -> Count {
+        let backlog = Backlog {
+            entries: of.values.backlog,
+            span: of.backlog_span,
+            oldest_ms: of.values.oldest_ms,
+            entries_in: topic.entries_in,
+            messages_in: topic.messages_in,
+        };
+        if let exact @ Count::Exact(_) = backlog.count(None) {
+            return exact;
+        }
+        let key = (topic.name.clone(), of.name.clone());
+        let sample = self.unused.remove(&key);
+        if sample.is_none_or(|sample| backlog.has_outgrown(sample)) {
+            self.wanted.push((key, backlog));
+        } else if backlog.span <= SAMPLE_ENTRIES && sample.is_some_and(|it| it.of != backlog) {
+            self.changed.push((key, backlog));
+        }
+        backlog.count(sample)
+    }
+
+    /// Forgets the samples of backlogs that are gone, and reads new ones unless an earlier census still does.
+    pub(super) async fn finish(mut self) {
+        let samples = &self.api.diagnostics.samples;
+        samples
+            .known()
+            .retain(|key, _| !self.unused.contains_key(key));
+        let Ok(_reading) = samples.reading.try_lock() else {
+            return;
+        };
+        self.wanted.sort_by_key(|(_, it)| Reverse(it.entries));
+        let mut reads = 0;
+        for (key, backlog) in self.wanted.into_iter().chain(self.changed) {
+            reads += backlog.span.min(SAMPLE_ENTRIES);
+            if reads > ROUND_ENTRIES {
+                break;
+            }
+            let sample = backlog.read(&self.api.cores, &key.0).await;
+            samples.known().insert(key, sample);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Count::{Estimated, Exact, Unknown};
+    use super::*;
+
+    fn backlog(entries: u64, span: u64, entries_in: u64, messages_in: u64) -> Backlog {
+        Backlog {
+            entries,
+            span,
+            oldest_ms: 1,
+            entries_in,
+            messages_in,
+        }
+    }
+
+    #[test]
+    fn a_count_is_exact_only_if_every_entry_is_known() {
+        assert_eq!(backlog(5, 7, 9, 9).count(None), Exact(5));
+        assert_eq!(backlog(9, 9, 9, 90).count(None), Exact(90));
+        assert_eq!(backlog(5, 5, 9, 90).count(None), Estimated(50));
+        assert_eq!(backlog(5, 10, 9, 9).count(None), Unknown);
+        let read = |of, entries| {
+            Some(Sample {
+                of,
+                taken: Instant::now(),
+                entries,
+                messages: 20,
+            })
+        };
+        let (whole, with_holes) = (backlog(5, 5, 0, 0), backlog(2, 5, 0, 0));
+        assert_eq!(whole.count(read(whole, 5)), Exact(20));
+        assert_eq!(whole.count(read(whole, 4)), Estimated(25));
+        let most = backlog(99, 100, 100, 1000);
+        assert_eq!(most.count(read(most, 5)), Estimated(990));
+        assert_eq!(whole.count(read(whole, 0)), Unknown);
+        assert_eq!(with_holes.count(read(with_holes, 5)), Estimated(8));
+        assert_eq!(backlog(5, 5, 1, 1).count(read(whole, 5)), Estimated(20));
+    }
+
+    #[test]
+    fn a_sample_has_distinct_entries_of_the_span() {
+        for span in [0, 1, 31, 32, 33, 1000, 1 << 40] {
+            let numbers = Vec::from_iter(backlog(span, span, 0, 0).numbers());
+            assert_eq!(numbers.len() as u64, span.min(SAMPLE_ENTRIES));
+            assert!(numbers.is_sorted_by(|a, b| a < b));
+            assert!(numbers.iter().all(|it| (1..=span).contains(it)));
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Recent events for the web page: brokers that came and went, shards that moved, and failures of etcd or the bucket.
+//!
+//! Each broker remembers what it has seen since its start. The page joins the events of all.
+
+use crate::cluster::own_name;
+use crate::{ApiState, wall_ms};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+use vela_engine::cluster::{BrokerId, ClusterMap, Peer};
+
+/// Events that a broker keeps, and that the page shows. Older ones are dropped.
+const EVENTS: usize = 50;
+/// How often the conditions of etcd and of the bucket are noted. That takes no request to either.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Shards that arrive within so many milliseconds of the first are one event.
+const ARRIVALS_MS: u64 = 30_000;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Event {
+    /// Milliseconds since the Unix epoch.
+    time_ms: u64,
+    /// Text, so that a broker can pass on the events of a later version. The page has the words.
+    kind: String,
+    /// Empty without a cluster.
+    broker: String,
+    /// Only in an event that all brokers see: the process that it is about.
+    member: Option<BrokerId>,
+    shards: usize,
+    error: Option<String>,
+}
+
+impl Event {
+    fn new(kind: &str, broker: &str) -> Self {
+        Self {
+            time_ms: wall_ms(),
+            kind: kind.to_owned(),
+            broker: broker.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    fn of_member(kind: &str, peer: &Peer) -> Self {
+        Self {
+            member: Some(peer.id),
+            ..Self::new(kind, &peer.name)
+        }
+    }
+}
+
+/// The events that this broker has seen.
+#[derive(Default)]
+pub(super) struct History {
+    events: VecDeque<Event>,
+    failing: BTreeSet<&'static str>,
+}
+
+impl History {
+    pub(super) fn events(&self) -> Vec<Event> {
+        self.events.iter().cloned().collect()
+    }
+
+    fn push(&mut self, event: Event) {
+        self.events.push_front(event);
+        self.events.truncate(EVENTS);
+    }
+
+    fn note_map(&mut self, before: &ClusterMap, now: &ClusterMap) {
+        let owners = || {
+            before
+                .shards
+                .iter()
+                .zip(&now.shards)
+                .map(|(a, b)| (a.owner, b.owner))
+        };
+        for gone in before.brokers.iter().filter(|it| now.peer(it.id).is_none()) {
+            let has_left = gone.leaving && !owners().any(|it| it == (Some(gone.id), None));
+            self.push(Event::of_member(
+                if has_left { "left" } else { "lost" },
+                gone,
+            ));
+        }
+        for new in now.brokers.iter().filter(|it| before.peer(it.id).is_none()) {
+            self.push(Event::of_member("started", new));
+        }
+        let shards = owners()
+            .filter(|(from, to)| from != to && *to == Some(now.me))
+            .count();
+        let event = Event {
+            shards,
+            ..Event::new("gained", own_name(now))
+        };
+        match self.events.front_mut() {
+            _ if shards == 0 => {}
+            Some(last) if last.kind == event.kind && event.time_ms < last.time_ms + ARRIVALS_MS => {
+                last.shards += shards
+            }
+            _ => self.push(event),
+        }
+    }
+
+    /// Adds an event when `part` begins to fail, and one without an error when it works again.
+    fn note_condition(&mut self, broker: &str, part: &'static str, error: Option<String>) {
+        let has_changed = match error {
+            Some(_) => self.failing.insert(part),
+            None => self.failing.remove(part),
+        };
+        if has_changed {
+            self.push(Event {
+                error,
+                ..Event::new(part, broker)
+            });
+        }
+    }
+}
+
+/// The latest events of several brokers, newest first. What all have seen appears once.
+pub(super) fn join(mut events: Vec<Event>) -> Vec<Event> {
+    // A broker that has missed the notice of an orderly stop takes it for a loss.
+    events.sort_by_key(|it| (it.kind == "lost", it.time_ms));
+    let mut seen = BTreeSet::new();
+    events.retain(|it| {
+        it.member
+            .is_none_or(|id| seen.insert((id, it.kind == "started")))
+    });
+    events.sort_by_key(|it| (std::cmp::Reverse(it.time_ms), it.kind == "lost"));
+    events.truncate(EVENTS);
+    events
+}
+
+/// Records events for as long as there can be any.
+pub(crate) async fn watch(api: ApiState) {
+    tokio::join!(watch_members(&api), watch_conditions(&api));
+}
+
+async fn watch_members(api: &ApiState) {
+    let history = &api.diagnostics.history;
+    let Some(peers) = &api.peers else {
+        return history.lock().await.push(Event::new("started", ""));
+    };
+    let mut maps = peers.cluster.map.clone();
+    let mut before = maps.borrow_and_update().clone();
+    if let Some(me) = before.peer(before.me) {
+        history.lock().await.push(Event::of_member("started", me));
+    }
+    while maps.changed().await.is_ok() {
+        let now = maps.borrow_and_update().clone();
+        history.lock().await.note_map(&before, &now);
+        before = now;
+    }
+}
+
+async fn watch_conditions(api: &ApiState) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let Some(bucket) = api.broker.sample().bucket else {
+            return;
+        };
+        let mut conditions = vec![("backup", bucket.failure), ("objects", bucket.loss)];
+        let mut broker = String::new();
+        if let Some(peers) = &api.peers {
+            broker.push_str(own_name(&peers.cluster.now()));
+            // A node that is silent has a finding, and its conditions stay as they were.
+            if let Ok(node) = peers.cluster.status().await {
+                conditions.push(("etcd", node.etcd_error));
+                conditions.push(("bucket", node.journal_error.or(node.upload_error)));
+            }
+        }
+        let mut history = api.diagnostics.history.lock().await;
+        for (part, error) in conditions {
+            history.note_condition(&broker, part, error);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use vela_engine::cluster::Placement;
+
+    /// What broker 1 notes when broker 2 goes, and the shard of that one then has this `owner`.
+    fn departure(leaving: bool, owner: Option<BrokerId>) -> Vec<Event> {
+        let map = |last, owner| ClusterMap {
+            me: 1,
+            brokers: Vec::from_iter((1..=last).map(|id| Peer {
+                id,
+                leaving,
+                ..Peer::default()
+            })),
+            shards: vec![Placement {
+                owner,
+                ..Placement::default()
+            }],
+        };
+        let mut history = History::default();
+        history.note_map(&map(2, Some(2)), &map(1, owner));
+        history.events()
+    }
+
+    #[test]
+    fn a_broker_is_lost_unless_it_was_seen_to_hand_its_shards_over() {
+        let kinds = |events: Vec<Event>| Vec::from_iter(events.into_iter().map(|it| it.kind));
+        assert_eq!(kinds(departure(false, None)), ["lost"]);
+        assert_eq!(kinds(departure(true, None)), ["lost"]);
+        assert_eq!(kinds(departure(true, Some(1))), ["gained", "left"]);
+        let both = [departure(false, Some(3)), departure(true, Some(3))];
+        assert_eq!(kinds(join(both.concat())), ["left"]);
+    }
+
+    #[test]
+    fn only_changes_of_a_condition_are_kept_and_only_the_latest() {
+        let mut history = History::default();
+        for round in 1..=EVENTS {
+            for error in [None, Some("slow"), Some("gone"), None] {
+                history.note_condition("a", "etcd", error.map(str::to_owned));
+            }
+            assert_eq!(history.events().len(), EVENTS.min(2 * round));
+        }
+    }
+}

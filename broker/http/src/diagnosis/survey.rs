@@ -1,0 +1,128 @@
+//! Collects the rows of this broker's partitions and subscriptions, and gives them rates and states.
+
+use super::backlogs::Census;
+use super::rows::Row;
+use crate::core_client::{ShardScan, unexpected};
+use crate::response::ApiError;
+use crate::{ApiState, wall_ms};
+use vela_engine::admin::diagnosis::{Cause, Finding, Severity};
+use vela_engine::admin::{Answer, Request, TopicMetrics};
+
+/// Both lists are sorted by [`Row::key`].
+#[derive(Default)]
+pub(super) struct Survey {
+    /// Partitions, and topics that have none.
+    pub(super) partitions: Vec<Row>,
+    /// The subscriptions of each of those.
+    pub(super) subscriptions: Vec<Row>,
+}
+
+impl Survey {
+    pub(super) async fn take(api: &ApiState, scan: &ShardScan) -> Result<Self, ApiError> {
+        let (mut survey, mut census) = (Self::default(), Census::new(api));
+        for core in api.cores.ids() {
+            let mut next = Some(None);
+            while let Some(from) = next {
+                let request = Request::Metrics {
+                    from,
+                    clients: false,
+                    things: usize::MAX,
+                };
+                let page = match api.cores.ask_core(core, request).await? {
+                    Answer::Metrics(page) => page,
+                    other => return Err(unexpected(&other)),
+                };
+                let now_ms = wall_ms();
+                for topic in page
+                    .topics
+                    .iter()
+                    .filter(|it| scan.includes(core, &it.name))
+                {
+                    survey.add(topic, &mut census, now_ms);
+                }
+                next = page.next.map(Some);
+            }
+        }
+        tokio::spawn(census.finish());
+        survey.sort();
+        Ok(survey)
+    }
+
+    /// Adds a topic, or further subscriptions of the previous one.
+    fn add(&mut self, topic: &TopicMetrics, census: &mut Census, now_ms: u64) {
+        let begun = self
+            .partitions
+            .pop_if(|last| *last.name == *topic.name.as_str());
+        let mut row = begun.unwrap_or_else(|| Row::of_topic(&topic.name));
+        if let Some(own) = &topic.own {
+            row.add(&Row::of_metrics(own));
+        }
+        for each in &topic.subscriptions {
+            let subscription = row.add_subscription(each, census.count(topic, each), now_ms);
+            self.subscriptions.push(subscription);
+        }
+        self.partitions.push(row);
+    }
+
+    pub(super) fn sort(&mut self) {
+        for rows in [&mut self.partitions, &mut self.subscriptions] {
+            rows.sort_by(|a, b| a.key().cmp(&b.key()));
+            // The surveys of two brokers may both have a shard that has moved.
+            rows.dedup_by(|a, b| a.key() == b.key());
+        }
+    }
+
+    /// Replaces the rates by what the counters have gained since an earlier survey.
+    pub(super) fn measure(&mut self, earlier: &Self, seconds: f64) {
+        measure(&mut self.partitions, &earlier.partitions, seconds);
+        measure(&mut self.subscriptions, &earlier.subscriptions, seconds);
+    }
+
+    /// Gives a finding's state to the subscription that it is about, or else to its topic. A client that is stopped
+    /// only slows what others keep moving.
+    pub(super) fn mark(&mut self, Finding { subject, wait }: &Finding) {
+        // A client that was refused is no part of the topic.
+        let name = subject.topic.as_ref();
+        let name = name.filter(|_| !matches!(wait.cause, Cause::Unauthorized { .. }));
+        let Some(topic) = name.and_then(|it| find(&mut self.partitions, (it.as_str(), None)))
+        else {
+            return;
+        };
+        let is_client = subject.producer.is_some() || subject.consumer.is_some();
+        let note = |state: &mut Option<Severity>, rate: f64| {
+            let severity = match is_client && rate > 0.0 {
+                true => wait.severity.max(Severity::Slowed),
+                false => wait.severity,
+            };
+            *state = Some(state.map_or(severity, |it| it.min(severity)));
+        };
+        let key = (&*topic.name, subject.subscription.as_deref());
+        if subject.subscription.is_none() {
+            note(&mut topic.state, topic.rates[0]);
+        } else if let Some(row) = find(&mut self.subscriptions, key) {
+            note(&mut row.state, row.rates[1]);
+            note(&mut topic.subscription_state, row.rates[1]);
+        }
+    }
+}
+
+fn find<'a>(rows: &'a mut [Row], key: (&str, Option<&str>)) -> Option<&'a mut Row> {
+    let index = rows.binary_search_by(|row| row.key().cmp(&key)).ok()?;
+    rows.get_mut(index)
+}
+
+fn measure(rows: &mut [Row], earlier: &[Row], seconds: f64) {
+    let mut earlier = earlier.iter().peekable();
+    for row in rows {
+        while earlier.next_if(|old| old.key() < row.key()).is_some() {}
+        let old = earlier.next_if(|old| old.key() == row.key());
+        let counters = row
+            .counters
+            .into_iter()
+            .zip(old.map_or([0; 4], |old| old.counters));
+        for (rate, (now, before)) in row.rates.iter_mut().zip(counters) {
+            // Counters fall when a topic is unloaded, or deleted and created again.
+            *rate = now.saturating_sub(before) as f64 / seconds;
+        }
+    }
+}

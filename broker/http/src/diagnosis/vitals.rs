@@ -1,0 +1,51 @@
+//! What the web page shows of a broker's process, and of its use of etcd and the bucket.
+
+use crate::{ApiState, Sample};
+use serde_json::{Value, json};
+
+pub(super) async fn of_broker(api: &ApiState, sample: &Sample) -> Value {
+    const MIB: f64 = 1_048_576.0;
+    let process = &api.metrics.process;
+    let [(_, cpu, cpu_limit), (_, memory, memory_limit), ..] =
+        process.usage(sample, &api.settings());
+    let node = match &api.peers {
+        // A node that is silent has a finding.
+        Some(peers) => peers.cluster.status().await.ok(),
+        None => None,
+    };
+    json!({
+        "version": env!("CARGO_PKG_VERSION"),
+        "commit": sample.commit,
+        "startedMs": process.started().as_millis() as u64,
+        "cpuPercent": cpu,
+        "cpuLimit": cpu_limit,
+        "memory": memory * MIB,
+        "memoryLimit": memory_limit * MIB,
+        "bucket": sample.bucket.as_ref().map(bucket),
+        "node": node.as_ref().map(of_node),
+    })
+}
+
+fn bucket(status: &vela_objects::Status) -> Value {
+    let requests = [status.puts, status.gets, status.lists, status.deletes];
+    json!({
+        "url": status.url,
+        "requests": requests.iter().map(|it| it.made).sum::<u64>(),
+        "failed": requests.iter().map(|it| it.failed).sum::<u64>(),
+        "uploaded": status.uploaded_bytes,
+        "downloaded": status.downloaded_bytes,
+        "error": status.failure,
+    })
+}
+
+fn of_node(status: &vela_cluster::Status) -> Value {
+    json!({
+        "etcdError": status.etcd_error,
+        "bucketError": status.journal_error.as_ref().or(status.upload_error.as_ref()),
+        "metadataKeys": status.metadata_keys,
+        "metadataBytes": status.metadata_bytes,
+        "journalWaitMs": status.journal_wait_ms,
+        "heldBytes": status.held_bytes,
+        "heldBytesLimit": status.held_bytes_max,
+    })
+}

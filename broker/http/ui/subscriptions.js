@@ -1,0 +1,39 @@
+// The subscriptions of all topics, by default the largest backlog first.
+
+import { BACKLOG, OLDEST } from "./backlog.js";
+import { h } from "./dom.js";
+import { bytes, count, plural, rate } from "./format.js";
+import { list } from "./session.js";
+import { badge, empty, figure, heading, href, name, pagedTable, topicLink } from "./widgets.js";
+
+const COLUMNS = [
+  { label: "Subscription", text: true, cell: (row) => [name(row.subscription), " ", row.state && badge(row.state)] },
+  { label: "Topic", key: "name", text: true, cell: (row) => topicLink(row.name, row.subscription) },
+  BACKLOG,
+  OLDEST,
+  figure("Size", "backlogSize", bytes),
+  figure("Out/s", "msgRateOut", rate),
+  figure("Unacked", "unackedMessages", count),
+  figure("Consumers", "consumers", count),
+];
+
+export function subscriptions({ tenant, search = "", sort = BACKLOG.key, offset = 0 }) {
+  const address = (changes) => href("subscriptions", { tenant, search, sort, ...changes });
+  return {
+    title: "Subscriptions",
+    async load(signal) {
+      const data = await list(tenant, { group: "subscription", search: search.trim(), sort, offset }, signal);
+      // Some of a row's partitions may be among the unlisted.
+      for (const row of data.rows) if (data.unlisted && row.partitions) row.backlogPrecision = "atLeast";
+      return data;
+    },
+    draw: (data) => [
+      heading("Subscriptions", [search && `${count(data.matching)} of `,
+        plural(data.totals.subscriptions, "subscription"), tenant && ` of tenant ${tenant}`]),
+      data.unlisted > 0 && h("p.warning", null, `This list lacks ${plural(data.unlisted, "subscription")} of single `,
+        "topics or partitions: a broker runs an earlier version, or has too many. Each topic shows all of its own."),
+      h("div.card", null, data.matching ? pagedTable(COLUMNS, data, sort, address)
+        : empty(search ? `No subscription or topic has “${search}” in its name.` : "No subscriptions yet.")),
+    ],
+  };
+}
