@@ -23,10 +23,19 @@ type Objects = BTreeMap<String, Bytes>;
 
 /// Lets time pass until `work` has ended.
 pub fn outcome<T: 'static>(cluster: &Cluster, work: impl Future<Output = T> + 'static) -> T {
+    watched(cluster, work, || ())
+}
+
+fn watched<T: 'static>(
+    cluster: &Cluster,
+    work: impl Future<Output = T> + 'static,
+    mut look: impl FnMut(),
+) -> T {
     let (sender, receiver) = std::sync::mpsc::channel();
     cluster.spawn(async move { assert!(sender.send(work.await).is_ok()) });
     let found = (0..MINUTE).find_map(|_| {
         cluster.pass(2);
+        look();
         receiver.try_recv().ok()
     });
     found.expect("a call never ends")
@@ -34,13 +43,21 @@ pub fn outcome<T: 'static>(cluster: &Cluster, work: impl Future<Output = T> + 's
 
 /// Whether a change of metadata is answered as done.
 pub fn change(cluster: &Cluster, broker: &Rc<Process>, key: &str, value: Option<Bytes>) -> bool {
+    outcome(cluster, request(broker, key, value))
+}
+
+fn request(
+    broker: &Rc<Process>,
+    key: &str,
+    value: Option<Bytes>,
+) -> impl Future<Output = bool> + use<> {
     let (broker, key, expected) = (Rc::clone(broker), key.to_owned(), None);
     let request = MetadataRequest::Change {
         key,
         value,
         expected,
     };
-    outcome(cluster, async move { ask(&broker, request).await.is_ok() })
+    async move { ask(&broker, request).await.is_ok() }
 }
 
 pub fn journal(cluster: &Cluster, broker: BrokerId, first: u64) -> Objects {
@@ -222,6 +239,12 @@ impl Archive {
         }
     }
 
+    /// A change can take long enough for the leader to delete the object that has it.
+    fn change(&mut self, cluster: &Cluster, broker: &Rc<Process>, key: &str, value: Option<Bytes>) {
+        let call = request(broker, key, value);
+        assert!(watched(cluster, call, || self.update(cluster)));
+    }
+
     fn pass(&mut self, cluster: &Cluster, ms: u64) {
         for _ in 0..ms / 100 {
             cluster.pass(100);
@@ -271,8 +294,7 @@ fn a_change_of_metadata_is_in_the_journal_when_it_is_answered_and_in_all_soon_af
                 .contains_key(&format!("{META}{key}"));
             let value = vec![step as u8; servers.below(3) as usize * 4000];
             let value = (!exists || step % 2 == 0).then(|| value.into());
-            assert!(change(cluster, broker, &key, value));
-            archive.update(cluster);
+            archive.change(cluster, broker, &key, value);
             assert_eq!(
                 archive.metadata(broker.id.get()).into_keys(),
                 metadata_in_etcd(cluster)
@@ -281,7 +303,7 @@ fn a_change_of_metadata_is_in_the_journal_when_it_is_answered_and_in_all_soon_af
         brokers[0].kill();
         archive.pass(cluster, 6000);
         for (key, _) in metadata_in_etcd(cluster).iter().take(2) {
-            assert!(change(cluster, &brokers[1], key, None));
+            archive.change(cluster, &brokers[1], key, None);
         }
         archive.pass(cluster, 2000);
         let dead = archive.metadata(brokers[0].id.get());
