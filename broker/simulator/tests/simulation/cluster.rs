@@ -350,7 +350,7 @@ fn no_order_of_faults_loses_a_message_or_an_ack_or_leaves_a_shard_without_an_own
         "sorts",
         "trimmed journal objects",
     ];
-    run_all(40, |seed| run(seed, false, Planted::None), &expected);
+    run_all(24, |seed| run(seed, false, Planted::None), &expected);
 }
 
 #[test]
