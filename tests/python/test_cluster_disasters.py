@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.restart, pytest.mark.long]
 
 ROUNDS = int(os.environ.get("VELA_FAULT_ROUNDS", "3"))
 RETENTION_SECONDS = 10
-FLAGS = ["--shards=6", "--journal-interval-millis=50", "--load-balancer-shedding-grace-period-minutes=0", "--segment-cleaning-interval-seconds=1",
-         "--backup-interval-seconds=1", f"--backup-retention-seconds={RETENTION_SECONDS}"]
+FLAGS = ["--shards=6", "--journal-interval-millis=50", "--load-balancer-shedding-grace-period-minutes=0",
+         "--segment-cleaning-interval-seconds=1", "--backup-interval-seconds=1", f"--backup-retention-seconds={RETENTION_SECONDS}"]
 SHORT_LEASE, LONG_LEASE = (f"--metadata-store-session-timeout-millis={seconds}s" for seconds in (3, 15))
 QUICK_EXPIRY = ["--retention-check-interval-in-seconds=1", "--message-expiry-check-interval-in-minutes=0"]
 
