@@ -2,9 +2,7 @@
 
 import os
 import re
-import signal
-import subprocess
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,6 +11,7 @@ from bucket_rig import MIB, SEGMENT, Rig, await_offload, publish, until
 from harness.bucket_broker import environment
 from harness.bucket_proxy import Proxy
 from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio
+from harness.manual import commands, run_script
 from harness.minio import Bucket
 from harness.ports import free_port
 from numbered import body, waiting
@@ -28,26 +27,14 @@ SIZE = 1024
 
 def follow(title, cluster, at="", **variables):
     """Answers each question with yes. Only the example's time and ports are replaced."""
-    script = "".join(re.findall(r"```sh\n(.*?)```", SECTIONS[title], re.DOTALL))
     examples = {"2026-12-26T14:30:07Z": at, "6660": str(free_port()), "8090": str(free_port())}
-    script = re.sub("|".join(examples), lambda found: examples[found[0]], script)
     variables = {
         **environment(cluster.bucket.port), "PATH": f"{cluster.binary.parent}:{os.environ['PATH']}",
         "BUCKET": cluster.url, "ETCD": cluster.etcd.url, **variables,
     }
     for broker in cluster.running():
         variables |= {"BROKER": broker.url, "WEB": broker.admin}
-    with open(cluster.folder / "runbook.log", "w+") as log:
-        shell = subprocess.Popen(["bash", "-euo", "pipefail", "-c", script], env=variables, cwd=cluster.folder,
-                                 stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True)
-        try:
-            shell.communicate(b"yes\n", timeout=300)
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(shell.pid, signal.SIGKILL)
-    output = Path(log.name).read_text()
-    assert shell.returncode == 0, script + output
-    return output
+    return run_script(commands(SECTIONS[title], examples), cluster.folder, variables, b"yes\n")
 
 
 @pytest.fixture
