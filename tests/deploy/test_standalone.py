@@ -135,13 +135,41 @@ class Standalone(unittest.TestCase):
     def test_a_compose_service_is_healthy_and_keeps_its_topics_over_a_restart(self) -> None:
         broker = self.start(None, PULSAR_MEM="-Xms512m -Xmx512m")
         self.assertEqual(self.inside("bin/pulsar-admin", "brokers", "healthcheck"), "ok\n")
-        with self.assertRaisesRegex(AssertionError, "(?s)ended with 2.*only 'brokers healthcheck'"):
-            self.inside("pulsar-admin", "tenants", "create", "shop")
         self.admin("persistent/public/default/orders", "--request", "PUT")
         self.stop(broker)
         self.start(["bin/pulsar", "standalone", "-nfw", "--num-bookies", "1", "--advertised-address=pulsar"])
         self.assertEqual(json.loads(self.admin("persistent/public/default")), ["persistent://public/default/orders"])
         self.assertEqual(json.loads(self.admin("brokers/configuration/runtime"))["advertisedAddress"], "pulsar")
+
+    def test_pulsar_admin_sets_a_broker_up_and_lists_what_it_has(self) -> None:
+        self.start(None, PULSAR_PREFIX_brokerDeleteInactiveTopicsEnabled="false")
+        script = """
+            pulsar-admin topics list public/default
+            pulsar-admin --admin-url=http://127.0.0.1:8080 clusters list
+            pulsar-admin tenants create shop --admin-roles 'a,b"c'
+            pulsar-admin tenants create -c standalone bank
+            pulsar-admin namespaces create bank/loans --clusters standalone
+            pulsar-admin namespaces create shop/orders
+            pulsar-admin namespaces set-retention shop/orders --time 3h --size=-1
+            pulsar-admin namespaces set-retention bank/loans -t -1 -s 2G
+            pulsar-admin topics create-partitioned-topic persistent://shop/orders/paid -p 2
+            pulsar-admin topics create-subscription -s a+b shop/orders/paid
+            pulsar-admin topics create 'café, "to go"'
+            pulsar-admin namespaces list shop
+            pulsar-admin topics list-partitioned-topics shop/orders
+            pulsar-admin topics list public/default"""
+        lists = ["standalone", "shop/orders", "persistent://shop/orders/paid", 'persistent://public/default/café, "to go"']
+        self.assertEqual(self.inside("bash", "-ec", script).splitlines(), lists)
+        self.assertEqual(self.inside("pulsar-admin", "tenants", "list").splitlines(), json.loads(self.admin("tenants")))
+        for path, expected in {
+            "tenants/shop": {"adminRoles": ["a", 'b"c'], "allowedClusters": ["standalone"]},
+            "namespaces/shop/orders/retention": {"retentionTimeInMinutes": 180, "retentionSizeInMB": -1},
+            "namespaces/bank/loans/retention": {"retentionTimeInMinutes": -1, "retentionSizeInMB": 2048},
+            "persistent/shop/orders/paid-partition-1/subscriptions": ["a+b"],
+        }.items():
+            self.assertEqual(json.loads(self.admin(path)), expected)
+        with self.assertRaisesRegex(AssertionError, "(?s)ended with 22.*error: 404"):
+            self.inside("pulsar-admin", "topics", "list", "shop/missing")
 
     def test_variables_arrive_as_they_are_and_a_second_run_adds_nothing(self) -> None:
         value = "a\\b $(c) 'd'=e\nclusterName=f"
@@ -158,6 +186,10 @@ class Standalone(unittest.TestCase):
             (["bin/pulsar", "bookie"], "not 'bookie'"),
             (["bin/pulsar", "standalone", "--only-broker"], "no option --only-broker"),
             (["bin/pulsar", "standalone", "--config"], "--config needs a value"),
+            (["pulsar-admin", "functions", "list"], "no 'functions list'"),
+            (["pulsar-admin", "topics", "list", "public"], "takes TENANT/NAMESPACE"),
+            (["pulsar-admin", "topics", "create", "orders", "-p", "2"], "does not take '-p'"),
+            (["pulsar-admin", "namespaces", "set-retention", "a/b", "-t", "1x", "-s", "1G"], "'1x' is no valid time"),
             (["bin/apply-config-from-env.py", "conf/bookkeeper.conf"], "no file conf/bookkeeper.conf"),
         ]:
             with self.subTest(command=command), self.assertRaisesRegex(AssertionError, f"(?s)ended with 2.*{reason}"):
