@@ -100,6 +100,7 @@ def disturb(cluster, load, rng):
     return 4
 
 
+@pytest.mark.timeout(400 + 30 * ROUNDS)
 def test_a_restore_has_all_that_was_confirmed_whenever_etcd_and_the_brokers_are_destroyed(vela_binary, tmp_path):
     rng = seeded()
     with started(vela_binary, tmp_path, SHORT_LEASE) as cluster, Load(cluster) as load:
@@ -143,6 +144,7 @@ def test_a_rolling_upgrade_from_format_1_fails_no_send_and_makes_the_cluster_res
     print(f"{sum(len(topic.receipts) for topic in load.topics)} sends, none failed, lost or doubled")
 
 
+@pytest.mark.timeout(900)
 def test_the_bucket_stops_growing_under_steady_load(vela_binary, tmp_path):
     with started(vela_binary, tmp_path, LONG_LEASE, *QUICK_EXPIRY) as cluster, Load(cluster, keeps=False) as load:
         # Without it, the messages that the consumers hold back would be a growing backlog.
