@@ -1,0 +1,1 @@
+//! A PostgreSQL table as the store of a cluster's journals.
