@@ -1,6 +1,6 @@
 //! Lapses: where reaching a bound gives up a guarantee, instead of making a client wait or refusing it.
 //!
-//! Each one is counted, and a core logs one line a minute for each cause. `docs/limits.md` lists the causes.
+//! Each one is counted, and a core logs one line a minute for each cause. `docs/internals/bounds.md` lists the causes.
 
 use std::fmt::Arguments;
 

@@ -1,4 +1,4 @@
-//! Documents against the code. In `docs/limits.md` each row names the constant or the setting that sets a bound, and says its value.
+//! Documents against the code. In the tables of bounds each row names the constant or the setting that sets a bound, and says its value.
 //! `ARCHITECTURE.md` follows one message, and names the functions that it passes and their files.
 
 use std::path::PathBuf;
@@ -6,6 +6,15 @@ use std::path::PathBuf;
 use vela_config::{DEFINITIONS, Settings};
 use vela_engine::lapses::Lapse;
 use vela_simulator::repository;
+
+/// The limits that users meet, and all other bounds.
+const PAGES: [&str; 2] = ["docs/limits.md", "docs/internals/bounds.md"];
+
+/// The text of both pages.
+fn pages() -> String {
+    let read = |page: &str| std::fs::read_to_string(repository().join(page)).unwrap();
+    PAGES.map(read).concat()
+}
 
 /// A row of the table.
 #[derive(Debug)]
@@ -135,12 +144,11 @@ fn wrong(row: &Row<'_>) -> Option<String> {
 
 #[test]
 fn the_table_of_limits_says_what_the_code_does() {
-    let page = repository().join("docs/limits.md");
-    let page = std::fs::read_to_string(page).unwrap();
+    let page = pages();
     let rows = rows(&page);
     assert!(rows.len() > 80, "only {} rows were found", rows.len());
     let bad: Vec<String> = rows.iter().filter_map(wrong).collect();
-    assert!(bad.is_empty(), "docs/limits.md:\n{}", bad.join("\n"));
+    assert!(bad.is_empty(), "{PAGES:?}:\n{}", bad.join("\n"));
 }
 
 /// Words by which a row says that something is given up at its bound.
@@ -169,7 +177,7 @@ const NO_LAPSE: [&str; 9] = [
 
 #[test]
 fn a_bound_that_gives_something_up_names_its_lapse() {
-    let page = std::fs::read_to_string(repository().join("docs/limits.md")).unwrap();
+    let page = pages();
     let names = |text: &str, lapse: &Lapse| text.contains(&format!("lapse `{}`", lapse.name()));
     for line in page.lines() {
         if let [row] = &rows(line)[..]
