@@ -208,6 +208,7 @@ def folder_for_a_server() -> Iterator[Path]:
     and discards minutes to write and to delete."""
     has_room = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > 4 << 30
     with tempfile.TemporaryDirectory(prefix="vela-server-", dir=MEMORY if has_room else None) as folder:
+        os.chmod(folder, 0o711)  # PostgreSQL may run as another user.
         yield Path(folder) / "data"
 
 
