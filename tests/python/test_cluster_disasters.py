@@ -22,7 +22,9 @@ RETENTION_SECONDS = 10
 FLAGS = ["--shards=6", "--journal-interval-millis=50", "--load-balancer-shedding-grace-period-minutes=0",
          "--segment-cleaning-interval-seconds=1", "--backup-interval-seconds=1", f"--backup-retention-seconds={RETENTION_SECONDS}"]
 SHORT_LEASE, LONG_LEASE = (f"--metadata-store-session-timeout-millis={seconds}s" for seconds in (3, 15))
-QUICK_EXPIRY = ["--retention-check-interval-in-seconds=1", "--message-expiry-check-interval-in-minutes=0"]
+#: Messages are deleted in whole ledgers, so a ledger has to close within a period.
+QUICK_EXPIRY = ["--retention-check-interval-in-seconds=1", "--message-expiry-check-interval-in-minutes=0",
+                "--managed-ledger-max-entries-per-ledger=200"]
 
 
 @contextmanager
