@@ -210,6 +210,9 @@ class Replay:
             # The clients that the deletion has closed may have made the topic anew by now.
             stats = json.loads(body)
             return [f"the deleted topic has {name} {stats[name]}" for name in ("msgInCounter", "storageSize") if stats[name]]
+        if call["n"] in (602, 604) and status == 200:
+            # Likewise the consumers of the subscription that was deleted by force.
+            body = json.dumps([name for name in json.loads(body) if name != "shared"]).encode()
         if status != call["status"]:
             return [f"status {status}, not {call['status']}: {body[:300]!r}"]
         kind, recorded_kind = headers.get("Content-Type"), call["content_type"]

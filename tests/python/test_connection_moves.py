@@ -38,7 +38,7 @@ def test_connections_follow_their_topic_and_nothing_is_lost_or_reordered(make_br
     publishers = [Publisher(client, f"{TOPIC}-{number}", batched=False) for number, client in enumerate(clients)]
     opened = broker.metric("pulsar_connection_created_total_count")
     eventually(lambda: connections_by_core(broker) == [CLIENTS, 0], "all connections are on the core of the shard")
-    assert broker.metric("vela_connection_moves_total") >= CLIENTS // 2
+    eventually(lambda: broker.metric("vela_connection_moves_total") >= CLIENTS // 2, "the moves are counted")
     stats = json.loads(broker.http(f"/admin/v2/{TOPIC.replace('://', '/')}-1/stats"))
     assert stats["publishers"][0]["address"].startswith("/127.0.0.1:")
     assert stats["publishers"][0]["clientVersion"].startswith("Pulsar-CPP")
