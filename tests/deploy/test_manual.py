@@ -3,6 +3,7 @@
 import functools
 import os
 import re
+import tomllib
 import unittest
 from pathlib import Path
 
@@ -126,6 +127,12 @@ class Manual(unittest.TestCase):
     def test_the_readme_names_every_page(self) -> None:
         named = {target.partition("#")[0] for target in links(ROOT / "README.md")}
         self.assertEqual({f"docs/{page.name}" for page in ROOT.glob("docs/*.md")} - named, set())
+
+    def test_the_debian_package_has_every_page_and_picture_in_its_place(self) -> None:
+        assets = tomllib.loads((ROOT / "broker/Cargo.toml").read_text())["package"]["metadata"]["deb"]["assets"]
+        packed = {place + file.name for source, place, _ in assets for file in ROOT.glob(source.removeprefix("../"))}
+        manual = {path.replace("docs/", "usr/share/doc/vela/", 1) for path in files() if path.startswith("docs/")}
+        self.assertEqual(manual - packed, set())
 
     def test_the_list_of_errors_quotes_texts_of_the_broker(self) -> None:
         sources = [*ROOT.glob("broker/src/**/*.rs"), *ROOT.glob("broker/*/src/**/*.rs")]
