@@ -61,6 +61,15 @@ pub trait Bucket: Clock {
     /// Stores an object whole or not at all. With `only_new`, `Exists` if there is one of that name.
     async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error>;
 
+    /// The same for an object whose bytes are in pieces. A store that can send them as they are saves a copy.
+    async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
+        let data = match pieces {
+            [only] => only.clone(),
+            _ => pieces.concat().into(),
+        };
+        self.put(name, data, only_new).await
+    }
+
     /// An object, or a range of it. `Absent` may come from a proxy whose store is away: see [`Client::get`].
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error>;
 

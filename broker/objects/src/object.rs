@@ -17,6 +17,8 @@ pub const OBJECT_BYTES: u64 = 4 << 20;
 /// Bytes of content that a read of an offloaded file fetches and caches together.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 const CRC_LEN: usize = 4;
+/// A shorter piece of content is cheaper to copy than to send by itself.
+const PIECE_BYTES_MIN: usize = 8 << 10;
 /// The folder of the data objects.
 pub const DATA: &str = "data";
 
@@ -93,9 +95,12 @@ pub const fn stored_len(content: u64) -> u64 {
     content + content.div_ceil(FRAME_BYTES) * CRC_LEN as u64
 }
 
+fn seed(name: &str, frame: u64) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &frame.to_le_bytes())
+}
+
 fn checksum(name: &str, frame: u64, content: &[u8]) -> [u8; CRC_LEN] {
-    let seed = crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &frame.to_le_bytes());
-    crc32c::crc32c_append(seed, content).to_le_bytes()
+    crc32c::crc32c_append(seed(name, frame), content).to_le_bytes()
 }
 
 /// The frames of an object with this name and content.
@@ -103,6 +108,47 @@ pub fn encode(name: &str, content: &[u8]) -> Bytes {
     let mut stored = Vec::with_capacity(stored_len(content.len() as u64) as usize);
     append_frames(name, content, &mut stored);
     stored.into()
+}
+
+/// Cuts bytes that are in pieces into groups of `len` bytes, and a shorter last one. It copies none.
+pub fn split(
+    pieces: impl IntoIterator<Item = Bytes>,
+    len: usize,
+) -> impl Iterator<Item = Vec<Bytes>> {
+    let mut pieces = pieces.into_iter().filter(|it| !it.is_empty()).peekable();
+    std::iter::from_fn(move || {
+        let (mut group, mut room) = (Vec::new(), len);
+        while let Some(piece) = pieces.next_if(|it| it.len() <= room) {
+            room -= piece.len();
+            group.push(piece);
+        }
+        group.extend(
+            pieces
+                .peek_mut()
+                .filter(|_| room > 0)
+                .map(|it| it.split_to(room)),
+        );
+        (!group.is_empty()).then_some(group)
+    })
+}
+
+/// The bytes of [`encode`] in pieces, which share the memory of the content's long pieces.
+pub fn encode_pieces(name: &str, content: impl IntoIterator<Item = Bytes>) -> Vec<Bytes> {
+    let (mut stored, mut short) = (Vec::new(), Vec::new());
+    for (frame, pieces) in (0..).zip(split(content, FRAME_BYTES as usize)) {
+        let mut sum = seed(name, frame);
+        for piece in pieces {
+            sum = crc32c::crc32c_append(sum, &piece);
+            match piece.len() < PIECE_BYTES_MIN {
+                true => short.extend_from_slice(&piece),
+                false => stored.extend([std::mem::take(&mut short).into(), piece]),
+            }
+        }
+        short.extend_from_slice(&sum.to_le_bytes());
+    }
+    stored.push(short.into());
+    stored.retain(|it: &Bytes| !it.is_empty());
+    stored
 }
 
 /// Continues an object of which `stored` has whole frames.
@@ -163,6 +209,32 @@ mod tests {
             let found = part.decode(&of(&stored, &part)).unwrap();
             assert_eq!(found, content[part.start as usize..][..part.len as usize]);
         }
+    }
+
+    #[test]
+    fn an_object_in_pieces_has_the_same_bytes_however_its_content_is_cut() {
+        let all = Bytes::from(whole().1);
+        for len in [0, 1, 65_536, 65_537, 131_072, all.len()] {
+            for step in [100, 8191, 8192, 30_000, 65_536, 70_000, all.len()] {
+                let cut = all[..len]
+                    .chunks(step)
+                    .flat_map(|it| [all.slice_ref(it), Bytes::new()]);
+                let pieces = encode_pieces("a", cut);
+                assert!(
+                    pieces.concat() == encode("a", &all[..len]),
+                    "{len} by {step}"
+                );
+                assert!(pieces.len() <= 1 + 2 * len / PIECE_BYTES_MIN);
+            }
+        }
+    }
+
+    #[test]
+    fn long_pieces_are_not_copied() {
+        let content = Bytes::from(vec![7; 1 << 20]);
+        let mut pieces = encode_pieces("a", [content.clone()]);
+        pieces.retain(|it| !content.as_ptr_range().contains(&it.as_ptr()));
+        assert_eq!(pieces.concat().len(), 16 * CRC_LEN);
     }
 
     #[test]

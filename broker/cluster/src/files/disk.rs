@@ -186,7 +186,7 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         };
         let name = File::Table(file).name(self.shard, number);
         self.files
-            .put_part(&name, content)
+            .put_part(&name, [content.into()])
             .await
             .map_err(log_error)?;
         Ok(true)

@@ -114,10 +114,13 @@ impl<B: Bucket + 'static> Files<B> {
         select(Box::pin(accept), Box::pin(self.tasks.run())).await;
     }
 
-    async fn put_part(&self, name: &str, content: impl AsRef<[u8]>) -> Result<(), Error> {
-        let stored = object::encode(name, content.as_ref());
-        drop(content);
-        let put = async || self.bucket.0.put(name, stored.clone(), false).await;
+    async fn put_part(
+        &self,
+        name: &str,
+        content: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(), Error> {
+        let stored = object::encode_pieces(name, content);
+        let put = async || self.bucket.0.put_pieces(name, &stored, false).await;
         self.bucket.retry(put).await
     }
 
@@ -188,9 +191,7 @@ impl<B: Bucket + 'static> Files<B> {
             }
         }
         let put = async |(segment, group): (SegmentRef, Vec<Bytes>)| {
-            let mut content = Bytes::from(group.concat());
-            for part in 0..segment.bytes.div_ceil(PART_BYTES) {
-                let content = content.split_to(content.len().min(PART_BYTES as usize));
+            for (part, content) in (0..).zip(object::split(group, PART_BYTES as usize)) {
                 self.put_part(&File::from(segment).name(shard, part), content)
                     .await?;
             }
@@ -214,13 +215,13 @@ impl<B: Bucket + 'static> Files<B> {
         (epoch, number): (u64, u64),
         checkpoint: StoredCheckpoint,
     ) -> Result<CheckpointRef, Error> {
-        let content = checkpoint.encode_to_vec();
+        let content = Bytes::from(checkpoint.encode_to_vec());
         drop(checkpoint);
-        let put = async |(part, content): (u64, &[u8])| {
+        let put = async |(part, content): (u64, Vec<Bytes>)| {
             self.put_part(&File::Checkpoint(epoch, number).name(shard, part), content)
                 .await
         };
-        let parts = (0..).zip(content.chunks(PART_BYTES as usize));
+        let parts = (0..).zip(object::split([content.clone()], PART_BYTES as usize));
         try_join_all(parts.map(|part| self.uploads.run(UPLOADS_MAX, put(part)))).await?;
         let bytes = content.len() as u64;
         Ok(CheckpointRef {
