@@ -7,6 +7,7 @@
 //! journal is full, so no message is committed before its schema.
 
 mod changes;
+mod times;
 mod upload;
 
 use std::cell::RefCell;
@@ -20,6 +21,7 @@ use vela_log::block::Block;
 use vela_objects::{Clock, Error};
 
 use self::changes::Changes;
+use self::times::Times;
 use self::upload::Attempts;
 use crate::files::packed;
 use crate::format::{JournalObject, Kind, Manifest};
@@ -93,8 +95,7 @@ struct State {
     wasted_ms: u64,
     /// When an object was last committed, or the bucket has last shown that the oldest write is only slow.
     progress_ms: u64,
-    /// How long the last request took that has stored an object.
-    took_ms: u64,
+    times: Times,
 }
 
 impl State {

@@ -1,17 +1,23 @@
 //! Stores the objects of the journal, and tells a slow bucket from one that is gone.
 //!
+//! Objects commit in order, so one slow write delays all receipts. A copy *races* it once it takes a few times as long as
+//! is usual, and the first answer counts.
+//!
 //! The bytes that a write has sent prove little: buffers on the way take megabytes, whether the store is there or not.
 //! So while the oldest write is overdue, the broker *pings* the bucket with small reads on new connections. An answer
 //! counts as progress. It also shows that the write's own connection may be dead, so a copy is sent beside it.
 
+use std::cell::Cell;
+use std::future::pending;
 use std::pin::pin;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::{Either, select, select_ok};
+use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use vela_objects::{Bucket, Error, object};
 
+use super::times::Took;
 use super::{OBJECT_BYTES_MAX, commit};
 use crate::format::{CLUSTER, JournalObject, journal_name};
 use crate::node::{End, Host, Node, note};
@@ -80,52 +86,88 @@ async fn ping<H: Host>(node: &Node<H>) {
 }
 
 /// Creates an object. `Ok(false)`: somebody else has. An earlier attempt may have created it.
-async fn create(bucket: &impl Bucket, name: &str, stored: &Bytes) -> Result<bool, Error> {
-    match bucket.put(name, stored.clone(), true).await {
+async fn create(bucket: &impl Bucket, name: &str, stored: &[Bytes]) -> Result<bool, Error> {
+    match bucket.put_pieces(name, stored, true).await {
         Err(Error::Exists(_)) => {}
         outcome => return outcome.map(|()| true),
     }
     let found = bucket.get(name, Some(0..OBJECT_BYTES_MAX)).await?;
-    match found == stored {
+    match found == stored.concat() {
         true => Ok(true),
         false => JournalObject::read(name, &found).map(|_| false),
     }
 }
 
-/// [`create`], and once more beside it if a ping overtakes it. A slow link is spared: only the oldest write is copied,
-/// and only when it takes twice as long as the last one.
+/// Runs `first`, and `copy` beside it once `due` has returned. It fails only if all that has begun does.
+async fn race<T>(
+    first: impl Future<Output = Result<T, Error>>,
+    due: impl Future<Output = ()>,
+    copy: impl AsyncFnOnce() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut first = pin!(first);
+    if let Either::Left((outcome, _)) = select(&mut first, pin!(due)).await {
+        return outcome;
+    }
+    match select(first, Box::pin(copy())).await {
+        Either::Left((Err(_), copy)) => copy.await,
+        Either::Right((Err(_), first)) => first.await,
+        Either::Left((outcome, _)) | Either::Right((outcome, _)) => outcome,
+    }
+}
+
+fn len(pieces: &[Bytes]) -> u64 {
+    pieces.iter().map(|it| it.len() as u64).sum()
+}
+
+/// [`create`], with a copy if it is slow, and one on a new connection if a ping overtakes it. A slow link is spared: only
+/// the oldest write is copied, and after a ping only when it takes twice as long as the last one.
 async fn attempt<H: Host>(
     node: &Node<H>,
     number: u64,
     name: &str,
-    stored: &Bytes,
+    stored: &[Bytes],
 ) -> Result<bool, Error> {
     let (journal, began_ms) = (&node.journal, node.now());
+    let (bytes, is_raced) = (len(stored), &Cell::new(false));
     let send = || async move {
         let sent_ms = node.now();
         let is_ours = create(&node.bucket.0, name, stored).await?;
-        journal.state.borrow_mut().took_ms = node.now() - sent_ms;
+        journal.state.borrow_mut().times.note(Took {
+            bytes,
+            ms: node.now() - sent_ms,
+            was_raced: is_raced.get(),
+        });
         Ok(is_ours)
     };
-    let wants_copy = journal.progress.until(|| {
+    let slow_ms = journal.state.borrow().times.slow_ms(bytes);
+    let slow = async {
+        match slow_ms.filter(|ms| *ms < OVERDUE_MS) {
+            Some(ms) => node.sleep(ms).await,
+            None => pending().await,
+        }
+        let may_race = || {
+            let state = journal.state.borrow();
+            state.committed == number && state.times.allows_race()
+        };
+        journal.progress.until(may_race).await;
+        is_raced.set(true);
+    };
+    let overtaken = journal.progress.until(|| {
         let state = journal.state.borrow();
         state.committed == number
             && state
                 .writes
                 .front()
                 .is_some_and(|it| it.attempts.is_overtaken)
-            && node.now() - began_ms > 2 * state.took_ms
+            && node.now() - began_ms > 2 * state.times.last_ms()
     });
-    match select(Box::pin(send()), pin!(wants_copy)).await {
-        Either::Left((outcome, _)) => outcome,
-        Either::Right(((), first)) => Ok(select_ok([first, Box::pin(send())]).await?.0),
-    }
+    race(race(Box::pin(send()), slow, send), overtaken, send).await
 }
 
 /// Stores an object, however long that takes, and commits what it can.
 pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes) {
     let name = journal_name(node.me.get(), number);
-    let stored = object::encode(&name, &content);
+    let stored = object::encode_pieces(&name, [content]);
     for failures in 0.. {
         let error = match attempt(&node, number, &name, &stored).await {
             Ok(true) => break,
@@ -155,7 +197,7 @@ pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes)
     }
     let mut status = node.status.borrow_mut();
     status.journal_objects += 1;
-    status.journal_bytes += stored.len() as u64;
+    status.journal_bytes += len(&stored);
     if commit(&node, number) {
         note(&mut status.journal_error, "write the journal", None);
     }
