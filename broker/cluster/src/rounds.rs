@@ -17,8 +17,13 @@ use crate::replica::Replica;
 use crate::shard;
 use crate::tasks::within;
 
-/// Objects at which a round begins, however little they hold: a take-over reads them all.
-const OBJECTS_MAX: u64 = 256;
+/// Objects at which a round begins, however little they hold: a take-over reads them all. Each round costs a request for
+/// each busy shard, so this is more than the default beat writes in the time of a round.
+const OBJECTS_MAX: u64 = 2048;
+/// Bytes a second that a broker's rounds add to etcd's history. Beyond that, etcd gets only every few rounds.
+const RECORD_RATE: u64 = 8000;
+/// It still gets so many in the longest time between two rounds, since a take-over reads all that came after the last.
+const RECORDS_MIN: u64 = 6;
 /// Objects that one request deletes.
 const DELETIONS_MAX: u64 = 1000;
 
@@ -38,6 +43,8 @@ pub(crate) struct Rounds {
     begun: Cell<u64>,
     /// The next one was asked to begin by this time.
     asked_ms: Cell<Option<u64>>,
+    /// The number of the last round that somebody waits for.
+    awaited: Cell<u64>,
     last: RefCell<Round>,
     /// The number of the last round that the replica has, and its revision.
     published: Cell<(u64, u64)>,
@@ -49,6 +56,7 @@ pub(crate) async fn published<H: Host>(node: &Node<H>, within_ms: u64) -> u64 {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
     let (before, due) = (rounds.begun.get(), node.now().saturating_add(within_ms));
     (rounds.asked_ms).update(|asked| Some(asked.map_or(due, |it| it.min(due))));
+    rounds.awaited.set(before + 1);
     progress.notify();
     progress.until(|| rounds.published.get().0 > before).await;
     rounds.published.get().1
@@ -161,8 +169,17 @@ pub(crate) async fn publish<H: Host>(node: Rc<Node<H>>) {
         if let Some((_, revision)) = stored().filter(|(it, _)| it.committed >= round.committed) {
             rounds.published.set((round.number, revision));
             progress.notify();
+            pace(&node, record.encoded_len() as u64).await;
         }
     }
+}
+
+/// Pauses after a record of this size, unless somebody waits for the next.
+async fn pace<H: Host>(node: &Node<H>, bytes: u64) {
+    let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
+    let pause_ms = (1000 * bytes / RECORD_RATE).min(node.config.round_ms / RECORDS_MIN);
+    let is_awaited = || rounds.awaited.get() > rounds.published.get().0;
+    within(node.clock(), pause_ms, progress.until(is_awaited)).await;
 }
 
 /// In format 1, deletes the objects of the journal that etcd says are needless. In format 2 the leader does that.
