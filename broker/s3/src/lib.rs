@@ -2,6 +2,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod amazon;
 mod keys;
 mod location;
 mod objects;
@@ -10,8 +11,10 @@ mod transport;
 use std::fmt::Display;
 
 use vela_config::Settings;
-use vela_objects::{Client, Error, Status};
+use vela_objects::{Client, Error};
 
+pub use self::amazon::JOURNAL_VARIABLES;
+use self::location::Role;
 pub use self::location::prepare;
 pub use self::objects::{Objects, Report};
 
@@ -24,13 +27,20 @@ const BLOCKING_THREADS: usize = 4;
 /// `Refused` if the URL or the credentials cannot be used.
 pub fn connect(settings: &Settings) -> Result<Client<Objects>, Error> {
     let url = location::url(settings).map_err(Error::Refused)?;
-    let (store, connector) = location::open(&url, settings).map_err(Error::Refused)?;
-    let report = Report::new(Status {
-        url: url.to_string(),
-        interval_ms: settings.backup_interval_seconds * 1000,
-        ..Status::default()
-    });
-    Ok(Client(Objects::new(store, connector, url, report)))
+    location::open(url, Role::Storage, settings)
+        .map(Client)
+        .map_err(Error::Refused)
+}
+
+/// The client of a bucket that has journals of the cluster with these settings. An empty URL stands for `storageUrl`.
+///
+/// # Errors
+/// As [`connect`].
+pub fn connect_journal(settings: &Settings, url: &str) -> Result<Client<Objects>, Error> {
+    let (url, role) = location::of_journal(url, settings).map_err(Error::Refused)?;
+    location::open(url, role, settings)
+        .map(Client)
+        .map_err(Error::Refused)
 }
 
 /// Runs requests on the calling thread.

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::str::FromStr;
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
+use object_store::aws::AwsCredential;
 use object_store::azure::{AzureConfigKey, AzureCredential, MicrosoftAzureBuilder};
 use object_store::client::HttpConnector;
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
@@ -14,40 +14,76 @@ use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 use url::Url;
 use vela_config::Settings;
+use vela_objects::Status;
 
+use crate::amazon::Options;
 use crate::keys::Keys;
+use crate::objects::{Objects, Report};
 use crate::transport::Connector;
 
 static AWS_KEYS: Keys<AwsCredential> = Keys::new();
+static JOURNAL_KEYS: Keys<AwsCredential> = Keys::new();
 static GOOGLE_KEYS: Keys<GcpCredential> = Keys::new();
 static AZURE_KEYS: Keys<AzureCredential> = Keys::new();
 
 const FORMS: &str = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///DIRECTORY, or `offload` for the \
     bucket of Pulsar's offload settings";
 
+/// Whose endpoint, region and keys a bucket in S3 is reached with.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Role {
+    Storage,
+    Journal,
+}
+
 /// The bucket and the prefix that the settings name.
 pub(crate) fn url(settings: &Settings) -> Result<Url, String> {
-    let text = match settings.storage_url.as_deref() {
-        None => return Err(format!("--storage-url must name the backup: {FORMS}")),
-        Some("offload") => of_offload_settings(settings)?,
-        Some(text) => text.to_owned(),
+    match &settings.storage_url {
+        None => Err(format!("--storage-url must name the backup: {FORMS}")),
+        Some(text) => parse("storageUrl", text, settings),
+    }
+}
+
+/// The journal's variables are for the bucket of `journalUrl`. If that is none in S3, they are for a former one.
+pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, Role), String> {
+    let (storage, parse) = (url(settings)?, |text| parse("journalUrl", text, settings));
+    let url = match text {
+        "" => storage.clone(),
+        _ => parse(text)?,
+    };
+    let own = settings
+        .journal_url
+        .as_deref()
+        .and_then(|it| parse(it).ok());
+    let own = own.filter(|it| it.scheme() == "s3" && *it != storage);
+    match url != storage && own.is_none_or(|own| own.host() == url.host()) {
+        true => Ok((url, Role::Journal)),
+        false => Ok((url, Role::Storage)),
+    }
+}
+
+fn parse(setting: &str, text: &str, settings: &Settings) -> Result<Url, String> {
+    let text = match text {
+        "offload" => of_offload_settings(settings)?,
+        _ => text.to_owned(),
     };
     // The text is not repeated, since it may have a password in it.
     let mut url =
-        Url::parse(&text).map_err(|e| format!("storageUrl is not a URL ({e}): give {FORMS}"))?;
+        Url::parse(&text).map_err(|e| format!("{setting} is not a URL ({e}): give {FORMS}"))?;
     let has_host = url.host_str().is_some_and(|host| !host.is_empty());
     if !matches!(
         (url.scheme(), has_host),
         ("s3" | "gs" | "az", true) | ("file", false)
     ) || (url.scheme() == "file" && !text.contains(":/"))
     {
-        return Err(format!("storageUrl must be {FORMS}"));
+        return Err(format!("{setting} must be {FORMS}"));
     }
     let has_user = !url.username().is_empty() || url.password().is_some();
     if has_user || url.port().is_some() || url.query().is_some() || url.fragment().is_some() {
-        return Err("storageUrl takes only a bucket and a prefix: give credentials and the endpoint in environment \
+        return Err(format!(
+            "{setting} takes only a bucket and a prefix: give credentials and the endpoint in environment \
             variables, such as AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL"
-            .into());
+        ));
     }
     let path = url.path().trim_end_matches('/').to_owned();
     url.set_path(&path);
@@ -78,7 +114,7 @@ fn of_offload_settings(settings: &Settings) -> Result<String, String> {
 }
 
 /// The value of a variable without the line break that `echo` leaves at its end.
-fn clean<'a>(name: &str, value: &'a str) -> Result<&'a str, String> {
+pub(crate) fn clean<'a>(name: &str, value: &'a str) -> Result<&'a str, String> {
     let value = value.trim_end_matches(['\r', '\n']);
     let is_document = name.ends_with("_CERTIFICATE") || name.ends_with("_SERVICE_ACCOUNT_KEY");
     // The library would panic when it makes a header or a URL of it.
@@ -110,10 +146,10 @@ fn with_clean_variables<B, K: FromStr>(
 }
 
 /// The certificates in the file that Amazon's tools trust.
-fn ca_bundle() -> Vec<Certificate> {
-    let path = std::env::var("AWS_CA_BUNDLE").unwrap_or_default();
+fn ca_bundle(options: &Options) -> Vec<Certificate> {
+    let (variable, path) = options.ca_bundle().unwrap_or_default();
     let read = || -> Result<_, Box<dyn std::error::Error>> {
-        let roots = match path.trim_end() {
+        let roots = match path {
             "" => return Ok(Vec::new()),
             path => Certificate::from_pem_bundle(&fs::read(path)?)?,
         };
@@ -122,50 +158,19 @@ fn ca_bundle() -> Vec<Certificate> {
         Ok(roots)
     };
     // The variable may be meant for another program.
-    let warn = |error| tracing::warn!(path, "AWS_CA_BUNDLE is ignored: {error}");
+    let warn = |error| tracing::warn!(path, "{variable} is ignored: {error}");
     read().map_err(warn).unwrap_or_default()
 }
 
-fn s3(settings: &Settings) -> Result<AmazonS3Builder, String> {
-    let mut builder = with_clean_variables(
-        AmazonS3Builder::from_env(),
-        "AWS_",
-        AmazonS3Builder::with_config,
-    )?;
-    if let Some(region) = &settings.s3_managed_ledger_offload_region {
-        builder = builder.with_region(clean("s3ManagedLedgerOffloadRegion", region)?);
+fn s3(role: Role, settings: &Settings) -> (Options, &'static Keys<AwsCredential>) {
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let variables = Vec::from_iter(variables);
+    let options = Options::new(&variables, settings);
+    match role {
+        Role::Storage => (options, &AWS_KEYS),
+        Role::Journal => (options.for_journal(&variables), &JOURNAL_KEYS),
     }
-    let endpoint = settings.s3_managed_ledger_offload_service_endpoint.clone();
-    if let Some(endpoint) = &endpoint {
-        builder = builder.with_endpoint(endpoint.trim_end());
-    }
-    let variables = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-    let variables = variables.map(|name| (name, std::env::var(name).ok()));
-    let is_amazon = endpoint.is_none() && variables.iter().all(|(_, value)| value.is_none());
-    let region = builder.get_config_value(&AmazonS3ConfigKey::Region);
-    if let Some(region) = region.filter(|it| is_amazon && it.contains([' ', '"'])) {
-        return Err(format!(
-            "AWS_REGION must be a name such as eu-central-1, not {region:?}"
-        ));
-    }
-    for (name, endpoint) in variables
-        .into_iter()
-        .chain([("s3ManagedLedgerOffloadServiceEndpoint", endpoint)])
-    {
-        // The library would panic at the first request.
-        let text = endpoint.as_deref().map(|it| clean(name, it)).transpose()?;
-        match text.map(|text| Url::parse(text).ok().filter(|_| !text.contains(' '))) {
-            None => {}
-            Some(Some(url)) if url.scheme() == "https" => {}
-            Some(Some(url)) if url.scheme() == "http" => builder = builder.with_allow_http(true),
-            Some(_) => {
-                return Err(format!(
-                    "{name} must be a URL that begins with http:// or https://, without spaces"
-                ));
-            }
-        }
-    }
-    Ok(builder)
 }
 
 fn google(settings: &Settings) -> Result<GoogleCloudStorageBuilder, String> {
@@ -209,11 +214,8 @@ pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String
     }
 }
 
-/// The objects below the prefix, and what makes the connections to them.
-pub(crate) fn open(
-    url: &Url,
-    settings: &Settings,
-) -> Result<(Box<dyn ObjectStore>, Connector), String> {
+/// The objects below the prefix.
+pub(crate) fn open(url: Url, role: Role, settings: &Settings) -> Result<Objects, String> {
     // Fails only if there is a provider already.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let fail = |error: &dyn std::fmt::Display| format!("{url} cannot be used: {error}");
@@ -223,31 +225,56 @@ pub(crate) fn open(
         max_retries: 0,
         ..RetryConfig::default()
     };
-    let connector = match url.scheme() {
-        "s3" => Connector::trusting(ca_bundle()),
-        _ => Connector::default(),
-    };
+    let prefix = Path::from_url_path(url.path()).map_err(|e| fail(&e))?;
+    let (mut connector, mut unsigned) = (Connector::default(), None);
     // The builders share no trait. The first store only says which source of credentials the library has chosen.
-    macro_rules! build {
+    macro_rules! connected {
         ($builder:expr, $keys:expr) => {{
             let builder = $builder.with_retry(once);
             let first = builder.clone().with_http_connector(connector.for_keys());
             let keys = $keys.renewed_by(first.build().map_err(|e| fail(&e))?.credentials());
-            let builder = builder
+            builder
                 .with_credentials(keys)
-                .with_http_connector(connector.clone());
-            Box::new(builder.build().map_err(|e| fail(&e))?)
+                .with_http_connector(connector.clone())
         }};
     }
-    let store: Box<dyn ObjectStore> = match url.scheme() {
-        "s3" => build!(s3(settings)?.with_bucket_name(bucket), AWS_KEYS),
-        "gs" => build!(google(settings)?.with_bucket_name(bucket), GOOGLE_KEYS),
-        "az" => build!(azure()?.with_container_name(bucket), AZURE_KEYS),
+    let store = match url.scheme() {
+        "s3" => {
+            let (options, keys) = s3(role, settings);
+            connector = Connector::trusting(ca_bundle(&options)).with_one_pool();
+            let skips_hashes = options.may_skip_hashes();
+            let builder = connected!(options.builder(bucket)?, keys);
+            if skips_hashes {
+                let store = builder.clone().with_unsigned_payload(true).build();
+                unsigned = Some(below(&prefix, store).map_err(|e| fail(&e))?);
+            }
+            below(&prefix, builder.build())
+        }
+        "gs" => {
+            let builder = google(settings)?.with_bucket_name(bucket);
+            below(&prefix, connected!(builder, GOOGLE_KEYS).build())
+        }
+        "az" => {
+            let builder = azure()?.with_container_name(bucket);
+            below(&prefix, connected!(builder, AZURE_KEYS).build())
+        }
         // Below the root, because the directory may be away at the start.
-        _ => Box::new(LocalFileSystem::new().with_fsync(true)),
+        _ => below(&prefix, Ok(LocalFileSystem::new().with_fsync(true))),
     };
-    let prefix = Path::from_url_path(url.path()).map_err(|e| fail(&e))?;
-    Ok((Box::new(PrefixStore::new(store, prefix)), connector))
+    let store = store.map_err(|e| fail(&e))?;
+    let report = Report::new(Status {
+        url: url.to_string(),
+        interval_ms: settings.backup_interval_seconds * 1000,
+        ..Status::default()
+    });
+    Ok(Objects::new(store, connector, url, report).with_unsigned(unsigned))
+}
+
+fn below(
+    prefix: &Path,
+    store: object_store::Result<impl ObjectStore>,
+) -> object_store::Result<Box<dyn ObjectStore>> {
+    Ok(Box::new(PrefixStore::new(store?, prefix.clone())))
 }
 
 #[cfg(test)]
@@ -277,6 +304,30 @@ mod tests {
     }
 
     #[test]
+    fn the_journals_variables_reach_neither_the_storage_nor_another_bucket() {
+        for (own, asked, role) in [
+            (None, "", Role::Storage),
+            (Some("s3://b/p"), "s3://b/p/", Role::Storage),
+            (Some("s3://fast/p"), "", Role::Storage),
+            (Some("s3://fast/p"), "s3://fast/p", Role::Journal),
+            (Some("s3://fast/p"), "s3://former/p", Role::Storage),
+            (Some("postgres://host/db"), "s3://former/p", Role::Journal),
+            (None, "s3://former/p", Role::Journal),
+        ] {
+            let settings = Settings {
+                storage_url: Some("s3://b/p".into()),
+                journal_url: own.map(Into::into),
+                ..Settings::default()
+            };
+            assert_eq!(
+                of_journal(asked, &settings).unwrap().1,
+                role,
+                "{own:?} {asked}"
+            );
+        }
+    }
+
+    #[test]
     fn an_endpoint_without_a_scheme_is_refused() {
         for text in [
             "127.0.0.1:9000",
@@ -289,7 +340,8 @@ mod tests {
                 s3_managed_ledger_offload_service_endpoint: Some(text.into()),
                 ..Settings::default()
             };
-            assert!(s3(&settings).unwrap_err().contains("begins with http://"));
+            let error = Options::new(&[], &settings).builder("b").unwrap_err();
+            assert!(error.contains("begins with http://"));
         }
     }
 

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use object_store::path::Path;
-use object_store::{GetOptions, ObjectStore, PutMode};
+use object_store::{GetOptions, ObjectStore, PutMode, PutPayload, PutResult};
 use url::Url;
 use vela_objects::{Bucket, Clock, Error, Requests, Status};
 
+use crate::amazon::is_directory_bucket;
 use crate::blocking;
 use crate::transport::{Connector, unless_silent};
 
@@ -67,6 +68,9 @@ impl Report {
 #[derive(Debug)]
 pub struct Objects {
     store: Box<dyn ObjectStore>,
+    /// The same store, for uploads whose payload is not hashed for the signature.
+    unsigned: Option<Box<dyn ObjectStore>>,
+    refuses_unsigned: AtomicBool,
     connector: Connector,
     url: Url,
     report: Report,
@@ -133,6 +137,8 @@ impl Objects {
     ) -> Self {
         Self {
             store,
+            unsigned: None,
+            refuses_unsigned: AtomicBool::new(false),
             connector,
             url,
             report,
@@ -140,6 +146,39 @@ impl Objects {
             has_slow_lists: AtomicBool::new(false),
             is_versioned: AtomicBool::new(false),
         }
+    }
+
+    pub(crate) fn with_unsigned(self, unsigned: Option<Box<dyn ObjectStore>>) -> Self {
+        Self { unsigned, ..self }
+    }
+
+    /// A bucket's policy may demand signed payloads, which shows only in a refusal.
+    async fn upload(
+        &self,
+        path: &Path,
+        data: PutPayload,
+        mode: PutMode,
+    ) -> object_store::Result<PutResult> {
+        let is_refused = self.refuses_unsigned.load(Ordering::Relaxed);
+        let Some(unsigned) = self.unsigned.as_ref().filter(|_| !is_refused) else {
+            return self.store.put_opts(path, data, mode.into()).await;
+        };
+        match unsigned
+            .put_opts(path, data.clone(), mode.clone().into())
+            .await
+        {
+            Err(object_store::Error::PermissionDenied { .. }) => {}
+            outcome => return outcome,
+        }
+        self.report.change(|status| status.puts.made += 1);
+        let stored = self.store.put_opts(path, data, mode.into()).await?;
+        if !self.refuses_unsigned.swap(true, Ordering::Relaxed) {
+            tracing::info!(
+                "{} has refused an unsigned payload, so uploads are signed, which takes more CPU",
+                self.url
+            );
+        }
+        Ok(stored)
     }
 
     /// Whether a write has shown that the bucket keeps what is deleted.
@@ -262,7 +301,12 @@ impl Clock for Objects {
 
 impl Bucket for Objects {
     async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
-        let (path, bytes) = (Path::from(name), data.len() as u64);
+        self.put_pieces(name, &[data], only_new).await
+    }
+
+    async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
+        let data = PutPayload::from_iter(pieces.iter().cloned());
+        let (path, bytes) = (Path::from(name), data.content_length() as u64);
         let mode = match only_new {
             true => PutMode::Create,
             false => PutMode::Overwrite,
@@ -271,7 +315,7 @@ impl Bucket for Objects {
         let upload = Arc::clone(&self.uploads);
         let seconds = || seconds_for(bytes * (Arc::strong_count(&upload) as u64 - 1));
         let put = async {
-            let request = self.store.put_opts(&path, data.into(), mode.into());
+            let request = self.upload(&path, data, mode);
             match self.within(seconds, async { Ok(request.await) }).await? {
                 Ok(stored) => Ok(stored.version),
                 Err(object_store::Error::AlreadyExists { source, .. }) if only_new => {
@@ -363,7 +407,12 @@ impl Bucket for Objects {
             Some((folder, _)) => {
                 let (mut has, just_before) = (false, name.strip_suffix(|_| true));
                 let mut found = |it: &str| has |= it == name;
-                self.list_some(folder, just_before, PAGE_NAMES, &mut found)
+                // A directory bucket lists its names in no order.
+                let most = match self.url.host_str().is_some_and(is_directory_bucket) {
+                    true => u64::MAX,
+                    false => PAGE_NAMES,
+                };
+                self.list_some(folder, just_before, most, &mut found)
                     .await?;
                 Ok(has)
             }

@@ -26,7 +26,12 @@ pub(crate) struct Connector {
     roots: Vec<Certificate>,
     is_for_keys: bool,
     is_stale: Arc<AtomicBool>,
+    /// `None`: each client has its own.
+    pool: Option<Pool>,
 }
+
+/// Connections, with the time at which their pool was made.
+type Pool = Arc<Mutex<Option<(HttpClient, Instant)>>>;
 
 impl Connector {
     pub(crate) fn trusting(roots: Vec<Certificate>) -> Self {
@@ -34,6 +39,12 @@ impl Connector {
             roots,
             ..Self::default()
         }
+    }
+
+    /// For clients that all have the same options, so that they can share connections.
+    pub(crate) fn with_one_pool(self) -> Self {
+        let pool = Some(Pool::default());
+        Self { pool, ..self }
     }
 
     /// For the rare requests for credentials: a client is made at its first use, and keeps no connection.
@@ -57,7 +68,7 @@ impl HttpConnector for Connector {
         let mut transport = Transport {
             options: options.with_dns_resolver(names),
             connector: self.clone(),
-            pool: Mutex::default(),
+            pool: self.pool.clone().unwrap_or_default(),
         };
         match self.is_for_keys {
             true => transport.options = transport.options.with_pool_max_idle_per_host(0),
@@ -102,8 +113,7 @@ impl DnsResolver for Names {
 struct Transport {
     options: ClientOptions,
     connector: Connector,
-    /// With the time at which it was made.
-    pool: Mutex<Option<(HttpClient, Instant)>>,
+    pool: Pool,
 }
 
 impl Transport {

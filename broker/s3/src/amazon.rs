@@ -1,0 +1,159 @@
+//! The options of a client of S3, from Amazon's variables and Pulsar's settings.
+
+use std::collections::BTreeMap;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
+use url::Url;
+use vela_config::Settings;
+
+use crate::location::clean;
+
+/// A variable that begins so takes the place of the one that begins with `AWS_`, for the journals' bucket.
+pub const JOURNAL_VARIABLES: &str = "VELA_JOURNAL_AWS_";
+const CA_BUNDLE: &str = "aws_ca_bundle";
+
+/// Options that make sense only together. The journals' bucket has none of a group from the storage if it has its own.
+const GROUPS: [&[Key]; 3] = [
+    &[Key::Endpoint, Key::S3Endpoint],
+    &[Key::Region, Key::DefaultRegion],
+    &[Key::AccessKeyId, Key::SecretAccessKey, Key::Token],
+];
+
+/// Whether this is the name of a directory bucket, as those of S3 Express are.
+pub(crate) fn is_directory_bucket(name: &str) -> bool {
+    name.ends_with("--x-s3") || name.ends_with("--xa-s3")
+}
+
+/// A value, and the variable or setting that gives it.
+struct Given {
+    by: String,
+    value: String,
+}
+
+/// By the names that `object_store` has for them.
+#[derive(Default)]
+pub(crate) struct Options(BTreeMap<String, Given>);
+
+impl Options {
+    /// Those of the storage.
+    pub(crate) fn new(variables: &[(String, String)], settings: &Settings) -> Self {
+        let mut options = Self::read(variables, "AWS_");
+        if let Some(region) = &settings.s3_managed_ledger_offload_region {
+            options.set(Key::Region, "s3ManagedLedgerOffloadRegion", region);
+        }
+        if let Some(endpoint) = &settings.s3_managed_ledger_offload_service_endpoint {
+            options.set(
+                Key::Endpoint,
+                "s3ManagedLedgerOffloadServiceEndpoint",
+                endpoint.trim_end(),
+            );
+        }
+        options
+    }
+
+    /// Those of the journals' bucket. An empty variable only takes the storage's value away.
+    pub(crate) fn for_journal(mut self, variables: &[(String, String)]) -> Self {
+        let own = Self::read(variables, JOURNAL_VARIABLES);
+        let is_own = |group: &&[Key]| group.iter().any(|key| own.get(key).is_some());
+        for key in GROUPS.into_iter().filter(is_own).flatten() {
+            self.0.remove(key.as_ref());
+        }
+        for (key, given) in own.0 {
+            match given.value.trim().is_empty() {
+                true => self.0.remove(&key),
+                false => self.0.insert(key, given),
+            };
+        }
+        self
+    }
+
+    fn read(variables: &[(String, String)], prefix: &str) -> Self {
+        let mut options = Self::default();
+        for (name, value) in variables {
+            let Some(rest) = name.strip_prefix(prefix) else {
+                continue;
+            };
+            let lower = format!("aws_{}", rest.to_ascii_lowercase());
+            match lower.parse::<Key>() {
+                Ok(key) => options.set(key, name, value),
+                Err(_) => options.set(lower, name, value),
+            }
+        }
+        options
+    }
+
+    fn set(&mut self, key: impl AsRef<str>, by: &str, value: &str) {
+        let (by, value) = (by.to_owned(), value.to_owned());
+        self.0.insert(key.as_ref().to_owned(), Given { by, value });
+    }
+
+    fn get(&self, key: impl AsRef<str>) -> Option<&Given> {
+        self.0.get(key.as_ref())
+    }
+
+    fn endpoint(&self) -> Option<&str> {
+        Some(&self.get(Key::S3Endpoint).or(self.get(Key::Endpoint))?.value)
+    }
+
+    /// The variable that names a file of certificates, and its value.
+    pub(crate) fn ca_bundle(&self) -> Option<(&str, &str)> {
+        self.get(CA_BUNDLE).map(|it| (&*it.by, it.value.trim_end()))
+    }
+
+    /// Whether uploads may go without their SHA-256: TLS protects them, and the operator has not chosen.
+    pub(crate) fn may_skip_hashes(&self) -> bool {
+        let has_tls = |text| Url::parse(text).is_ok_and(|url| url.scheme() == "https");
+        self.endpoint().is_none_or(has_tls) && self.get(Key::UnsignedPayload).is_none()
+    }
+
+    /// # Errors
+    /// Names a value at which the library would panic.
+    pub(crate) fn builder(mut self, bucket: &str) -> Result<AmazonS3Builder, String> {
+        self.choose_express(bucket);
+        let (mut builder, mut is_plain) = (AmazonS3Builder::new(), false);
+        for (key, Given { by, value }) in &self.0 {
+            let Ok(key) = key.parse() else { continue };
+            let value = clean(by, value)?;
+            if matches!(key, Key::Endpoint | Key::S3Endpoint) {
+                let url = Url::parse(value).ok().filter(|_| !value.contains(' '));
+                let url = url.filter(|it| matches!(it.scheme(), "http" | "https"));
+                let wrong = || {
+                    format!(
+                        "{by} must be a URL that begins with http:// or https://, without spaces"
+                    )
+                };
+                is_plain |= url.ok_or_else(wrong)?.scheme() == "http";
+            }
+            builder = builder.with_config(key, value);
+        }
+        if let Some(Given { by, value }) = self.get(Key::Region).or(self.get(Key::DefaultRegion))
+            && self.endpoint().is_none()
+            && value.contains([' ', '"'])
+        {
+            return Err(format!(
+                "{by} must be a name such as eu-central-1, not {value:?}"
+            ));
+        }
+        if is_plain {
+            builder = builder.with_allow_http(true);
+        }
+        Ok(builder.with_bucket_name(bucket))
+    }
+
+    /// Amazon serves a directory bucket only at the endpoint of its zone. At another server the name means nothing.
+    fn choose_express(&mut self, bucket: &str) {
+        if !is_directory_bucket(bucket) {
+            return self.set(Key::S3Express, bucket, "false");
+        }
+        let is_amazon = self
+            .endpoint()
+            .is_none_or(|it| it.contains(".amazonaws.com"));
+        if is_amazon && self.endpoint().is_none_or(|it| !it.contains("s3express-")) {
+            self.0.remove(Key::Endpoint.as_ref());
+            self.0.remove(Key::S3Endpoint.as_ref());
+        }
+        if is_amazon && self.get(Key::S3Express).is_none() {
+            self.set(Key::S3Express, bucket, "true");
+        }
+    }
+}
