@@ -1,4 +1,4 @@
-//! What a cluster stores: format 2.
+//! What a cluster stores: format 3.
 //!
 //! ```text
 //! bucket  cluster                              the cluster's id, which etcd must have too
@@ -7,6 +7,7 @@
 //!         shards/S/FIRST-LAST.segment.PART     the blocks FIRST to LAST without their padding
 //!         shards/S/EPOCH-N.checkpoint.PART     a StoredCheckpoint
 //!         shards/S/TABLE.index.PART, ...       the files of tables, as in a data directory
+//! detour  journal/BROKER/N                     a row: a JournalObject too, with numbers of its own
 //! etcd    cluster, starts                      a ClusterRecord; the last BrokerId
 //!         brokers/B, applied/B, loads/B, lock  with the lease of broker B
 //!         stamp                                empty; set with each change that a broker makes to a key without a lease
@@ -25,6 +26,9 @@
 //!
 //! Format 2 only adds fields and names. Brokers write the fields in a cluster of format 1 too, where earlier versions
 //! ignore them. The cluster's format decides who deletes objects, and whether there are restore points.
+//!
+//! Format 3 lets a journal take a [`Detour`], and be in another bucket than the cluster was made with. Earlier versions
+//! would not find such a journal, so brokers do neither until the cluster has that format.
 
 use bytes::Bytes;
 use prost::Message;
@@ -36,7 +40,7 @@ use crate::BrokerId;
 pub use crate::namespaces::Namespaces;
 
 /// The format of a cluster's bucket and of its keys in etcd.
-pub const CLUSTER_FORMAT: u32 = 2;
+pub const CLUSTER_FORMAT: u32 = 3;
 /// Shards of a new cluster, unless another number is asked for.
 pub const DEFAULT_SHARDS: u32 = 64;
 
@@ -64,20 +68,26 @@ pub fn key(prefix: &str, number: impl Into<u64>) -> String {
     format!("{prefix}{}", number.into())
 }
 
-/// Follows the number in `starts` once a cluster was upgraded, which keeps brokers of format 1 from registering.
-pub(crate) const UPGRADED: &str = " upgraded";
+/// What follows the number in `starts` after an upgrade to each format. A broker that does not know the suffix cannot
+/// register.
+pub(crate) const UPGRADES: [(u32, &str); 2] = [(2, " upgraded"), (3, " format 3")];
+
+pub(crate) fn starts_suffix(value: &[u8]) -> &'static str {
+    let mut suffixes = UPGRADES.into_iter().map(|(_, suffix)| suffix);
+    (suffixes.find(|it| value.ends_with(it.as_bytes()))).unwrap_or_default()
+}
 
 /// The last broker id, from the value of the key `starts`.
 pub fn parse_starts(value: &[u8]) -> Option<BrokerId> {
     let text = std::str::from_utf8(value).ok()?;
-    text.strip_suffix(UPGRADED).unwrap_or(text).parse().ok()
+    text.strip_suffix(starts_suffix(value))?.parse().ok()
 }
 
-pub(crate) fn starts_value(last: BrokerId, is_upgraded: bool) -> Bytes {
-    format!("{last}{}", if is_upgraded { UPGRADED } else { "" }).into()
+pub(crate) fn starts_value(last: BrokerId, suffix: &str) -> Bytes {
+    format!("{last}{suffix}").into()
 }
 
-/// What only an upgrade or a restore changes in a cluster.
+/// What only an upgrade, a restore or a new `journalUrl` changes in a cluster.
 #[derive(Clone, Eq, Message, PartialEq)]
 #[prost(skip_debug)]
 pub struct ClusterRecord {
@@ -96,7 +106,7 @@ pub struct ClusterRecord {
     /// A migration has begun and not ended, so no broker may start.
     #[prost(bool, tag = 5)]
     pub migrating: bool,
-    /// The URL of the bucket that has the journals. A take-over that looked elsewhere would find them empty.
+    /// The URL of the journal bucket that the cluster was made with, until no broker uses it. Never a database.
     #[prost(string, tag = 6)]
     pub journal_url: String,
     /// Rises with each restore in place.
@@ -108,6 +118,11 @@ impl ClusterRecord {
     /// Whether the cluster has restore points, so that only the leader deletes objects.
     pub fn has_points(&self) -> bool {
         self.format >= 2
+    }
+
+    /// Whether a broker may have another `journalUrl` than the cluster was made with.
+    pub fn has_detours(&self) -> bool {
+        self.format >= 3
     }
 }
 
@@ -155,9 +170,25 @@ pub struct JournalRecord {
     /// round began.
     #[prost(bool, tag = 7)]
     pub keeps_files: bool,
+    /// The journal is in `storageUrl`, whatever [`ClusterRecord::journal_url`] says.
+    #[prost(bool, tag = 8)]
+    pub in_storage: bool,
+    /// The store that the broker is set to take detours to. Only the journal itself tells whether it has.
+    #[prost(string, tag = 9)]
+    pub detour_url: String,
     /// A restore has kept the journal for a repair. Its stamps and its metadata are those of another etcd.
     #[prost(bool, tag = 12)]
     pub restored: bool,
+}
+
+impl JournalRecord {
+    /// The URL of the bucket that has the journal; empty for `storageUrl`.
+    pub fn bucket_url<'a>(&self, cluster: &'a ClusterRecord) -> &'a str {
+        match self.in_storage {
+            true => "",
+            false => &cluster.journal_url,
+        }
+    }
 }
 
 /// Shards, each with the bytes per second that it writes.
@@ -337,6 +368,24 @@ pub struct MetadataPart {
     pub is_last: bool,
 }
 
+/// The part of a journal that is in a faster store. Its objects there are called *rows*.
+#[derive(Clone, Eq, Message, PartialEq)]
+pub struct Detour {
+    /// The store, without a password.
+    #[prost(string, tag = 1)]
+    pub url: String,
+    /// The rows before this one are needless, and may be deleted.
+    #[prost(uint64, tag = 2)]
+    pub first: u64,
+    /// The rows before this one are committed, and the bucket has their manifests. It is above `first`, so an empty
+    /// store shows as a gap.
+    #[prost(uint64, tag = 3)]
+    pub committed: u64,
+    /// Later rows count too, up to a fence. If not, they were abandoned.
+    #[prost(bool, tag = 4)]
+    pub is_open: bool,
+}
+
 /// One write of a journal.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct JournalObject {
@@ -358,6 +407,9 @@ pub struct JournalObject {
     /// What the broker has seen of the metadata. No block is in an earlier object than a change that was seen before it.
     #[prost(message, repeated, tag = 6)]
     pub metadata: Vec<MetadataPart>,
+    /// The rows that the journal needs if this is its last object in the bucket.
+    #[prost(message, optional, tag = 7)]
+    pub detour: Option<Detour>,
     /// A [`Kind`].
     #[prost(enumeration = "Kind", tag = 15)]
     pub kind: i32,

@@ -199,6 +199,8 @@ pub async fn found_or_read<B: Bucket>(
     let record = read_record(etcd).await?;
     generation::check(storage, record.generation).await?;
     let starts = read_starts(etcd).await?;
+    let is_changed = record.journal_url != founding.record.journal_url;
+    let may_change = is_changed && record.has_detours();
     for (id, bucket) in ids.iter_mut().zip([storage, journal]) {
         // A broker registers only after it has seen both marks.
         if id.is_none() && starts == 0 {
@@ -208,26 +210,38 @@ pub async fn found_or_read<B: Bucket>(
             *id = read_id(bucket).await?;
         }
     }
+    if may_change && ids == [Some(record.id), None] {
+        mark(journal, &record).await?;
+        ids = [Some(record.id), read_id(journal).await?];
+    }
     let if_lost = match ids.contains(&None) {
         true => format!(". If the URL is right, its object {CLUSTER} is lost: {MARK_REMEDY}"),
         false => String::new(),
     };
+    let url = Some(&*record.journal_url).filter(|url| !url.is_empty());
+    let url = url.unwrap_or("not set");
     match ids.map(|id| id == Some(record.id)) {
         [false, _] => refuse(&format!(
             "storageUrl is not the bucket of the cluster that etcd knows: give every broker the same one{if_lost}"
         )),
-        _ if record.journal_url != founding.record.journal_url
-            || ids.last() != Some(&Some(record.id)) =>
-        {
-            let url = Some(&*record.journal_url)
-                .filter(|url| !url.is_empty())
-                .unwrap_or("not set");
-            refuse(&format!(
-                "journalUrl of this cluster is {url}, and cannot be changed{if_lost}"
-            ))
+        _ if is_changed && !may_change => refuse(&format!(
+            "journalUrl of this cluster is {url}, and cannot be changed until the cluster has format 3: first upgrade \
+             all brokers with that setting"
+        )),
+        [_, false] if is_changed => {
+            refuse("journalUrl belongs to another cluster: give it an empty prefix")
         }
+        [_, false] => refuse(&format!(
+            "journalUrl of this cluster is {url}, but that store does not have this cluster's mark{if_lost}"
+        )),
         _ => {
-            rollback::check_journals(etcd, journal).await?;
+            match rollback::check_journals(etcd, journal).await {
+                // The former bucket may be gone. A take-over that needs it says so.
+                Err(error @ Error::Failed(_)) if is_changed && !record.journal_url.is_empty() => {
+                    tracing::warn!(url, %error, "etcd is not compared with the former journalUrl");
+                }
+                outcome => outcome?,
+            }
             points::refuse_older_etcd(etcd, storage).await?;
             Ok(record)
         }

@@ -5,31 +5,40 @@
 //!
 //! The journal also has the metadata, for a restore without etcd. Changes go ahead of all blocks that wait, even when the
 //! journal is full, so no message is committed before its schema.
+//!
+//! During a [`detour`] the blocks go to a faster store, and the bucket gets all the rest within a second.
 
+mod backlog;
 mod changes;
+pub(crate) mod detour;
+mod pace;
+mod rows;
 mod times;
 mod upload;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use prost::Message;
 use vela_base::invariant::{invariant, subtract};
 use vela_log::block::Block;
-use vela_objects::{Clock, Error};
+use vela_objects::Error;
 
+use self::backlog::{Backlog, Load, Tickets};
 use self::changes::Changes;
+pub use self::detour::DetourConfig;
+use self::pace::{Demand, Pace};
+use self::rows::Rows;
 use self::times::Times;
 use self::upload::Attempts;
 use crate::files::packed;
-use crate::format::{JournalObject, Kind, Manifest};
-use crate::node::{End, Host, Node};
+use crate::format::{Detour, JournalObject, Kind, Manifest};
+use crate::node::{Config, End, Host, Node};
 use crate::reader::create_fence;
 use crate::rounds::Rounds;
 use crate::shard::Shard;
-use crate::tasks::{Signal, within};
+use crate::tasks::{Limit, Signal};
 
 /// Objects that may be under way beyond the committed ones. The fence relies on it, so it is a part of the format.
 pub(crate) const WINDOW: u64 = 8;
@@ -37,8 +46,6 @@ pub(crate) const WINDOW: u64 = 8;
 const OBJECT_BYTES: u64 = 8 << 20;
 /// No object is larger, whatever its last block.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
-/// How long after a beat the cores' blocks are waited for, milliseconds.
-const GATHER_MS: u64 = 2;
 /// Time between two empty objects that look for a fence.
 pub(crate) const PROBE_MS: u64 = 1000;
 /// Within this time an object follows a change of metadata or a commit of blocks, milliseconds. Only a later object
@@ -50,19 +57,19 @@ struct Write {
     began_ms: u64,
     attempts: Attempts,
     is_stored: bool,
-    blocks: Vec<(Rc<Shard>, Bytes)>,
-    manifests: Vec<Manifest>,
+    load: Load,
+    /// The last [`Journal::flush`] that it serves.
+    flush: u64,
+    detour: Option<Detour>,
     /// With it the journal has the metadata up to this revision; 0 if it ends no batch.
     revision: u64,
 }
 
 #[derive(Default)]
 struct State {
-    /// Blocks that are in no object yet. Each shard has a bounded number uncommitted.
-    waiting: VecDeque<(Rc<Shard>, Block)>,
-    waiting_bytes: u64,
-    /// The shards whose manifests go into the next object.
-    changed: BTreeSet<u32>,
+    backlog: Backlog,
+    rows: Rows,
+    flushes: Tickets,
     /// The next object is wanted even if it is empty.
     is_wanted: bool,
     /// It does not wait for the beat.
@@ -74,7 +81,7 @@ struct State {
     metadata: Changes,
     /// The committed objects have the metadata up to this revision.
     revision: u64,
-    /// The last committed manifest of each shard.
+    /// The last manifest of each shard in them.
     manifests: BTreeMap<u32, Manifest>,
     probed_ms: u64,
     /// The objects before this one are committed.
@@ -83,7 +90,7 @@ struct State {
     writes: VecDeque<Write>,
     /// The objects before this one are not needed any more.
     first: u64,
-    /// Bytes of blocks in the objects from `first` on.
+    /// Bytes of blocks in the objects and rows that are not let go.
     held: u64,
     /// Those of them in committed objects.
     held_committed: u64,
@@ -113,13 +120,54 @@ impl State {
     fn next(&self) -> u64 {
         self.committed + self.writes.len() as u64
     }
+
+    /// Bytes of the blocks that wait, unless they wait for a round.
+    fn admitted_bytes(&self, config: &Config) -> u64 {
+        match self.held < config.held_bytes {
+            true => self.backlog.bytes(),
+            false => 0,
+        }
+    }
+
+    fn is_large(&self, config: &Config) -> bool {
+        let is_full = self.held_committed > 0 && self.held >= config.held_bytes;
+        is_full || self.held_committed >= config.held_bytes / 2
+    }
+
+    /// The load of the next object or row, with about so many bytes of blocks if the journal has room.
+    fn take_load<H: Host>(&mut self, node: &Node<H>, most: u64, now_ms: u64) -> Load {
+        let most = most.min(self.admitted_bytes(&node.config));
+        let load = self.backlog.take(&node.shards.borrow(), most);
+        self.held += load.bytes;
+        if self.held >= node.config.held_bytes {
+            self.full_since_ms.get_or_insert(now_ms);
+        }
+        node.host.holds(self.held);
+        load
+    }
+
+    /// Tells the shards that their blocks are committed. Returns whether a task of the node may wait for this load.
+    fn commit_load(&mut self, load: &Load, began_ms: u64) -> bool {
+        let mut is_awaited = self.backlog.tickets.serve(load.ticket);
+        self.held_committed += load.bytes;
+        if load.bytes > 0 && self.held_since_ms.is_none() {
+            (self.held_since_ms, is_awaited) = (Some(began_ms), true);
+        }
+        for (shard, block) in &load.blocks {
+            shard.commit(block.clone());
+            is_awaited |= shard.is_closed();
+        }
+        load.blocks.iter().for_each(|(it, _)| it.report_commits());
+        is_awaited
+    }
 }
 
 /// The committed part of the journal at the beginning of a round.
 #[derive(Clone, Copy)]
 pub(crate) struct Cut {
     pub(crate) number: u64,
-    pub(crate) bytes: u64,
+    row: u64,
+    bytes: u64,
 }
 
 #[derive(Default)]
@@ -127,6 +175,10 @@ pub(crate) struct Journal {
     state: RefCell<State>,
     /// There may be something to write.
     work: Signal,
+    /// The same for rows.
+    row_work: Signal,
+    /// Held for as long as there may be rows.
+    switch: Limit,
     /// Objects were committed, or let go, or a round was asked for or published.
     pub(crate) progress: Signal,
     pub(crate) rounds: Rounds,
@@ -135,26 +187,45 @@ pub(crate) struct Journal {
 impl Journal {
     pub(crate) fn append(&self, shard: Rc<Shard>, block: Block) {
         let mut state = self.state.borrow_mut();
-        state.waiting_bytes += u64::from(block.payload_len());
-        state.waiting.push_back((shard, block));
-        self.work.notify();
+        state.backlog.push(shard, packed(&block));
+        self.notify_writer(&state);
     }
 
-    /// Has the manifests of these shards written, before any block that is appended later. Returns the object's number.
+    /// Wakes the task that takes the backlog.
+    fn notify_writer(&self, state: &State) {
+        match state.rows.is_open() {
+            true => self.row_work.notify(),
+            false => self.work.notify(),
+        }
+    }
+
+    /// Has the manifests of these shards written, before any block that is appended later. Returns a ticket.
     pub(crate) fn note_manifests(&self, shards: impl IntoIterator<Item = u32>) -> u64 {
         let mut state = self.state.borrow_mut();
-        state.changed.extend(shards);
-        state.is_wanted = true;
-        self.work.notify();
-        state.next()
+        self.notify_writer(&state);
+        state.backlog.note_manifests(shards)
     }
 
     /// The same, and returns when they are committed. Whoever takes over has them then.
     pub(crate) async fn commit_manifests(&self, shards: impl IntoIterator<Item = u32>) {
-        let number = self.note_manifests(shards);
-        self.progress
-            .until(|| self.state.borrow().committed > number)
-            .await;
+        let ticket = self.note_manifests(shards);
+        let is_served = || self.state.borrow().backlog.tickets.is_served(ticket);
+        self.progress.until(is_served).await;
+    }
+
+    /// Has an object written to the bucket, even if it is empty.
+    pub(crate) fn want_object(&self) {
+        self.state.borrow_mut().is_wanted = true;
+        self.work.notify();
+    }
+
+    /// Returns when the bucket has the metadata and the state of the detour as they are now.
+    async fn flush(&self) {
+        let ticket = self.state.borrow_mut().flushes.issue();
+        self.state.borrow_mut().is_urgent = true;
+        self.want_object();
+        let is_served = || self.state.borrow().flushes.is_served(ticket);
+        self.progress.until(is_served).await;
     }
 
     /// The number of committed objects, and the last manifests in them of the shards that the broker still has.
@@ -167,25 +238,29 @@ impl Journal {
     /// These keys of the replica's metadata have changed at these revisions. `is_whole`: any other may have, too.
     pub(crate) fn note_metadata<'a>(
         &self,
-        keys: impl Iterator<Item = (&'a str, u64)>,
+        keys: impl Iterator<Item = (&'a str, u64)> + Clone,
         is_whole: bool,
         now_ms: u64,
     ) {
         let mut state = self.state.borrow_mut();
-        match is_whole {
-            true => state.metadata.note_all(),
-            false => keys.for_each(|(key, revision)| state.metadata.note(key, revision)),
+        let note = |changes: &mut Changes| match is_whole {
+            true => changes.note_all(),
+            false => (keys.clone()).for_each(|(key, revision)| changes.note(key, revision)),
+        };
+        note(&mut state.metadata);
+        if state.rows.is_open() {
+            note(&mut state.rows.metadata);
         }
         state.due_ms.get_or_insert(now_ms + FOLLOW_MS);
         self.work.notify();
     }
 
-    /// Returns when a change of metadata that was noted is committed. An admin call makes its changes one after another,
+    /// Returns when a change of metadata that was noted is in the bucket. An admin call makes its changes one after another,
     /// so they do not wait for the beat.
     pub(crate) async fn commit_metadata(&self, revision: u64) {
         if !self.state.borrow().metadata.is_empty() {
             self.state.borrow_mut().is_urgent = true;
-            self.note_manifests([]);
+            self.want_object();
         }
         let is_committed = || self.state.borrow().revision >= revision;
         self.progress.until(is_committed).await;
@@ -206,6 +281,11 @@ impl Journal {
 
     pub(crate) fn first(&self) -> u64 {
         self.state.borrow().first
+    }
+
+    /// The detour as of the last committed object in the bucket.
+    pub(crate) fn stated_detour(&self) -> Option<Detour> {
+        self.state.borrow().rows.stated()
     }
 
     pub(crate) fn wait_ms(&self, now_ms: u64) -> u64 {
@@ -237,7 +317,22 @@ impl Journal {
         let state = self.state.borrow();
         Cut {
             number: state.committed,
+            row: state.rows.committed(),
             bytes: state.held_committed,
+        }
+    }
+
+    /// Whether the blocks in memory call for a round.
+    pub(crate) fn is_large(&self, config: &Config) -> bool {
+        self.state.borrow().is_large(config)
+    }
+
+    /// All blocks before the cut are in segments, and the manifests are committed. Returns when the bucket has those,
+    /// and needs no row before the cut.
+    pub(crate) async fn release_rows(&self, cut: Cut) {
+        if self.state.borrow().rows.is_needed() {
+            self.state.borrow_mut().rows.note_uploaded(cut.row);
+            self.flush().await;
         }
     }
 
@@ -264,38 +359,37 @@ impl Journal {
         );
         state.held_since_ms = (state.held_committed > 0).then_some(began_ms);
         state.full_since_ms = None;
-        self.work.notify();
+        self.notify_writer(&state);
         self.progress.notify();
     }
 }
 
-/// Writes an object at each beat that has something, and at once when one is full.
+fn object_bytes(config: &Config) -> u64 {
+    OBJECT_BYTES.min(config.held_bytes / 8).max(1)
+}
+
+/// Writes the objects in the bucket.
 pub(crate) async fn write<H: Host>(node: Rc<Node<H>>) {
     let (journal, config) = (&node.journal, &node.config);
-    let object_bytes = OBJECT_BYTES.min(config.held_bytes / 8).max(1);
-    let takes_blocks = |state: &State| state.held < config.held_bytes;
-    let has_work = || {
+    let (most, mut pace) = (object_bytes(config), Pace::new(config.beat_ms));
+    let demand = || {
         let state = journal.state.borrow();
-        let has_blocks = !state.waiting.is_empty() && takes_blocks(&state);
-        (has_blocks || state.is_wanted) && (state.writes.len() as u64) < WINDOW
+        let (takes_load, bytes) = (!state.rows.is_open(), state.admitted_bytes(config));
+        let has_load = bytes > 0 || state.backlog.tickets.wants_object();
+        Demand {
+            has_work: state.is_wanted || (takes_load && has_load),
+            is_urgent: state.is_urgent || (takes_load && bytes >= most),
+            under_way: state.writes.len(),
+        }
     };
-    let is_urgent = || {
-        let state = journal.state.borrow();
-        state.is_urgent || (state.waiting_bytes >= object_bytes && takes_blocks(&state))
-    };
-    let (beat, mut due) = (config.beat_ms.max(1), 0_u64);
     node.spawn(upload::watch);
     node.spawn(follow_up);
     loop {
-        journal.work.until(has_work).await;
-        if let wait @ 1.. = due.saturating_sub(node.now()) {
-            within(node.clock(), wait, journal.work.until(is_urgent)).await;
-        }
+        pace.next(node.clock(), &journal.work, &demand).await;
         if journal.state.borrow().is_closed {
             return;
         }
-        let has_room = takes_blocks(&journal.state.borrow());
-        let (number, content) = build(&node, object_bytes, has_room);
+        let (number, content) = build(&node, most);
         let end = journal.cut().number + WINDOW;
         if !invariant!(
             number < end,
@@ -305,7 +399,6 @@ pub(crate) async fn write<H: Host>(node: Rc<Node<H>>) {
         }
         node.spawn(|node| upload::put(node, number, content));
         journal.work.notify();
-        due = node.now() + beat - (node.clock().wall_ms() - GATHER_MS.min(beat / 2)) % beat;
     }
 }
 
@@ -318,16 +411,18 @@ async fn follow_up<H: Host>(node: Rc<Node<H>>) {
             None => journal.work.until(|| due().is_some()).await,
             Some(0) => {
                 journal.state.borrow_mut().due_ms = None;
-                journal.note_manifests([]);
+                journal.want_object();
             }
             Some(wait) => node.sleep(wait).await,
         }
     }
 }
 
-/// Ends the journal of a broker that has no shards any more. Returns the number of its fence.
+/// Ends the journal of a broker that has no shards any more, after its detour. Returns the number of its fence.
 pub(crate) async fn close<H: Host>(node: &Node<H>) -> Result<u64, Error> {
     let journal = &node.journal;
+    node.changed.notify();
+    journal.switch.run(1, async {}).await;
     journal.state.borrow_mut().is_closed = true;
     let is_quiet = || journal.state.borrow().writes.is_empty();
     journal.progress.until(is_quiet).await;
@@ -339,56 +434,37 @@ pub(crate) async fn close<H: Host>(node: &Node<H>) -> Result<u64, Error> {
 
 /// Begins the next object, with about so many bytes of metadata, and as many of blocks if the journal has room. Returns
 /// its number and its content.
-fn build<H: Host>(node: &Node<H>, most: u64, has_room: bool) -> (u64, Bytes) {
-    let (mut state, shards) = (node.journal.state.borrow_mut(), node.shards.borrow());
-    let changed = std::mem::take(&mut state.changed);
-    let mut object = JournalObject {
-        // A shard may have been handed over since.
-        manifests: changed
-            .iter()
-            .filter_map(|shard| Some(shards.get(shard)?.manifest()))
-            .collect(),
-        blocks: Vec::new(),
+fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
+    let mut state = node.journal.state.borrow_mut();
+    let (number, began_ms) = (state.next(), node.now());
+    let metadata = state.metadata.take(&node.replica.borrow(), most);
+    let revision = (metadata.iter().rfind(|it| it.is_last)).map_or(0, |it| it.upto);
+    let is_behind = !state.metadata.is_empty();
+    let mut load = match state.rows.is_open() {
+        true => Load::default(),
+        false => state.take_load(node, if is_behind { 0 } else { most }, began_ms),
+    };
+    let detour = state.rows.state_in(&mut load, !is_behind);
+    let content = load.encode(JournalObject {
         committed: state.committed,
         first: state.first,
         stamp: node.etcd.guard().stamp(),
-        metadata: state.metadata.take(&node.replica.borrow(), most),
+        metadata,
+        detour: detour.clone(),
         kind: Kind::Data.into(),
-    };
-    let (mut owners, mut bytes) = (Vec::new(), 0);
-    let is_behind = !state.metadata.is_empty();
-    while has_room
-        && !is_behind
-        && bytes < most
-        && let Some((shard, block)) = state.waiting.pop_front()
-    {
-        state.waiting_bytes -= u64::from(block.payload_len());
-        bytes += packed(&block).len() as u64;
-        object.blocks.push(packed(&block));
-        owners.push(shard);
-    }
-    // The blocks are kept as slices of the content, which has no padding, so the core's buffers are free again.
-    let content = Bytes::from(object.encode_to_vec());
-    let blocks = JournalObject::decode(content.clone()).map(|object| object.blocks);
-    let blocks = owners
-        .into_iter()
-        .zip(blocks.unwrap_or(object.blocks))
-        .collect();
-    let (number, began_ms) = (state.next(), node.now());
+        ..JournalObject::default()
+    });
+    let flush = if is_behind { 0 } else { state.flushes.take() };
     state.writes.push_back(Write {
         began_ms,
         attempts: Attempts::new(began_ms),
         is_stored: false,
-        blocks,
-        manifests: object.manifests,
-        revision: (object.metadata.iter().rfind(|it| it.is_last)).map_or(0, |it| it.upto),
+        load,
+        flush,
+        detour,
+        revision,
     });
     (state.is_wanted, state.is_urgent, state.due_ms) = (is_behind, is_behind, None);
-    state.held += bytes;
-    if state.held >= node.config.held_bytes {
-        state.full_since_ms.get_or_insert(began_ms);
-    }
-    node.host.holds(state.held);
     (number, content)
 }
 
@@ -400,7 +476,7 @@ pub(crate) fn give_up<H: Host>(node: &Node<H>) {
 /// An object is stored. Commits those that have no gap before them now; true if there are any.
 fn commit<H: Host>(node: &Node<H>, number: u64) -> bool {
     let mut state = node.journal.state.borrow_mut();
-    let (before, mut shards) = (state.committed, Vec::new());
+    let before = state.committed;
     match state.write(number) {
         Some(write) => write.is_stored = true,
         None => give_up(node),
@@ -409,19 +485,14 @@ fn commit<H: Host>(node: &Node<H>, number: u64) -> bool {
         state.committed += 1;
         state.progress_ms = node.now();
         state.revision = state.revision.max(write.revision);
-        let manifests = write.manifests.into_iter();
-        state.manifests.extend(manifests.map(|it| (it.shard, it)));
-        if !write.blocks.is_empty() {
+        state.flushes.serve(write.flush);
+        state.rows.note_stated(write.detour);
+        if write.load.bytes > 0 {
             state.due_ms.get_or_insert(node.now() + FOLLOW_MS);
         }
-        for (shard, block) in write.blocks {
-            state.held_committed += block.len() as u64;
-            state.held_since_ms.get_or_insert(write.began_ms);
-            shard.commit(block);
-            shards.push(shard);
-        }
+        state.commit_load(&write.load, write.began_ms);
+        state.manifests.extend(write.load.manifests);
     }
-    shards.iter().for_each(|shard| shard.report_commits());
     node.journal.work.notify();
     node.journal.progress.notify();
     state.committed > before

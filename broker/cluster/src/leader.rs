@@ -11,7 +11,7 @@ use vela_objects::Clock;
 
 use crate::balance::{Item, plan};
 use crate::etcd::{Check, Etcd, EtcdError, Op, TRANSACTION_OPS_MAX};
-use crate::format::{SHARDS, ShardRecord, key};
+use crate::format::{JournalRecord, SHARDS, ShardRecord, key};
 use crate::node::{Host, Node, RETRY_MS};
 use crate::replica::{Replica, Stored};
 use crate::{BrokerId, take_over};
@@ -22,6 +22,8 @@ const BALANCE_MS: u64 = 60_000;
 const REACH_MS: u64 = 100;
 /// Time between two sweeps of the journals of brokers that have ended, milliseconds.
 const SWEEP_MS: u64 = 600_000;
+/// Leases after which one more broker tries a take-over that needs another store than the storage.
+const STAND_IN_LEASES: u64 = 2;
 /// Shard records in one transaction: a manifest has some KiB at most, and etcd takes 1.5 MiB.
 const RECORDS_MAX: usize = TRANSACTION_OPS_MAX / 2;
 
@@ -159,6 +161,26 @@ pub(crate) async fn lead<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
+/// How many brokers try to take a journal over before this one does; `None` if it never does.
+///
+/// A leader keeps its lease without the store of `journalUrl`, and may lack the password of another broker's. So those
+/// that are set to the same stores as the journal stand in, the oldest first.
+fn turn(replica: &Replica, me: BrokerId, journal: &JournalRecord) -> Option<u64> {
+    if replica.leader() == Some(me) {
+        return Some(0);
+    }
+    let cluster = &replica.cluster.0;
+    let stores = (journal.bucket_url(cluster), &journal.detour_url);
+    let has_stores = |id: &BrokerId| {
+        (replica.journals.get(id))
+            .is_some_and(|(it, _)| (it.bucket_url(cluster), &it.detour_url) == stores)
+    };
+    let is_for_leader = journal.detour_url.is_empty()
+        && (stores.0.is_empty() || replica.leader().is_some_and(|it| has_stores(&it)));
+    let place = replica.takers().filter(has_stores).position(|it| it == me);
+    place.filter(|_| !is_for_leader).map(|it| it as u64)
+}
+
 /// Takes over from each broker whose lease has ended.
 pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
     let (running, mut sweep_ms) = (
@@ -169,23 +191,29 @@ pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
     let dead = |replica: &Replica| {
         let is_dead =
             |id: &BrokerId| !replica.brokers.contains_key(id) && !running.borrow().contains(id);
-        let dead = replica
-            .journals
-            .iter()
-            .filter(|(id, _)| is_dead(id) && is_leader(replica));
-        Vec::from_iter(dead.map(|(id, (journal, _))| (*id, journal.name.clone())))
+        let dead = replica.journals.iter().filter(|(id, _)| is_dead(id));
+        Vec::from_iter(dead.filter_map(|(id, (it, _))| {
+            Some((*id, it.name.clone(), turn(replica, node.me.get(), it)?))
+        }))
     };
     loop {
         node.until_within(SWEEP_MS, |replica| !dead(replica).is_empty())
             .await;
         let found = dead(&node.replica.borrow());
         let is_cautious = node.lease.is_cautious(node.now());
-        for (id, name) in found {
+        for (id, name, turn) in found {
             let has_successor = node.replica.borrow().has_broker(&name);
             if has_successor || !is_cautious {
                 let running = Rc::clone(&running);
                 running.borrow_mut().insert(id);
                 node.spawn(async move |node| {
+                    let is_due = |it: &Replica| {
+                        turn == 0
+                            || it.leader() == Some(node.me.get())
+                            || !it.journals.contains_key(&id)
+                    };
+                    node.until_within(turn * STAND_IN_LEASES * node.config.lease_ms, is_due)
+                        .await;
                     take_over::attempt(&node, id, &name).await;
                     running.borrow_mut().remove(&id);
                     node.changed.notify();

@@ -11,12 +11,12 @@ use vela_objects::Error;
 
 use crate::etcd::{self, Check, Etcd, EtcdError, Op};
 use crate::format::{
-    APPLIED, BROKERS, BrokerRecord, CLUSTER_FORMAT, JOURNALS, JournalRecord, STARTS, UPGRADED, key,
-    parse_starts, starts_value,
+    APPLIED, BROKERS, BrokerRecord, CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNALS,
+    JournalRecord, STARTS, key, parse_starts, starts_suffix, starts_value,
 };
 use crate::join::read_record;
 use crate::node::{Config, End, Host, Node, RETRY_MS, note};
-use crate::replica::Replica;
+use crate::replica::{Replica, record};
 use crate::tasks::Limit;
 use crate::{BrokerId, metadata, rollback};
 
@@ -83,6 +83,16 @@ fn put_record<H: Host>(node: &Node<H>, id: BrokerId) -> Op {
     )
 }
 
+/// Whether nobody would look for this broker's journal where it is about to write it.
+async fn is_bucket_given_up<H: Host>(node: &Node<H>) -> Result<bool, EtcdError> {
+    let Some(url) = node.journal_url.get().filter(|it| !it.is_empty()) else {
+        return Ok(false);
+    };
+    let (found, _) = node.etcd.read(CLUSTER).await?;
+    let cluster = found.first().and_then(record::<ClusterRecord>);
+    Ok(cluster.is_none_or(|it| it.journal_url != *url))
+}
+
 /// Takes the next broker id. `None`: another broker was first. An attempt whose outcome is unknown may leave a broker
 /// without a process, which is then treated as a predecessor.
 async fn take_id<H: Host>(
@@ -94,15 +104,23 @@ async fn take_id<H: Host>(
     let value = found.first().and_then(|it| it.value.as_deref());
     let last = value.and_then(parse_starts).zip(found.first());
     let (id, revision) = last.map_or((1, 0), |(last, it)| (last + 1, it.revision));
-    let is_upgraded = value.is_some_and(|it| it.ends_with(UPGRADED.as_bytes()));
+    let suffix = value.map_or("", starts_suffix);
+    // Only now: whoever gives the bucket up later also sets `starts`.
+    if is_bucket_given_up(node).await? {
+        let text = "the cluster has given up its journal bucket during this start";
+        node.end(End::Fenced(text.into()));
+        return Err(EtcdError::Refused(text.into()));
+    }
     let journal = JournalRecord {
         name: node.config.name.clone(),
         format: CLUSTER_FORMAT,
         keeps_files,
+        in_storage: node.journal_url.get().is_some_and(String::is_empty),
+        detour_url: node.detour_url().unwrap_or_default(),
         ..JournalRecord::default()
     };
     let ops = [
-        Op::Put(STARTS.into(), starts_value(id, is_upgraded), None),
+        Op::Put(STARTS.into(), starts_value(id, suffix), None),
         Op::Put(key(JOURNALS, id), journal.encode_to_vec().into(), None),
         put_record(node, id),
     ];

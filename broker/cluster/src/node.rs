@@ -1,6 +1,6 @@
 //! One broker's part in a cluster: its state, and the tasks that share it.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -9,12 +9,13 @@ use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::select;
 use vela_log::{LedgerIds, ShardState};
-use vela_objects::{Bucket, Client, Clock};
+use vela_objects::{Bucket, Client, Clock, Error};
 
 use crate::etcd::Etcd;
 use crate::files::Lane;
+use crate::format::JournalRecord;
 use crate::handle::Command;
-use crate::journal::{self, Journal};
+use crate::journal::{self, DetourConfig, Journal};
 use crate::lease::{self, Lease};
 use crate::metadata::{self, Applied, Metadata};
 use crate::monitor::Monitor;
@@ -24,8 +25,8 @@ use crate::shard::{self, Shard};
 use crate::stuck::{self, Stuck};
 use crate::tasks::{Limit, Signal, Spawner, within};
 use crate::{
-    BrokerId, BucketWal, Handle, Status, View, generation, leader, moves, owner, rollback, rounds,
-    upgrade,
+    BrokerId, BucketWal, DetourStatus, Handle, Reason, Status, View, generation, leader, moves,
+    owner, rollback, rounds, upgrade,
 };
 
 /// The pause before something that has failed is tried again, milliseconds.
@@ -43,6 +44,7 @@ pub struct Config {
     /// How long the lease lasts. It is rounded up to seconds.
     pub lease_ms: u64,
     /// The journal is written at multiples of this time on the wall clock, just after the cores have sealed their blocks.
+    /// 0: as soon as the last object is answered.
     pub beat_ms: u64,
     /// Blocks are uploaded as segments within this time.
     pub round_ms: u64,
@@ -103,6 +105,9 @@ pub trait Host: 'static {
 
     /// The journal has so many bytes in memory now.
     fn holds(&self, bytes: u64);
+
+    /// The journal has changed its store, and is written on this beat now. See [`Config::beat_ms`].
+    fn beat_changed(&self, _beat_ms: u64) {}
 }
 
 /// What a node stores through.
@@ -136,6 +141,9 @@ pub struct Node<H: Host> {
     pub(crate) host: H,
     pub(crate) etcd: Monitor<H::Etcd>,
     pub(crate) bucket: Client<H::Bucket>,
+    /// Its URL. If that is not set, it is [`ClusterRecord::journal_url`](crate::format::ClusterRecord::journal_url).
+    pub(crate) journal_url: OnceCell<String>,
+    pub(crate) detour: OnceCell<DetourConfig>,
     pub(crate) reads: Lane<H::Bucket>,
     pub(crate) writes: Lane<H::Bucket>,
     pub(crate) handle: Handle,
@@ -171,6 +179,8 @@ impl<H: Host> Node<H> {
             host,
             etcd: Monitor::new(stores.etcd),
             bucket: Client(stores.journal),
+            journal_url: OnceCell::new(),
+            detour: OnceCell::new(),
             reads: stores.reads,
             writes: stores.writes,
             handle: Handle(sender),
@@ -196,6 +206,42 @@ impl<H: Host> Node<H> {
     /// Sets how often it stores points as the leader, and how long it keeps them. To be called before it runs.
     pub fn set_schedule(&self, schedule: Schedule) {
         self.points.schedule.set(schedule);
+    }
+
+    /// Names [`Stores::journal`]: the cluster's journal bucket, or with an empty URL the storage. To be called once,
+    /// before it runs.
+    pub fn set_journal_url(&self, url: impl Into<String>) {
+        self.journal_url.get_or_init(|| url.into());
+    }
+
+    /// Gives the journal a faster store. [`Stores::journal`] must be the storage. To be called once, before it runs.
+    pub fn set_detour(&self, config: DetourConfig) {
+        self.status.borrow_mut().detour = Some(DetourStatus {
+            url: self.detour.get_or_init(|| config).url.clone(),
+            avoided: Some(Reason::Starting),
+            ..DetourStatus::default()
+        });
+    }
+
+    pub(crate) fn detour_url(&self) -> Option<String> {
+        self.detour.get().map(|it| it.url.clone())
+    }
+
+    pub(crate) fn open(&self, url: &str) -> Result<Client<H::Bucket>, Error> {
+        self.bucket.0.open(url).map(Client)
+    }
+
+    /// The bucket of a journal; `None` if it is that of this broker's.
+    pub(crate) fn bucket_of(
+        &self,
+        journal: &JournalRecord,
+    ) -> Result<Option<Client<H::Bucket>>, Error> {
+        let cluster = &self.replica.borrow().cluster.0;
+        let (url, own) = (
+            journal.bucket_url(cluster),
+            self.journal_url.get().unwrap_or(&cluster.journal_url),
+        );
+        (url != own).then(|| self.open(url)).transpose()
     }
 
     /// The way to this node from any thread.
@@ -240,7 +286,9 @@ impl<H: Host> Node<H> {
         self.spawn(lease::end_predecessors);
         self.spawn(rounds::upload);
         self.spawn(rounds::publish);
+        self.spawn(journal::detour::run);
         self.spawn(upgrade::run);
+        self.spawn(upgrade::follow);
         self.spawn(rounds::trim);
         self.spawn(owner::own_all);
         self.spawn(crate::repair::assist);

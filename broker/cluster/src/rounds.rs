@@ -18,7 +18,8 @@ use crate::shard;
 use crate::tasks::within;
 
 /// Objects at which a round begins, however little they hold: a take-over reads them all. Each round costs a request for
-/// each busy shard, so this is more than the default beat writes in the time of a round.
+/// each busy shard, so this is more than the default beat writes in the time of a round. Rows do not count, nor do the
+/// objects of a journal without a beat while it has blocks, whose age brings the round.
 const OBJECTS_MAX: u64 = 2048;
 /// Bytes a second that a broker's rounds add to etcd's history. Beyond that, etcd gets only every few rounds.
 const RECORD_RATE: u64 = 8000;
@@ -50,14 +51,20 @@ pub(crate) struct Rounds {
     published: Cell<(u64, u64)>,
 }
 
-/// Has a round begin within this time, even if there is nothing to upload. Returns when the replica has it, with its
-/// revision. No take-over needs an object any more that was committed before the call.
+/// Has a round begin within this time, even if there is nothing to upload.
+pub(crate) fn ask<H: Host>(node: &Node<H>, within_ms: u64) {
+    let due = node.now().saturating_add(within_ms);
+    (node.journal.rounds.asked_ms).update(|asked| Some(asked.map_or(due, |it| it.min(due))));
+    node.journal.progress.notify();
+}
+
+/// The same, and returns when the replica has the round, with its revision. No take-over needs an object any more that
+/// was committed before the call.
 pub(crate) async fn published<H: Host>(node: &Node<H>, within_ms: u64) -> u64 {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
-    let (before, due) = (rounds.begun.get(), node.now().saturating_add(within_ms));
-    (rounds.asked_ms).update(|asked| Some(asked.map_or(due, |it| it.min(due))));
+    let before = rounds.begun.get();
     rounds.awaited.set(before + 1);
-    progress.notify();
+    ask(node, within_ms);
     progress.until(|| rounds.published.get().0 > before).await;
     rounds.published.get().1
 }
@@ -66,9 +73,9 @@ pub(crate) async fn published<H: Host>(node: &Node<H>, within_ms: u64) -> u64 {
 async fn until_due<H: Host>(node: &Node<H>) {
     let (journal, config) = (&node.journal, &node.config);
     let is_large = || {
-        let cut = journal.cut();
-        let is_full = cut.bytes > 0 && journal.held() >= config.held_bytes;
-        is_full || cut.bytes >= config.held_bytes / 2 || cut.number - journal.first() >= OBJECTS_MAX
+        let counts = config.beat_ms > 0 || journal.held_since_ms().is_none();
+        journal.is_large(config)
+            || (counts && journal.cut().number - journal.first() >= OBJECTS_MAX)
     };
     let due = || {
         let by_age = journal.held_since_ms().map(|it| it + config.round_ms);
@@ -127,6 +134,7 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
         // Also those that have not changed: their last manifest may be before the cut.
         let all: Vec<_> = node.shards.borrow().keys().copied().collect();
         journal.commit_manifests(all).await;
+        journal.release_rows(cut).await;
         let (committed, manifests) =
             journal.committed_manifests(|shard| node.shards.borrow().contains_key(&shard));
         rounds.last.replace(Round {

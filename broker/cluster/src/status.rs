@@ -1,5 +1,7 @@
 //! What a node tells its broker: the members and the shards of the cluster, and its own condition.
 
+use std::fmt;
+
 use bytes::Bytes;
 
 /// The number of a broker process. Each start gets a higher one.
@@ -40,6 +42,65 @@ pub struct View {
     pub shards: Vec<Placement>,
 }
 
+/// Why a journal is written to the bucket, and not to the store of `journalUrl`.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Reason {
+    /// The broker has not tried that store yet.
+    Starting,
+    /// The cluster has an earlier format.
+    Upgrade,
+    /// A write has failed with this error.
+    Failed(String),
+    /// A write was not answered in time.
+    Slow,
+    /// The broker writes more bytes a second than that store is to get.
+    Rate,
+    /// The broker is stopping.
+    Stopping,
+}
+
+impl Reason {
+    /// One word, for metrics.
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Upgrade => "upgrade",
+            Self::Failed(_) => "failed",
+            Self::Slow => "slow",
+            Self::Rate => "rate",
+            Self::Stopping => "stopping",
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Starting => f.write_str("the broker is starting"),
+            Self::Upgrade => f.write_str("the cluster is not upgraded to format 3 yet"),
+            Self::Failed(error) => write!(f, "a write has failed: {error}"),
+            Self::Slow => f.write_str("a write was not answered in time"),
+            Self::Rate => f.write_str("the rate is above journalDatabaseMaxByteRate"),
+            Self::Stopping => f.write_str("the broker is stopping"),
+        }
+    }
+}
+
+/// How a broker uses the store of its [detours](crate::format::Detour).
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct DetourStatus {
+    /// The store, without a password.
+    pub url: String,
+    /// Why the journal is in the bucket; `None` while it is in this store.
+    pub avoided: Option<Reason>,
+    /// Changes of the store, in either direction.
+    pub switches: u64,
+    /// Rows written, without tests.
+    pub objects: u64,
+    /// Bytes in those rows.
+    pub bytes: u64,
+}
+
 /// The condition of a node, for metrics, health checks and `vela why`.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Status {
@@ -59,7 +120,9 @@ pub struct Status {
     pub journal_wait_ms: u64,
     /// For how long the journal has made no progress, milliseconds. A slow write makes some.
     pub journal_stalled_ms: u64,
-    /// Objects written to the journal.
+    /// `None` if the journal has only one store.
+    pub detour: Option<DetourStatus>,
+    /// Objects written to the journal, in both stores.
     pub journal_objects: u64,
     /// Bytes in those objects.
     pub journal_bytes: u64,

@@ -147,7 +147,7 @@ async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Los
 async fn is_gone<H: Host>(node: &Node<H>, name: &str) -> bool {
     let (journal, began) = (&node.journal, node.now());
     let before = journal.cut().number;
-    journal.note_manifests([]);
+    journal.want_object();
     journal
         .progress
         .until(|| journal.cut().number > before)
@@ -234,10 +234,12 @@ async fn check<H: Host>(
 async fn take_over<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<usize, Failure> {
     let (journal, revision) = mark(node, dead).await?;
     let mut reader = Reader::new(dead, &journal, node.config.held_bytes);
-    reader.read(&node.bucket).await?;
+    let other = node.bucket_of(&journal)?;
+    let bucket = other.as_ref().unwrap_or(&node.bucket);
+    reader.read(bucket).await?;
     if !reader.is_fenced() {
         check(node, dead, &reader).await?;
-        reader.fence_at_end(&node.bucket).await?;
+        reader.fence_at_end(bucket).await?;
     }
     let records = check(node, dead, &reader).await?;
     let (end, mut found) = (reader.end(), reader.finish().shards);

@@ -96,6 +96,29 @@ pub trait Bucket: Clock {
     /// Deletes objects. One that does not exist is no error.
     async fn delete(&self, names: &[String]) -> Result<(), Error>;
 
+    /// Deletes the objects of a folder whose names come before this one.
+    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), Error> {
+        let mut names = Vec::new();
+        let mut found = |name: &str| names.extend((name < before).then(|| name.to_owned()));
+        self.list(folder, &mut found).await?;
+        match names.is_empty() {
+            true => Ok(()),
+            false => self.delete(&names).await,
+        }
+    }
+
+    /// Another store of a cluster's journals, by its URL without a password. The empty URL is `storageUrl`. It makes no
+    /// request.
+    ///
+    /// # Errors
+    /// `Refused` if this process cannot use such a store.
+    fn open(&self, url: &str) -> Result<Self, Error>
+    where
+        Self: Sized,
+    {
+        Err(Error::Refused(format!("cannot open the store {url:?}")))
+    }
+
     /// Has later requests made on new connections.
     fn reconnect(&self) {}
 

@@ -39,6 +39,13 @@ impl Changes {
         self.changed.clear();
     }
 
+    /// Has the next batch continue this revision, up to which other objects have all changes.
+    pub(super) fn follow(&mut self, revision: u64) {
+        if self.rest.is_empty() {
+            self.batch.upto = revision;
+        }
+    }
+
     fn begin_batch(&mut self, replica: &Replica) {
         let change = |(key, revision): (String, u64)| MetadataChange {
             value: replica.metadata.get(&key).map(|(value, _)| value.clone()),

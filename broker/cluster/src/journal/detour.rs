@@ -1,0 +1,364 @@
+//! Switches the journal between the bucket and a faster store.
+//!
+//! The bucket decides. Rows count only after a committed object there has opened the [`Detour`](crate::format::Detour),
+//! and the object that closes it says how many do. Readers fence the bucket first, so a broker that is being taken over
+//! can neither open nor close one. No write of a row is repeated: whatever its outcome, its load goes to the bucket.
+
+use std::pin::pin;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::{Either, join, select};
+use futures_util::stream::FuturesOrdered;
+use prost::Message;
+use vela_base::invariant::{broken, subtract};
+use vela_objects::{Bucket, Error, object};
+
+use super::pace::{Demand, Pace};
+use super::{FOLLOW_MS, give_up, object_bytes};
+use crate::format::{JournalObject, Kind, journal_folder, journal_name};
+use crate::node::{Host, Node, note};
+use crate::tasks::within;
+use crate::{Reason, rounds, upgrade};
+
+/// Bytes of blocks in a row, about. A whole window has to be answered in time.
+const ROW_BYTES: u64 = 1 << 20;
+/// Time between two test writes, milliseconds.
+const TEST_MS: u64 = 1000;
+/// A test may have to connect, so it is given up only after so many timeouts.
+const TEST_TIMEOUTS: u64 = 10;
+/// The least time over which the rate is measured, milliseconds.
+const RATE_MS: u64 = 1000;
+/// The least time between two deletions of rows, milliseconds, unless rounds are shorter.
+const TRIM_MS: u64 = 5000;
+/// How long a broker that stops waits for the deletion of its rows, milliseconds.
+const LAST_TRIM_MS: u64 = 2000;
+
+/// A faster store for a node's journal, and when to use it. Times are milliseconds.
+#[derive(Clone, Debug)]
+pub struct DetourConfig {
+    /// For [`Bucket::open`]. It is stored and shown, so it has no password.
+    pub url: String,
+    /// As [`Config::beat_ms`](crate::Config::beat_ms), in that store.
+    pub beat_ms: u64,
+    /// Above this rate the journal goes to the bucket; 0: no limit.
+    pub bytes_per_second_max: u64,
+    /// It also goes there when a write has had no answer for so long.
+    pub timeout_ms: u64,
+    /// It returns when test writes have been good, and the rate low, for so long.
+    pub return_ms: u64,
+}
+
+/// Measures the rate at which blocks come.
+struct Meter {
+    since_ms: u64,
+    total: u64,
+}
+
+impl Meter {
+    fn new<H: Host>(node: &Node<H>) -> Self {
+        Self {
+            since_ms: node.now(),
+            total: node.journal.state.borrow().backlog.total(),
+        }
+    }
+
+    fn exceeds<H: Host>(&mut self, node: &Node<H>, most: u64) -> bool {
+        let now = Self::new(node);
+        let (ms, bytes) = (now.since_ms - self.since_ms, now.total - self.total);
+        if ms >= RATE_MS {
+            *self = now;
+        }
+        most > 0 && bytes * 1000 / ms.max(RATE_MS) > most
+    }
+}
+
+struct Switch<'a, H: Host> {
+    node: &'a Node<H>,
+    config: &'a DetourConfig,
+    store: H::Bucket,
+}
+
+/// Has the journal in the faster store whenever that is fit for it, until the broker stops.
+pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
+    let (node, journal) = (&*node, &node.journal);
+    let Some(config) = node.detour.get() else {
+        return;
+    };
+    let switch = match node.bucket.0.open(&config.url) {
+        Ok(store) => Switch {
+            node,
+            config,
+            store,
+        },
+        Err(error) => return report(node, Some(failed(error))),
+    };
+    let work = async {
+        let is_stopping = node.until(|_| node.lease.has_closed.get());
+        select(
+            pin!(is_stopping),
+            pin!(join(switch.alternate(), switch.trim())),
+        )
+        .await;
+        switch.leave(Reason::Stopping).await;
+        let deleted = within(node.clock(), LAST_TRIM_MS, switch.delete()).await;
+        if !matches!(deleted, Some(Ok(_))) {
+            tracing::warn!(
+                url = config.url,
+                "cannot delete the last rows of the journal"
+            );
+        }
+    };
+    journal.switch.run(1, work).await;
+}
+
+fn failed(error: Error) -> Reason {
+    Reason::Failed(match error {
+        Error::Failed(text) => text,
+        Error::Exists(name) => format!("{name} exists already"),
+        error => error.to_string(),
+    })
+}
+
+/// Notes why the journal is in the bucket, or that it is not, and logs each new kind of reason.
+fn report<H: Host>(node: &Node<H>, avoided: Option<Reason>) {
+    let mut status = node.status.borrow_mut();
+    let Some(status) = &mut status.detour else {
+        return;
+    };
+    let url = &status.url;
+    match &avoided {
+        now if now.as_ref().map(Reason::label) == status.avoided.as_ref().map(Reason::label) => {}
+        None => tracing::info!(url, "the journal is written to journalUrl"),
+        Some(Reason::Stopping) => {}
+        Some(reason) => tracing::warn!(
+            url,
+            "the journal is written to the bucket, because {reason}"
+        ),
+    }
+    status.switches += u64::from(avoided.is_some() != status.avoided.is_some());
+    status.avoided = avoided;
+}
+
+impl<H: Host> Switch<'_, H> {
+    async fn alternate(&self) {
+        let (node, config, journal) = (self.node, self.config, &self.node.journal);
+        if !node.replica.borrow().cluster.0.has_detours() {
+            report(node, Some(Reason::Upgrade));
+        }
+        upgrade::until_detours(node).await;
+        self.until_fit(0).await;
+        loop {
+            journal.state.borrow_mut().rows.open(config.url.clone());
+            journal.flush().await;
+            report(node, None);
+            node.host.beat_changed(config.beat_ms);
+            let reason = select(pin!(self.write()), pin!(self.watch()))
+                .await
+                .factor_first()
+                .0;
+            self.leave(reason).await;
+            self.until_fit(config.return_ms).await;
+        }
+    }
+
+    /// Returns after a test write, when all of them have been good for so long.
+    async fn until_fit(&self, ms: u64) {
+        let (node, mut meter, mut good_since_ms) = (self.node, Meter::new(self.node), None);
+        loop {
+            let outcome = match meter.exceeds(node, self.config.bytes_per_second_max) {
+                true => Err(Reason::Rate),
+                false => self.test().await,
+            };
+            match outcome {
+                Ok(())
+                    if node
+                        .now()
+                        .saturating_sub(*good_since_ms.get_or_insert(node.now()))
+                        >= ms =>
+                {
+                    return;
+                }
+                Ok(()) => {}
+                Err(reason) => {
+                    good_since_ms = None;
+                    report(node, Some(reason));
+                }
+            }
+            self.discard();
+            node.sleep(TEST_MS).await;
+        }
+    }
+
+    async fn test(&self) -> Result<(), Reason> {
+        let (node, began_ms, timeout_ms) = (self.node, self.node.now(), self.config.timeout_ms);
+        let number = node.journal.state.borrow_mut().rows.take_number();
+        let empty = JournalObject {
+            kind: Kind::Data.into(),
+            ..JournalObject::default()
+        };
+        let put = self.put(number, empty.encode_to_vec().into());
+        let Some(outcome) = within(node.clock(), TEST_TIMEOUTS * timeout_ms, put).await else {
+            self.store.reconnect();
+            return Err(Reason::Slow);
+        };
+        outcome.map_err(failed)?;
+        (node.now() - began_ms < timeout_ms)
+            .then_some(())
+            .ok_or(Reason::Slow)
+    }
+
+    /// Returns the bytes that it has stored.
+    async fn put(&self, number: u64, content: Bytes) -> Result<u64, Error> {
+        let name = journal_name(self.node.me.get(), number);
+        let stored = object::encode(&name, &content);
+        let bytes = stored.len() as u64;
+        self.store.put(&name, stored, true).await.map(|()| bytes)
+    }
+
+    /// Writes rows until one fails. That may be a fence, and then the bucket has one too.
+    async fn write(&self) -> Reason {
+        let (node, journal) = (self.node, &self.node.journal);
+        let most = ROW_BYTES.min(object_bytes(&node.config));
+        let demand = || {
+            let state = journal.state.borrow();
+            let bytes = state.admitted_bytes(&node.config);
+            Demand {
+                has_work: bytes > 0 || state.backlog.tickets.wants_object(),
+                is_urgent: bytes >= most,
+                under_way: state.rows.under_way(),
+            }
+        };
+        let (mut pace, mut puts) = (Pace::new(self.config.beat_ms), FuturesOrdered::new());
+        loop {
+            let due = pin!(pace.next(node.clock(), &journal.row_work, &demand));
+            match select(puts.next(), due).await {
+                Either::Left((Some(Ok(bytes)), _)) => {
+                    self.commit(bytes);
+                    continue;
+                }
+                Either::Left((Some(Err(error)), _)) => return failed(error),
+                Either::Left((None, due)) => due.await,
+                Either::Right(_) => {}
+            }
+            let (number, content) = self.build(most);
+            puts.push_back(self.put(number, content));
+        }
+    }
+
+    /// Returns when a row is overdue or the rate is too high. It takes no timer for each row.
+    async fn watch(&self) -> Reason {
+        let (node, config, mut meter) = (self.node, self.config, Meter::new(self.node));
+        while !meter.exceeds(node, config.bytes_per_second_max) {
+            let (now, oldest) = (
+                node.now(),
+                node.journal.state.borrow().rows.oldest_sent_ms(),
+            );
+            match (oldest.unwrap_or(now) + config.timeout_ms).saturating_sub(now) {
+                0 => {
+                    self.store.reconnect();
+                    return Reason::Slow;
+                }
+                wait => node.sleep(wait).await,
+            }
+        }
+        Reason::Rate
+    }
+
+    /// Begins the next row. Returns its number and its content.
+    fn build(&self, most: u64) -> (u64, Bytes) {
+        let (node, now) = (self.node, self.node.now());
+        let state = &mut *node.journal.state.borrow_mut();
+        state.rows.metadata.follow(state.revision);
+        let object = JournalObject {
+            committed: state.rows.committed(),
+            stamp: node.etcd.guard().stamp(),
+            metadata: state.rows.metadata.take(&node.replica.borrow(), most),
+            kind: Kind::Data.into(),
+            ..JournalObject::default()
+        };
+        let is_behind = !state.rows.metadata.is_empty();
+        let mut load = state.take_load(node, if is_behind { 0 } else { most }, now);
+        let content = load.encode(object);
+        (state.rows.send(load, now), content)
+    }
+
+    /// Commits the oldest row. That happens thousands of times a second, so it wakes only the tasks that have work then.
+    fn commit(&self, stored_bytes: u64) {
+        let (node, journal) = (self.node, &self.node.journal);
+        let mut state = journal.state.borrow_mut();
+        let Some((sent_ms, load)) = state.rows.commit() else {
+            broken!("a row of the journal is stored, and none is under way");
+            return give_up(node);
+        };
+        let is_awaited = state.commit_load(&load, sent_ms);
+        if is_awaited || state.is_large(&node.config) {
+            journal.progress.notify();
+        }
+        if state.due_ms.is_none() {
+            state.due_ms = Some(sent_ms + FOLLOW_MS);
+            journal.work.notify();
+        }
+        let mut status = node.status.borrow_mut();
+        status.journal_objects += 1;
+        status.journal_bytes += stored_bytes;
+        if let Some(status) = &mut status.detour {
+            status.objects += 1;
+            status.bytes += stored_bytes;
+        }
+    }
+
+    /// Has the journal go on in the bucket at once. Returns when a round has made all rows needless.
+    async fn leave(&self, reason: Reason) {
+        let (node, journal) = (self.node, &self.node.journal);
+        report(node, Some(reason));
+        if journal.state.borrow().rows.is_open() {
+            {
+                let mut state = journal.state.borrow_mut();
+                for load in state.rows.close() {
+                    subtract!(state.held, load.bytes, "bytes of the journal");
+                    state.backlog.put_back(load);
+                }
+            }
+            node.host.beat_changed(node.config.beat_ms);
+            rounds::ask(node, 0);
+            journal.flush().await;
+        }
+        let is_over = || !journal.state.borrow().rows.is_needed();
+        journal.progress.until(is_over).await;
+        self.discard();
+    }
+
+    fn discard(&self) {
+        self.node.journal.state.borrow_mut().rows.discard();
+        self.node.journal.progress.notify();
+    }
+
+    /// Deletes rows as they become needless. Restore points need none of them, so this waits for neither those nor etcd.
+    async fn trim(&self) {
+        let (node, journal) = (self.node, &self.node.journal);
+        let (mut deleted, mut failure) = (0, None);
+        loop {
+            let is_due = || journal.state.borrow().rows.needless() > deleted;
+            journal.progress.until(is_due).await;
+            let outcome = self.delete().await.map(|before| deleted = before);
+            let error = outcome.err().map(|it| failed(it).to_string());
+            note(&mut failure, "delete rows of the journal", error);
+            node.sleep(TRIM_MS.min(node.config.round_ms)).await;
+        }
+    }
+
+    /// Deletes all needless rows, also abandoned ones that have arrived late. Returns the first that stays.
+    async fn delete(&self) -> Result<u64, Error> {
+        let (me, first) = (
+            self.node.me.get(),
+            self.node.journal.state.borrow().rows.needless(),
+        );
+        let (folder, before) = (journal_folder(me), journal_name(me, first));
+        self.store
+            .delete_range(&folder, &before)
+            .await
+            .map(|()| first)
+    }
+}

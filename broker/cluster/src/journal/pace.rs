@@ -1,0 +1,51 @@
+//! When the next object is written: on a beat, or as soon as the last one is answered.
+
+use vela_objects::Clock;
+
+use super::WINDOW;
+use crate::tasks::{Signal, within};
+
+/// How long after a beat the cores' blocks are waited for, milliseconds.
+const GATHER_MS: u64 = 2;
+
+/// What waits for one store.
+pub(super) struct Demand {
+    pub(super) has_work: bool,
+    /// The work fills an object, or must not wait for another reason.
+    pub(super) is_urgent: bool,
+    pub(super) under_way: usize,
+}
+
+pub(super) struct Pace {
+    /// 0: there is no beat, and no timer. One small object is under way, and the next one grows meanwhile.
+    beat_ms: u64,
+    due_ms: u64,
+}
+
+impl Pace {
+    pub(super) fn new(beat_ms: u64) -> Self {
+        Self { beat_ms, due_ms: 0 }
+    }
+
+    /// Returns when an object is to be written. It may be dropped and called again.
+    pub(super) async fn next(
+        &mut self,
+        clock: &impl Clock,
+        work: &Signal,
+        demand: impl Fn() -> Demand,
+    ) {
+        let beat = self.beat_ms;
+        let is_ready = |it: Demand| {
+            let has_turn = beat > 0 || it.is_urgent || it.under_way == 0;
+            it.has_work && has_turn && (it.under_way as u64) < WINDOW
+        };
+        work.until(|| is_ready(demand())).await;
+        if beat > 0 {
+            if let wait @ 1.. = self.due_ms.saturating_sub(clock.now_ms()) {
+                within(clock, wait, work.until(|| demand().is_urgent)).await;
+            }
+            self.due_ms =
+                clock.now_ms() + beat - (clock.wall_ms() - GATHER_MS.min(beat / 2)) % beat;
+        }
+    }
+}
