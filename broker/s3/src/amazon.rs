@@ -157,3 +157,6 @@ impl Options {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
