@@ -28,6 +28,11 @@ const ROW_BYTES: u64 = 1 << 20;
 const TEST_MS: u64 = 1000;
 /// A test may have to connect, so it is given up only after so many timeouts.
 const TEST_TIMEOUTS: u64 = 10;
+/// After so long without a row an empty one is written, milliseconds. An idle broker must leave a store that is away
+/// too, or its take-over would wait for that.
+const IDLE_MS: u64 = 5000;
+/// A round lets those rows go within this time, milliseconds.
+const IDLE_ROUND_MS: u64 = 3_600_000;
 /// The least time over which the rate is measured, milliseconds.
 const RATE_MS: u64 = 1000;
 /// The least time between two deletions of rows, milliseconds, unless rounds are shorter.
@@ -250,11 +255,19 @@ impl<H: Host> Switch<'_, H> {
     /// Returns when a row is overdue or the rate is too high. It takes no timer for each row.
     async fn watch(&self) -> Reason {
         let (node, config, mut meter) = (self.node, self.config, Meter::new(self.node));
+        let (mut known, mut idle_since_ms) = (0, 0);
         while !meter.exceeds(node, config.bytes_per_second_max) {
             let (now, oldest) = (
                 node.now(),
                 node.journal.state.borrow().rows.oldest_sent_ms(),
             );
+            let committed = node.journal.state.borrow().rows.committed();
+            if committed > known {
+                (known, idle_since_ms) = (committed, now);
+            } else if oldest.is_none() && now >= idle_since_ms + IDLE_MS {
+                node.journal.note_manifests([]);
+                rounds::ask(node, IDLE_ROUND_MS);
+            }
             match (oldest.unwrap_or(now) + config.timeout_ms).saturating_sub(now) {
                 0 => {
                     self.store.reconnect();
@@ -296,7 +309,7 @@ impl<H: Host> Switch<'_, H> {
         if is_awaited || state.is_large(&node.config) {
             journal.progress.notify();
         }
-        if state.due_ms.is_none() {
+        if state.due_ms.is_none() && (load.bytes > 0 || state.rows.has_manifests()) {
             state.due_ms = Some(sent_ms + FOLLOW_MS);
             journal.work.notify();
         }

@@ -49,6 +49,10 @@ impl Rows {
         self.under_way.front().map(|(sent_ms, _)| *sent_ms)
     }
 
+    pub(super) fn has_manifests(&self) -> bool {
+        !self.manifests.is_empty()
+    }
+
     pub(super) fn needless(&self) -> u64 {
         self.needless
     }
