@@ -135,7 +135,7 @@ def test_a_rolling_upgrade_from_format_1_fails_no_send_and_makes_the_cluster_res
             restart(broker, binary)
         restart(last, vela_binary)
         until(lambda: cluster.objects("points"), "the cluster has a restore point")
-        with pytest.raises(RuntimeError, match="the cluster has format 2"):
+        with pytest.raises(RuntimeError, match="the cluster has format 3"):
             cluster.add().start()
         cluster.brokers.pop()
         load.finish()

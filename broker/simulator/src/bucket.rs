@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::ops::Range;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
@@ -40,6 +40,10 @@ pub struct Store {
     /// Until then half of the reads, and of a backup's deletions, get a 404, as from one of two proxies.
     pub not_found_until: Cell<u64>,
     pub rng: RefCell<Rng>,
+    /// The stores of a cluster's `journalUrl`, by URL. They have only objects and `away_until`, and no time.
+    pub others: RefCell<BTreeMap<String, Rc<Store>>>,
+    /// The store that has this one among its others.
+    storage: RefCell<Weak<Store>>,
     now: Cell<u64>,
     events: RefCell<BTreeMap<(u64, u64), Event>>,
     serial: Cell<u64>,
@@ -55,10 +59,28 @@ impl Store {
             away_until: Cell::new(0),
             not_found_until: Cell::new(0),
             rng: RefCell::new(Rng::new(seed)),
+            others: RefCell::default(),
+            storage: RefCell::default(),
             now: Cell::new(0),
             events: RefCell::default(),
             serial: Cell::new(0),
         })
+    }
+
+    /// See [`Bucket::open`].
+    pub fn open(self: &Rc<Self>, url: &str) -> Rc<Self> {
+        let storage = self
+            .storage
+            .borrow()
+            .upgrade()
+            .unwrap_or_else(|| Rc::clone(self));
+        if url.is_empty() {
+            return storage;
+        }
+        let mut others = storage.others.borrow_mut();
+        let other = others.entry(url.into()).or_insert_with(|| Self::new(0));
+        other.storage.replace(Rc::downgrade(&storage));
+        Rc::clone(other)
     }
 
     pub fn now(&self) -> u64 {
@@ -248,6 +270,11 @@ impl Clock for Link {
 }
 
 impl Bucket for Link {
+    fn open(&self, url: &str) -> Result<Self, Error> {
+        let (store, is_direct) = (self.store.open(url), self.is_direct || !url.is_empty());
+        Ok(Self { store, is_direct })
+    }
+
     async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
         let (name, sent) = (name.to_owned(), self.store.now());
         self.request(move |store| store.put(name, data, only_new, sent))

@@ -10,8 +10,8 @@ use vela_cluster::BrokerId;
 use vela_cluster::etcd::{Entry, Op};
 use vela_cluster::files::Files;
 use vela_cluster::format::{
-    File, JOURNALS, JournalObject, JournalRecord, Kind, Manifest, SHARDS, SegmentRef, ShardRecord,
-    journal_name, key, parse_journal_name,
+    Detour, File, JOURNALS, JournalObject, JournalRecord, Kind, Manifest, SHARDS, SegmentRef,
+    ShardRecord, journal_name, key, parse_journal_name,
 };
 use vela_log::block::{Block, BlockHeader, HEADER_LEN, padded};
 use vela_log::recover::replay;
@@ -25,6 +25,39 @@ struct Object {
     is_fence: bool,
     manifests: Vec<Manifest>,
     blocks: Vec<(BlockHeader, Bytes)>,
+    detour: Option<Detour>,
+}
+
+impl Object {
+    fn read(name: &str, data: &Bytes) -> Self {
+        let object = JournalObject::read(name, data).unwrap();
+        let with_header = |block: &Bytes| (BlockHeader::decode(block).unwrap(), block.clone());
+        Self {
+            is_fence: object.kind() == Kind::Fence,
+            blocks: object.blocks.iter().map(with_header).collect(),
+            manifests: object.manifests,
+            detour: object.detour,
+        }
+    }
+}
+
+type Objects = BTreeMap<(BrokerId, u64), Object>;
+
+/// The objects of a broker from `first` on, up to a fence or a free number.
+fn chain(all: &Objects, broker: BrokerId, first: u64) -> impl Iterator<Item = (u64, &Object)> {
+    let numbered = (first..).zip(all.range((broker, first)..));
+    numbered.map_while(move |(number, (place, it))| {
+        (*place == (broker, number) && !it.is_fence).then_some((number, it))
+    })
+}
+
+/// An object or a row that a take-over would use now.
+struct Part<'a> {
+    object: &'a Object,
+    /// Its manifests count.
+    is_newest: bool,
+    /// Its broker can no longer abandon it.
+    is_final: bool,
 }
 
 #[derive(Default)]
@@ -34,7 +67,9 @@ pub struct Books {
     /// The committed blocks of each shard, from number 1 on.
     pub(super) blocks: BTreeMap<u32, Vec<Bytes>>,
     /// The objects of the journals that are in the bucket.
-    journals: BTreeMap<(BrokerId, u64), Object>,
+    journals: Objects,
+    /// Those in the database.
+    rows: Objects,
     /// The number of the fence at the end of each journal that has no record any more.
     pub(super) ends: BTreeMap<BrokerId, u64>,
     /// The files that each shard needed when it got its owner.
@@ -49,6 +84,40 @@ pub struct Books {
 }
 
 impl Books {
+    fn journal(&self, broker: BrokerId, first: u64) -> Vec<Part<'_>> {
+        let part = |object, is_newest, is_final| Part {
+            object,
+            is_newest,
+            is_final,
+        };
+        let mut parts = Vec::from_iter(
+            chain(&self.journals, broker, first).map(|(_, it)| part(it, true, true)),
+        );
+        let is_fenced = self
+            .journals
+            .contains_key(&(broker, first + parts.len() as u64));
+        if let Some(detour) = parts.last().and_then(|it| it.object.detour.as_ref()) {
+            assert!(
+                self.rows.contains_key(&(broker, detour.first)),
+                "the first row of {detour:?} is lost"
+            );
+            let rows = chain(&self.rows, broker, detour.first)
+                .map(|(number, it)| (number >= detour.committed, it));
+            let rows = rows.filter(|(is_later, _)| detour.is_open || !is_later);
+            parts.extend(rows.map(|(is_later, it)| part(it, is_later, is_fenced || !is_later)));
+        }
+        parts
+    }
+
+    /// The detour in the last object before this one.
+    fn detour_before(&self, (broker, number): (BrokerId, u64)) -> Option<Detour> {
+        let (_, object) = self
+            .journals
+            .range((broker, 0)..(broker, number))
+            .next_back()?;
+        object.detour.clone()
+    }
+
     fn note_block(&mut self, shard: u32, seq: u64, content: &Bytes) {
         let blocks = self.blocks.entry(shard).or_default();
         match blocks.get(seq as usize - 1) {
@@ -106,25 +175,31 @@ impl Servers {
         let first = self.journal_record(record.owner).map(|it| it.first);
         let (mut manifest, mut found) = (&record.manifest, BTreeMap::new());
         let (own, books) = ((shard, manifest.epoch), self.books.borrow());
-        let objects = first.into_iter().flat_map(|first| first..);
-        let objects = objects.map_while(|number| books.journals.get(&(record.owner, number)));
-        for object in objects.take_while(|it| !it.is_fence) {
+        let parts = first.map(|first| books.journal(record.owner, first));
+        for Part {
+            object,
+            is_newest,
+            is_final,
+        } in parts.unwrap_or_default()
+        {
             let newer = object
                 .manifests
                 .iter()
                 .find(|it| (it.shard, it.epoch) == own);
-            manifest = newer.unwrap_or(manifest);
+            manifest = newer.filter(|_| is_newest).unwrap_or(manifest);
             let blocks = object
                 .blocks
                 .iter()
                 .filter(|(it, _)| (it.shard, it.epoch) == own);
-            found.extend(blocks.map(|(header, block)| (header.seq, block)));
+            found.extend(blocks.map(|(header, block)| (header.seq, (block, is_final))));
         }
-        let blocks = (manifest.last + 1..).map_while(|seq| Some(Bytes::clone(found.get(&seq)?)));
+        let blocks = (manifest.last + 1..).map_while(|seq| found.get(&seq));
+        let lasting = blocks.clone().take_while(|(_, is_final)| *is_final).count();
+        let blocks = blocks.map(|(block, _)| Bytes::clone(block));
         let (manifest, blocks) = (manifest.clone(), Vec::from_iter(blocks));
         drop(books);
         let mut books = self.books.borrow_mut();
-        for (seq, block) in (manifest.last + 1..).zip(&blocks) {
+        for (seq, block) in (manifest.last + 1..).zip(&blocks).take(lasting) {
             books.note_block(shard, seq, block);
         }
         let (last, committed) = (
@@ -205,13 +280,7 @@ impl Servers {
             return;
         }
         if let Some(place) = parse_journal_name(name) {
-            let object = JournalObject::read(name, data).unwrap();
-            let with_header = |block: &Bytes| (BlockHeader::decode(block).unwrap(), block.clone());
-            let object = Object {
-                is_fence: object.kind() == Kind::Fence,
-                blocks: object.blocks.iter().map(with_header).collect(),
-                manifests: object.manifests,
-            };
+            let object = Object::read(name, data);
             self.books.borrow_mut().journals.insert(place, object);
         }
         if let Some((shard, File::Segment(first, last))) = parse_file(name) {
@@ -285,9 +354,17 @@ impl Servers {
                 .journals
                 .range((broker, record.first)..(broker + 1, 0));
             let end = objects.find(|(_, it)| it.is_fence).map(|((_, n), _)| *n);
-            books
-                .ends
-                .insert(broker, end.expect("a journal ends without a fence"));
+            let end = end.expect("a journal ends without a fence");
+            books.ends.insert(broker, end);
+            let detour = books.detour_before((broker, end));
+            drop(books);
+            detour.inspect(|it| {
+                self.count(if it.is_open {
+                    "take-overs during a detour"
+                } else {
+                    "take-overs during a switch"
+                })
+            });
         }
     }
 
@@ -302,8 +379,41 @@ impl Servers {
             }
         }
         if entries.iter().any(|it| it.key.starts_with(JOURNALS)) {
-            let shards = Vec::from_iter(self.books.borrow().blocks.keys().copied());
-            shards.into_iter().for_each(|it| drop(self.stored(it)));
+            self.check_blocks();
+        }
+    }
+
+    fn check_blocks(&self) {
+        let shards = Vec::from_iter(self.books.borrow().blocks.keys().copied());
+        shards.into_iter().for_each(|it| drop(self.stored(it)));
+    }
+
+    /// Whether a journal has a detour before the object with this name.
+    pub(super) fn has_detour(&self, name: &str) -> bool {
+        parse_journal_name(name).is_some_and(|it| self.books.borrow().detour_before(it).is_some())
+    }
+
+    pub(super) fn note_row(&self, name: &str, data: &Bytes) {
+        if let Some(place) = parse_journal_name(name).filter(|_| self.is_judged()) {
+            let (row, detour) = (
+                Object::read(name, data),
+                self.books.borrow().detour_before((place.0, u64::MAX)),
+            );
+            if !row.blocks.is_empty() && detour.is_some_and(|it| !it.is_open || place.1 < it.first)
+            {
+                self.count("abandoned rows");
+            }
+            self.books.borrow_mut().rows.insert(place, row);
+        }
+    }
+
+    pub(super) fn note_deleted_rows(&self, names: &[String]) {
+        if self.is_judged() {
+            for place in names.iter().filter_map(|name| parse_journal_name(name)) {
+                self.books.borrow_mut().rows.remove(&place);
+                self.count("deleted rows");
+            }
+            self.check_blocks();
         }
     }
 
@@ -334,6 +444,11 @@ impl Servers {
                 && (self.journal_record(*broker)).is_none_or(|it| *number < it.first)
             {
                 orphans.push(journal_name(*broker, *number));
+            }
+        }
+        for ((broker, number), row) in &self.books.borrow().rows {
+            if !row.is_fence && self.journal_record(*broker).is_none() {
+                orphans.push(format!("the row {}", journal_name(*broker, *number)));
             }
         }
         orphans

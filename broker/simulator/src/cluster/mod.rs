@@ -3,6 +3,7 @@
 
 mod calls;
 mod core;
+mod database;
 pub mod etcd;
 mod judge;
 mod network;
@@ -21,6 +22,7 @@ use vela_cluster::End;
 use vela_engine::{CoreId, Settings};
 use vela_log::ShardConfig;
 
+pub use self::database::DATABASE;
 pub use self::network::{Cuts, Link, Servers};
 pub use self::process::Process;
 pub use self::restore::{Remains, Spare};
@@ -44,6 +46,12 @@ pub enum Planted {
     UnguardedRecord,
     /// An object of a journal counts as stored when the next one is.
     ReceiptBeyondGap,
+    /// The object that closes a detour counts as stored although there is a fence.
+    UnguardedSwitch,
+    /// It lets all rows go, before their blocks are in segments.
+    SwitchWithoutUpload,
+    /// Rows are committed while the object that opens their detour is on its way.
+    ReceiptBeforeSwitch,
 }
 
 /// How a cluster is set up.
@@ -53,6 +61,8 @@ pub struct ClusterConfig {
     pub cores: CoreId,
     /// Each broker gives it its name.
     pub node: vela_cluster::Config,
+    /// Its URL is the first `journalUrl` of all machines.
+    pub detour: Option<vela_cluster::DetourConfig>,
     pub points: vela_cluster::points::Schedule,
     pub shard: ShardConfig,
     pub settings: Settings,
@@ -67,6 +77,8 @@ pub struct Machine {
     pub cuts: Rc<Cuts>,
     /// No process starts before this time.
     pub down_until: Cell<u64>,
+    /// That of the next process.
+    pub journal_url: RefCell<String>,
     process: RefCell<Option<Rc<Process>>>,
 }
 
@@ -91,6 +103,7 @@ impl Cluster {
             name: format!("broker-{number}"),
             cuts: Rc::default(),
             down_until: Cell::new(0),
+            journal_url: RefCell::new(config.detour.iter().map(|it| &*it.url).collect()),
             process: RefCell::default(),
         };
         let servers = Servers::new(seed, config.latency_ms, config.planted);
@@ -133,16 +146,11 @@ impl Cluster {
             }
             if process.is_none() && self.servers.now() >= machine.down_until.get() {
                 let link = Link {
-                    servers: Rc::clone(&self.servers),
                     cuts: Rc::clone(&machine.cuts),
                     skew_ms: self.servers.below(3000),
+                    ..Link::new(&self.servers)
                 };
-                *process = Some(Process::start(
-                    machine.name.clone(),
-                    link,
-                    &self.config,
-                    &self.threads,
-                ));
+                *process = Some(Process::start(machine, link, &self.config, &self.threads));
             }
         }
     }

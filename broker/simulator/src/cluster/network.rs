@@ -10,6 +10,7 @@ use bytes::Bytes;
 use vela_bucket::{Bucket, Clock, Error, Status};
 use vela_cluster::format::{File, journal_name, parse_journal_name};
 
+use super::database::{self, Other};
 use super::{Planted, etcd, judge};
 use crate::bucket::{self, EPOCH_MS, Route, Store};
 
@@ -92,7 +93,7 @@ impl Servers {
         names.cloned().collect()
     }
 
-    fn put(&self, name: String, data: Bytes, only_new: bool) -> Result<(), Error> {
+    pub(super) fn put(&self, name: String, data: Bytes, only_new: bool) -> Result<(), Error> {
         match self.store.objects.borrow().get(&name) {
             Some(_) if only_new && self.planted == Planted::UnguardedObject => {}
             Some(_) if only_new => return Err(Error::Exists(name)),
@@ -142,6 +143,7 @@ pub struct Cuts {
     /// What the machine's brokers have reported of the bucket.
     pub status: RefCell<Status>,
     pub bucket_until: Cell<u64>,
+    pub database_until: Cell<u64>,
     pub etcd_until: Cell<u64>,
     /// The way to etcd takes so much longer in each direction.
     pub etcd_delay_ms: Cell<u64>,
@@ -156,9 +158,24 @@ pub struct Link {
     pub cuts: Rc<Cuts>,
     /// By how much its wall clock is ahead.
     pub skew_ms: u64,
+    /// The store of objects that it leads to; empty for the storage.
+    pub url: String,
 }
 
 impl Link {
+    pub fn new(servers: &Rc<Servers>) -> Self {
+        Self {
+            servers: Rc::clone(servers),
+            cuts: Rc::default(),
+            skew_ms: 0,
+            url: String::new(),
+        }
+    }
+
+    fn other(&self) -> Option<Other<'_>> {
+        (!self.url.is_empty()).then_some(Other(self))
+    }
+
     /// `None`: there was no answer. The effect happens even if the process is killed meanwhile.
     pub(super) async fn request<T: 'static>(
         &self,
@@ -166,7 +183,7 @@ impl Link {
         effect: impl FnOnce(&Rc<Servers>) -> T + 'static,
     ) -> Option<T> {
         let servers = &self.servers;
-        let trip = || 1 + servers.below(servers.latency_ms);
+        let trip = || 1 + servers.below(self.other().map_or(servers.latency_ms, |_| 3));
         let late = || servers.below([3000, 3000, 15_000, LATE_MS][servers.below(4) as usize]);
         // When the effect happens, and when the answer comes.
         let (effect_ms, answer_ms) = match servers.is_unlucky().then(|| servers.below(4)) {
@@ -223,7 +240,21 @@ impl Clock for Link {
 }
 
 impl Bucket for Link {
-    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
+    fn open(&self, url: &str) -> Result<Self, Error> {
+        let url = url.to_owned();
+        Ok(Self {
+            url,
+            ..self.clone()
+        })
+    }
+
+    async fn put(&self, name: &str, mut data: Bytes, only_new: bool) -> Result<(), Error> {
+        if let Some(other) = self.other() {
+            return other.put(name.into(), data, only_new).await;
+        }
+        if database::plant(&self.servers, name, &mut data) {
+            return Ok(());
+        }
         let (own, bytes) = (name.to_owned(), data.len() as u64);
         let put = move |servers: &Rc<Servers>| servers.put(own, data, only_new);
         let outcome = self.ask_bucket(bytes, put).await;
@@ -238,6 +269,9 @@ impl Bucket for Link {
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+        if let Some(other) = self.other() {
+            return other.get(name.into(), range).await;
+        }
         let (own, servers) = (name.to_owned(), &self.servers);
         let get = move |servers: &Rc<Servers>| match servers.store.is_misrouted() {
             true => Err(Error::Absent(own)),
@@ -255,6 +289,10 @@ impl Bucket for Link {
 
     /// A list has no order, and takes time: an object that comes or goes meanwhile may be in it or not.
     async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        if let Some(other) = self.other() {
+            let names = other.names(format!("{folder}/")).await;
+            return names.map(|all| all.iter().for_each(|it| found(it)));
+        }
         let look = async || {
             let folder = folder.to_owned();
             self.ask_bucket(0, move |it| Ok(it.names(&folder))).await
@@ -290,6 +328,9 @@ impl Bucket for Link {
 
     async fn has(&self, name: &str) -> Result<bool, Error> {
         let name = name.to_owned();
+        if let Some(other) = self.other() {
+            return Ok(other.names(name.clone()).await?.contains(&name));
+        }
         self.ask_bucket(0, move |it| {
             let is_lost = it.books.borrow().altered.get(&name) == Some(&None);
             Ok(!is_lost && it.store.objects.borrow().contains_key(&name))
@@ -305,12 +346,17 @@ impl Bucket for Link {
     }
 
     fn reconnect(&self) {
-        self.cuts.route.has_dead_pool.set(false);
+        if self.url.is_empty() {
+            self.cuts.route.has_dead_pool.set(false);
+        }
     }
 
     /// Objects are deleted in any order, and a failure may leave some.
     async fn delete(&self, names: &[String]) -> Result<(), Error> {
         let names = self.servers.shuffled(names.to_vec());
+        if let Some(other) = self.other() {
+            return other.delete(names).await;
+        }
         for half in names.chunks(names.len().div_ceil(2).max(1)) {
             let half = half.to_vec();
             let delete = move |servers: &Rc<Servers>| {

@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_bucket::{Client, Clock, Error};
+use vela_bucket::{Bucket, Client, Clock, Error};
 use vela_cluster::files::{Files, Lane};
-use vela_cluster::format::{CLUSTER_FORMAT, ClusterRecord};
+use vela_cluster::format::{CLUSTER, CLUSTER_FORMAT, ClusterRecord};
 use vela_cluster::{
-    Applied, BrokerId, End, Founding, Handle, Host, Loaded, Member, Node, Stores, View,
-    found_or_read,
+    Applied, BrokerId, DetourConfig, End, Founding, Handle, Host, Loaded, Member, Node, Stores,
+    View, found_or_read,
 };
 use vela_engine::cluster::{ClusterMap, Peer, Placement};
 use vela_engine::{CoreId, RoutingTable, ServiceAddress};
@@ -20,7 +20,7 @@ use vela_system::RateTable;
 
 use super::core::{Core, Order};
 use super::threads::{Thread, Threads};
-use super::{ClusterConfig, Connection, Link};
+use super::{ClusterConfig, Connection, DATABASE, Link, Machine};
 
 pub(super) const PORT: u16 = 6650;
 /// Bytes of each thread's cache of files.
@@ -63,11 +63,12 @@ pub struct Process {
 
 impl Process {
     pub(super) fn start(
-        name: String,
+        machine: &Machine,
         link: Link,
         config: &Rc<ClusterConfig>,
         all: &Threads,
     ) -> Rc<Self> {
+        let (name, url) = (machine.name.clone(), machine.journal_url.borrow().clone());
         let cores = Vec::from_iter((0..config.cores).map(|_| Post::default()));
         let own: [Arc<Thread>; 3] = Default::default();
         let threads = own.iter().chain(cores.iter().map(|it| &it.thread));
@@ -90,9 +91,17 @@ impl Process {
             all.spawn(thread, files.serve(end));
             lane
         };
+        let bucket_url = if url.starts_with(DATABASE) {
+            String::new()
+        } else {
+            url.clone()
+        };
+        let cluster = link.servers.etcd.borrow().record::<ClusterRecord>(CLUSTER);
+        let is_founding = cluster.is_none_or(|it| it.journal_url == url);
+        let journal_url = if is_founding { &*bucket_url } else { "" };
         let stores = Stores {
             etcd: link.clone(),
-            journal: link.clone(),
+            journal: link.open(journal_url).unwrap(),
             reads: lane(&own[1]),
             writes: lane(&own[2]),
         };
@@ -102,13 +111,17 @@ impl Process {
         };
         let node = Node::new(node, stores, Broker(Rc::clone(&process)));
         node.set_schedule(config.points);
+        node.set_journal_url(journal_url);
+        if let Some(detour) = config.detour.clone().filter(|_| url != journal_url) {
+            node.set_detour(DetourConfig { url, ..detour });
+        }
         process.handle.get_or_init(|| node.handle());
         for (number, post) in (0..).zip(&process.cores) {
             all.spawn(&post.thread, Core::new(number, Rc::clone(&process)).run());
         }
         let this = Rc::clone(&process);
         all.spawn(&own[0], async move {
-            this.find_cluster().await;
+            this.find_cluster(bucket_url).await;
             let end = node.run().await;
             this.end.replace(Some(end));
             this.kill();
@@ -116,16 +129,18 @@ impl Process {
         process
     }
 
-    async fn find_cluster(&self) {
+    async fn find_cluster(&self, journal_url: String) {
+        let journal = Client(self.link.open(&journal_url).unwrap());
         let record = ClusterRecord {
             format: CLUSTER_FORMAT,
             id: self.link.servers.below(u64::MAX),
             shards: self.config.node.shards,
+            journal_url,
             ..ClusterRecord::default()
         };
         let metadata = vec![("namespace/public/default".into(), "{}".into())];
         let (founding, bucket) = (Founding { record, metadata }, Client(self.link.clone()));
-        while let Err(error) = found_or_read(&self.link, &bucket, &bucket, &founding).await {
+        while let Err(error) = found_or_read(&self.link, &bucket, &journal, &founding).await {
             if let Error::Refused(text) = error {
                 assert!(self.link.servers.is_due_to_restore(&text), "{text}");
             }

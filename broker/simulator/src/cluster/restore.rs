@@ -24,13 +24,8 @@ pub struct Spare {
 
 impl Spare {
     pub fn new(servers: &Rc<Servers>) -> Self {
-        let link = Link {
-            servers: Rc::clone(servers),
-            cuts: Rc::default(),
-            skew_ms: 0,
-        };
         Self {
-            link,
+            link: Link::new(servers),
             state: Rc::default(),
         }
     }
@@ -122,6 +117,12 @@ impl Remains {
         copy.store
             .objects
             .replace(servers.store.objects.borrow().clone());
+        for (url, other) in servers.store.others.borrow().iter() {
+            copy.store
+                .open(url)
+                .objects
+                .replace(other.objects.borrow().clone());
+        }
         copy.books.borrow_mut().blocks = servers.books.borrow().blocks.clone();
         Self(copy)
     }

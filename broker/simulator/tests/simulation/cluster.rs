@@ -5,6 +5,7 @@
 
 mod admins;
 mod clients;
+mod detours;
 mod features;
 mod journals;
 mod membership;
@@ -25,7 +26,7 @@ use vela_cluster::points::Schedule;
 use vela_cluster::{MetadataError, MetadataRequest};
 use vela_engine::Settings;
 use vela_log::ShardConfig;
-use vela_simulator::cluster::{Cluster, ClusterConfig, Machine, Planted};
+use vela_simulator::cluster::{Cluster, ClusterConfig, DATABASE, Machine, Planted};
 use vela_simulator::rng::{Rng, seeds, seeds_with_fresh};
 
 use self::admins::Admins;
@@ -84,6 +85,7 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
             retention_ms: 4000 << rng.below(4),
         },
         node,
+        detour: None,
         shard,
         settings,
         planted,
@@ -174,6 +176,7 @@ impl Run {
             .flatten();
         aimed.inspect(|_| servers.count("faults in a take-over or a move"));
         let machine = aimed.unwrap_or_else(|| self.cluster.any_machine());
+        detours::strike(self, machine);
         let (ms, cuts) = (self.duration(), &machine.cuts);
         let (until, threads) = (
             servers.now() + ms,
@@ -219,11 +222,13 @@ impl Run {
         let servers = &self.cluster.servers;
         servers.store.fault_one_in.set(0);
         servers.store.away_until.set(0);
+        servers.store.open(DATABASE).away_until.set(0);
         servers.store.not_found_until.set(0);
         servers.etcd.borrow_mut().away_until = 0;
         for machine in &self.cluster.machines {
             let times = [
                 &machine.cuts.bucket_until,
+                &machine.cuts.database_until,
                 &machine.cuts.etcd_until,
                 &machine.down_until,
             ];
@@ -270,7 +275,11 @@ impl Run {
 }
 
 fn run(seed: u64, is_calm: bool, planted: Planted) -> Counts {
-    let cluster = Cluster::new(seed, config(seed, planted));
+    run_with(seed, is_calm, config(seed, planted))
+}
+
+fn run_with(seed: u64, is_calm: bool, config: ClusterConfig) -> Counts {
+    let (planted, cluster) = (config.planted, Cluster::new(seed, config));
     let run = Run { cluster, is_calm };
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     let fault_one_in = [0, 12, 40, 150][servers.below(4) as usize];
@@ -469,15 +478,22 @@ fn the_planted_faults_are_found() {
         (Planted::UnguardedRecord, &["is lost", "two contents"]),
         (Planted::ReceiptBeyondGap, &["is lost"]),
     ] {
-        let finds = |seed: &u64| {
-            let panic = catch_unwind(AssertUnwindSafe(|| run(*seed, false, planted))).err();
-            let text = panic
-                .and_then(|it| it.downcast::<String>().ok())
-                .unwrap_or_default();
-            signs.iter().any(|sign| text.contains(sign))
-        };
-        let seed = (0..100).find(finds);
-        println!("{planted:?} is found by seed {seed:?}");
-        assert!(seed.is_some(), "{planted:?} is not found");
+        assert_is_found(planted, config, signs);
     }
+}
+
+fn assert_is_found(planted: Planted, config: fn(u64, Planted) -> ClusterConfig, signs: &[&str]) {
+    let finds = |seed: &u64| {
+        let panic = catch_unwind(AssertUnwindSafe(|| {
+            run_with(*seed, false, config(*seed, planted))
+        }))
+        .err();
+        let text = panic
+            .and_then(|it| it.downcast::<String>().ok())
+            .unwrap_or_default();
+        signs.iter().any(|sign| text.contains(sign))
+    };
+    let seed = (0..100).find(finds);
+    println!("{planted:?} is found by seed {seed:?}");
+    assert!(seed.is_some(), "{planted:?} is not found");
 }

@@ -61,11 +61,7 @@ impl Command for Operator {
 
 impl Operator {
     fn new(run: &Run) -> Self {
-        let link = Link {
-            servers: Rc::clone(&run.cluster.servers),
-            cuts: Rc::default(),
-            skew_ms: 0,
-        };
+        let link = Link::new(&run.cluster.servers);
         Self {
             link,
             says_yes: true,

@@ -1,30 +1,32 @@
-//! A cluster of format 1 gets format 2. A broker stands in for an earlier version by what it leaves in the stores.
+//! A cluster gets the newest format. A broker stands in for an earlier version by what it leaves in the stores.
 
 use std::rc::Rc;
 
 use prost::Message;
 use vela_cluster::etcd::{Check, Op};
 use vela_cluster::format::{
-    CLUSTER, ClusterRecord, JOURNALS, JournalObject, JournalRecord, key, parse_starts,
+    CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNALS, JournalObject, JournalRecord, key,
+    parse_starts,
 };
-use vela_cluster::{BrokerId, Etcd};
+use vela_cluster::{BrokerId, Etcd, Reason};
 use vela_simulator::cluster::etcd::Value;
-use vela_simulator::cluster::{Cluster, Link, Planted};
+use vela_simulator::cluster::{Cluster, DATABASE, Link, Planted};
 use vela_simulator::rng::seeds;
 
 use super::journals::{
     assert_all_delivered, assert_waits_for, journal, kill_busiest, load, outcome,
 };
-use super::{MINUTE, Run, config};
+use super::{MINUTE, Run, config, detours};
 
-fn start(seed: u64) -> Run {
+fn start(seed: u64, format: u32) -> Run {
     println!("VELA_SIM_SEED={seed}");
     let mut config = config(seed, Planted::None);
     (config.brokers, config.node.shards, config.node.balances) = (3, 3, true);
     (config.node.lease_ms, config.node.round_ms) = (5000, 2000);
+    config.detour = (format == 2).then(detours::database);
     let (cluster, is_calm) = (Cluster::new(seed, config), false);
     let record = ClusterRecord {
-        format: 1,
+        format,
         shards: 3,
         ..ClusterRecord::default()
     };
@@ -64,22 +66,26 @@ fn format(cluster: &Cluster) -> u32 {
     record.unwrap().format
 }
 
-/// Leaves a journal's record only the fields of format 1.
+/// Leaves a journal's record only the fields of the cluster's format.
 fn outdate_record(cluster: &Cluster, broker: BrokerId) {
     let (servers, key) = (Rc::clone(&cluster.servers), key(JOURNALS, broker));
-    let JournalRecord { name, first, .. } = servers.journal_record(broker).unwrap();
-    let record = JournalRecord {
-        name,
-        first,
-        ..JournalRecord::default()
+    let whole = servers.journal_record(broker).unwrap();
+    let record = match format(cluster) {
+        1 => JournalRecord {
+            name: whole.name,
+            first: whole.first,
+            ..JournalRecord::default()
+        },
+        format => JournalRecord {
+            format,
+            in_storage: false,
+            detour_url: String::new(),
+            ..whole
+        },
     };
     let check = Check::Revision(key.clone(), servers.etcd.borrow().keys[&key].changed);
     let put = Op::Put(key, record.encode_to_vec().into(), None);
-    let link = Link {
-        servers,
-        cuts: Rc::default(),
-        skew_ms: 0,
-    };
+    let link = Link::new(&servers);
     let commit = async move { link.commit(&[check], &[put]).await };
     assert!(outcome(cluster, commit).unwrap().is_some());
 }
@@ -109,9 +115,11 @@ fn outdate_objects(cluster: &Cluster, broker: BrokerId) {
     }
 }
 
-fn await_format_2(cluster: &Cluster) {
+fn await_newest_format(cluster: &Cluster) {
     let keeps_files = |id| (cluster.servers.journal_record(id)).is_some_and(|it| it.keeps_files);
-    let is_done = || format(cluster) == 2 && cluster.processes().all(|it| keeps_files(it.id.get()));
+    let is_done = || {
+        format(cluster) == CLUSTER_FORMAT && cluster.processes().all(|it| keeps_files(it.id.get()))
+    };
     assert!(cluster.pass_until(MINUTE, is_done));
     // A broker of format 1 registers only if this is a number, or does not exist.
     let starts = cluster.servers.etcd.borrow().keys["starts"].bytes.clone();
@@ -131,7 +139,7 @@ fn await_format_2(cluster: &Cluster) {
 #[test]
 fn the_format_rises_when_the_last_journal_of_format_1_is_taken_over() {
     for seed in seeds(3) {
-        let run = start(seed);
+        let run = start(seed, 1);
         let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
         cluster.pass(12_000);
         assert!(
@@ -158,16 +166,16 @@ fn the_format_rises_when_the_last_journal_of_format_1_is_taken_over() {
             servers.journal_record(dead).unwrap().first,
             false,
         );
-        await_format_2(cluster);
+        await_newest_format(cluster);
         assert_all_delivered(&run, &topics);
-        await_format_2(cluster);
+        await_newest_format(cluster);
     }
 }
 
 #[test]
 fn an_upgrade_amid_faults_loses_nothing() {
     for seed in seeds(4) {
-        let run = start(seed);
+        let run = start(seed, 1);
         let (cluster, servers) = (&run.cluster, &run.cluster.servers);
         let (earlier, topics) = (Vec::from_iter(cluster.processes()), load(cluster));
         servers.store.fault_one_in.set(100);
@@ -179,6 +187,31 @@ fn an_upgrade_amid_faults_loses_nothing() {
             earlier.iter().take(step / 3).for_each(|it| it.kill());
         }
         assert_all_delivered(&run, &topics);
-        await_format_2(cluster);
+        await_newest_format(cluster);
     }
+}
+
+#[test]
+fn no_journal_takes_a_detour_beside_a_broker_of_format_2() {
+    let run = start(0, 2);
+    let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
+    for earlier in Vec::from_iter(cluster.processes()) {
+        cluster.pass(15_000);
+        assert!(
+            cluster
+                .processes()
+                .all(|it| detours::avoided(cluster, &it) == Some(Reason::Upgrade))
+        );
+        assert!(servers.store.open(DATABASE).objects.borrow().is_empty());
+        earlier.kill();
+    }
+    await_newest_format(cluster);
+    // Neither can a broker of format 2 register.
+    assert!(
+        !servers.etcd.borrow().keys["starts"]
+            .bytes
+            .ends_with(b" upgraded")
+    );
+    detours::await_database(cluster);
+    assert_all_delivered(&run, &topics);
 }

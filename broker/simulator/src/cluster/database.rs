@@ -1,0 +1,100 @@
+//! The stores of `journalUrl`, and the faults that are planted in the switch between one and the bucket.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use prost::Message;
+use vela_bucket::{Error, object};
+use vela_cluster::format::{JournalObject, parse_journal_name};
+
+use super::{Link, Planted, Servers};
+use crate::bucket::Store;
+
+/// How the URL of a database begins. Any other one names a bucket.
+pub const DATABASE: &str = "database";
+
+/// A link's requests to another store than the storage.
+pub(super) struct Other<'a>(pub(super) &'a Link);
+
+impl Other<'_> {
+    async fn ask<T: 'static>(
+        &self,
+        effect: impl FnOnce(&Servers, &Store) -> Result<T, Error> + 'static,
+    ) -> Result<T, Error> {
+        let link = self.0;
+        let store = link.servers.store.open(&link.url);
+        let (there, cut_until) = (Rc::clone(&store), || {
+            link.cuts.database_until.get().max(store.away_until.get())
+        });
+        let answer = link.request(cut_until, move |servers| effect(servers, &there));
+        (answer.await).unwrap_or_else(|| Err(Error::Failed("no answer".into())))
+    }
+
+    pub(super) async fn put(&self, name: String, data: Bytes, only_new: bool) -> Result<(), Error> {
+        let put = move |servers: &Servers, store: &Store| {
+            if only_new && store.objects.borrow().contains_key(&name) {
+                return Err(Error::Exists(name));
+            }
+            servers.note_row(&name, &data);
+            store.objects.borrow_mut().insert(name, data);
+            Ok(())
+        };
+        self.ask(put).await
+    }
+
+    pub(super) async fn get(
+        &self,
+        name: String,
+        range: Option<Range<u64>>,
+    ) -> Result<Bytes, Error> {
+        self.ask(move |_, store| store.get(&name, range)).await
+    }
+
+    pub(super) async fn names(&self, prefix: String) -> Result<Vec<String>, Error> {
+        let list = move |_: &Servers, store: &Store| {
+            let objects = store.objects.borrow();
+            Ok(objects
+                .keys()
+                .filter(|it| it.starts_with(&prefix))
+                .cloned()
+                .collect())
+        };
+        self.ask(list).await
+    }
+
+    pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), Error> {
+        let delete = move |servers: &Servers, store: &Store| {
+            (names.iter()).for_each(|it| drop(store.objects.borrow_mut().remove(it)));
+            servers.note_deleted_rows(&names);
+            Ok(())
+        };
+        self.ask(delete).await
+    }
+}
+
+/// Acts out a fault of the switch on a write to the bucket. True if the write is to be answered as done at once.
+pub(super) fn plant(servers: &Rc<Servers>, name: &str, data: &mut Bytes) -> bool {
+    if servers.planted == Planted::None || parse_journal_name(name).is_none() {
+        return false;
+    }
+    let mut written = JournalObject::read(name, data).unwrap();
+    match (servers.planted, written.detour.take()) {
+        (Planted::UnguardedSwitch, Some(detour)) if !detour.is_open => {
+            servers.store.objects.borrow().contains_key(name)
+        }
+        (Planted::SwitchWithoutUpload, Some(detour)) if !detour.is_open => {
+            *data = object::encode(name, &written.encode_to_vec());
+            false
+        }
+        (Planted::ReceiptBeforeSwitch, Some(detour))
+            if detour.is_open && !servers.has_detour(name) =>
+        {
+            let (there, name, data) = (Rc::downgrade(servers), name.to_owned(), data.clone());
+            let put = move || drop(there.upgrade().map(|it| it.put(name, data, true)));
+            servers.store.at(servers.now() + servers.latency_ms, put);
+            true
+        }
+        _ => false,
+    }
+}
