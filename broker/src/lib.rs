@@ -5,6 +5,9 @@
 //!
 //! Everything else is internal and may change in any release. It comes from the crates in the folders beside `src`.
 
+// `println!` panics when its reader has gone.
+#![cfg_attr(not(test), deny(clippy::print_stdout))]
+
 pub mod cli;
 pub mod logging;
 pub mod runtime;

@@ -1,5 +1,9 @@
 //! The `vela` command.
 
+// `println!` panics when its reader has gone.
+#![deny(clippy::print_stdout)]
+
+use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use vela_broker::{authentication, cli, config, logging, runtime};
@@ -54,14 +58,14 @@ fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
             } else {
                 cli::table(&effective)
             };
-            println!("{}", text.trim_end());
+            let code = print(text.trim_end());
             for line in warnings {
                 eprintln!("vela: {line}");
             }
             if let Some(unserved) = conf.unserved() {
                 eprintln!("vela: {unserved}");
             }
-            ExitCode::SUCCESS
+            code
         }
         cli::Invocation::Reshard(effective) => reshard(&effective.settings),
         cli::Invocation::Broker(effective) => {
@@ -97,14 +101,22 @@ fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
     }
 }
 
+/// Prints a command's result. A closed pipe, as from `head`, is no error.
+fn print(text: impl std::fmt::Display) -> ExitCode {
+    match writeln!(std::io::stdout(), "{text}") {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            eprintln!("vela: cannot write to standard output: {error}");
+            ExitCode::FAILURE
+        }
+        _ => ExitCode::SUCCESS,
+    }
+}
+
 fn reshard(settings: &config::Settings) -> ExitCode {
     logging::start(settings);
     logging::abort_on_panic();
     match runtime::reshard(settings) {
-        Ok(done) => {
-            println!("{done}");
-            ExitCode::SUCCESS
-        }
+        Ok(done) => print(done),
         Err(error) => {
             eprintln!("vela reshard: {error}");
             ExitCode::FAILURE

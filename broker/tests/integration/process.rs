@@ -555,6 +555,13 @@ fn bad_values_are_refused_before_anything_happens() {
 }
 
 #[test]
+fn config_ends_quietly_when_its_reader_has_gone() {
+    let (_, pipe) = std::io::pipe().unwrap();
+    let output = vela().args(["config", "--json"]).stdout(pipe).output();
+    assert!(output.unwrap().status.success());
+}
+
+#[test]
 fn config_and_version_start_nothing() {
     let output = vela()
         .args(["config", "--port", "1"])
