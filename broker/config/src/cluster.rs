@@ -10,6 +10,9 @@ pub(crate) const LEASE_MS: u64 = 5000;
 /// The default `loadBalancerSheddingGracePeriodMinutes`.
 pub(crate) const GRACE_MINUTES: u64 = 30;
 
+/// The default `journalIntervalMillis` with a bucket.
+pub(crate) const BUCKET_INTERVAL_MS: u64 = 25;
+
 /// The port on which etcd serves clients by default.
 const ETCD_PORT: u16 = 2379;
 
@@ -55,6 +58,12 @@ impl Value for MetadataUrl {
     }
 }
 
+/// Whether a value of `journalUrl` names PostgreSQL, and not a bucket.
+#[must_use]
+pub fn is_database_url(url: &str) -> bool {
+    url.starts_with("postgres://") || url.starts_with("postgresql://")
+}
+
 /// What a broker of a cluster is told.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ClusterSettings {
@@ -66,7 +75,7 @@ pub struct ClusterSettings {
     pub advertised_address: String,
     /// The length of the lease, a multiple of 1000.
     pub lease_ms: u64,
-    /// Where the journals are kept, if not at `storageUrl`.
+    /// Where the journals are kept, if not at `storageUrl`. A password is hidden.
     pub journal_url: Option<String>,
     /// The time between two writes of the journal.
     pub journal_interval_ms: u64,
@@ -81,6 +90,21 @@ impl Settings {
     #[must_use]
     pub fn is_cluster(&self) -> bool {
         self.storage_url.is_some() && self.metadata_store_url.0.starts_with("etcd:")
+    }
+
+    /// Whether `journalUrl` names PostgreSQL.
+    #[must_use]
+    pub fn journal_is_database(&self) -> bool {
+        self.journal_url.as_deref().is_some_and(is_database_url)
+    }
+
+    /// The time between two writes of the journal while it is in a bucket, where each is billed.
+    #[must_use]
+    pub fn bucket_interval_ms(&self) -> u64 {
+        match self.journal_is_database() {
+            true => self.journal_interval_millis.max(BUCKET_INTERVAL_MS),
+            false => self.journal_interval_millis,
+        }
     }
 
     /// The settings of the cluster, or `None` for an embedded broker.
@@ -109,7 +133,7 @@ impl Settings {
             prefix: format!("/vela/{}/", self.cluster_name),
             advertised_address,
             lease_ms: lease_ms(self.metadata_store_session_timeout_millis.as_deref())?,
-            journal_url: self.journal_url.clone(),
+            journal_url: self.journal_url.as_deref().map(crate::hide_passwords),
             journal_interval_ms: self.journal_interval_millis,
             balancing: balancing(self.load_balancer_enabled.as_deref())?,
             grace_ms: grace_ms(self.load_balancer_shedding_grace_period_minutes.as_deref())?,
@@ -274,6 +298,31 @@ mod tests {
         let mistaken = with(&[("metadataStoreUrl", "http://a:2379")]);
         assert!(!mistaken.is_cluster() && mistaken.cluster_warning().is_some());
         assert!(with(&[("storageUrl", "")]).cluster_warning().is_some());
+    }
+
+    #[test]
+    fn only_a_database_is_written_without_a_beat_by_default() {
+        for (url, interval, expected) in [
+            ("s3://b/j", "", (25, 25)),
+            ("s3://b/j", "0", (0, 0)),
+            ("postgres://h/d", "", (0, 25)),
+            ("postgresql://h/d", "2", (2, 25)),
+        ] {
+            let given = [("journalUrl", url), ("journalIntervalMillis", interval)];
+            let conf = Conf::read(
+                None,
+                given.map(|(name, it)| (format!("{PREFIX}{name}"), it.to_owned())),
+            )
+            .unwrap();
+            let settings = resolve_with(&|_| None, &|_| None, &conf).unwrap().settings;
+            assert_eq!(
+                (
+                    settings.journal_interval_millis,
+                    settings.bucket_interval_ms()
+                ),
+                expected
+            );
+        }
     }
 
     #[test]

@@ -12,7 +12,8 @@ const OFF_IF_NEGATIVE: &str = "\
     maxActiveTransactionsPerCoordinator delayedDeliveryMaxDelayInMillis ttlDurationDefaultInSeconds \
     subscriptionExpirationTimeMinutes brokerServiceCompaction* activeConsumerFailoverDelayTimeMillis \
     connectionLivenessCheckTimeoutMillis metricsServletTimeoutMs webSocketSessionIdleTimeoutMillis \
-    webSocketPingDurationSeconds tlsCertRefreshCheckDurationSec authenticationRefreshCheckSeconds";
+    webSocketPingDurationSeconds tlsCertRefreshCheckDurationSec authenticationRefreshCheckSeconds \
+    journalDatabaseMaxByteRate";
 
 /// The names, unit, range and help text of one setting.
 #[derive(Debug)]
@@ -73,10 +74,13 @@ impl Definition {
         (!allowed.is_empty()).then(|| format!("such as {}", allowed.join(" or ")))
     }
 
-    /// The value in `settings`, as it would be written.
+    /// The value in `settings`, as it would be written, but without secrets. Whatever shows a setting gets it from here.
     #[must_use]
     pub fn get(&self, settings: &Settings) -> String {
-        (self.get)(settings)
+        match (self.get)(settings) {
+            url if self.name.ends_with("Url") => crate::hide_passwords(&url),
+            value => value,
+        }
     }
 
     /// Sets the value from text; false, and nothing changed, if the text is not allowed. A size or a time may name its

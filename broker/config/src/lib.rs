@@ -28,7 +28,7 @@ mod threshold;
 mod unserved;
 mod value;
 
-pub use cluster::{ClusterSettings, MetadataUrl};
+pub use cluster::{ClusterSettings, MetadataUrl, is_database_url};
 pub use conf::{Conf, LARGEST, PREFIX, Unserved};
 pub use definition::Definition;
 pub use groups::{GROUPS, Group};
@@ -36,7 +36,7 @@ pub use interceptors::Interceptors;
 pub use listeners::{AdvertisedListeners, BindAddresses};
 pub use offload::OffloadPolicy;
 pub use resolve::{Effective, Lookup, SettingError, Source, Sources, resolve, resolve_with};
-pub use secret::{Password, Secret};
+pub use secret::{Password, Secret, hide_passwords};
 pub use settings::{DEFINITIONS, Settings};
 pub use strategy::Strategy;
 pub use sub_types::{SubType, SubTypes};

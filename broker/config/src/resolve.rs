@@ -144,6 +144,11 @@ pub fn resolve_with(
             settings.max_pending_publish_requests_per_connection = CLUSTER_PENDING_PUBLISHES;
         }
     }
+    if settings.journal_is_database()
+        && settings.sources.of("journalIntervalMillis") == Source::Default
+    {
+        settings.journal_interval_millis = 0;
+    }
     Ok(Effective { settings, sources })
 }
 

@@ -3,6 +3,35 @@
 use super::Value;
 use std::fmt;
 
+const HIDDEN: &str = "********";
+
+/// A URL without anything that may be a password, even if it is malformed or the password has unescaped separators:
+/// what lies between the user and the last `@`, and all that follows the name of a parameter for a password.
+#[must_use]
+pub fn hide_passwords(url: &str) -> String {
+    let lower = url.to_ascii_lowercase();
+    let tail = ["password=", "password "]
+        .into_iter()
+        .filter_map(|name| Some(lower.find(name)? + name.len()))
+        .min();
+    let scheme_end = url.find(':').filter(|at| url.find("://") == Some(*at));
+    let colon = url
+        .match_indices(':')
+        .find(|(at, _)| Some(*at) != scheme_end);
+    let login = colon
+        .zip(url.rfind('@'))
+        .map_or(0..0, |((colon, _), end)| colon + 1..end);
+    let mut shown = String::new();
+    for (at, character) in url.char_indices() {
+        if !login.contains(&at) && tail.is_none_or(|tail| at < tail) {
+            shown.push(character);
+        } else if !shown.ends_with(HIDDEN) {
+            shown.push_str(HIDDEN);
+        }
+    }
+    shown
+}
+
 /// A key or a password file, or its location. It is displayed only if it is a `file:` URL, because a bare path cannot
 /// be distinguished from base64.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -35,7 +64,7 @@ impl Value for Secret {
 
     fn show(&self) -> String {
         match self.expose() {
-            Some(text) if !text.starts_with("file:") => "********".to_owned(),
+            Some(text) if !text.starts_with("file:") => HIDDEN.to_owned(),
             _ => self.0.clone(),
         }
     }

@@ -78,3 +78,39 @@ fn a_negative_number_turns_off_every_limit_that_zero_turns_off() {
     let retention = definition("defaultRetentionSizeInMB").unwrap();
     assert!(!retention.set(&mut Settings::default(), "-2"));
 }
+
+#[test]
+fn no_setting_of_a_url_shows_a_password() {
+    let urls = DEFINITIONS
+        .iter()
+        .filter(|it| it.field.split('_').any(|word| word == "url"));
+    for definition in urls {
+        for value in [
+            "postgres://me:hunter2@a:1,b:2/d",
+            "postgres://me:${hunter2}/@hunter2@a",
+            "jdbc:postgresql://a/d?user=me&Password=hunter2&hunter2",
+            "me:hunter2@a",
+            "host=a password = hunter2",
+        ] {
+            let variable = (format!("{PREFIX}{}", definition.name), value.to_owned());
+            let outcome =
+                resolve_with(&|_| None, &|_| None, &Conf::read(None, [variable]).unwrap());
+            assert!(
+                !format!("{outcome:?}").contains("hunter2"),
+                "{}={value}",
+                definition.name
+            );
+        }
+    }
+    assert_eq!(
+        hide_passwords("postgres://me:x@a:1/d"),
+        "postgres://me:********@a:1/d"
+    );
+    for plain in [
+        "postgres://me@a:1/d",
+        "s3://passwords/a@b",
+        "etcd:http://a:1",
+    ] {
+        assert_eq!(hide_passwords(plain), plain);
+    }
+}

@@ -10,13 +10,21 @@ macro_rules! cluster { ($($before:tt)*) => { settings! { $($before)*
     metadata_store_session_timeout_millis: Option<String> = Some(crate::cluster::LEASE_MS.to_string()),
     "metadataStoreSessionTimeoutMillis" as "milliseconds";
 
-    /// Where a cluster keeps its journals, such as a bucket with less latency. Empty: storageUrl.
+    /// Where a cluster writes its journals for earlier receipts: postgres://USER:PASSWORD@HOST:PORT,HOST:PORT/DATABASE, or a bucket with less latency. Empty: storageUrl.
     journal_url: Option<String> = None,
     "journalUrl";
 
-    /// Time between two writes of a broker's journal. A shorter one gives earlier receipts and costs more requests.
-    journal_interval_millis: u64 = 25,
-    "journalIntervalMillis" in 1..=1000 as "milliseconds";
+    /// Time between two writes of a broker's journal. A shorter one gives earlier receipts and costs more requests. With 0, which is the default with PostgreSQL, it writes as soon as the last write is answered.
+    journal_interval_millis: u64 = crate::cluster::BUCKET_INTERVAL_MS,
+    "journalIntervalMillis" in 0..=1000 as "milliseconds";
+
+    /// The rate of one broker's journal above which it goes to storageUrl in place of PostgreSQL. 0: no limit.
+    journal_database_max_byte_rate: u64 = 8 << 20,
+    "journalDatabaseMaxByteRate" in 0..=9223372036854775807 as "bytes/second";
+
+    /// How long test writes must succeed, below that rate, before a journal returns from storageUrl to journalUrl.
+    journal_database_retry_seconds: u64 = 30,
+    "journalDatabaseRetrySeconds" in 1..=86400 as "seconds";
 
     /// Whether the leader of a cluster moves shards to even out the load: true or false.
     load_balancer_enabled: Option<String> = Some(true.to_string()),

@@ -46,7 +46,7 @@ macro_rules! settings {
         $name:literal $(in $low:literal..=$high:literal)? $(as $unit:literal)? $(aka $alias:literal)? $(, $dynamic:ident)?;
     )+) => {
         /// The value of every setting, as plain data.
-        #[derive(Debug, Clone, PartialEq)]
+        #[derive(Clone, PartialEq)]
         pub struct Settings {
             $( $(#[doc = $doc])+ pub $field: $type, )+
             /// Where the values came from.
@@ -93,3 +93,11 @@ settings! {[
     bucket
     cluster
 ]}
+
+/// By the definitions, which hide secrets.
+impl std::fmt::Debug for Settings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let values = DEFINITIONS.iter().map(|it| (it.field, it.get(self)));
+        f.debug_map().entries(values).finish()
+    }
+}
