@@ -14,11 +14,12 @@ use vela_log::stored::{LiveSegment, Span};
 use vela_log::wal::WalError;
 use vela_objects::{Bucket, Error};
 
+use super::offsets::STRIDE;
 use super::remains::{Remains, is_known};
 use super::{Files, PART_BYTES, damage, log_error, packed_len, unpack};
 use crate::format::{File, SegmentRef};
 
-/// Bytes that are read at once in the search for a block's header.
+/// Bytes that are read at once in the search for a block's header, at most.
 const SEARCH_BYTES: usize = 64 << 10;
 
 /// See the module.
@@ -94,7 +95,7 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         let index = self.segments.partition_point(|it| it.last < seq);
         let segment = self.segments.get(index).filter(|it| it.first <= seq);
         let segment = segment.ok_or(WalError::Trimmed)?;
-        let found = self.intact_block(FileId::segment(segment.first), seq).await;
+        let found = self.intact_block(segment, seq).await;
         let (Err(WalError::Corrupt { .. }), Some(remains)) = (&found, &self.remains) else {
             return found;
         };
@@ -112,11 +113,14 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         block.map_or(found, Ok)
     }
 
-    async fn intact_block(&self, file: FileId, seq: u64) -> Result<Block, WalError> {
-        let (mut offset, mut window) = (0, Bytes::new());
+    async fn intact_block(&self, segment: &SegmentRef, seq: u64) -> Result<Block, WalError> {
+        let (file, offsets) = (FileId::segment(segment.first), &self.files.offsets);
+        let stride_bytes = segment.bytes / (segment.last - segment.first + 1) * STRIDE;
+        let search_bytes = (stride_bytes as usize).clamp(HEADER_LEN, SEARCH_BYTES);
+        let (mut offset, mut window) = (offsets.before(self.shard, segment, seq), Bytes::new());
         loop {
             if window.len() < HEADER_LEN {
-                window = self.read(file, offset, SEARCH_BYTES).await?;
+                window = self.read(file, offset, search_bytes).await?;
             }
             let broken = |error: &dyn ToString| self.damage(file, offset, &error.to_string());
             let header = BlockHeader::decode(&window).map_err(|error| broken(&error))?;
@@ -124,6 +128,7 @@ impl<B: Bucket + 'static> ShardDisk<B> {
             if header.shard != self.shard || header.seq > seq {
                 return Err(broken(&"another block is in its place"));
             }
+            offsets.note(self.shard, segment, header.seq, offset);
             if header.seq == seq {
                 let block = self.read(file, offset, len).await?;
                 return unpack(&block).map_err(|error| broken(&error));

@@ -6,6 +6,7 @@
 mod cache;
 mod disk;
 mod load;
+mod offsets;
 mod remains;
 mod sweep;
 
@@ -29,6 +30,7 @@ use self::cache::Cache;
 pub use self::disk::ShardDisk;
 pub(crate) use self::load::unpack;
 pub use self::load::{Recovered, packed};
+use self::offsets::Offsets;
 pub(crate) use self::sweep::{Needed, may_delete};
 use crate::format::{CheckpointRef, File, SegmentRef, StoredCheckpoint};
 use crate::node::note;
@@ -80,6 +82,7 @@ pub struct Files<B> {
     pub(crate) salvage: vela_objects::salvage::Reader,
     cache: Cache,
     pages: PageCache,
+    offsets: Offsets,
     losses: Losses,
     uploads: Limit,
     tasks: Spawner,
@@ -95,6 +98,7 @@ impl<B: Bucket + 'static> Files<B> {
             salvage: vela_objects::salvage::Reader::new(cache_bytes),
             cache: Cache::new(cache_bytes),
             pages: PageCache::new(cache_bytes / 8),
+            offsets: Offsets::default(),
             losses: Losses::default(),
             uploads: Limit::default(),
             tasks: Spawner::default(),
