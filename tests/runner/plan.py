@@ -75,6 +75,8 @@ DEFAULT = [
          pytest("bench/tests/test_faults.py"), Kind.TIMED, "faults"),
     Step("etcd", "the client of etcd against real members",
          nextest("package(vela-node)", "--run-ignored only"), Kind.TIMED, "servers", AFTER_COMPILE),
+    Step("postgres", "the journal's table against real servers: fail-overs, TLS, privileges",
+         nextest("package(vela-postgres)", "--run-ignored only"), Kind.TIMED, "postgres", AFTER_COMPILE),
     Step("compare", "what scripts/compare decides and calculates",
          pytest("bench/tests/test_compare*.py"), needs="compare", after=AFTER_SETUP),
     Step("dependencies", "licenses, bans and sources of the crates", "scripts/check-dependencies", needs="dependencies", after=AFTER_SETUP),

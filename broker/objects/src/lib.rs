@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 pub use self::cache::{ReadAhead, Slots};
 pub use self::client::{Client, PointId};
-pub use self::status::{Requests, Status};
+pub use self::status::{DatabaseStatus, Requests, Status};
 
 /// Why a request or a procedure failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -72,6 +72,17 @@ pub trait Bucket: Clock {
 
     /// An object, or a range of it. `Absent` may come from a proxy whose store is away: see [`Client::get`].
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error>;
+
+    /// The first objects from the name `first` to `last`, in order, until they have about `bytes_max`. A store that has
+    /// no such request returns none.
+    async fn get_range(
+        &self,
+        _first: &str,
+        _last: &str,
+        _bytes_max: u64,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        Ok(Vec::new())
+    }
 
     /// Calls `found` with the name of each object in a folder, in any order.
     async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error>;

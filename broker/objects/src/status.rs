@@ -9,6 +9,19 @@ pub struct Requests {
     pub failed: u64,
 }
 
+/// The state of the database that `journalUrl` names. What could not be asked is `None`.
+#[derive(Clone, Debug, Default)]
+pub struct DatabaseStatus {
+    /// Its URL, without the password.
+    pub url: String,
+    /// Bytes of the table and its indexes, with the rows of all brokers.
+    pub table_bytes: Option<u64>,
+    /// Whether its commits wait for a standby.
+    pub has_synchronous_standby: Option<bool>,
+    /// Why it could not be asked.
+    pub error: Option<String>,
+}
+
 /// The state of the backup and of offloading. Times are monotonic milliseconds from the broker's start.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
@@ -64,6 +77,8 @@ pub struct Status {
     pub missing_objects: u64,
     /// While an object is lost without a copy: its name, and the command that helps.
     pub loss: Option<String>,
+    /// The database of the journal, if there is one.
+    pub database: Option<DatabaseStatus>,
 }
 
 impl Status {

@@ -1,1 +1,19 @@
 //! A PostgreSQL table as the store of a cluster's journals.
+//!
+//! Every answer rests on a commit that the primary's synchronous standby has confirmed. That includes reads and conflicts,
+//! so a standby, or a primary that has been replaced, gives none.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod database;
+mod location;
+mod password;
+mod pool;
+mod primary;
+mod session;
+mod table;
+mod tls;
+mod url;
+
+pub use self::database::Database;
+pub use self::location::Location;

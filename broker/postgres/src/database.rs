@@ -1,0 +1,275 @@
+//! [`Bucket`] over the table: an object is a row.
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use tokio_postgres::Row;
+use tokio_postgres::types::{FromSql, Type};
+use vela_objects::{Bucket, Clock, DatabaseStatus, Error};
+
+use crate::Location;
+use crate::pool::{Pool, Target};
+use crate::session::Failure;
+use crate::table::{Data, Parameter, Table};
+
+/// Connections for inserts: a journal's window, and fences beside it. Further inserts wait.
+const WRITERS_MAX: usize = 10;
+/// Connections for reads. Further reads wait.
+const READERS_MAX: usize = 4;
+/// Rows that one query returns; the next query goes on from there.
+const PAGE_ROWS: i64 = 4096;
+/// The time between two calls of [`Database::tend`].
+const TEND_MS: u64 = 5000;
+
+/// One cluster's rows in a database. It connects on demand, and needs a runtime with sockets and timers.
+///
+/// Inserts, reads and chores have their own connections, so an insert waits for neither of the others.
+pub struct Database {
+    target: Target,
+    writers: Pool,
+    readers: Pool,
+    chores: Pool,
+    needs_vacuum: Cell<bool>,
+    started: Instant,
+}
+
+fn failed(text: String) -> Error {
+    Error::Failed(format!("PostgreSQL: {text}"))
+}
+
+fn column<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, Error> {
+    row.try_get(index)
+        .map_err(|error| failed(Failure::from(error).text))
+}
+
+/// The names in a folder lie between these two.
+fn bounds(folder: &str) -> (String, String) {
+    match folder {
+        "" => (String::new(), "\x7f".to_owned()),
+        _ => (format!("{folder}/"), format!("{folder}0")),
+    }
+}
+
+impl Database {
+    /// Makes no request.
+    pub fn new(location: Location) -> Self {
+        Self {
+            target: Target {
+                location: location.into(),
+                primary: RefCell::default(),
+            },
+            writers: Pool::new(WRITERS_MAX),
+            readers: Pool::new(READERS_MAX),
+            chores: Pool::new(1),
+            needs_vacuum: Cell::new(false),
+            started: Instant::now(),
+        }
+    }
+
+    /// Vacuums if rows were deleted, closes spare connections, and returns the state of the database.
+    pub async fn tend(&self) -> DatabaseStatus {
+        self.writers.shrink();
+        self.readers.shrink();
+        let chores = async |table: &mut Table| {
+            if self.needs_vacuum.take() {
+                table.vacuum().await?;
+            }
+            table.health().await
+        };
+        let outcome = self.chores.run(&self.target, chores).await;
+        let (table_bytes, has_synchronous_standby) = outcome.as_ref().ok().copied().unzip();
+        DatabaseStatus {
+            url: self.target.location.to_string(),
+            table_bytes,
+            has_synchronous_standby,
+            error: outcome.err(),
+        }
+    }
+
+    /// Calls [`Self::tend`] until it is dropped, and reports each state.
+    pub async fn keep_tending(&self, mut report: impl FnMut(DatabaseStatus)) {
+        let mut before = DatabaseStatus::default();
+        loop {
+            let status = self.tend().await;
+            if let (None, Some(error)) = (&before.error, &status.error) {
+                tracing::warn!("cannot use the journal's database: {error}");
+            }
+            if status.has_synchronous_standby == Some(false)
+                && before.has_synchronous_standby != Some(false)
+            {
+                tracing::warn!(
+                    "the journal's database has no synchronous standby: unless its disk is replicated, a fail-over can \
+                     lose messages that have a receipt. Check synchronous_standby_names"
+                );
+            }
+            before = status.clone();
+            report(status);
+            self.sleep(TEND_MS).await;
+        }
+    }
+
+    /// Whatever fails one connection may have replaced the primary.
+    async fn run<T>(
+        &self,
+        pool: &Pool,
+        request: impl AsyncFnOnce(&mut Table) -> Result<T, Failure>,
+    ) -> Result<T, Error> {
+        let outcome = pool.run(&self.target, request).await;
+        outcome.inspect_err(|_| self.reconnect()).map_err(failed)
+    }
+
+    async fn read(&self, text: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
+        Box::pin(self.run(&self.readers, async |table| {
+            table.read(text, parameters).await
+        }))
+        .await
+    }
+
+    async fn change(&self, text: &str, parameters: &[Parameter<'_>]) -> Result<(), Error> {
+        Box::pin(self.run(&self.chores, async |table| {
+            table.change(text, parameters).await
+        }))
+        .await?;
+        self.needs_vacuum.set(true);
+        Ok(())
+    }
+}
+
+impl Clock for Database {
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
+    fn wall_ms(&self) -> u64 {
+        SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_millis() as u64
+    }
+
+    async fn sleep(&self, ms: u64) {
+        tokio::time::sleep(Duration::from_millis(ms)).await;
+    }
+}
+
+impl Bucket for Database {
+    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
+        self.put_pieces(name, &[data], only_new).await
+    }
+
+    async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
+        let data = Data(pieces);
+        if !only_new {
+            let text = "insert into vela_journal values ($1, $2, $3) on conflict (cluster, name) do update set data = $3";
+            return self
+                .change(text, &[(&name, Type::TEXT), (&data, Type::BYTEA)])
+                .await;
+        }
+        match self
+            .run(&self.writers, async |table| table.insert(name, data).await)
+            .await?
+        {
+            true => Ok(()),
+            false => Err(Error::Exists(name.to_owned())),
+        }
+    }
+
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+        let found = self.get_range(name, name, 0).await?.pop();
+        let (_, data) = found.ok_or_else(|| Error::Absent(name.to_owned()))?;
+        match range.map(|it| it.start as usize..data.len().min(it.end as usize)) {
+            None => Ok(data),
+            Some(range) if range.is_empty() => Err(Error::Damaged(name.to_owned())),
+            Some(range) => Ok(data.slice(range)),
+        }
+    }
+
+    async fn get_range(
+        &self,
+        first: &str,
+        last: &str,
+        bytes_max: u64,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        // The server knows the length of a value without reading it.
+        let text = "select name, data from (\
+                select name, data, sum(length(data)) over (order by name rows unbounded preceding) - length(data) as ahead \
+                from vela_journal where cluster = $1 and name between $2 and $3 order by name limit $4\
+            ) page where ahead < $5 order by name";
+        let bytes = i64::try_from(bytes_max.max(1)).unwrap_or(i64::MAX);
+        let parameters: [Parameter<'_>; _] = [
+            (&first, Type::TEXT),
+            (&last, Type::TEXT),
+            (&PAGE_ROWS, Type::INT8),
+            (&bytes, Type::INT8),
+        ];
+        let object = |row: Row| Ok((column(&row, 0)?, Bytes::copy_from_slice(column(&row, 1)?)));
+        self.read(text, &parameters)
+            .await?
+            .into_iter()
+            .map(object)
+            .collect()
+    }
+
+    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        self.list_after(folder, "", found).await
+    }
+
+    async fn list_after(
+        &self,
+        folder: &str,
+        after: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), Error> {
+        let text = "select name from vela_journal where cluster = $1 and name > $2 and name < $3 order by name limit $4";
+        let (start, end) = bounds(folder);
+        let mut after = start.max(after.to_owned());
+        loop {
+            let rows = self
+                .read(
+                    text,
+                    &[
+                        (&after, Type::TEXT),
+                        (&end, Type::TEXT),
+                        (&PAGE_ROWS, Type::INT8),
+                    ],
+                )
+                .await?;
+            for row in &rows {
+                found(column(row, 0)?);
+            }
+            match rows.get(PAGE_ROWS as usize - 1) {
+                Some(last) => after = column(last, 0)?,
+                None => return Ok(()),
+            }
+        }
+    }
+
+    async fn has(&self, name: &str) -> Result<bool, Error> {
+        let text = "select 1 from vela_journal where cluster = $1 and name = $2";
+        Ok(!self.read(text, &[(&name, Type::TEXT)]).await?.is_empty())
+    }
+
+    async fn delete(&self, names: &[String]) -> Result<(), Error> {
+        let text = "delete from vela_journal where cluster = $1 and name = any($2)";
+        self.change(text, &[(&names, Type::TEXT_ARRAY)]).await
+    }
+
+    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), Error> {
+        let text = "delete from vela_journal where cluster = $1 and name > $2 and name < $3";
+        let (start, end) = bounds(folder);
+        self.change(
+            text,
+            &[(&start, Type::TEXT), (&before.min(&end), Type::TEXT)],
+        )
+        .await
+    }
+
+    fn reconnect(&self) {
+        self.target.primary.take();
+        [&self.writers, &self.readers, &self.chores]
+            .into_iter()
+            .for_each(Pool::close_idle);
+    }
+}

@@ -1,0 +1,179 @@
+//! Finds the primary: the first of all addresses of all hosts that gets a commit confirmed.
+//!
+//! They are tried at once, so one that hangs delays nothing. A replaced primary still calls itself one, but has no standby.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Config};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use crate::location::{Location, Server};
+use crate::session::{Address, Failure, Route, Session};
+use crate::table::Table;
+use crate::{password, tls};
+
+/// The head start of the address that was the primary's at the last request.
+const HEAD_START: Duration = Duration::from_millis(200);
+/// A longer `connect_timeout` counts as this.
+const CONNECT_MAX: Duration = Duration::from_secs(3600);
+
+type Password = Result<Option<String>, String>;
+
+struct Search {
+    location: Arc<Location>,
+    likely: Option<Address>,
+    tls: MakeRustlsConnect,
+    deadline: Instant,
+}
+
+/// A new connection to the primary. An error says what is wrong with each server.
+pub(crate) async fn connect(
+    location: Arc<Location>,
+    likely: Option<Address>,
+) -> Result<Table, String> {
+    let (deadline, files) = (
+        Instant::now() + location.connect_timeout.min(CONNECT_MAX),
+        Arc::clone(&location),
+    );
+    let read = tokio::task::spawn_blocking(move || {
+        let passwords = files.servers.iter().map(|it| password::find(&files, it));
+        (tls::connector(&files), Vec::from_iter(passwords))
+    });
+    let read = timeout_at(deadline, read)
+        .await
+        .map_err(|_| "its certificates or its password file cannot be read in time")?;
+    let (tls, passwords) = read.map_err(|error| error.to_string())?;
+    let search = Search {
+        location,
+        likely,
+        tls: tls?,
+        deadline,
+    };
+    let attempts = FuturesUnordered::new();
+    for (server, password) in search.location.servers.iter().zip(&passwords) {
+        attempts.push(search.try_host(server, password));
+    }
+    first(attempts).await
+}
+
+async fn first(
+    mut attempts: FuturesUnordered<impl Future<Output = Result<Table, String>>>,
+) -> Result<Table, String> {
+    let mut errors = Vec::new();
+    while let Some(outcome) = attempts.next().await {
+        match outcome {
+            Ok(table) => return Ok(table),
+            Err(error) => errors.push(error),
+        }
+    }
+    errors.sort();
+    errors.dedup();
+    Err(errors.join("; "))
+}
+
+impl Search {
+    async fn try_host(&self, server: &Server, password: &Password) -> Result<Table, String> {
+        let attempts = FuturesUnordered::new();
+        if server.address.starts_with('/') {
+            let path = Path::new(&server.address).join(format!(".s.PGSQL.{}", server.port));
+            attempts.push(self.try_address(server, Address::Unix(path), password));
+        } else {
+            let found = timeout_at(self.deadline, vela_net::resolve(&server.address)).await;
+            let found = found.map_err(|_| format!("cannot resolve {} in time", server.address))?;
+            for ip in found.map_err(|error| error.to_string())? {
+                attempts.push(self.try_address(
+                    server,
+                    Address::Tcp((ip, server.port).into()),
+                    password,
+                ));
+            }
+        }
+        first(attempts).await
+    }
+
+    async fn try_address(
+        &self,
+        server: &Server,
+        address: Address,
+        password: &Password,
+    ) -> Result<Table, String> {
+        if self.likely.as_ref().is_some_and(|it| *it != address) {
+            sleep(HEAD_START).await;
+        }
+        let route = Route {
+            address,
+            host: server.host.clone(),
+            tls: self.tls.clone(),
+        };
+        let mut if_late = "it does not answer";
+        let attempt = async {
+            let connection = self.log_in(route, password).await?;
+            if_late = "it commits nothing: is its synchronous standby away?";
+            let mut table = Table::open(connection, self.location.cluster).await?;
+            table.confirm().await.map(|()| table)
+        };
+        let outcome = timeout_at(self.deadline, attempt).await;
+        let outcome = outcome.unwrap_or_else(|_| Err(Failure::new(if_late)));
+        outcome.map_err(|failure| match password {
+            Ok(_) => format!("{server}: {}", failure.text),
+            Err(ignored) => format!("{server}: {} ({ignored})", failure.text),
+        })
+    }
+
+    async fn log_in(
+        &self,
+        route: Route,
+        password: &Password,
+    ) -> Result<(Client, Session), Failure> {
+        let (mode, other_mode) = match route.address {
+            Address::Tcp(_) => tls::modes(&self.location),
+            Address::Unix(_) => (SslMode::Disable, None),
+        };
+        let mut config = self.config(password);
+        let first = match Session::open(route.clone(), config.ssl_mode(mode)).await {
+            Ok(connection) => return Ok(connection),
+            Err(failure) => failure,
+        };
+        // The handshake has failed, or `pg_hba.conf` has no line for this kind of connection.
+        let may_help =
+            [None, Some(SqlState::INVALID_AUTHORIZATION_SPECIFICATION)].contains(&first.code);
+        let Some(mode) = other_mode.filter(|_| may_help) else {
+            return Err(first);
+        };
+        match Session::open(route, config.ssl_mode(mode)).await {
+            Err(second) if second.text != first.text => Err(Failure::new(format!(
+                "{}, and then {}",
+                first.text, second.text
+            ))),
+            outcome => outcome,
+        }
+    }
+
+    fn config(&self, password: &Password) -> Config {
+        let (mut config, location) = (Config::new(), &self.location);
+        config.user(&location.user).dbname(&location.dbname);
+        config.application_name(location.get("application_name").unwrap_or("vela"));
+        config.channel_binding(match location.get("channel_binding") {
+            Some("disable") => ChannelBinding::Disable,
+            Some("require") => ChannelBinding::Require,
+            _ => ChannelBinding::Prefer,
+        });
+        if location.get("sslnegotiation") == Some("direct") {
+            config.ssl_negotiation(SslNegotiation::Direct);
+        }
+        if let Some(options) = location.get("options") {
+            config.options(options);
+        }
+        if let Ok(Some(password)) = password {
+            config.password(password);
+        }
+        config
+    }
+}

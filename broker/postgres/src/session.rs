@@ -1,0 +1,213 @@
+//! One connection. It has one request at a time, whose task also drives the socket, so a warning has a known cause.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::tls::MakeTlsConnect;
+use tokio_postgres::{AsyncMessage, CancelToken, Client, Config};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_util::either::Either;
+use vela_net::{Progress, Tracked};
+
+/// Keeps an idle connection in the tables of firewalls.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+const CANCEL_LIMIT: Duration = Duration::from_secs(5);
+/// Characters of an error that are kept.
+const ERROR_CHARS: usize = 500;
+
+/// Why a request has no answer that counts.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) text: String,
+    /// The server's code, if it has answered with an error.
+    pub(crate) code: Option<SqlState>,
+    /// The server has done the request, but with this warning.
+    pub(crate) is_warning: bool,
+}
+
+impl Failure {
+    pub(crate) fn new(text: impl ToString) -> Self {
+        let line = text.to_string().replace(char::is_control, " ");
+        Self {
+            text: line.chars().take(ERROR_CHARS).collect(),
+            code: None,
+            is_warning: false,
+        }
+    }
+}
+
+impl From<tokio_postgres::Error> for Failure {
+    fn from(error: tokio_postgres::Error) -> Self {
+        let text = match (error.as_db_error(), std::error::Error::source(&error)) {
+            // Without the details, which may quote a row.
+            (Some(answer), _) => answer.message().to_owned(),
+            (None, Some(cause)) => format!("{error}: {cause}"),
+            (None, None) => error.to_string(),
+        };
+        Self {
+            code: error.code().cloned(),
+            ..Self::new(text)
+        }
+    }
+}
+
+type Stream = Tracked<Either<TcpStream, UnixStream>>;
+
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum Address {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
+/// The way to one server process.
+#[derive(Clone)]
+pub(crate) struct Route {
+    pub(crate) address: Address,
+    pub(crate) host: String,
+    pub(crate) tls: MakeRustlsConnect,
+}
+
+impl Route {
+    async fn dial(&self, progress: &Progress) -> io::Result<Stream> {
+        let socket = match &self.address {
+            Address::Unix(path) => Either::Right(UnixStream::connect(path).await?),
+            Address::Tcp(address) => {
+                let socket = TcpStream::connect(*address).await?;
+                socket.set_nodelay(true)?;
+                SockRef::from(&socket)
+                    .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+                Either::Left(socket)
+            }
+        };
+        Ok(progress.track(socket))
+    }
+
+    fn tls(
+        &mut self,
+    ) -> Result<<MakeRustlsConnect as MakeTlsConnect<Stream>>::TlsConnect, Failure> {
+        MakeTlsConnect::<Stream>::make_tls_connect(&mut self.tls, &self.host).map_err(Failure::new)
+    }
+
+    async fn cancel(mut self, token: CancelToken) {
+        let cancel = async {
+            let socket = self
+                .dial(&Progress::default())
+                .await
+                .map_err(Failure::new)?;
+            Ok(token.cancel_query_raw(socket, self.tls()?).await?)
+        };
+        if let Err(failure) = timeout(CANCEL_LIMIT, cancel)
+            .await
+            .map_err(Failure::new)
+            .flatten()
+        {
+            tracing::debug!("cannot cancel a request to PostgreSQL: {}", failure.text);
+        }
+    }
+}
+
+/// The socket's side of a [`Client`].
+pub(crate) struct Session {
+    pub(crate) route: Route,
+    messages: BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>,
+    progress: Progress,
+    token: CancelToken,
+    /// The server may be working on a request.
+    is_busy: bool,
+}
+
+impl Session {
+    /// Connects and logs in. The caller limits the time.
+    pub(crate) async fn open(mut route: Route, config: &Config) -> Result<(Client, Self), Failure> {
+        let progress = Progress::default();
+        let socket = route.dial(&progress).await.map_err(Failure::new)?;
+        let (client, mut connection) = config.connect_raw(socket, route.tls()?).await?;
+        let messages = stream::poll_fn(move |cx| connection.poll_message(cx)).boxed();
+        let mut session = Self {
+            route,
+            messages,
+            progress,
+            token: client.cancel_token(),
+            is_busy: false,
+        };
+        // A warning at the login, as about a collation's version, belongs to no request.
+        session.check()?;
+        Ok((client, session))
+    }
+
+    /// Sends and receives what the socket allows. Returns the last warning.
+    fn pump(&mut self, cx: &mut Context<'_>) -> Result<Option<Failure>, Failure> {
+        let mut warning = None;
+        while let Poll::Ready(message) = self.messages.poll_next_unpin(cx) {
+            if let AsyncMessage::Notice(notice) =
+                message.ok_or_else(|| Failure::new("connection closed"))??
+            {
+                warning = Some(Failure {
+                    is_warning: true,
+                    ..Failure::new(notice.message())
+                });
+            }
+        }
+        Ok(warning)
+    }
+
+    /// Fails if the server has ended the idle connection. It makes no system call otherwise.
+    pub(crate) fn check(&mut self) -> Result<(), Failure> {
+        if let Some(warning) = self.pump(&mut Context::from_waker(Waker::noop()))? {
+            tracing::debug!("PostgreSQL warns: {}", warning.text);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn idle_time(&self) -> Duration {
+        self.progress.silence()
+    }
+
+    /// Carries out a request of this session's client, unless the server is silent for `limit`.
+    ///
+    /// A warning fails it: a commit whose wait for the standby was cancelled answers with success and a warning.
+    pub(crate) async fn run<T>(
+        &mut self,
+        limit: Duration,
+        request: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    ) -> Result<T, Failure> {
+        let (mut request, mut warning, progress) = (pin!(request), None, self.progress.clone());
+        self.is_busy = true;
+        let exchange = poll_fn(|cx| {
+            // The first poll queues the request for the socket, and the second takes what the socket has brought.
+            if let Poll::Ready(outcome) = request.as_mut().poll(cx) {
+                return Poll::Ready(outcome.map_err(Failure::from));
+            }
+            warning = self.pump(cx)?.or(warning.take());
+            request.as_mut().poll(cx).map_err(Failure::from)
+        });
+        let outcome = progress.unless_silent(limit, exchange).await;
+        let outcome = outcome
+            .ok_or_else(|| Failure::new(format!("no answer within {} s", limit.as_secs())))?;
+        self.is_busy = false;
+        outcome.and_then(|answer| warning.map_or(Ok(answer), Err))
+    }
+}
+
+/// A commit that waits for a standby does not notice that its client is gone. Without a cancel request, repeated attempts
+/// would use up the server's connections.
+impl Drop for Session {
+    fn drop(&mut self) {
+        if self.is_busy
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(self.route.clone().cancel(self.token.clone()));
+        }
+    }
+}

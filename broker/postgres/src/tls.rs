@@ -1,0 +1,195 @@
+//! libpq's `sslmode` on rustls. Files are read for each connection, so a renewed certificate needs no restart.
+
+use std::fmt::Display;
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio_postgres::config::SslMode;
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
+use tokio_rustls::rustls::crypto::{self, CryptoProvider};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::{
+    self, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore,
+    SignatureScheme,
+};
+
+use crate::Location;
+
+/// How a connection over TCP is tried first, and how if the server refuses that.
+pub(crate) fn modes(location: &Location) -> (SslMode, Option<SslMode>) {
+    match location.get("sslmode").unwrap_or("prefer") {
+        "disable" => (SslMode::Disable, None),
+        "allow" => (SslMode::Disable, Some(SslMode::Require)),
+        "prefer" => (SslMode::Prefer, Some(SslMode::Disable)),
+        _ => (SslMode::Require, None),
+    }
+}
+
+pub(crate) fn connector(location: &Location) -> Result<MakeRustlsConnect, String> {
+    let is_used = modes(location) != (SslMode::Disable, None);
+    let provider = Arc::new(crypto::ring::default_provider());
+    let roots = if is_used { roots(location)? } else { None };
+    let verifier = Verifier {
+        chains: roots
+            .as_ref()
+            .map(|it| chains(location, it, &provider))
+            .transpose()?,
+        roots: roots.unwrap_or_default(),
+        checks_name: location.get("sslmode") == Some("verify-full"),
+        provider: Arc::clone(&provider),
+    };
+    let builder = ClientConfig::builder_with_provider(provider);
+    let builder = match location.get("ssl_min_protocol_version") {
+        Some("TLSv1.3") => builder.with_protocol_versions(&[&rustls::version::TLS13]),
+        _ => builder.with_safe_default_protocol_versions(),
+    };
+    let builder = builder.map_err(|error| error.to_string())?.dangerous();
+    let builder = builder.with_custom_certificate_verifier(Arc::new(verifier));
+    let mut config = match location
+        .file("sslcert", ".postgresql/postgresql.crt")
+        .filter(|_| is_used)
+    {
+        None => builder.with_no_client_auth(),
+        Some(certificate) => {
+            let path = location
+                .file("sslkey", ".postgresql/postgresql.key")
+                .ok_or("sslcert needs sslkey")?;
+            let key = PrivateKeyDer::from_pem_file(&path)
+                .map_err(|error| fault("sslkey", &path, error))?;
+            let config = builder.with_client_auth_cert(read("sslcert", &certificate)?, key);
+            config.map_err(|error| fault("sslkey", &path, error))?
+        }
+    };
+    config.alpn_protocols = vec![b"postgresql".to_vec()];
+    config.enable_sni = location.get("sslsni") != Some("0");
+    Ok(MakeRustlsConnect::new(config))
+}
+
+fn fault(name: &str, path: &Path, error: impl Display) -> String {
+    format!("{name} {} cannot be used: {error}", path.display())
+}
+
+/// The items of a PEM file; there is at least one.
+fn read<T: PemObject>(name: &str, path: &Path) -> Result<Vec<T>, String> {
+    match T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Ok(all) if all.is_empty() => Err(fault(name, path, "it has no PEM section of that kind")),
+        outcome => outcome.map_err(|error| fault(name, path, error)),
+    }
+}
+
+/// The trusted certificates. If there are any, every mode verifies the server's.
+fn roots(location: &Location) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
+    match location.file("sslrootcert", ".postgresql/root.crt") {
+        Some(path) if path == Path::new("system") => {
+            let system = rustls_native_certs::load_native_certs();
+            for error in system.errors {
+                tracing::debug!("a certificate of the system cannot be read: {error}");
+            }
+            Ok(Some(system.certs))
+        }
+        Some(path) => read("sslrootcert", &path).map(Some),
+        None if location
+            .get("sslmode")
+            .is_some_and(|it| it.starts_with("verify")) =>
+        {
+            Err("this sslmode needs sslrootcert: a file of authorities, or `system`".into())
+        }
+        None => Ok(None),
+    }
+}
+
+fn chains(
+    location: &Location,
+    roots: &[CertificateDer<'static>],
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<WebPkiServerVerifier>, String> {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(roots.iter().cloned());
+    let revoked = location
+        .file("sslcrl", ".postgresql/root.crl")
+        .map(|path| read("sslcrl", &path));
+    WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider))
+        .with_crls(revoked.transpose()?.unwrap_or_default())
+        .build()
+        .map_err(|error| format!("sslrootcert or sslcrl cannot be used: {error}"))
+}
+
+#[derive(Debug)]
+struct Verifier {
+    /// `None`: any certificate will do.
+    chains: Option<Arc<WebPkiServerVerifier>>,
+    roots: Vec<CertificateDer<'static>>,
+    checks_name: bool,
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        use CertificateError::{NotValidForName, NotValidForNameContext, Other};
+        match self
+            .chains
+            .as_ref()
+            .map(|it| it.verify_server_cert(own, others, name, ocsp, now))
+        {
+            // rustls looks at the name last.
+            None
+            | Some(Err(Error::InvalidCertificate(
+                NotValidForName | NotValidForNameContext { .. },
+            ))) => {}
+            // `openssl req -x509` makes an authority's certificate, which rustls takes from no server. It has checked the dates.
+            Some(Err(Error::InvalidCertificate(Other(_))))
+                if self.roots.iter().any(|it| it == own) => {}
+            Some(outcome) => return outcome,
+        }
+        if self.checks_name {
+            verify_server_name(&own.try_into()?, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(
+            message,
+            own,
+            signed,
+            &self.provider.signature_verification_algorithms,
+        )
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(
+            message,
+            own,
+            signed,
+            &self.provider.signature_verification_algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
+    }
+}
