@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
+use vela_log::block::Block;
 
 use crate::metadata::Done;
 use crate::wal::Call;
@@ -14,6 +15,7 @@ pub(crate) type Reply<T> = oneshot::Sender<Result<T, String>>;
 /// A request to a node. Each sender bounds how many of its own are under way.
 pub(crate) enum Command {
     Log(u32, Call),
+    Blocks(Vec<Block>),
     Metadata(MetadataRequest, Done),
     Leave(Reply<()>),
     Status(Reply<Status>),

@@ -45,4 +45,4 @@ pub use self::journal::DetourConfig;
 pub use self::metadata::{Applied, MetadataError, MetadataReply, MetadataRequest};
 pub use self::node::{Config, End, Host, Loaded, Node, Stores};
 pub use self::status::{BrokerId, DetourStatus, Member, Placement, Reason, Status, View};
-pub use self::wal::BucketWal;
+pub use self::wal::{BucketWal, Outbox};

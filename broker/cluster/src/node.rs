@@ -24,6 +24,7 @@ use crate::replica::{self, Replica};
 use crate::shard::{self, Shard};
 use crate::stuck::{self, Stuck};
 use crate::tasks::{Limit, Signal, Spawner, within};
+use crate::wal::Call;
 use crate::{
     BrokerId, BucketWal, DetourStatus, Handle, Reason, Status, View, generation, leader, moves,
     owner, rollback, rounds, upgrade,
@@ -309,6 +310,11 @@ impl<H: Host> Node<H> {
         while let Some(command) = commands.next().await {
             match command {
                 Command::Log(number, call) => shard::call(self, number, call),
+                Command::Blocks(blocks) => {
+                    for block in blocks {
+                        shard::call(self, block.header().shard, Call::Write(block));
+                    }
+                }
                 Command::Metadata(request, done) => metadata::request(self, request, done),
                 Command::Status(reply) => drop(reply.send(Ok(self.current_status()))),
                 Command::StuckWithout(name, reply) => {

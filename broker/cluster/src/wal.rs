@@ -29,9 +29,49 @@ pub(crate) enum Notice {
     Segments(Vec<Segment>),
 }
 
+/// Gathers the blocks that the logs of one core submit in a turn. Sent one by one, the first would wake the node, and a
+/// journal without a beat would write it alone.
+pub struct Outbox {
+    /// `None` until there is a log.
+    node: Option<Handle>,
+    sender: mpsc::UnboundedSender<Block>,
+    blocks: mpsc::UnboundedReceiver<Block>,
+}
+
+impl Default for Outbox {
+    fn default() -> Self {
+        let (sender, blocks) = mpsc::unbounded();
+        Self {
+            node: None,
+            sender,
+            blocks,
+        }
+    }
+}
+
+impl Outbox {
+    /// Has the further blocks of a log wait for [`Self::send`].
+    pub fn adopt(&mut self, wal: &mut BucketWal) {
+        self.node = Some(wal.node.clone());
+        wal.outbox = Some(self.sender.clone());
+    }
+
+    /// Hands the blocks to the node.
+    #[inline]
+    pub fn send(&mut self) {
+        let Some(node) = &self.node else { return };
+        let blocks = Vec::from_iter(std::iter::from_fn(|| self.blocks.try_recv().ok()));
+        if !blocks.is_empty() {
+            // If the node has ended, they are never committed, like those that it had already.
+            node.send(Command::Blocks(blocks));
+        }
+    }
+}
+
 /// See the module.
 pub struct BucketWal {
     node: Handle,
+    outbox: Option<mpsc::UnboundedSender<Block>>,
     notices: mpsc::UnboundedReceiver<Notice>,
     shard: u32,
     epoch: u64,
@@ -52,6 +92,7 @@ impl BucketWal {
     ) -> Self {
         Self {
             node,
+            outbox: None,
             notices,
             shard,
             epoch,
@@ -68,7 +109,13 @@ impl BucketWal {
     }
 
     fn call(&self, call: Call) -> Result<(), WalError> {
-        let sent = !self.closed && self.node.send(Command::Log(self.shard, call));
+        let sent = !self.closed
+            && match (call, &self.outbox) {
+                (Call::Write(block), Some(outbox)) if !self.node.0.is_closed() => {
+                    outbox.unbounded_send(block).is_ok()
+                }
+                (call, _) => self.node.send(Command::Log(self.shard, call)),
+            };
         sent.then_some(()).ok_or(WalError::Closed)
     }
 

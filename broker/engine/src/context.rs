@@ -25,6 +25,7 @@ use super::parts::ShardParts;
 use super::places::{Destination, Places};
 use super::routing::RoutingTable;
 use super::runs::Runs;
+use super::sealing::Sealing;
 use super::settings::{ServiceAddress, Settings};
 use super::time::{Now, WallOffset};
 use super::watch::{Followers, WatchIndex};
@@ -179,6 +180,7 @@ pub struct Context {
     pub(super) places: Places,
     pub(super) local: VecDeque<Message>,
     pub(super) runs: Runs,
+    pub(super) sealing: Sealing,
 }
 
 /// Connections of a core that have published lately: in the running second or in the one before it.
@@ -232,6 +234,7 @@ impl Context {
             routing,
             cluster: None,
             peers_wakeup: None,
+            sealing: Sealing::default(),
             settings: Arc::clone(&settings),
             pending_bytes_limit: 0,
             pending_bytes: 0,

@@ -188,6 +188,10 @@ pub trait CoreEngine: 'static {
     /// All events of this turn were delivered: dispatch, and seal the blocks to write. True if work is left for the
     /// next turn, which must not wait for an event.
     fn end_of_turn(&mut self, now: Now) -> bool;
+    /// Whether a journal without a beat is ready for this core's next blocks. Waiting for a tick would leave it idle.
+    fn wants_input(&self) -> bool {
+        false
+    }
     /// Clean stop, first part: take nothing new, finish what is in flight.
     fn shutdown(&mut self);
     /// Whether everything appended to the log is committed and answered.

@@ -38,6 +38,7 @@ mod reply;
 mod routing;
 mod runs;
 pub mod schema;
+mod sealing;
 mod session;
 pub mod settings;
 mod subscription;
@@ -519,6 +520,10 @@ impl CoreEngine for Engine {
         self.sessions.send_watcher_updates(&mut self.cx, now);
         let waits = self.sessions.next_turn(&mut self.cx, now);
         self.host.end_turn(&mut self.cx, now) || waits || !self.cx.local.is_empty()
+    }
+
+    fn wants_input(&self) -> bool {
+        self.cx.sealing.follows_commits() && !self.host.awaits_commit(&self.cx)
     }
 
     fn shutdown(&mut self) {

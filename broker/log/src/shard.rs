@@ -368,30 +368,6 @@ impl ShardLog {
         self.open_seq
     }
 
-    /// Ends a turn: seals the open block if it could be written at once. While the disk is busy the block keeps
-    /// filling.
-    pub fn end_turn(&mut self) {
-        self.cold.end_turn();
-        if self.submitted + 1 == self.open_seq && self.in_flight() < self.config.in_flight {
-            self.seal();
-        }
-    }
-
-    /// [`Self::end_turn`] of a log with a beat. Returns when to end a turn again, in the time of `now_ms`, if a block waits
-    /// for the beat.
-    pub fn end_turn_on_beat(&mut self, now_ms: u64, wall_ms: u64) -> Option<u64> {
-        if self.open.is_some() && now_ms < self.next_beat_ms {
-            self.cold.end_turn();
-            return Some(self.next_beat_ms);
-        }
-        let (before, beat) = (self.open_seq, self.config.beat_ms.max(1));
-        self.end_turn();
-        if self.open_seq > before {
-            self.next_beat_ms = now_ms + beat - wall_ms % beat;
-        }
-        None
-    }
-
     /// Seals the open block even if the disk is busy, and returns the number of the last sealed block. A checkpoint
     /// that covers that number holds the state of this moment.
     pub fn cut(&mut self) -> u64 {
@@ -598,3 +574,4 @@ mod faults;
 mod loading;
 #[cfg(test)]
 mod tests;
+mod turns;

@@ -208,7 +208,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.engine.run_timers(now);
             worked = true;
         }
-        if self.pace.begin(self.clock.us()) {
+        if self.pace.begin(self.clock.us()) || self.engine.wants_input() {
             self.take_ticked();
         }
         self.read_due(now);
@@ -239,7 +239,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         if bytes > 0 || self.pace.ticks() {
             self.pace.turn(frames, bytes, us);
-            if !self.pace.ticks() {
+            if !self.pace.ticks() || self.engine.wants_input() {
                 self.take_ticked();
             }
         }

@@ -10,6 +10,7 @@ use super::write_meter::WriteMeter;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use vela_base::invariant::broken;
+use vela_cluster::Outbox;
 use vela_driver::{Driver, ShardIo};
 use vela_engine::{CoreEngine, Engine, EngineConfig, Metadata};
 use vela_http::WriteSample;
@@ -45,6 +46,7 @@ impl CoreParts {
         }
         let disk = Disk {
             driver: Driver::new(logs, self.channel),
+            outbox: Outbox::default(),
             verifier: self.verifier,
             host: self.host,
             hosts: self.hosts,
@@ -57,6 +59,7 @@ impl CoreParts {
 /// See the module.
 pub(super) struct Disk {
     driver: Driver<AnyWal, MetaChannel, WriteMeter>,
+    outbox: Outbox,
     verifier: Option<Verifier>,
     host: Arc<Host>,
     hosts: Vec<Arc<Host>>,
@@ -72,6 +75,9 @@ impl Disk {
         if let Some(map) = orders.map {
             engine.cluster_changed(map, now);
         }
+        if let Some(beat_ms) = orders.beat_ms {
+            engine.beat_changed(beat_ms);
+        }
         for (shard, to) in orders.releases {
             if let Err(cause) = engine.release(shard, to, now) {
                 tracing::debug!(shard, "the node will ask again for the shard: {cause}");
@@ -86,6 +92,7 @@ impl Storage<Engine> for Disk {
         let verifier = self.verifier.as_ref();
         let verifying = verifier.is_some_and(|verifier| verifier.carry_out(engine, now));
         let worked = self.driver.carry_out(engine, now);
+        self.outbox.send();
         while let Some((to, shard)) = self.driver.next_departure(engine) {
             match self.hosts.get(usize::from(to)) {
                 Some(host) => host.send(shard),
@@ -100,7 +107,7 @@ impl Storage<Engine> for Disk {
 
     fn poll(&mut self, engine: &mut Engine, now: Now) -> bool {
         let arrived = self.host.has_arrivals() && !self.driver.is_closed();
-        while arrived && let Some(shard) = self.host.receive() {
+        while arrived && let Some(shard) = self.host.receive(&mut self.outbox) {
             let number = shard.parts.number();
             self.driver.attach(shard, engine, now);
             if self.cache_max.is_none() {

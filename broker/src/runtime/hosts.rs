@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use vela_base::invariant::broken;
+use vela_cluster::Outbox;
 use vela_driver::{Logs, MovingShard, ShardSet};
 use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::{CoreId, Message, RoutingTable};
@@ -22,6 +23,8 @@ type Shard = MovingShard<AnyWal, WriteMeter>;
 pub(super) struct Orders {
     /// The newest map.
     pub(super) map: Option<Arc<ClusterMap>>,
+    /// The new beat of the journal.
+    pub(super) beat_ms: Option<u64>,
     /// Shards to release, each with its next owner.
     pub(super) releases: BTreeMap<u32, Option<BrokerId>>,
 }
@@ -123,15 +126,18 @@ impl Host {
         !self.arrivals.is_empty()
     }
 
-    /// The next shard that has arrived. From now on its log uses this core's threads and waker.
-    pub(super) fn receive(&self) -> Option<Shard> {
+    /// The next shard that has arrived. From now on its log uses this core's threads, waker and outbox.
+    pub(super) fn receive(&self, outbox: &mut Outbox) -> Option<Shard> {
         let mut shard = self.arrivals.try_recv().ok()?;
         if let Some(log) = &mut shard.log {
             let waker = self.waker(shard.parts.number());
             match (&mut log.wal, &self.threads) {
                 (AnyWal::File(wal), Some(threads)) => wal.move_to(Arc::clone(threads), waker),
                 (AnyWal::File(_), None) => broken!("core {} has no disk threads", self.core),
-                (AnyWal::Bucket(wal), _) => wal.set_waker(waker),
+                (AnyWal::Bucket(wal), _) => {
+                    wal.set_waker(waker);
+                    outbox.adopt(wal);
+                }
             }
         }
         Some(*shard)

@@ -292,7 +292,7 @@ impl Host {
     pub(crate) fn end_turn(&mut self, engine: &mut Context, now: Now) -> bool {
         self.clock = now;
         self.mark_released(engine, now);
-        self.notify_active(engine, now, Shard::flush);
+        self.flush(engine, now);
         let encoding = self.load().encoding;
         self.notify_active(engine, now, |shard, cx| {
             shard.advance_checkpoint(cx, encoding)
@@ -304,6 +304,25 @@ impl Host {
             self.unpark(engine, now);
         }
         !self.active.is_empty() || !self.common.limits.released.is_empty()
+    }
+
+    /// Whether open blocks wait for the commit of earlier ones. The shard of those may have left the core since.
+    pub(crate) fn awaits_commit(&self, engine: &Context) -> bool {
+        let is_writing = |(number, seq)| self.get(number).is_some_and(|it| it.is_writing(seq));
+        engine.sealing.awaited().is_some_and(is_writing)
+    }
+
+    fn flush(&mut self, engine: &mut Context, now: Now) {
+        if engine.sealing.awaited().is_some() && !self.awaits_commit(engine) {
+            for number in engine.sealing.release() {
+                // That makes it active. One that has left has sealed its block.
+                self.enter(engine, number, now);
+            }
+        }
+        self.notify_active(engine, now, Shard::flush);
+        if let Some((number, block)) = engine.effects.writes.last() {
+            engine.sealing.note_write(*number, block.seq());
+        }
     }
 
     /// Lets an active shard rest or leave, unless it has more work.

@@ -67,6 +67,11 @@ impl Engine {
         self.host.begin_release(&mut self.cx, shard, to, now)
     }
 
+    /// The broker's journal is written on this beat from now on; with 0, whenever its last write is answered.
+    pub fn beat_changed(&mut self, beat_ms: u64) {
+        self.cx.sealing.set_beat(beat_ms);
+    }
+
     /// The brokers of the cluster, or the owners of its shards, have changed. The first call precedes all connections.
     pub fn cluster_changed(&mut self, map: Arc<ClusterMap>, now: Now) {
         let ids = |map: &ClusterMap| (map.me, Vec::from_iter(map.brokers.iter().map(|it| it.id)));

@@ -91,6 +91,12 @@ impl Shard {
         self.commits.is_quiet()
     }
 
+    /// Whether a block is being written, and its commit can be expected.
+    pub(crate) fn is_writing(&self, seq: u64) -> bool {
+        let log = &self.commits.log;
+        log.committed() < seq && seq <= log.submitted() && !self.commits.is_stuck()
+    }
+
     /// Ends a turn: seals what it has appended, hands writes and reads to the runtime, and begins a checkpoint if due.
     pub(crate) fn flush(&mut self, cx: &mut ShardContext<'_>) {
         let is_draining = self.is_draining();
@@ -100,10 +106,10 @@ impl Shard {
             &mut self.commits.log,
             &mut cx.engine.effects,
         );
-        if log.config().beat_ms == 0 || is_draining {
+        if is_draining {
             log.end_turn();
         } else {
-            self.beat_at = log.end_turn_on_beat(cx.now.ms, cx.now.wall_ms);
+            self.beat_at = cx.engine.sealing.end_turn(number, log, cx.now);
         }
         while let Some(block) = log.next_write() {
             effects.writes.push((number, block));

@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use vela_bucket::Clock;
-use vela_cluster::{Applied, BrokerId, Loaded};
+use vela_cluster::{Applied, BrokerId, Loaded, Outbox};
 use vela_driver::{Driver, Logs, MovingShard, ShardIo, ShardSet};
 use vela_engine::cluster::ClusterMap;
 use vela_engine::{
@@ -26,6 +26,7 @@ use super::storage::{Channel, WatchedWal};
 /// What other threads ask of a core.
 pub(super) enum Order {
     Map(Arc<ClusterMap>),
+    Beat(u64),
     Metadata(String, Option<Bytes>, Applied),
     Attach(Box<Loaded>),
     Release(u32, Option<BrokerId>),
@@ -38,6 +39,7 @@ pub(super) struct Core {
     process: Rc<Process>,
     engine: Engine,
     driver: Driver<WatchedWal, Channel>,
+    outbox: Outbox,
     ready: Arc<ShardSet>,
     connections: Vec<(ConnId, Accepted)>,
     /// The times at which it is going to be woken.
@@ -63,6 +65,7 @@ impl Core {
             driver: Driver::new(Logs::new(config.node.shards, Arc::clone(&ready)), channel),
             number,
             ready,
+            outbox: Outbox::default(),
             connections: Vec::new(),
             alarms: BTreeSet::new(),
             process,
@@ -111,6 +114,7 @@ impl Core {
         }
         is_busy |= engine.end_of_turn(now);
         is_busy |= self.driver.carry_out(engine, now);
+        self.outbox.send();
         is_busy | self.send(now)
     }
 
@@ -143,6 +147,7 @@ impl Core {
         let engine = &mut self.engine;
         match order {
             Order::Map(map) => engine.cluster_changed(map, now),
+            Order::Beat(beat_ms) => engine.beat_changed(beat_ms),
             Order::Metadata(key, value, _applied) => {
                 engine.metadata_changed(&key, value.as_ref());
                 let metadata = &self.process.cores[usize::from(self.number)].metadata;
@@ -179,6 +184,7 @@ impl Core {
             ready.insert(shard);
             waker.wake_by_ref();
         }));
+        self.outbox.adopt(&mut wal);
         let wal = WatchedWal {
             wal,
             servers: Rc::clone(&process.link.servers),

@@ -253,6 +253,10 @@ impl Host for Broker {
             .order(self.0.routing.owner(shard), Order::Release(shard, to));
     }
 
+    fn beat_changed(&self, beat_ms: u64) {
+        self.0.order_all(|| Order::Beat(beat_ms));
+    }
+
     fn holds(&self, bytes: u64) {
         let config = &self.0.config;
         let most = config.node.held_bytes * 9 / 8 + (config.shard.block_len_max() as u64);

@@ -1,0 +1,103 @@
+//! When the shards of a core seal the blocks that are not full.
+//!
+//! In a cluster all of them share one journal. If that has no beat, its commits set the pace: the shards seal together
+//! when the core's last blocks are committed. So a message on an idle broker waits for nothing, and under load blocks
+//! grow by what arrives during one write. Full blocks never wait.
+
+use std::collections::BTreeSet;
+
+use vela_log::ShardLog;
+
+use crate::message::ShardId;
+use crate::time::Now;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Sealing {
+    /// The journal's beat; `None` leaves each log its own.
+    beat_ms: Option<u64>,
+    /// The last of the blocks that were sealed together. The journal commits in order.
+    awaited: Option<(ShardId, u64)>,
+    /// The shards whose open blocks wait for it.
+    waiting: BTreeSet<ShardId>,
+}
+
+impl Sealing {
+    pub(crate) fn set_beat(&mut self, beat_ms: u64) {
+        self.beat_ms = Some(beat_ms);
+    }
+
+    pub(crate) fn follows_commits(&self) -> bool {
+        self.beat_ms == Some(0)
+    }
+
+    pub(crate) fn awaited(&self) -> Option<(ShardId, u64)> {
+        self.awaited
+    }
+
+    /// Ends a shard's turn. Returns when its next one is due, if a block waits for the beat.
+    pub(crate) fn end_turn(&mut self, shard: ShardId, log: &mut ShardLog, now: Now) -> Option<u64> {
+        if let Some(beat_ms) = self.beat_ms {
+            log.set_beat(beat_ms);
+        }
+        if log.config().beat_ms > 0 {
+            return log.end_turn_on_beat(now.ms, now.wall_ms);
+        }
+        if self.awaited.is_none() {
+            log.end_turn();
+        } else if log.end_turn_unsealed() {
+            self.waiting.insert(shard);
+        }
+        None
+    }
+
+    /// All shards have ended their turn, and this block is the last to be written.
+    pub(crate) fn note_write(&mut self, shard: ShardId, seq: u64) {
+        if self.follows_commits() {
+            self.awaited.get_or_insert((shard, seq));
+        }
+    }
+
+    /// Nothing is awaited any more. Returns the shards that need a turn.
+    pub(crate) fn release(&mut self) -> BTreeSet<ShardId> {
+        self.awaited = None;
+        std::mem::take(&mut self.waiting)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use vela_log::{Record, ShardConfig};
+
+    use super::*;
+
+    /// A turn at one and the same time. Returns the records of the block that it writes, and when the next turn is due.
+    fn turn(sealing: &mut Sealing, shard: ShardId, log: &mut ShardLog) -> (u32, Option<u64>) {
+        assert!(log.append(&Record::TopicDeleted { topic: 1 }).is_ok());
+        let due = sealing.end_turn(shard, log, Now { ms: 1, wall_ms: 1 });
+        let block = log
+            .next_write()
+            .inspect(|it| sealing.note_write(shard, it.seq()));
+        (block.map_or(0, |it| it.header().records), due)
+    }
+
+    #[test]
+    fn blocks_wait_for_the_last_commit_without_a_timer_until_there_is_a_beat_again() {
+        let config = ShardConfig {
+            beat_ms: 25,
+            in_flight: 32,
+            ..ShardConfig::default()
+        };
+        let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, config));
+        let sealing = &mut Sealing::default();
+        sealing.set_beat(0);
+        assert_eq!(turn(sealing, 0, a), (1, None));
+        assert_eq!(turn(sealing, 1, b), (0, None));
+        assert_eq!(sealing.awaited(), Some((0, 1)));
+        assert_eq!(sealing.release(), [1].into());
+        assert_eq!(turn(sealing, 1, b), (2, None));
+        sealing.set_beat(25);
+        assert_eq!(turn(sealing, 0, a), (1, None));
+        assert_eq!(turn(sealing, 0, a), (0, Some(25)));
+    }
+}
