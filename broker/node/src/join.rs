@@ -8,20 +8,21 @@ use ring::rand::{SystemRandom, generate};
 use vela_cluster::format::{CLUSTER_FORMAT, ClusterRecord, DEFAULT_SHARDS};
 use vela_cluster::{Founding, found_or_read, test_store};
 use vela_config::Settings;
-use vela_objects::{Client, Error};
-use vela_s3::{Objects, Report};
+use vela_objects::{Bucket, Client, Error};
+use vela_s3::Report;
 
 use crate::EtcdClient;
+use crate::store::{Store, journal_bucket_url};
 
 /// The pause between two attempts to reach etcd and the buckets at a start.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The two buckets of a cluster, which may be the same.
+/// The two buckets of a cluster, which may be the same. A database is neither: journals in the storage point to it.
 pub(crate) struct Buckets {
     /// Has the shards' files.
-    pub(crate) storage: Client<Objects>,
+    pub(crate) storage: Client<Store>,
     /// Has the journals.
-    pub(crate) journal: Client<Objects>,
+    pub(crate) journal: Client<Store>,
     /// The URL of the journals; empty if it is that of the storage.
     pub(crate) journal_url: String,
 }
@@ -29,28 +30,13 @@ pub(crate) struct Buckets {
 impl Buckets {
     /// Clients for the runtime of this thread.
     pub(crate) fn open(settings: &Settings) -> Result<Self, Error> {
-        let (storage, journal) = (
-            vela_s3::connect(settings)?,
-            vela_s3::connect(&of_journal(settings))?,
-        );
-        let [own, other] = [&storage, &journal].map(|bucket| bucket.0.report().status().url);
-        let journal_url = if own == other { String::new() } else { other };
+        let (storage, journal_url) = (Store::connect(settings)?, journal_bucket_url(settings)?);
+        let journal = Client(storage.0.open(&journal_url)?);
         Ok(Self {
             storage,
             journal,
             journal_url,
         })
-    }
-}
-
-/// The settings whose `storageUrl` is that of the journals.
-pub(crate) fn of_journal(settings: &Settings) -> Settings {
-    Settings {
-        storage_url: settings
-            .journal_url
-            .clone()
-            .or(settings.storage_url.clone()),
-        ..settings.clone()
     }
 }
 

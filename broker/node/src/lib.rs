@@ -10,6 +10,7 @@ mod probe;
 mod repair;
 mod restore;
 mod settings;
+mod store;
 mod threads;
 
 pub use copy::{migrate, open_target};
@@ -20,4 +21,5 @@ pub use probe::Probes;
 pub use repair::{check_restore_point, with_access};
 pub use restore::{is_cluster_prefix, restore};
 pub use settings::admit;
+pub use store::Store;
 pub use threads::{Caches, Running, start};

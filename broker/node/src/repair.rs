@@ -2,39 +2,42 @@
 
 use std::rc::Rc;
 
+use vela_cluster::format::CLUSTER;
 use vela_cluster::repair::{Access, Command, Findings, check_point, read_record};
 use vela_config::Settings;
-use vela_objects::Error;
-use vela_s3::Objects;
+use vela_objects::{Bucket, Client, Error};
 
-use crate::{Buckets, EtcdClient};
+use crate::{Buckets, EtcdClient, Store};
 
-/// Does `work` with the stores that the settings name. If `journalUrl` is not set, it is taken from etcd.
+/// Does `work` with the stores that the settings name. The cluster knows where its journals are, so
+/// `journalUrl` only gives access.
 ///
 /// # Errors
 /// If the stores cannot be used, or `journalUrl` is not the cluster's.
 pub fn with_access<T>(
     settings: &Settings,
-    work: impl AsyncFnOnce(&Access<Objects, EtcdClient>) -> T,
+    work: impl AsyncFnOnce(&Access<Store, EtcdClient>) -> T,
 ) -> Result<T, Error> {
     // No client connects to this command.
-    let mut settings = Settings {
+    let settings = Settings {
         advertised_address: Some("localhost".into()),
         ..settings.clone()
     };
     vela_s3::run(async {
         let etcd = EtcdClient::new(&settings).map_err(Error::Refused)?;
         let recorded = read_record(&etcd).await?.journal_url;
-        let url = Some(recorded.clone()).filter(|url| !url.is_empty());
-        settings.journal_url = settings.journal_url.take().or(url);
-        let buckets = Buckets::open(&settings)?;
-        // In any other store the journals would seem lost.
-        if buckets.journal_url != recorded {
+        let Buckets {
+            storage,
+            journal,
+            journal_url,
+        } = Buckets::open(&settings)?;
+        let is_known = journal_url.is_empty() || journal_url == recorded;
+        if !is_known && !journal.retry(async || journal.0.has(CLUSTER).await).await? {
             return Err(Error::Refused(
                 "journalUrl is not that of this cluster: leave it out".into(),
             ));
         }
-        let (storage, journal) = (Rc::new(buckets.storage), buckets.journal);
+        let (journal, storage) = (Client(storage.0.open(&recorded)?), Rc::new(storage));
         Ok(Box::pin(work(&Access {
             etcd,
             storage,
@@ -53,6 +56,6 @@ pub fn check_restore_point(
     at: Option<u64>,
     command: &dyn Command,
 ) -> Result<Findings, Error> {
-    let storage = Rc::new(vela_s3::connect(settings)?);
+    let storage = Rc::new(Store::connect(settings)?);
     vela_s3::run(check_point(&storage, at, command))
 }

@@ -18,14 +18,14 @@ use vela_log::RecoverError;
 use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
 use vela_objects::{Client, Error, PointId};
-use vela_s3::{Objects, connect, run};
+use vela_s3::{Objects, connect, connect_journal, run};
 use vela_store::file::{FileOptions, random_nonce};
 use vela_store::reshard::{Floors, Plan, Progress, ReshardError, write_shards};
 
 use super::Failure;
 use super::choice::{At, Request};
 use super::target::{CACHE_BYTES, Copied, NewCluster};
-use crate::join::of_journal;
+use crate::store::journal_bucket_url;
 
 /// Epochs that a copy leaves out: the source may have used some since its newest point.
 const EPOCH_MARGIN: u64 = 256;
@@ -199,7 +199,11 @@ impl Source {
             Some(url(&self.settings)?),
             self.settings.journal_url.clone(),
         ];
-        for (flag, new) in [("--to", url(new)?), ("journalUrl", url(&of_journal(new))?)] {
+        let urls = [
+            ("--to", url(new)?),
+            ("journalUrl", journal_bucket_url(new)?),
+        ];
+        for (flag, new) in urls.into_iter().filter(|(_, url)| !url.is_empty()) {
             let overlaps = |own: &&String| {
                 folder(own).starts_with(&folder(&new)) || folder(&new).starts_with(&folder(own))
             };
@@ -224,9 +228,12 @@ impl Source {
     pub fn has_everything(&self) -> Result<bool, Error> {
         let is_newest = async {
             if let Kind::Cluster(point) = &self.kind {
-                let journals = connect(&of_journal(&self.settings))?;
-                if !brokers_after(&journals, point.starts).await?.is_empty() {
-                    return Ok(false);
+                // A broker with another `journalUrl` has its journal in the storage.
+                for url in ["", &point.cluster.journal_url] {
+                    let journals = connect_journal(&self.settings, url)?;
+                    if !brokers_after(&journals, point.starts).await?.is_empty() {
+                        return Ok(false);
+                    }
                 }
             }
             Ok(connect(&self.settings)?

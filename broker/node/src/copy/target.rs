@@ -11,7 +11,7 @@ use vela_cluster::{found_or_read, test_store};
 use vela_config::Settings;
 use vela_log::stored::StoredShard;
 use vela_objects::{Bucket, Client, Error};
-use vela_s3::{Objects, connect, run};
+use vela_s3::{connect, run};
 use vela_store::reshard::{Floors, Plan, Progress, Staged, Summary};
 
 use super::Failure;
@@ -29,7 +29,7 @@ pub fn unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
     run(async { import::unfinished(&EtcdClient::new(settings).map_err(Error::Refused)?).await })
 }
 
-async fn is_marked(bucket: &Client<Objects>) -> Result<bool, Error> {
+async fn is_marked(bucket: &Client<impl Bucket>) -> Result<bool, Error> {
     bucket.retry(async || bucket.0.has(CLUSTER).await).await
 }
 
@@ -40,8 +40,12 @@ async fn is_marked(bucket: &Client<Objects>) -> Result<bool, Error> {
 pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
     run(async {
         let buckets = Buckets::open(settings)?;
-        for bucket in [&buckets.storage, &buckets.journal] {
-            if is_marked(bucket).await? {
+        let storage_url = buckets.storage.0.report().status().url;
+        for (bucket, url) in [
+            (&buckets.storage, &storage_url),
+            (&buckets.journal, &buckets.journal_url),
+        ] {
+            if url.is_empty() || is_marked(bucket).await? {
                 continue;
             }
             let mut foreign = None;
@@ -55,7 +59,6 @@ pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
                 .retry(async || bucket.0.list("", &mut found).await)
                 .await?;
             if let Some(name) = foreign {
-                let url = bucket.0.report().status().url;
                 return Err(Error::Refused(format!(
                     "{url} is not empty: it has {name}. Give the new cluster an empty prefix"
                 )));

@@ -45,6 +45,12 @@ impl Maps {
         self.current.send_replace(map);
     }
 
+    fn set_beat(&self, beat_ms: u64) {
+        for host in &self.hosts {
+            host.order(|orders| orders.beat_ms = Some(beat_ms));
+        }
+    }
+
     fn suspect(&self, id: BrokerId, is_suspect: bool) {
         let mut map = ClusterMap::clone(&self.now());
         map.brokers
@@ -76,6 +82,7 @@ impl NodeHost {
         limiter: Arc<MemoryLimiter>,
         joined: SyncSender<Result<(), String>>,
     ) -> Self {
+        maps.set_beat(sizes.beat_ms);
         let of_probes = Arc::clone(&maps);
         let probes = Probes::new(move |id, is_suspect| of_probes.suspect(id, is_suspect));
         Self {
@@ -104,7 +111,7 @@ impl NodeHost {
 }
 
 impl vela_cluster::Host for NodeHost {
-    type Bucket = vela_s3::Objects;
+    type Bucket = vela_node::Store;
     type Etcd = EtcdClient;
 
     fn is_healthy(&self) -> bool {
@@ -171,6 +178,10 @@ impl vela_cluster::Host for NodeHost {
         if let Some(host) = self.maps.hosts.get(usize::from(self.routing.owner(shard))) {
             host.order(|orders| orders.releases.extend([(shard, to)]));
         }
+    }
+
+    fn beat_changed(&self, beat_ms: u64) {
+        self.maps.set_beat(beat_ms);
     }
 
     fn holds(&self, bytes: u64) {

@@ -126,7 +126,7 @@ fn sizes(settings: &Settings, found: &Found, cores: u16) -> ShardConfig {
         sort_bytes: share(settings, 64, 1, 1 << 20, 16 << 20),
         pool_bytes: idle_blocks(settings, cores),
         in_flight: IN_FLIGHT,
-        beat_ms: found.settings.journal_interval_ms,
+        beat_ms: settings.bucket_interval_ms(),
         ..alone
     }
 }
@@ -158,7 +158,7 @@ impl Member {
             address: address::encode(topology),
             shards: found.record.shards,
             lease_ms: cluster.lease_ms,
-            beat_ms: cluster.journal_interval_ms,
+            beat_ms: shard.beat_ms,
             // A restore point lacks the last round, so rounds follow a short interval.
             round_ms: ROUND_MS.min(3000 * settings.backup_interval_seconds),
             held_bytes: share(settings, 4, 1, 4 << 20, HELD_MAX) as u64,
@@ -188,7 +188,8 @@ impl Member {
             End::Fenced(cause) => begin_again(&cause),
             End::Replaced => give_way(),
         };
-        let running = vela_node::start(settings, (config, caches), &found.report, host, ended);
+        let known = (&found.record, &found.report);
+        let running = vela_node::start(settings, (config, caches), known, host, ended);
         let (node, secret) = (
             running.map_err(StartError::Cluster)?.handle,
             found.record.secret[..].into(),

@@ -1,0 +1,224 @@
+//! A bucket or a database, and the way from one to the others that a cluster's records name.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::{Rc, Weak};
+
+use bytes::Bytes;
+use ring::digest::{SHA256, digest};
+use vela_config::{Settings, is_database_url};
+use vela_objects::{Bucket, Client, Clock, Error, Status};
+use vela_postgres::{Database, Location};
+use vela_s3::{Objects, Report};
+
+/// A store of a cluster, for the runtime of one thread.
+pub struct Store {
+    kind: Kind,
+    shared: Rc<Shared>,
+}
+
+enum Kind {
+    Bucket(Box<Objects>),
+    Database(Rc<Database>),
+}
+
+/// What the stores have in common that were opened from each other.
+struct Shared {
+    settings: Settings,
+    /// The database of `journalUrl`, with its password.
+    own: Option<Location>,
+    report: Report,
+    /// Those that are open, by URL. Their users share the connections.
+    databases: RefCell<BTreeMap<String, Weak<Database>>>,
+}
+
+fn locate(url: &str) -> Result<Location, Error> {
+    Location::parse(url, |name| std::env::var(name).ok())
+        .map_err(|cause| Error::Refused(format!("journalUrl cannot be used: {cause}")))
+}
+
+/// The recorded form of `journalUrl` if it is a bucket other than `storageUrl`, and else nothing.
+pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, Error> {
+    let url = |text| vela_s3::connect_journal(settings, text).map(|it| it.0.report().status().url);
+    match settings.journal_url.as_deref() {
+        Some(text) if !is_database_url(text) && url(text)? != url("")? => url(text),
+        _ => Ok(String::new()),
+    }
+}
+
+impl Store {
+    /// The bucket of `storageUrl`.
+    pub(crate) fn connect(settings: &Settings) -> Result<Client<Self>, Error> {
+        Self::new(settings, vela_s3::connect(settings)?.0).map(Client)
+    }
+
+    /// The same, with its requests counted in a report.
+    pub(crate) fn counted_in(settings: &Settings, report: Report) -> Result<Self, Error> {
+        Self::new(settings, vela_s3::connect(settings)?.0.counted_in(report))
+    }
+
+    fn new(settings: &Settings, storage: Objects) -> Result<Self, Error> {
+        let url = settings
+            .journal_url
+            .as_deref()
+            .filter(|it| is_database_url(it));
+        let shared = Rc::new(Shared {
+            settings: settings.clone(),
+            own: url.map(locate).transpose()?,
+            report: storage.report(),
+            databases: RefCell::default(),
+        });
+        Ok(Self {
+            kind: Kind::Bucket(storage.into()),
+            shared,
+        })
+    }
+
+    /// What counts the requests to all buckets. It has the URL of the storage.
+    pub(crate) fn report(&self) -> Report {
+        self.shared.report.clone()
+    }
+
+    pub(crate) fn is_versioned(&self) -> bool {
+        matches!(&self.kind, Kind::Bucket(it) if it.is_versioned())
+    }
+
+    /// `journalUrl` as the cluster with this id records it; empty if it is `storageUrl`.
+    pub(crate) fn journal_url(&self, id: u64) -> Result<String, Error> {
+        let Some(own) = self.shared.own.clone() else {
+            return journal_bucket_url(&self.shared.settings);
+        };
+        // A cluster that was restored from a copy of the bucket may have the id of its original.
+        let hash = digest(
+            &SHA256,
+            format!("{id} {}", self.report().status().url).as_bytes(),
+        );
+        let number = hash
+            .as_ref()
+            .iter()
+            .take(7)
+            .fold(0, |sum, it| sum << 8 | i64::from(*it));
+        Ok(own.of_cluster(number).to_string())
+    }
+
+    /// Looks after a database and reports its state, until it is dropped. A bucket needs nothing.
+    pub(crate) async fn keep_tending(self) {
+        if let Kind::Database(database) = &self.kind {
+            database
+                .keep_tending(|status| self.change_status(|it| it.database = Some(status)))
+                .await;
+        }
+    }
+}
+
+impl Shared {
+    fn database(&self, url: &str) -> Result<Rc<Database>, Error> {
+        let location = self.own.iter().fold(locate(url)?, Location::with_access_of);
+        let mut databases = self.databases.borrow_mut();
+        databases.retain(|_, it| it.strong_count() > 0);
+        let known = databases.entry(location.to_string()).or_default();
+        let database = known
+            .upgrade()
+            .unwrap_or_else(|| Rc::new(Database::new(location)));
+        *known = Rc::downgrade(&database);
+        Ok(database)
+    }
+}
+
+/// The same expression for either kind.
+macro_rules! either {
+    ($store:expr, $it:ident => $call:expr) => {
+        match &$store.kind {
+            Kind::Bucket($it) => $call,
+            Kind::Database($it) => $call,
+        }
+    };
+}
+
+impl Clock for Store {
+    fn now_ms(&self) -> u64 {
+        self.shared.report.now_ms()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        either!(self, it => it.wall_ms())
+    }
+
+    async fn sleep(&self, ms: u64) {
+        either!(self, it => it.sleep(ms).await);
+    }
+}
+
+// A default would silently replace what a store does better. Requests are boxed, since they are nested in many futures.
+#[deny(clippy::missing_trait_methods)]
+impl Bucket for Store {
+    async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {
+        either!(self, it => Box::pin(it.put(name, data, only_new)).await)
+    }
+
+    async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
+        either!(self, it => Box::pin(it.put_pieces(name, pieces, only_new)).await)
+    }
+
+    async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+        either!(self, it => Box::pin(it.get(name, range)).await)
+    }
+
+    async fn get_range(
+        &self,
+        first: &str,
+        last: &str,
+        bytes_max: u64,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        either!(self, it => Box::pin(it.get_range(first, last, bytes_max)).await)
+    }
+
+    async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        either!(self, it => Box::pin(it.list(folder, found)).await)
+    }
+
+    async fn list_after(
+        &self,
+        folder: &str,
+        after: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), Error> {
+        either!(self, it => Box::pin(it.list_after(folder, after, found)).await)
+    }
+
+    async fn has(&self, name: &str) -> Result<bool, Error> {
+        either!(self, it => Box::pin(it.has(name)).await)
+    }
+
+    async fn delete(&self, names: &[String]) -> Result<(), Error> {
+        either!(self, it => Box::pin(it.delete(names)).await)
+    }
+
+    async fn delete_range(&self, folder: &str, before: &str) -> Result<(), Error> {
+        either!(self, it => Box::pin(it.delete_range(folder, before)).await)
+    }
+
+    fn open(&self, url: &str) -> Result<Self, Error> {
+        let shared = Rc::clone(&self.shared);
+        let kind = if is_database_url(url) {
+            Kind::Database(shared.database(url)?)
+        } else {
+            let bucket = vela_s3::connect_journal(&shared.settings, url)?;
+            Kind::Bucket(bucket.0.counted_in(self.report()).into())
+        };
+        Ok(Self { kind, shared })
+    }
+
+    fn reconnect(&self) {
+        either!(self, it => it.reconnect());
+    }
+
+    fn note_damage(&self) {
+        self.change_status(|it| it.checksum_errors += 1);
+    }
+
+    fn change_status(&self, change: impl FnOnce(&mut Status)) {
+        self.shared.report.change(change);
+    }
+}
