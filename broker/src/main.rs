@@ -59,6 +59,7 @@ fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
                 cli::table(&effective)
             };
             let code = print(text.trim_end());
+            warnings.extend(config::OffloadPolicy::of(&effective.settings).err());
             for line in warnings {
                 eprintln!("vela: {line}");
             }

@@ -62,3 +62,36 @@ impl OffloadPolicy {
             || limit(self.seconds).is_some_and(|most| since_ms / 1000 >= most)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::DEFINITIONS;
+
+    fn policy(values: [&str; 3]) -> Option<[i64; 3]> {
+        let mut settings = Settings::default();
+        let names = [
+            "AutoTriggerSizeThresholdBytes",
+            "ThresholdInSeconds",
+            "DeletionLagMs",
+        ];
+        for (name, value) in names.into_iter().zip(values) {
+            let name = format!("managedLedgerOffload{name}");
+            let definition = DEFINITIONS.iter().find(|it| it.name == name)?;
+            assert!(definition.set(&mut settings, value));
+        }
+        let policy = OffloadPolicy::of(&settings).ok()?;
+        Some([policy.bytes?, policy.seconds?, policy.lag_ms?])
+    }
+
+    #[test]
+    fn thresholds_take_plain_numbers_and_units_of_their_kind() {
+        assert_eq!(
+            policy(["10G", "1h", "10m"]),
+            Some([10 << 30, 3600, 600_000])
+        );
+        assert_eq!(policy(["-1", "0", "7"]), Some([-1, 0, 7]));
+        assert_eq!(policy(["1h", "0", "0"]), None);
+        assert_eq!(policy(["0", "500ms", "0"]), None);
+    }
+}

@@ -18,10 +18,13 @@ fn parse_time(text: &str, now: Timestamp) -> Result<u64, &'static str> {
         // "10m ago" is negative.
         now.checked_sub(age.abs()).ok()
     };
-    let time = text.parse().ok().or_else(by_age);
+    // A shorter number is more likely seconds, or an age that lacks its unit.
+    let by_millis =
+        || Timestamp::from_millisecond(text.parse().ok().filter(|_| text.len() == 13)?).ok();
+    let time = text.parse().ok().or_else(by_age).or_else(by_millis);
     time.and_then(|it| u64::try_from(it.as_millisecond()).ok()).ok_or(
         "give a date, a time and its offset, such as 2026-03-01T14:30:00Z or 2026-03-01T15:30:00+01:00, or an age such \
-         as 90s, 10m, 2h or 1d",
+         as 90s, 10m, 2h or 1d, or milliseconds since 1970",
     )
 }
 
@@ -108,6 +111,7 @@ mod tests {
         let parse = |text| parse_time(text, Timestamp::constant(100_000, 0)).ok();
         for (text, seconds) in [
             ("1970-01-01T02:00:00+01:00", 3600),
+            ("1798444300000", 1_798_444_300),
             ("90s", 99_910),
             ("10m", 99_400),
             ("1h30m", 94_600),
@@ -118,6 +122,7 @@ mod tests {
         for text in [
             "",
             "10",
+            "1798444300",
             "14:30:00",
             "yesterday",
             "2d",

@@ -24,15 +24,15 @@ macro_rules! bucket { ($($before:tt)*) => { settings! { $($before)*
 
     /// Bytes of a topic's newest messages beyond which its closed ledgers are offloaded. Policies override it. Empty or -1: no limit.
     managed_ledger_offload_auto_trigger_size_threshold_bytes: Option<String> = None,
-    "managedLedgerOffloadAutoTriggerSizeThresholdBytes";
+    "managedLedgerOffloadAutoTriggerSizeThresholdBytes" as "bytes";
 
     /// Seconds after which a closed ledger is offloaded. Policies override it. Empty or -1: no limit.
     managed_ledger_offload_threshold_in_seconds: Option<String> = None,
-    "managedLedgerOffloadThresholdInSeconds";
+    "managedLedgerOffloadThresholdInSeconds" as "seconds";
 
     /// Milliseconds for which a closed ledger stays on the disk although a threshold offloads it. Policies override it. Empty: four hours.
     managed_ledger_offload_deletion_lag_ms: Option<String> = None,
-    "managedLedgerOffloadDeletionLagMs";
+    "managedLedgerOffloadDeletionLagMs" as "milliseconds";
 
     /// With storageUrl=offload, the kind of bucket: aws-s3, S3, aliyun-oss, google-cloud-storage or azureblob. The prefix is vela/CLUSTERNAME.
     managed_ledger_offload_driver: Option<String> = None,
