@@ -19,8 +19,8 @@ FOREIGN = {
     "maxConcurrentLookupRequest", "modificationDate", "replicationStartAt", "serviceName", "shadowTopics", "subscriptionRolePrefix",
     "tokenPublicAlg", "topicHashPositions",
 }
-#: Placeholders, beginnings of names, and files that only an image has.
-NOT_LITERAL = re.compile(r".*/x\.rs|--.*-|backlogQuotaDefault|bin/apply-config-.*")
+#: Placeholders, parts of names, and files that only an image has.
+NOT_LITERAL = re.compile(r".*/x\.rs|--.*-|--x-s3|backlogQuotaDefault|bin/apply-config-.*")
 
 
 def prose(page: Path) -> str:
