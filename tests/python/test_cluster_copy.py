@@ -75,7 +75,7 @@ def test_a_deleted_namespace_is_back_in_a_new_cluster_and_in_a_directory(new_clu
     broker.call("DELETE", f"{rest(topic)}?force=true")
     broker.call("DELETE", namespace)
     assert MORE in copy(source, target, before, "--shards=3")
-    assert "2 entries in 1 shards" in copy(source, single, before, "--shards=1")
+    assert "2 entries in 1 shard," in copy(source, single, before, "--shards=1")
     assert not source.objects("holds") and target.objects("points")
     for each in (target.add().start(), single.start()):
         assert each.http(f"{namespace}/maxConsumersPerTopic") == "77"

@@ -10,10 +10,11 @@ import pytest
 from bucket_rig import MIB, SEGMENT, Rig, await_offload, publish, until
 from harness.bucket_broker import environment
 from harness.bucket_proxy import Proxy
-from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio
+from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio, folder_for_a_server
 from harness.manual import commands, run_script
 from harness.minio import Bucket
 from harness.ports import free_port
+from harness.postgres import PASSWORD, Postgres
 from numbered import body, waiting
 
 pytestmark = pytest.mark.restart
@@ -76,6 +77,41 @@ def test_the_runbook_replaces_a_lost_and_an_outdated_etcd(cluster):
         broker.start()
     follow("etcd is out of date", cluster)
     assert waiting(broker.start(), TOPIC) == numbers
+
+
+@pytest.mark.long
+def test_the_runbook_loses_messages_only_with_the_database_and_only_when_told(cluster):
+    def publish_to_rows(first):
+        def last_switch():
+            return re.findall(r"the journal is written to (\w+)", broker.log_path.read_text()[log_length:])[-1:]
+        until(lambda: last_switch() == ["journalUrl"], "the journal is in the database")
+        return publish(broker, 20 * SIZE, first, TOPIC, [SIZE])
+
+    with folder_for_a_server() as folder, Postgres(folder, standbys=1) as database:
+        cluster.flags = ["--shards=2", f"--journal-url={database.url}", "--journal-database-retry-seconds=1"]
+        (broker, numbers), log_length = open_shop(cluster), 0
+        numbers += publish_to_rows(2000)
+        cluster.destroy(keeps_addresses=True)
+        follow("etcd is lost", cluster, PGPASSWORD=PASSWORD)
+        log_length = len(broker.log_path.read_text())
+        assert waiting(broker.start(), TOPIC) == numbers
+
+        publish_to_rows(3000)
+        broker.kill()
+        assert f"intact entries: {len(numbers) + 20}, lost entries: 0" in cluster.run("check")
+        database.sql("truncate vela_journal")
+        refusal = cluster.run("repair", "--yes", status=2)
+        assert "--journal-is-lost" in refusal and PASSWORD not in refusal
+        assert "lost entries: unknown" in follow("The journal's database is lost", cluster, PGPASSWORD=PASSWORD)
+        log_length = len(broker.log_path.read_text())
+        assert waiting(broker.start(), TOPIC)[:len(numbers)] == numbers
+
+        publish_to_rows(4000)
+        cluster.destroy(keeps_addresses=True)
+    refusal = cluster.run("restore", status=2)
+    assert "--salvage" in refusal and PASSWORD not in refusal
+    follow("etcd and the database are lost", cluster)
+    assert waiting(broker.start(), TOPIC)[:len(numbers)] == numbers
 
 
 @pytest.mark.long

@@ -25,6 +25,7 @@ mod restore;
 mod sweep;
 mod witness;
 
+pub use vela_objects::LEDGER_MARGIN;
 pub use vela_objects::{
     Bucket, Client, Clock, Error, PointId, ReadAhead, Requests, Slots, Status, object,
 };
@@ -34,5 +35,5 @@ pub use self::claim::{Applicant, Directory, claim};
 pub use self::fence::Fence;
 pub use self::pressure::{Pressure, Volume};
 pub use self::relocate::{Relocated, Relocation, check_origin};
-pub use self::restore::{LEDGER_MARGIN, Restore, choose, take_over};
+pub use self::restore::{Restore, choose, take_over};
 pub use self::witness::{Witness, own_catalog};

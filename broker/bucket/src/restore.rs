@@ -6,10 +6,8 @@ use crate::claim::{await_silence, create, damaged_generation};
 use crate::format::{Catalog, Point, Writer};
 use crate::object::ObjectId;
 use crate::records::Records;
-use crate::{Bucket, Client, Error, PointId};
+use crate::{Bucket, Client, Error, LEDGER_MARGIN, PointId};
 
-/// Ledger ids that a restore leaves out: a broker may have used some after it last reached the bucket.
-pub const LEDGER_MARGIN: u64 = 1 << 26;
 /// Milliseconds between the points of a writer whose object is lost: the default of the setting.
 const USUAL_INTERVAL_MS: u64 = 10_000;
 

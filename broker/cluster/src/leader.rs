@@ -27,15 +27,10 @@ const STAND_IN_LEASES: u64 = 2;
 /// Shard records in one transaction: a manifest has some KiB at most, and etcd takes 1.5 MiB.
 const RECORDS_MAX: usize = TRANSACTION_OPS_MAX / 2;
 
-/// Whether no broker, live or dead, has the shard.
-fn is_free(replica: &Replica, record: &ShardRecord) -> bool {
-    !replica.journals.contains_key(&record.owner)
-}
-
 /// The shards as balancing sees them. Those of a dead broker are left out until they are taken over.
 pub(crate) fn items(replica: &Replica, is_movable: impl Fn(&ShardRecord) -> bool) -> Vec<Item> {
     let item = |(record, _): &Stored<ShardRecord>| {
-        let (shard, is_free) = (record.manifest.shard, is_free(replica, record));
+        let (shard, is_free) = (record.manifest.shard, record.owner == 0);
         let is_leaving = replica
             .brokers
             .get(&record.owner)
@@ -105,7 +100,7 @@ fn changes(
     });
     let change = |(shard, to): (u32, BrokerId)| {
         let (record, revision) = replica.shard(shard)?;
-        let record = match is_free(replica, record) {
+        let record = match record.owner == 0 {
             true => record.given_to(Some(to)),
             false => ShardRecord {
                 next: to,

@@ -32,6 +32,7 @@ mod rollback;
 mod rounds;
 mod shard;
 mod status;
+mod strays;
 mod stuck;
 mod take_over;
 mod tasks;

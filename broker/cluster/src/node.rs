@@ -298,6 +298,7 @@ impl<H: Host> Node<H> {
         self.spawn(stuck::follow);
         self.spawn(leader::lead);
         self.spawn(leader::take_over_all);
+        self.spawn(crate::strays::collect);
         self.spawn(points::keep);
         self.spawn(points::audit);
     }

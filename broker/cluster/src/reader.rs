@@ -1,8 +1,10 @@
 //! Reads and fences the journal of any broker, live or dead. Take-overs, restores and repairs all do that here.
 //!
-//! A number without an object is either the journal's end or a loss. It is a loss if anything states that more objects
-//! were committed: the journal's record, a later object, or a fence.
+//! A journal is a chain of objects in a bucket. If its last object states a [`Detour`], a chain of rows in that store
+//! belongs to it too.
 
+mod buckets;
+mod chain;
 mod found;
 mod metadata;
 
@@ -10,22 +12,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
-use futures_util::future::try_join_all;
-use futures_util::{StreamExt, stream};
 use prost::Message;
-use vela_log::block::BlockHeader;
 use vela_objects::{Bucket, Client, Error};
 
+pub(crate) use self::buckets::Buckets;
+use self::chain::Chain;
 pub use self::found::Found;
 pub use self::metadata::MetadataLog;
 use crate::BrokerId;
 use crate::format::{
-    JOURNAL, JournalObject, JournalRecord, Kind, journal_folder, journal_name, parse_journal_name,
+    Detour, JOURNAL, JournalObject, JournalRecord, journal_folder, journal_name, parse_journal_name,
 };
-use crate::journal::{OBJECT_BYTES_MAX, WINDOW};
-
-/// Objects of a journal that are read at once, if they are small. The first ones tell.
-const READS_MAX: u64 = 64;
+use crate::journal::OBJECT_BYTES_MAX;
 
 /// The numbers of the objects of a journal from `first` on, and perhaps earlier ones.
 ///
@@ -77,6 +75,24 @@ pub async fn get(
     bucket.retry(get).await
 }
 
+/// The first of these objects that can be read and `is_wanted`.
+pub(crate) async fn find(
+    bucket: &Client<impl Bucket>,
+    broker: BrokerId,
+    numbers: impl Iterator<Item = u64>,
+    is_wanted: impl Fn(&JournalObject) -> bool,
+) -> Result<Option<JournalObject>, Error> {
+    for number in numbers {
+        match get(bucket, broker, number).await {
+            Ok(object) if is_wanted(&object) => return Ok(Some(object)),
+            // It was deleted just now, or a `Reader` reports it.
+            Ok(_) | Err(Error::Absent(_) | Error::Damaged(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
 /// Creates a fence. False if the number is taken, perhaps by an earlier attempt.
 pub(crate) async fn create_fence(
     bucket: &Client<impl Bucket>,
@@ -101,6 +117,16 @@ pub struct Loss {
     pub numbers: Range<u64>,
     /// They exist, but do not match their checksums.
     pub is_damaged: bool,
+    /// They are rows of the store with this URL.
+    pub detour: Option<String>,
+}
+
+impl Loss {
+    /// The store of the rows; `None` if the objects are in the journal's `bucket`.
+    pub(crate) fn store<B: Bucket>(&self, bucket: &Client<B>) -> Result<Option<Client<B>>, Error> {
+        let store = self.detour.as_ref().map(|url| bucket.0.open(url));
+        Ok(store.transpose()?.map(Client))
+    }
 }
 
 impl fmt::Display for Loss {
@@ -108,15 +134,19 @@ impl fmt::Display for Loss {
         let Range { start, end } = self.numbers;
         let state = if self.is_damaged { "damaged" } else { "lost" };
         let name = journal_name(self.broker, start);
+        let (noun, place) = match &self.detour {
+            Some(url) => ("row", format!(" in {url}")),
+            None => ("object", String::new()),
+        };
         match end.saturating_sub(1) {
-            last if last > start => write!(f, "objects {name} to {last:012} are {state}"),
-            _ => write!(f, "object {name} is {state}"),
+            last if last > start => write!(f, "{noun}s {name} to {last:012}{place} are {state}"),
+            _ => write!(f, "{noun} {name}{place} is {state}"),
         }
     }
 }
 
 /// What a journal and its record have.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Contents {
     /// The newest epoch of each shard.
     pub shards: BTreeMap<u32, Found>,
@@ -136,245 +166,184 @@ impl Contents {
         }
         (found.epoch == epoch).then_some(found)
     }
-}
 
-/// What the bucket has at a number.
-enum Slot {
-    Data(JournalObject, Vec<BlockHeader>),
-    Fence,
-    Damaged,
+    /// These contents of a bucket together with those of its detour.
+    fn with_rows(&self, rows: &Self) -> Self {
+        let mut all = self.clone();
+        for (shard, of_rows) in &rows.shards {
+            if let Some(found) = all.shard(*shard, of_rows.epoch) {
+                found.add_rows(of_rows);
+            }
+        }
+        all.metadata.merge(rows.metadata.clone());
+        all
+    }
 }
 
 /// A pass over one journal. However long that is, it keeps only the blocks that no manifest covers yet, which their
 /// broker had in memory too.
 pub struct Reader {
-    broker: BrokerId,
-    memory_bytes: u64,
-    /// Bytes of the largest object so far.
-    largest: u64,
-    /// The objects before this one are in `contents`, or in `losses`.
-    end: u64,
-    /// What was read from `end` on. It has less than a window of data: a later object shows that `end` was committed.
-    ahead: BTreeMap<u64, Slot>,
-    /// The highest values that the record or any object states.
-    committed: u64,
-    first: u64,
-    stamp: u64,
-    /// The record's manifests are as of so many objects. These are their shards and epochs.
-    published: (u64, BTreeSet<(u32, u64)>),
-    keeps_metadata: bool,
-    contents: Contents,
+    objects: Chain,
+    /// The detour that the last object states, and its rows.
+    rows: Option<(Detour, Chain)>,
+    /// What both have together, if there is a detour.
+    merged: Option<Contents>,
     losses: Vec<Loss>,
+    /// See [`Self::with_waiver`].
+    waiver: Option<(&'static str, bool)>,
 }
 
 impl Reader {
     /// Begins at the record's first object. It reads about half of `memory_bytes` ahead.
     pub fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
-        let (mut contents, mut published) = (Contents::default(), BTreeSet::new());
-        for manifest in &record.manifests {
-            published.insert((manifest.shard, manifest.epoch));
-            if let Some(found) = contents.shard(manifest.shard, manifest.epoch) {
-                found.set_manifest(manifest);
-            }
-        }
         Self {
-            broker,
-            memory_bytes,
-            largest: 0,
-            end: record.first,
-            ahead: BTreeMap::new(),
-            // Format 1 states no count, but each of its rounds has committed an object after the cut.
-            committed: (record.committed).max(record.first + u64::from(record.first > 0)),
-            first: record.first,
-            stamp: 0,
-            published: (record.committed, published),
-            keeps_metadata: false,
-            contents,
+            objects: Chain::new(broker, record, memory_bytes),
+            rows: None,
+            merged: None,
             losses: Vec::new(),
+            waiver: None,
         }
     }
 
     /// Also collects the metadata.
     #[must_use]
     pub fn with_metadata(mut self) -> Self {
-        self.keeps_metadata = true;
+        self.objects.keeps_metadata = true;
         self
     }
 
-    /// The number at which the journal ends, as far as it was read.
+    /// If the operator has given this flag, the rows of a store that fails count as lost. If not, the error names it.
+    pub(crate) fn with_waiver(mut self, flag: &'static str, is_given: bool) -> Self {
+        self.waiver = Some((flag, is_given));
+        self
+    }
+
+    fn chains(&self) -> impl Iterator<Item = &Chain> {
+        std::iter::once(&self.objects).chain(self.rows.iter().map(|(_, rows)| rows))
+    }
+
+    /// The number at which the journal ends in the bucket, as far as it was read.
     pub fn end(&self) -> u64 {
-        self.end
+        self.objects.end()
     }
 
-    /// Whether there is a fence at the end, so that the journal cannot grow.
+    /// Whether the journal cannot grow, in the bucket or in a detour.
     pub fn is_fenced(&self) -> bool {
-        matches!(self.ahead.get(&self.end), Some(Slot::Fence))
+        self.chains().all(Chain::has_ended)
     }
 
-    /// All objects before the end that cannot be read.
+    /// All objects and rows before the end that cannot be read.
     pub fn losses(&self) -> &[Loss] {
         &self.losses
     }
 
     /// The losses that no later round has made up for. Each may have had blocks or a manifest of any shard of the broker.
     pub fn gaps(&self) -> impl Iterator<Item = &Loss> {
-        self.losses.iter().filter(|it| it.numbers.end > self.first)
+        self.chains().flat_map(Chain::gaps)
+    }
+
+    /// The URL of the detour, if it has none of the journal's rows. It may then be the wrong server.
+    pub(crate) fn empty_detour(&self) -> Option<&str> {
+        let (detour, rows) = self.rows.as_ref()?;
+        let is_all = |it: &Loss| !it.is_damaged && it.numbers == (detour.first..rows.end());
+        rows.gaps().any(is_all).then_some(&detour.url)
     }
 
     /// What was read so far.
     pub fn contents(&self) -> &Contents {
-        &self.contents
+        self.merged.as_ref().unwrap_or(&self.objects.contents)
     }
 
     /// What was read.
     pub fn finish(self) -> Contents {
-        self.contents
+        self.merged.unwrap_or(self.objects.contents)
     }
 
-    /// Reads on to the present end, also past losses. It changes nothing in the bucket.
+    /// Reads on to the present end, also past losses. It changes nothing in either store.
     ///
     /// # Errors
     /// That of a request. A further call goes on from there.
     pub async fn read(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
+        // A running broker deletes rows after an object has raised `first`. So a gap counts only if a later look at the
+        // bucket finds the same `first`.
+        let mut suspected = None;
         loop {
-            self.read_listed(bucket).await?;
-            if self.end >= self.committed {
+            self.objects.read(bucket).await?;
+            self.follow_detour(bucket, false).await?;
+            let lacking = self
+                .rows
+                .as_ref()
+                .filter(|(_, rows)| rows.gaps().next().is_some());
+            let first = lacking.map(|(detour, _)| detour.first);
+            if first.is_none() || first == suspected || self.objects.has_ended() {
                 return Ok(());
             }
+            suspected = first;
         }
     }
 
-    /// A list may lack an object that is stored while it is made. So it proves the loss only of objects that were known
-    /// to be committed before, and this returns early when it takes another list.
-    async fn read_listed(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
-        let (broker, known) = (self.broker, self.committed);
-        let mut listed = list(bucket, broker, self.end).await?.split_off(&self.end);
-        listed.retain(|number| !self.ahead.contains_key(number));
-        while !listed.is_empty() {
-            let fitting = (self.memory_bytes / 2).checked_div(self.largest);
-            let at_once = fitting.map_or(WINDOW, |it| it.clamp(WINDOW / 2, READS_MAX)) as usize;
-            // Far enough that few pauses are left, and near enough to follow a change of the sizes.
-            let batch = std::iter::from_fn(|| listed.pop_first()).take(4 * at_once);
-            let mut objects = stream::iter(batch)
-                .map(async |number| (number, get(bucket, broker, number).await))
-                .buffered(at_once);
-            while let Some((number, outcome)) = objects.next().await {
-                let slot = match outcome {
-                    Ok(object) => self.inspect(number, object),
-                    Err(Error::Damaged(_)) => Slot::Damaged,
-                    Err(Error::Absent(_)) => continue,
-                    Err(error) => return Err(error),
-                };
-                self.ahead.insert(number, slot);
-                self.advance(known.min(number + 1));
-                if self.end < self.committed.min(number) {
-                    return Ok(());
-                }
-            }
-        }
-        self.advance(known);
-        Ok(())
-    }
-
-    /// Notes what an object states about its journal. That holds whether or not the object itself was committed.
-    fn inspect(&mut self, number: u64, object: JournalObject) -> Slot {
-        self.committed = self.committed.max(object.committed);
-        self.first = self.first.max(object.first);
-        self.stamp = self.stamp.max(object.stamp);
-        if object.kind() == Kind::Fence {
-            return Slot::Fence;
-        }
-        self.committed = self.committed.max((number + 1).saturating_sub(WINDOW));
-        self.largest = self.largest.max(object.encoded_len() as u64);
-        let headers = object.blocks.iter().map(|it| BlockHeader::decode(it));
-        match headers.collect() {
-            Ok(headers) => Slot::Data(object, headers),
-            Err(_) => Slot::Damaged,
-        }
-    }
-
-    /// Moves the end over what was read. Up to `certain`, an object that was not read is lost.
-    fn advance(&mut self, certain: u64) {
-        while !self.is_fenced() || self.end < self.committed {
-            match self.ahead.remove(&self.end) {
-                Some(Slot::Data(object, headers)) => self.take(object, headers),
-                Some(Slot::Damaged) => self.lose(self.end + 1, true),
-                // A take-over of format 1 has put it in the place of a lost object.
-                Some(Slot::Fence) => self.lose(self.end + 1, false),
-                None if self.end < certain => {
-                    let next = self.ahead.keys().next();
-                    self.lose(next.map_or(certain, |next| certain.min(*next)), false);
-                }
-                None => return,
-            }
-        }
-    }
-
-    fn lose(&mut self, upto: u64, is_damaged: bool) {
-        let (broker, numbers) = (self.broker, self.end..upto);
-        match self.losses.last_mut() {
-            Some(last) if (last.numbers.end, last.is_damaged) == (self.end, is_damaged) => {
-                last.numbers.end = upto;
-            }
-            _ => self.losses.push(Loss {
-                broker,
-                numbers,
-                is_damaged,
-            }),
-        }
-        self.end = upto;
-    }
-
-    fn take(&mut self, object: JournalObject, headers: Vec<BlockHeader>) {
-        let (count, published) = &self.published;
-        for manifest in &object.manifests {
-            let (shard, epoch) = (manifest.shard, manifest.epoch);
-            let is_outdated = self.end < *count && published.contains(&(shard, epoch));
-            if let Some(found) = self.contents.shard(shard, epoch).filter(|_| !is_outdated) {
-                found.set_manifest(manifest);
-            }
-        }
-        for (header, block) in headers.into_iter().zip(object.blocks) {
-            if let Some(found) = self.contents.shard(header.shard, header.epoch)
-                && header.seq > found.last()
-            {
-                found.blocks.push_back((header.seq, block));
-            }
-        }
-        if self.keeps_metadata {
-            (object.metadata.into_iter()).for_each(|part| self.contents.metadata.add(part));
-        }
-        self.end += 1;
-    }
-
-    /// Ends the journal, unless it has ended, and reads it up to there. The fence comes after all losses, so a lost
+    /// Ends the journal, unless it has ended, and reads it up to there. A fence comes after all losses, so a lost
     /// object can still be put back.
     ///
     /// # Errors
     /// That of a request.
     pub async fn fence(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
-        self.read(bucket).await?;
+        self.objects.read(bucket).await?;
         self.fence_at_end(bucket).await
     }
 
-    /// The same just after a read.
-    ///
-    /// A writer that is still running takes numbers as fast as they are tried. So a whole window is tried at once, and a
-    /// further fence is put ever farther ahead, where the writer has to stop.
+    /// The same just after a read. The bucket comes first: its fence keeps the broker from opening or closing a detour.
     pub(crate) async fn fence_at_end(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
-        let mut reach = WINDOW + 1;
-        while !self.is_fenced() {
-            let (broker, end) = (self.broker, self.end);
-            let fence = JournalObject::fence(end, self.stamp);
-            let numbers = (end..=end + WINDOW).chain([end + reach]);
-            let free = Vec::from_iter(numbers.filter(|it| !self.ahead.contains_key(it)));
-            let create = |number: &u64| create_fence(bucket, broker, *number, &fence);
-            let created = try_join_all(free.iter().map(create)).await?;
-            let own = free.into_iter().zip(created).filter(|(_, is_new)| *is_new);
-            self.ahead.extend(own.map(|(it, _)| (it, Slot::Fence)));
-            self.read(bucket).await?;
-            reach = reach.saturating_mul(2).min(1 << 20);
+        self.objects.fence_at_end(bucket).await?;
+        self.follow_detour(bucket, true).await
+    }
+
+    /// Reads the rows that the last object needs.
+    async fn follow_detour(
+        &mut self,
+        bucket: &Client<impl Bucket>,
+        fences: bool,
+    ) -> Result<(), Error> {
+        // Rows that were read for an earlier object may have been abandoned since.
+        let stated = self.objects.detour.as_ref();
+        if stated != self.rows.as_ref().map(|(detour, _)| detour) {
+            self.rows = stated.map(|it| (it.clone(), self.objects.of_rows(it)));
         }
+        self.merged = None;
+        if let Some((Detour { url, .. }, rows)) = &mut self.rows {
+            let work = async {
+                let store = Client(bucket.0.open(url)?);
+                rows.read(&store).await?;
+                if fences {
+                    rows.fence_at_end(&store).await?;
+                }
+                Ok::<_, Error>(())
+            };
+            match (Box::pin(work).await, self.waiver) {
+                (Ok(()), _) => {}
+                (Err(error), Some((flag, true))) => {
+                    tracing::warn!(%error, "the rows in {url} count as lost, because of {flag}");
+                    rows.give_up();
+                }
+                (Err(error), waiver) => {
+                    return Err(detour_error(url, error, waiver.map(|it| it.0)));
+                }
+            }
+            self.merged = Some(self.objects.contents.with_rows(&rows.contents));
+        }
+        self.losses = self.chains().flat_map(Chain::losses).cloned().collect();
         Ok(())
     }
+}
+
+fn detour_error(url: &str, error: Error, flag: Option<&str>) -> Error {
+    let cause = match error {
+        Error::Failed(text) => text,
+        error => error.to_string(),
+    };
+    let remedy = flag.map(|it| format!(" (if that store is lost for good, add {it})"));
+    Error::Local(format!(
+        "a journal needs its rows in {url}{}: {cause}",
+        remedy.unwrap_or_default()
+    ))
 }

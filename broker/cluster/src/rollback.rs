@@ -13,19 +13,22 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_objects::{Bucket, Client, Error};
 
+use crate::BrokerId;
 use crate::etcd::{Check, Entry, Etcd, EtcdError, Lease, Op};
-use crate::format::{JOURNALS, JournalRecord, META, STAMP};
+use crate::format::{JOURNALS, JournalObject, JournalRecord, META, STAMP};
 use crate::generation::ended_key;
-use crate::join::{etcd_error, read_starts};
+use crate::join::{etcd_error, read_record, read_starts};
 use crate::node::{End, Host, Node};
-use crate::reader;
+use crate::reader::{self, Buckets};
 use crate::replica::record;
-use crate::tasks::Signal;
+use crate::tasks::{Signal, within};
 
 /// Journals whose last objects a start reads at once.
 const JOURNALS_AT_ONCE: usize = 4;
 /// Objects of one journal that it tries, if they cannot be read.
 const TRIES: usize = 3;
+/// How long it waits for the store of a detour, milliseconds. Brokers start without that.
+const DETOUR_MS: u64 = 1000;
 
 /// What the operator is told.
 pub(crate) fn too_old(evidence: &str) -> String {
@@ -40,26 +43,51 @@ fn stamp_in(entries: &[Entry]) -> u64 {
     stamp.map_or(0, |it| it.revision)
 }
 
-/// The stamp in the last object of the journal with this record.
-async fn last_stamp(bucket: &Client<impl Bucket>, entry: &Entry) -> Result<u64, Error> {
+async fn last_object(
+    store: &Client<impl Bucket>,
+    id: BrokerId,
+    first: u64,
+) -> Result<JournalObject, Error> {
+    let last = reader::list(store, id, first)
+        .await?
+        .into_iter()
+        .rev()
+        .take(TRIES);
+    Ok(reader::find(store, id, last, |_| true)
+        .await?
+        .unwrap_or_default())
+}
+
+/// The stamp in the last object or row of the journal with this record.
+async fn last_stamp(buckets: &Buckets<'_, impl Bucket>, entry: &Entry) -> Result<u64, Error> {
     let id = entry.key.strip_prefix(JOURNALS);
     let id = id.and_then(|it| it.parse().ok());
     let Some((id, record)) = id.zip(record::<JournalRecord>(entry).filter(|it| !it.restored))
     else {
         return Ok(0);
     };
-    let numbers = reader::list(bucket, id, record.first).await?;
-    for number in numbers.into_iter().rev().take(TRIES) {
-        match reader::get(bucket, id, number).await {
-            // It was deleted just now, or the journal's take-over reports it.
-            Err(Error::Absent(_) | Error::Damaged(_)) => {}
-            outcome => return outcome.map(|object| object.stamp),
-        }
-    }
-    Ok(0)
+    let bucket = buckets.of(record.in_storage);
+    let object = last_object(bucket, id, record.first).await?;
+    let Some(detour) = object.detour.filter(|it| it.is_open) else {
+        return Ok(object.stamp);
+    };
+    let row =
+        async { last_object(&Client(bucket.0.open(&detour.url)?), id, detour.committed).await };
+    let error = match within(&bucket.0, DETOUR_MS, Box::pin(row)).await {
+        Some(Ok(row)) => return Ok(object.stamp.max(row.stamp)),
+        Some(Err(error)) => error.to_string(),
+        None => "it does not answer".into(),
+    };
+    tracing::warn!(
+        error,
+        "etcd is not compared with the last second of journal {id}, which is in {}",
+        detour.url
+    );
+    Ok(object.stamp)
 }
 
-/// Compares etcd with the journals. They are read first: whatever they know, etcd had before.
+/// Compares etcd with the journals. They are read first: whatever they know, etcd had before. `bucket` is any store of the
+/// cluster.
 ///
 /// # Errors
 /// `Refused` if etcd is older; otherwise those of the requests.
@@ -68,14 +96,19 @@ pub(crate) async fn check_journals(
     bucket: &Client<impl Bucket>,
 ) -> Result<(), Error> {
     let refuse = |evidence: String| Err(Error::Refused(too_old(&evidence)));
-    let later = reader::brokers_after(bucket, read_starts(etcd).await?).await?;
-    if let Some(last) = later.last()
+    let (cluster, open) = (read_record(etcd).await?, |url: &str| {
+        bucket.0.open(url).map(Client)
+    });
+    let (storage, founding) = (open("")?, open(&cluster.journal_url)?);
+    let buckets = Buckets::new(&cluster, &storage, &founding);
+    let later = buckets.after(read_starts(etcd).await?).await?;
+    if let Some((last, _)) = later.last_key_value()
         && *last > read_starts(etcd).await?
     {
         return refuse(format!("it does not know journal {last}"));
     }
     let (journals, _) = etcd.read(JOURNALS).await.map_err(etcd_error)?;
-    let stamps = stream::iter(&journals).map(|it| last_stamp(bucket, it));
+    let stamps = stream::iter(&journals).map(|it| last_stamp(&buckets, it));
     let stamps: Vec<_> = stamps.buffered(JOURNALS_AT_ONCE).try_collect().await?;
     let stated = stamps.into_iter().max().unwrap_or(0);
     if stated > 0 && stamp_in(&etcd.read(STAMP).await.map_err(etcd_error)?.0) < stated {

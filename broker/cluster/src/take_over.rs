@@ -17,8 +17,8 @@ use crate::BrokerId;
 use crate::etcd::{Check, Etcd, EtcdError, Op};
 use crate::files::Files;
 use crate::format::{
-    BROKERS, JOURNAL, JOURNALS, JournalRecord, Kind, SHARDS, ShardRecord, journal_name, key,
-    parse_journal_name,
+    BROKERS, JOURNAL, JOURNALS, JournalObject, JournalRecord, Kind, SHARDS, ShardRecord,
+    journal_name, key, parse_journal_name,
 };
 use crate::leader::commit_records;
 use crate::lease::RECOVERY_MS;
@@ -125,6 +125,20 @@ pub(crate) async fn attempt<H: Host>(node: &Node<H>, dead: BrokerId, name: &str)
     }
 }
 
+/// The first object of a loss, if it is back.
+async fn get_lost<H: Host>(node: &Node<H>, loss: &Loss) -> Result<JournalObject, Error> {
+    let stored = node.replica.borrow().journals.get(&loss.broker).cloned();
+    let store = loss
+        .store(&node.bucket)?
+        .or(node.bucket_of(&stored.unwrap_or_default().0)?);
+    get(
+        store.as_ref().unwrap_or(&node.bucket),
+        loss.broker,
+        loss.numbers.start,
+    )
+    .await
+}
+
 /// Returns when it is worth reading the whole journal again.
 async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Loss>) {
     let is_repaired = |replica: &Replica| {
@@ -134,7 +148,7 @@ async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Los
     let until_ms = node.now() + BLOCKED_MS;
     while node.now() < until_ms && !node.until_within(LOOK_MS, is_repaired).await {
         if let Some(loss) = loss
-            && let Ok(object) = get(&node.bucket, dead, loss.numbers.start).await
+            && let Ok(object) = get_lost(node, loss).await
             && (object.kind() == Kind::Data || loss.is_damaged)
         {
             return;

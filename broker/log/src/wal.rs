@@ -39,7 +39,7 @@ pub enum WalError {
     #[error("the block was deleted from the log")]
     Trimmed,
     /// Committed data is damaged.
-    #[error("{} is damaged at byte {offset}{}: {what}. {REMEDY}", file.display(), in_block(*seq))]
+    #[error("{} is damaged{}: {what}. {REMEDY}", file.display(), place(*offset, *seq))]
     Corrupt {
         /// The damaged file.
         file: PathBuf,
@@ -75,10 +75,12 @@ pub enum WalError {
     Closed,
 }
 
-fn in_block(seq: u64) -> String {
-    match seq {
-        0 => String::new(),
-        seq => format!(" (block {seq})"),
+fn place(offset: u64, seq: u64) -> String {
+    match (offset, seq) {
+        // The damage is of the file as a whole.
+        (0, 0) => String::new(),
+        (_, 0) => format!(" at byte {offset}"),
+        _ => format!(" at byte {offset} (block {seq})"),
     }
 }
 

@@ -19,6 +19,9 @@ pub use self::cache::{ReadAhead, Slots};
 pub use self::client::{Client, PointId};
 pub use self::status::{DatabaseStatus, Requests, Status};
 
+/// Ledger ids that a restore leaves out: a broker may have used some after it last reached the bucket.
+pub const LEDGER_MARGIN: u64 = 1 << 26;
+
 /// Why a request or a procedure failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Error {

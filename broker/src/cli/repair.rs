@@ -33,15 +33,21 @@ pub(super) fn commands() -> [Command; 2] {
         .long("bucket-is-lost")
         .help("Give up the offloaded files of --data-dir if their bucket is empty, cannot be reached or is not named. For a cluster: go on with an older copy of its bucket, or with an empty journalUrl")
         .action(ArgAction::SetTrue);
+    let journal = Arg::new("journal-is-lost")
+        .long("journal-is-lost")
+        .help("For a cluster: count what only journalUrl had as lost, if that store is empty or is a database that cannot be reached")
+        .action(ArgAction::SetTrue);
     [
         Command::new("check")
             .about("Read the whole --data-dir of a stopped broker, the backup or the cluster at --storage-url, or both, and list what is damaged")
             .arg(backup::at())
+            .arg(&journal)
             .after_help("A cluster may run meanwhile. With --metadata-store-url it is read as it is now, else as of a restore point.\nExit code: 0 if nothing is damaged, 1 if something is, 2 if the check could not be done."),
         Command::new("repair")
             .about("Check the --data-dir of a stopped broker, or the cluster at --storage-url and --metadata-store-url, and give up what is damaged so that the rest can be served")
             .after_help("Exit code: 0 if no damage is left, 1 if the repair was declined, 2 if it could not be done.")
             .arg(lost)
+            .arg(journal)
             .arg(yes),
     ]
 }
@@ -116,7 +122,7 @@ fn check_bucket(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn
     match vela_node::is_cluster_prefix(settings)?
         || (settings.is_cluster() && vela_backup::list(settings)?.is_empty())
     {
-        true => cluster::check(settings, flags.get_one("at").copied()),
+        true => cluster::check(settings, flags),
         false => backup::check(settings, flags),
     }
 }
@@ -147,11 +153,7 @@ fn repair(
 ) -> Result<bool, Box<dyn Error>> {
     let names = |setting| flags.contains_id(setting) || outer.contains_id(setting);
     if means_cluster(settings, names) {
-        return cluster::repair(
-            settings,
-            flags.get_flag("yes"),
-            flags.get_flag("bucket-is-lost"),
-        );
+        return cluster::repair(settings, flags);
     }
     if names("storageUrl") && !names("dataDir") && !has_directory(settings) {
         return Err(

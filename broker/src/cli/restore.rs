@@ -3,6 +3,7 @@
 use std::error::Error;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use vela_base::counted;
 use vela_cluster::restore::{Request, Restored};
 use vela_config::Settings;
 use vela_node::copy::At;
@@ -204,7 +205,9 @@ fn report(restored: &Restored) -> Vec<String> {
     );
     lines.extend(restored.losses.iter().map(|it| format!("damaged: {it}")));
     lines.push(format!(
-        "The cluster is restored from the point of {since} and {journals} journals: {shards} shards, {keys} keys of metadata."
+        "The cluster is restored from the point of {since} and {}: {}, {keys} keys of metadata.",
+        counted(*journals as u64, "journal"),
+        counted(*shards, "shard")
     ));
     if !restored.losses.is_empty() || restored.lost_revisions.is_some() {
         lines.push(format!(

@@ -122,8 +122,9 @@ fn report(
         Ok(false) => "The source may hold more: the copy lacks all that happened after that time.".into(),
         Err(error) => format!("The source had stopped in order, but may hold more by now: {error}."),
     };
+    let shards = vela_base::counted(shards, "shard");
     vec![
-        format!("{target} is restored as of {time}: {entries} entries in {shards} shards, {copied} copied by this run."),
+        format!("{target} is restored as of {time}: {entries} entries in {shards}, {copied} copied by this run."),
         rest,
         start.into(),
         "Give it the source's clusterName, keys and other settings, which are no part of a restore point.".into(),

@@ -58,8 +58,9 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     };
     let copied = vela_s3::run(async { Ok(cluster.fill(plan, &log_progress()).await) })??;
     staging::remove(&data)?;
+    let shards = vela_base::counted(shards, "shard");
     Ok(format!(
-        "The cluster has {} entries in {shards} shards, {} of them uploaded by this run, and {} keys of metadata. \
+        "The cluster has {} entries in {shards}, {} of them uploaded by this run, and {} keys of metadata. \
          Start its brokers with the same --storage-url and --metadata-store-url, and with the settings of the single \
          broker. For tokens, give each --authentication-bootstrap and the key as --token-secret-key. \
          {} is as it was, and does not get what the cluster is sent.",

@@ -154,10 +154,9 @@ impl Examined {
             ));
         }
         lines.extend(self.metadata.report());
-        let mut lost = 0;
+        let lost = lost_entries(self.damaged.iter().map(|(_, it)| &it.report));
         for (shard, checked) in &self.damaged {
             lines.extend(self::lines(*shard, &checked.report));
-            lost += checked.report.lost_entries();
         }
         if self.is_bucket_lost {
             lines.push(
@@ -206,6 +205,16 @@ pub(crate) fn lines(shard: u32, report: &Report) -> Vec<String> {
         .chain(report.lost.iter().map(describe))
         .chain(changes)
         .collect()
+}
+
+/// The number of lost entries, for the last line of a report.
+pub(crate) fn lost_entries<'a>(mut reports: impl Iterator<Item = &'a Report> + Clone) -> String {
+    let known: u64 = reports.clone().map(Report::lost_entries).sum();
+    match (known, reports.any(|it| it.may_lose_more)) {
+        (_, false) => known.to_string(),
+        (0, true) => "unknown".into(),
+        (_, true) => format!("{known} or more"),
+    }
 }
 
 fn describe(lost: &Lost) -> String {

@@ -27,9 +27,10 @@ pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
     }
     let data = open_directory(path, shards)?;
     let before = data.shards();
+    let number = vela_base::counted(shards, "shard");
     if before == shards {
         staging::discard(&data)?;
-        return Ok(format!("{} has {shards} shards", path.display()));
+        return Ok(format!("{} has {number}", path.display()));
     }
     let (mut meta, options) = (open_metadata(&data)?, copy_options(settings, path, shards)?);
     let bucket = vela_backup::offloaded(settings, &data)?;
@@ -37,7 +38,7 @@ pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
     let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
     let Summary { entries, copied } = plan.replace(data, &mut meta, &options, &log_progress())?;
     Ok(format!(
-        "{} has {shards} shards instead of {before}: {entries} entries, {copied} copied by this run",
+        "{} has {number} instead of {before}: {entries} entries, {copied} copied by this run",
         path.display()
     ))
 }

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use vela_objects::Error;
 
 use super::inventory::{INVENTORIES, Inventory, InventoryId};
-use super::keeper::{failure, report_failures};
-use super::{list, losses};
+use super::keeper::{failure, report, report_failures};
+use super::{has, list, losses};
 use crate::files::Needed;
 use crate::format::{File, journal_name};
 use crate::node::{Host, Node, note};
@@ -35,6 +35,7 @@ struct Audit {
 /// Audits each shard soon after it has come, and then once for each sweep.
 pub(crate) async fn audit<H: Host>(node: Rc<Node<H>>) {
     node.until(Replica::has_points).await;
+    node.spawn(audit_rows);
     let mut audit = Audit::default();
     loop {
         node.sleep(node.points.schedule.get().pause_ms(false)).await;
@@ -46,6 +47,44 @@ pub(crate) async fn audit<H: Host>(node: Rc<Node<H>>) {
             note(&mut it.audit, "audit the bucket", failure(&outcome))
         });
     }
+}
+
+/// Has a round made if the detour has lost rows. A busy broker makes rounds anyway, but an idle one would keep the gap.
+async fn audit_rows<H: Host>(node: Rc<Node<H>>) {
+    let mut error = None;
+    loop {
+        node.sleep(node.points.schedule.get().pause_ms(false)).await;
+        let outcome = lost_row(&node).await;
+        note(&mut error, "audit the journal's rows", failure(&outcome));
+        if let Ok(Some(name)) = outcome {
+            // A broker that was taken over gets no further.
+            rounds::published(&node, 0).await;
+            tracing::error!(
+                "journalUrl has lost the row {name}: a round has stored its content again"
+            );
+            report(&node, |status| status.lost_objects += 1);
+        }
+    }
+}
+
+/// A table that is emptied lacks the first row, and one that has gone back in time the last.
+async fn lost_row<H: Host>(node: &Node<H>) -> Result<Option<String>, Error> {
+    let Some(detour) = node.journal.stated_detour().filter(|it| it.is_open) else {
+        return Ok(None);
+    };
+    let store = node.open(&detour.url)?;
+    for number in [detour.first, detour.committed.saturating_sub(1)] {
+        let name = journal_name(node.me.get(), number);
+        let is_needed = || {
+            node.journal
+                .stated_detour()
+                .is_some_and(|it| it.first <= number)
+        };
+        if !has(&store, &name).await? && is_needed() {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
 }
 
 fn key(needed: &Needed) -> (u32, u64) {

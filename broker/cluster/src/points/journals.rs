@@ -1,6 +1,7 @@
 //! Deletes the objects of journals that a stored point does not need. No later point needs them, and no take-over, so
 //! this is safe however stale the leader is.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -8,9 +9,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_objects::{Bucket, Client, Error};
 
 use super::{Point, delete, intact, list, losses};
-use crate::BrokerId;
-use crate::format::{JOURNAL, JournalObject, Kind, journal_name, parse_journal_name};
+use crate::format::{
+    JOURNAL, JournalObject, JournalRecord, Kind, journal_name, parse_journal_name,
+};
 use crate::node::{Host, Node};
+use crate::{BrokerId, reader};
 
 /// A fence has fewer bytes.
 const FENCE_BYTES: u64 = 256;
@@ -22,8 +25,67 @@ const COPIES_MAX: usize = 64;
 /// A journal, and a number in it.
 type Place = (BrokerId, u64);
 
+/// The stores that one task trims. A database that is away must not hold up the buckets.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Stores {
+    Buckets,
+    /// A running broker deletes its own rows, so only those of ended journals are left to do.
+    Detours,
+}
+
+pub(super) struct Journals<B> {
+    kind: Stores,
+    /// By URL.
+    stores: BTreeMap<String, (Client<B>, Progress)>,
+}
+
+impl<B: Bucket> Journals<B> {
+    pub(super) fn new(kind: Stores) -> Self {
+        let stores = BTreeMap::new();
+        Self { kind, stores }
+    }
+
+    /// Lists a store only if `lists` says so, or if a journal has begun or ended. A store that is no longer in use is
+    /// tried one last time.
+    pub(super) async fn trim<H: Host<Bucket = B>>(
+        &mut self,
+        node: &Node<H>,
+        point: &Point,
+        lists: bool,
+    ) -> Result<(), Error> {
+        let used: BTreeSet<&str> = match self.kind {
+            Stores::Buckets => ["", &*point.cluster.journal_url].into(),
+            Stores::Detours => {
+                let urls = point.journals.values().map(|it| &*it.detour_url);
+                urls.filter(|it| !it.is_empty()).collect()
+            }
+        };
+        for &url in &used {
+            if let Entry::Vacant(entry) = self.stores.entry(url.into()) {
+                entry.insert((node.open(url)?, Progress::default()));
+            }
+        }
+        let mut outcome = Ok(());
+        for (url, (store, progress)) in &mut self.stores {
+            let is_here = |it: &JournalRecord| {
+                self.kind == Stores::Buckets && it.bucket_url(&point.cluster) == url
+            };
+            let firsts = (point.journals.iter())
+                .map(|(id, it)| (*id, if is_here(it) { it.first } else { 0 }));
+            outcome = outcome.and(
+                progress
+                    .trim(node, store, point, firsts.collect(), lists)
+                    .await,
+            );
+        }
+        self.stores.retain(|url, _| used.contains(&**url));
+        outcome
+    }
+}
+
+/// How far one store is trimmed.
 #[derive(Default)]
-pub(super) struct Journals {
+struct Progress {
     /// The `starts` of the last point, and the first objects of its journals. All before them is deleted.
     trimmed: (BrokerId, BTreeMap<BrokerId, u64>),
     /// The number of fences of each ended journal. A late request may add an object.
@@ -31,29 +93,31 @@ pub(super) struct Journals {
     fences: BTreeMap<Place, Bytes>,
 }
 
-impl Journals {
-    /// Lists the journals only if `lists` says so, or if one has begun or ended.
-    pub(super) async fn trim<H: Host>(
+impl Progress {
+    async fn trim<H: Host>(
         &mut self,
         node: &Node<H>,
+        store: &Client<H::Bucket>,
         point: &Point,
+        firsts: BTreeMap<BrokerId, u64>,
         lists: bool,
     ) -> Result<(), Error> {
-        let firsts = BTreeMap::from_iter(point.journals.iter().map(|(id, it)| (*id, it.first)));
         let (starts, before) = &self.trimmed;
         if lists || *starts != point.starts || !before.keys().eq(firsts.keys()) {
-            let all = list(&node.bucket, JOURNAL, parse_journal_name).await?;
-            let is_early = |(id, number): &&Place| firsts.get(id).is_some_and(|it| number < it);
-            delete(&node.bucket, all.iter().filter(is_early).map(name)).await?;
-            let has_ended = |(id, _): &Place| *id <= point.starts && !firsts.contains_key(id);
-            let ended = Vec::from_iter(all.into_iter().filter(has_ended));
-            self.restore_fences(node, &ended).await?;
-            self.clear(&node.bucket, &ended).await?;
+            let is_early = |(id, number): &Place| firsts.get(id).is_some_and(|it| number < it);
+            let needless = |name: &str| {
+                parse_journal_name(name).filter(|it| is_early(it) || point.has_ended(it.0))
+            };
+            let listed = list(store, JOURNAL, needless).await?;
+            let (early, ended): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_early);
+            delete(store, early.iter().map(name)).await?;
+            self.restore_fences(node, store, &ended).await?;
+            self.clear(store, &ended).await?;
         } else {
             let ranges = before.iter().zip(firsts.values());
             let early =
                 ranges.flat_map(|((id, from), to)| (*from..*to).map(|it| journal_name(*id, it)));
-            delete(&node.bucket, early).await?;
+            delete(store, early).await?;
         }
         self.trimmed = (point.starts, firsts);
         Ok(())
@@ -69,6 +133,7 @@ impl Journals {
             {
                 continue;
             }
+            let journal = delete_committed(bucket, journal).await?;
             let unknown = journal.iter().filter(|it| !self.fences.contains_key(it));
             let looks = stream::iter(unknown).map(|place| look(bucket, *place));
             let found: Vec<_> = looks.buffered(LOOKS_MAX).try_collect().await?;
@@ -90,18 +155,37 @@ impl Journals {
         Ok(())
     }
 
-    async fn restore_fences<H: Host>(&self, node: &Node<H>, ended: &[Place]) -> Result<(), Error> {
+    async fn restore_fences<H: Host>(
+        &self,
+        node: &Node<H>,
+        store: &Client<H::Bucket>,
+        ended: &[Place],
+    ) -> Result<(), Error> {
         let listed = BTreeSet::from_iter(ended.iter().map(|(id, _)| id));
         for (place, stored) in self
             .fences
             .iter()
             .filter(|((id, _), _)| !listed.contains(id))
         {
-            node.bucket.put_frames(&name(place), stored.clone()).await?;
+            store.put_frames(&name(place), stored.clone()).await?;
             losses::found(node, &[name(place)], "the fence is stored again");
         }
         Ok(())
     }
+}
+
+/// Deletes the objects of a long journal that its last one counts as committed, without a look at each: no fence is among
+/// them. Returns the others.
+async fn delete_committed<'a>(
+    store: &Client<impl Bucket>,
+    journal: &'a [Place],
+) -> Result<&'a [Place], Error> {
+    let Some(&(id, last)) = journal.last().filter(|_| journal.len() > 2 * LOOKS_MAX) else {
+        return Ok(journal);
+    };
+    let committed = intact(reader::get(store, id, last).await)?.map_or(0, |it| it.committed);
+    let (data, rest) = journal.split_at(journal.partition_point(|it| it.1 < committed));
+    delete(store, data.iter().map(name)).await.map(|_| rest)
 }
 
 fn name(&(broker, number): &Place) -> String {

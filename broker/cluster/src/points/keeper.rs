@@ -4,10 +4,10 @@ use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 
-use futures_util::future::{join3, select};
+use futures_util::future::{join4, select};
 use vela_objects::{Bucket, Error, Status};
 
-use super::journals::Journals;
+use super::journals::{Journals, Stores};
 use super::losses::Losses;
 use super::sweep::sweep;
 use super::writer::{self, Writer};
@@ -93,7 +93,13 @@ pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
         node.until(leads).await;
         let now = node.now();
         report(&node, |it| (it.is_passive, it.backed_up_ms) = (false, now));
-        let work = join3(store_points(&node), trim_journals(&node), sweeps(&node));
+        let trim = |stores| Box::pin(trim_journals(&node, stores));
+        let work = join4(
+            store_points(&node),
+            trim(Stores::Buckets),
+            trim(Stores::Detours),
+            sweeps(&node),
+        );
         select(pin!(node.until(|it| !leads(it))), pin!(work)).await;
     }
 }
@@ -121,8 +127,9 @@ async fn store_points<H: Host>(node: &Node<H>) {
 }
 
 /// Deletes what the point before the newest one does not need of the journals.
-async fn trim_journals<H: Host>(node: &Node<H>) {
-    let (schedule, mut journals, mut due) = (node.points.schedule.get(), Journals::default(), 0);
+async fn trim_journals<H: Host>(node: &Node<H>, stores: Stores) {
+    let (schedule, mut journals, mut due) = (node.points.schedule.get(), Journals::new(stores), 0);
+    let mut error = None;
     let base = || node.points.writer.last_two().map(|[before, _]| before);
     loop {
         let Some(written) = base() else {
@@ -131,9 +138,17 @@ async fn trim_journals<H: Host>(node: &Node<H>) {
         };
         let lists = node.now() >= due;
         let outcome = journals.trim(node, &written.point, lists).await;
-        report_failures(node, |it| {
-            note(&mut it.journals, "trim the journals", failure(&outcome))
-        });
+        match stores {
+            Stores::Buckets => report_failures(node, |it| {
+                note(&mut it.journals, "trim the journals", failure(&outcome))
+            }),
+            // A database that is away has an alert of its own.
+            Stores::Detours => note(
+                &mut error,
+                "delete the rows of ended journals",
+                failure(&outcome),
+            ),
+        }
         if lists || outcome.is_err() {
             due = node.now() + schedule.pause_ms(outcome.is_ok());
         }

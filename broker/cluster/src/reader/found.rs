@@ -31,6 +31,20 @@ impl Found {
         });
     }
 
+    /// Adds what a detour has. Its blocks may lie between those of the bucket.
+    pub(super) fn add_rows(&mut self, rows: &Self) {
+        let uploaded = self.manifest.as_ref().map_or(0, |it| it.last);
+        let later = rows.blocks.iter().filter(|(seq, _)| *seq > uploaded);
+        let mut blocks = Vec::from_iter(self.blocks.drain(..).chain(later.cloned()));
+        blocks.sort_by_key(|(seq, _)| *seq);
+        blocks.dedup_by_key(|(seq, _)| *seq);
+        self.blocks = blocks.into();
+        // Only the record that a restore leaves can be ahead of the rows.
+        if let Some(manifest) = rows.manifest.as_ref().filter(|it| it.last >= uploaded) {
+            self.set_manifest(manifest);
+        }
+    }
+
     /// The last block that is known to be committed.
     pub fn last(&self) -> u64 {
         let uploaded = self.manifest.as_ref().map_or(0, |it| it.last);

@@ -27,7 +27,10 @@ pub(super) enum Flaw {
     /// One copy of some metadata.
     Copy(Part),
     /// It may be the fence.
-    Ended(BrokerId, u64),
+    Ended {
+        in_storage: bool,
+        place: (BrokerId, u64),
+    },
 }
 
 type Flaws = Vec<(Flaw, String)>;
@@ -221,13 +224,24 @@ pub(super) async fn check_history(
             "the bucket has no restore point".into(),
         ));
     }
-    flaws.extend(check_ended(&access.journal, replica).await?);
+    flaws.extend(check_ended(access, replica).await?);
     Ok(flaws)
 }
 
 /// Reads what is left of the journals that have no record.
 pub(super) async fn check_ended(
-    bucket: &Client<impl Bucket>,
+    access: &Access<impl Bucket, impl Etcd>,
+    replica: &Replica,
+) -> Result<Flaws, Error> {
+    let mut flaws = Vec::new();
+    for bucket in access.buckets(&replica.cluster.0).all() {
+        flaws.extend(check_ended_in(bucket, replica).await?);
+    }
+    Ok(flaws)
+}
+
+async fn check_ended_in(
+    (bucket, in_storage): (&Client<impl Bucket>, bool),
     replica: &Replica,
 ) -> Result<Flaws, Error> {
     let (mut ended, mut flaws) = (BTreeSet::new(), Vec::new());
@@ -235,9 +249,9 @@ pub(super) async fn check_ended(
         |(id, _): &(BrokerId, u64)| *id <= replica.starts && !replica.journals.contains_key(id);
     let mut found = |name: &str| ended.extend(parse_journal_name(name).filter(has_ended));
     (bucket.retry(async || bucket.0.list(JOURNAL, &mut found).await)).await?;
-    let read = async |(id, number)| {
+    let read = async |place @ (id, number)| {
         (
-            Flaw::Ended(id, number),
+            Flaw::Ended { in_storage, place },
             reader::get(bucket, id, number).await,
         )
     };
@@ -266,9 +280,13 @@ pub(super) async fn mend(
         Flaw::JournalMark => mark(journal).await,
         Flaw::Points(ids) => crate::points::delete(storage, ids).await.map(drop),
         Flaw::Copy(part) => part.put(storage, part.load(storage).await?).await,
-        Flaw::Ended(id, number) => {
+        Flaw::Ended {
+            in_storage,
+            place: (id, number),
+        } => {
             let (name, fence) = (journal_name(*id, *number), JournalObject::fence(0, 0));
-            journal
+            let bucket = if *in_storage { storage } else { journal };
+            bucket
                 .put_frames(&name, object::encode(&name, &fence.encode_to_vec()))
                 .await
         }

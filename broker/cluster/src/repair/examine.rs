@@ -73,7 +73,9 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
         );
         let causes = present.damage.iter().chain(&present.gaps).cloned();
         checked.report.damage.splice(..0, causes.chain(absent));
+        stored.condense(&mut checked.report.damage);
         if !present.gaps.is_empty() {
+            checked.report.may_lose_more = true;
             checked.report.changes.push(format!(
                 "its log ends with block {}. Later entries and acknowledgments are lost, if the journal had any",
                 checked.next_seq() - 1
@@ -92,6 +94,7 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
             report: examined.checked.report,
             topics: examined.topics,
             has_owner: present.has_owner,
+            empty_detour: present.empty_detour.clone(),
         })
     }
 }
@@ -107,7 +110,7 @@ pub(super) async fn check_shards<B: Bucket + 'static>(
     findings: &mut Findings,
 ) -> Result<(), Error> {
     for _ in 0..PASSES {
-        let mut logs = Logs::read(access).await?;
+        let mut logs = Logs::read(access).await?.for_command(command);
         let examiner = Examiner::new(&access.storage, command, logs.replica.cluster.0.shards);
         let (starts, was_stopped) = (logs.replica.starts, logs.replica.brokers.is_empty());
         for shard in logs.by_owner(shards.drain(..)) {

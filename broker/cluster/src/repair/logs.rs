@@ -1,6 +1,6 @@
 //! Finds the present state of shards in etcd and in the journals.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,8 +8,7 @@ use vela_log::stored::header_in;
 use vela_objects::{Bucket, Error};
 
 use super::claim::Claim;
-use super::{Access, Log, catalog, frames};
-use crate::BrokerId;
+use super::{Access, Command, Log, catalog, frames};
 use crate::etcd::{Check, Etcd, Op};
 use crate::format::{
     BROKERS, CLUSTER, JOURNALS, JournalObject, JournalRecord, Manifest, SHARDS, ShardRecord,
@@ -19,6 +18,7 @@ use crate::join::{etcd_error, has_objects, read_record};
 use crate::journal::OBJECT_BYTES_MAX;
 use crate::reader::{Found, Reader};
 use crate::replica::Replica;
+use crate::{BrokerId, strays};
 
 /// Bytes of memory for reading a journal ahead.
 const JOURNAL_BYTES: u64 = 64 << 20;
@@ -31,6 +31,8 @@ pub(super) struct Present {
     pub(super) damage: Vec<String>,
     /// What its owner's journal has lost, a sentence each.
     pub(super) gaps: Vec<String>,
+    /// See [`Reader::empty_detour`].
+    pub(super) empty_detour: Option<String>,
     /// Its owner has a lease.
     pub(super) has_owner: bool,
     /// Of its key in etcd.
@@ -45,6 +47,7 @@ struct Journal {
     /// The blocks of damaged objects, by shard, epoch and number.
     salvaged: BTreeMap<(u32, u64, u64), Bytes>,
     gaps: Vec<String>,
+    empty_detour: Option<String>,
 }
 
 impl Journal {
@@ -78,6 +81,7 @@ pub(super) struct Logs<'a, B, E> {
     /// Of the shards' keys, also those that cannot be read.
     revisions: BTreeMap<String, u64>,
     journal: Option<Journal>,
+    is_journal_lost: bool,
 }
 
 impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
@@ -87,8 +91,14 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
             replica: Replica::new(read_record(&access.etcd).await?.shards),
             revisions: BTreeMap::new(),
             journal: None,
+            is_journal_lost: false,
         };
         logs.refresh().await.map(|()| logs)
+    }
+
+    pub(super) fn for_command(mut self, command: &dyn Command) -> Self {
+        self.is_journal_lost = command.is_journal_lost();
+        self
     }
 
     /// Forgets all that can have changed.
@@ -96,6 +106,21 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
         let (entries, _) = self.access.etcd.read("").await.map_err(etcd_error)?;
         self.replica = Replica::new(self.replica.shards.len() as u32);
         entries.iter().for_each(|entry| self.replica.apply(entry));
+        for owner in BTreeSet::from_iter(strays::all(&self.replica).map(|(it, _)| it.owner)) {
+            let (cluster, name) = (&self.replica.cluster.0, key(JOURNALS, owner));
+            let record = self
+                .access
+                .buckets(cluster)
+                .rebuild_record(cluster, owner)
+                .await?;
+            let revision = entries
+                .iter()
+                .find(|it| it.key == name)
+                .map_or(0, |it| it.revision);
+            self.replica
+                .journals
+                .extend(record.map(|it| (owner, (it, revision))));
+        }
         let shards = entries.into_iter().filter(|it| it.key.starts_with(SHARDS));
         self.revisions = shards.map(|it| (it.key, it.revision)).collect();
         self.journal.take_if(|it| !it.is_fenced);
@@ -147,10 +172,12 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
             .get(&broker)
             .cloned()
             .unwrap_or_default();
-        let (bucket, mut reader) = (
-            &self.access.journal,
-            Reader::new(broker, &record, JOURNAL_BYTES),
-        );
+        let bucket = self
+            .access
+            .buckets(&self.replica.cluster.0)
+            .of(record.in_storage);
+        let mut reader = Reader::new(broker, &record, JOURNAL_BYTES)
+            .with_waiver("--journal-is-lost", self.is_journal_lost);
         match fences {
             true => reader.fence(bucket).await?,
             false => reader.read(bucket).await?,
@@ -164,22 +191,23 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
             ));
         }
         let mut salvaged = BTreeMap::new();
-        for number in reader
-            .gaps()
-            .filter(|it| it.is_damaged)
-            .flat_map(|it| it.numbers.clone())
-        {
-            let left =
-                frames::read(bucket, &journal_name(broker, number), OBJECT_BYTES_MAX).await?;
-            // The blocks before an error are kept. They have checksums of their own, which manifests have not.
-            let mut object = JournalObject::default();
-            drop(object.merge(left.content));
-            for block in object.blocks {
-                salvaged
-                    .extend(header_in(&block).map(|(it, _)| ((it.shard, it.epoch, it.seq), block)));
+        for loss in reader.gaps().filter(|it| it.is_damaged) {
+            let detour = loss.store(bucket)?;
+            for name in loss.numbers.clone().map(|it| journal_name(broker, it)) {
+                let left = frames::read(detour.as_ref().unwrap_or(bucket), &name, OBJECT_BYTES_MAX)
+                    .await?;
+                // The blocks before an error are kept. They have checksums of their own, which manifests have not.
+                let mut object = JournalObject::default();
+                drop(object.merge(left.content));
+                for block in object.blocks {
+                    salvaged.extend(
+                        header_in(&block).map(|(it, _)| ((it.shard, it.epoch, it.seq), block)),
+                    );
+                }
             }
         }
         Ok(Journal {
+            empty_detour: reader.empty_detour().map(str::to_owned),
             broker,
             is_fenced: reader.is_fenced(),
             shards: reader.finish().shards,
@@ -206,6 +234,7 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
             let journal = self.journal(owner, false).await?;
             journal.continue_log(&mut present.log);
             present.gaps.clone_from(&journal.gaps);
+            present.empty_detour.clone_from(&journal.empty_detour);
         }
         Ok(present)
     }
@@ -230,6 +259,7 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
                 log.blocks.clear();
                 journal.continue_log(log);
                 present.gaps.clone_from(&journal.gaps);
+                present.empty_detour.clone_from(&journal.empty_detour);
             }
         }
         // A shard that never had an owner has no record.

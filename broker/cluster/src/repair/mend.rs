@@ -81,7 +81,7 @@ pub async fn repair<B: Bucket + 'static>(
 ) -> Result<(), Error> {
     let (etcd, storage) = (&access.etcd, &*access.storage);
     Claim::during(etcd, &storage.0, async |claim| {
-        let mut logs = Logs::read(access).await?;
+        let mut logs = Logs::read(access).await?.for_command(command);
         // The operator may have taken hours to answer.
         catalog::check_stores(access, &logs.replica).await?;
         let examiner = Examiner::new(&access.storage, command, logs.replica.cluster.0.shards);
@@ -93,7 +93,7 @@ pub async fn repair<B: Bucket + 'static>(
         logs.end_journals(claim).await?;
         // Damaged objects of the journals that have ended just now are among these.
         logs.refresh().await?;
-        let ended = catalog::check_ended(&access.journal, &logs.replica).await?;
+        let ended = catalog::check_ended(access, &logs.replica).await?;
         for _ in 0..POINTS {
             Point::store_now(etcd, storage).await?;
         }

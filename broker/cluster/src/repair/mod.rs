@@ -25,7 +25,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_log::repair::{Checked, Report};
-use vela_objects::{Client, Error};
+use vela_objects::{Bucket, Client, Error};
 
 pub(crate) use self::assist::assist;
 pub(crate) use self::claim::{REPAIR, Request};
@@ -33,7 +33,9 @@ pub use self::examine::{check, check_point};
 pub use self::mend::{repair, save};
 pub use self::stored::ClusterShard;
 use self::stored::Log;
+use crate::format::ClusterRecord;
 pub use crate::join::read_record;
+use crate::reader::Buckets;
 
 /// What the command knows, and this crate does not.
 pub trait Command {
@@ -52,6 +54,11 @@ pub trait Command {
     /// Receives a description of the work, the bytes done and the total bytes.
     fn progress(&self, work: &str, done: u64, all: u64);
 
+    /// Whether the operator has said that the store of a detour is lost if it does not answer.
+    fn is_journal_lost(&self) -> bool {
+        false
+    }
+
     /// A new random number.
     fn random(&self) -> u64;
 }
@@ -62,8 +69,14 @@ pub struct Access<B, E> {
     pub etcd: E,
     /// The bucket of the shards' files and the restore points.
     pub storage: Rc<Client<B>>,
-    /// The bucket of the journals.
+    /// The journal bucket that the cluster's record names, or else the storage. The journals name their detours.
     pub journal: Client<B>,
+}
+
+impl<B: Bucket, E> Access<B, E> {
+    fn buckets(&self, cluster: &ClusterRecord) -> Buckets<'_, B> {
+        Buckets::new(cluster, &self.storage, &self.journal)
+    }
 }
 
 /// What a check has found in one shard.
@@ -75,6 +88,8 @@ pub struct Finding {
     pub topics: usize,
     /// Its owner is running, and may have in memory what the bucket has lost.
     pub has_owner: bool,
+    /// The URL of its owner's detour, if that store has none of the rows.
+    pub empty_detour: Option<String>,
 }
 
 /// What a check has found in a cluster.

@@ -205,6 +205,18 @@ impl<B: Bucket + 'static> ClusterShard<B> {
             .collect()
     }
 
+    /// Has a report name each absent file once, and not once for each pass that has missed it.
+    pub(super) fn condense(&self, damage: &mut Vec<String>) {
+        let mut said = BTreeSet::new();
+        damage.retain_mut(|line| {
+            let name = line.split([' ', ',', ':']).next().unwrap_or_default();
+            if File::parse(self.folder.shard, name).is_some_and(|it| !self.folder.has(it)) {
+                *line = Error::Absent(name.into()).to_string();
+            }
+            said.insert(line.clone())
+        });
+    }
+
     /// All files in the shard's folder, of any time.
     pub(super) fn listed(&self) -> impl Iterator<Item = File> {
         self.folder.all()

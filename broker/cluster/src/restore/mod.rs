@@ -22,11 +22,18 @@ use crate::format::ClusterRecord;
 use crate::generation;
 use crate::join::restore_mark;
 use crate::points::Counter;
+use crate::reader::Buckets;
 
 /// Broker ids that a restore leaves out. The lost etcd may have given some to brokers that have written nothing yet.
 const STARTS_MARGIN: u64 = 10_000;
 /// Equal points with which a generation begins, so that one may be lost.
 const FIRST_POINTS: u64 = 2;
+/// Journals that are replayed at once. Each takes about the memory that it took in its broker.
+const JOURNALS_AT_ONCE: usize = 4;
+/// Bytes of one journal that are downloaded at once, about.
+const READ_BYTES: u64 = 64 << 20;
+/// The flag of [`Request::salvage`].
+const SALVAGE: &str = "--salvage";
 
 /// What the operator has asked for.
 #[derive(Clone, Default)]
@@ -37,13 +44,15 @@ pub struct Request {
     pub nonce: u64,
     /// As [`ClusterRecord::journal_url`].
     pub journal_url: String,
+    /// `journalUrl` is a database. If the cluster still has a journal bucket, the restore point names it.
+    pub has_database: bool,
     /// The number of shards that the cluster is expected to have; 0: any.
     pub shards: u32,
     /// A key that the metadata has if `clusterName` is right.
     pub name_key: Option<String>,
     /// Replaces the cluster's keys in etcd, and fences brokers that are running.
     pub force: bool,
-    /// Goes on if the store of the journals is lost.
+    /// Goes on if the journal bucket or the store of a detour is lost.
     pub salvage: bool,
 }
 
@@ -68,6 +77,14 @@ pub struct Restored {
     pub waiting: Vec<u32>,
 }
 
+/// Where the journals are.
+struct Sources<'a, B> {
+    buckets: Buckets<'a, B>,
+    /// False if the journal bucket is lost.
+    has_journals: bool,
+    salvages: bool,
+}
+
 fn refuse<T>(text: impl Into<String>) -> Result<T, Error> {
     Err(Error::Refused(text.into()))
 }
@@ -90,29 +107,27 @@ pub async fn restore<B: Bucket + 'static>(
     // A restore that cannot succeed must not fence a broker.
     let planned = Base::newest(storage).await?;
     planned.check(storage, request).await?;
-    let has_journals = planned.has_journals(journal, request).await?;
-    let last = generation::last(storage).await?;
-    planned.check_lineage(journal, last).await?;
-    let occupant = Occupant::read(etcd, planned.point.cluster.id).await?;
-    if !request.force {
-        if !occupant.is_vacant() && !planned.is_unused(journal).await? {
-            return refuse(
-                "etcd has keys of this cluster. If they are out of date, stop all brokers and add --force to replace them",
-            );
+    let (recorded, mut request) = (&planned.point.cluster.journal_url, request.clone());
+    // Any other `journalUrl` is that of detours, which the journals name themselves.
+    let journal = match recorded.is_empty() || request.has_database {
+        true => {
+            request.journal_url.clone_from(recorded);
+            &Client(journal.0.open(recorded)?)
         }
-        planned.await_silence(storage, journal).await?;
-    }
-    let generation = last.max(planned.newest.generation) + 1;
-    drop(planned);
-    if !generation::claim(storage, generation, request.nonce).await? {
-        return overtaken();
-    }
+        false => journal,
+    };
+    let sources = Sources {
+        buckets: Buckets::new(&planned.point.cluster, storage, journal),
+        has_journals: planned.has_journals(journal, &request).await?,
+        salvages: request.salvage,
+    };
+    let generation = claim(etcd, storage, planned, &sources.buckets, &request).await?;
 
     let Replayed {
         mut point,
         metadata,
         report,
-    } = replay_newest(files, journal, has_journals).await?;
+    } = replay_newest(files, &sources).await?;
     point.cluster = ClusterRecord {
         generation,
         migrating: false,
@@ -140,16 +155,44 @@ pub async fn restore<B: Bucket + 'static>(
     Ok(report)
 }
 
+/// Makes the last checks, and claims the next generation.
+async fn claim<B: Bucket>(
+    etcd: &impl Etcd,
+    storage: &Client<B>,
+    planned: Base,
+    buckets: &Buckets<'_, B>,
+    request: &Request,
+) -> Result<u64, Error> {
+    let last = generation::last(storage).await?;
+    planned.check_lineage(buckets, last).await?;
+    let occupant = Occupant::read(etcd, planned.point.cluster.id).await?;
+    if !request.force {
+        if !occupant.is_vacant() && !planned.is_unused(buckets).await? {
+            return refuse(
+                "etcd has keys of this cluster. If they are out of date, stop all brokers and add --force to replace them",
+            );
+        }
+        planned.await_silence(storage, buckets).await?;
+    }
+    if !request.salvage {
+        Box::pin(planned.check_detours(buckets)).await?;
+    }
+    let generation = last.max(planned.newest.generation) + 1;
+    if !generation::claim(storage, generation, request.nonce).await? {
+        return overtaken();
+    }
+    Ok(generation)
+}
+
 async fn replay_newest<B: Bucket + 'static>(
     files: &Files<B>,
-    journal: &Client<B>,
-    has_journals: bool,
+    sources: &Sources<'_, B>,
 ) -> Result<Replayed, Error> {
     // A further pass follows only if a leader that still runs has stored a point, and may have trimmed the journals.
     loop {
         let base = Base::newest(&files.bucket).await?;
         let newest = base.newest;
-        let replayed = replay(base, files, journal, has_journals).await?;
+        let replayed = replay(base, files, sources).await?;
         if replayed.report.losses.is_empty() || files.bucket.points().await?.last() == Some(&newest)
         {
             return Ok(replayed);

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use vela_objects::{Bucket, Client, Error};
+use vela_objects::{Bucket, Client, Error, LEDGER_MARGIN};
 
 use super::source::{Base, LISTS_AT_ONCE};
-use super::{Restored, STARTS_MARGIN};
+use super::{JOURNALS_AT_ONCE, READ_BYTES, Restored, SALVAGE, STARTS_MARGIN, Sources};
 use crate::BrokerId;
 use crate::files::Files;
 use crate::format::{File, JournalRecord, Manifest, ShardRecord, shard_folder};
@@ -15,14 +15,9 @@ use crate::points::{Key, Point};
 use crate::reader::{Found, MetadataLog, Reader};
 use crate::replica::number;
 
-/// Journals that are replayed at once. Each takes about the memory that it took in its broker.
-const JOURNALS_AT_ONCE: usize = 4;
-/// Bytes of one journal that are downloaded at once, about.
-const READ_BYTES: u64 = 64 << 20;
 /// Bytes of a segment.
 const SEGMENT_BYTES: u64 = 4 << 20;
-/// Ledger ids that the cluster leaves out after a loss, and the epochs and table ids that each shard does.
-const LEDGER_MARGIN: u64 = 1 << 26;
+/// Epochs and table ids that each shard leaves out after a loss.
 const NUMBER_MARGIN: u64 = 1024;
 
 /// The cluster as its last receipt left it. Only the shards that wait for a repair have an owner.
@@ -86,17 +81,18 @@ async fn conclude<B: Bucket + 'static>(
 async fn end_journal<B: Bucket + 'static>(
     point: &Point,
     files: &Files<B>,
-    journal: &Client<B>,
+    sources: &Sources<'_, B>,
     (broker, mut record): (BrokerId, JournalRecord),
 ) -> Result<Ended, Error> {
     // A broker gets shards only after it has written an object.
     let is_owner = point.shards.iter().any(|it| it.owner == broker);
     record.committed = record.committed.max(is_owner.into());
-    let mut reader = Reader::new(broker, &record, READ_BYTES);
+    let mut reader =
+        Reader::new(broker, &record, READ_BYTES).with_waiver(SALVAGE, sources.salvages);
     if !record.restored {
         reader = reader.with_metadata();
     }
-    reader.fence(journal).await?;
+    reader.fence(sources.buckets.of(record.in_storage)).await?;
     let objects = reader.end().saturating_sub(record.first);
     let losses = reader.losses().iter().map(ToString::to_string).collect();
     record.committed = reader.end();
@@ -211,10 +207,9 @@ async fn hold_back(
 pub(super) async fn replay<B: Bucket + 'static>(
     base: Base,
     files: &Files<B>,
-    journal: &Client<B>,
-    has_journals: bool,
+    sources: &Sources<'_, B>,
 ) -> Result<Replayed, Error> {
-    let (records, mut point) = (base.journals(journal).await?, base.point);
+    let (records, mut point) = (base.journals(&sources.buckets).await?, base.point);
     let (journals, starts) = (
         records.len(),
         records.keys().copied().fold(point.starts, u64::max),
@@ -223,7 +218,7 @@ pub(super) async fn replay<B: Bucket + 'static>(
     let keys = base.metadata.into_iter().map(|it| (it.key, it.value));
     let mut metadata = MetadataLog::at(point.revision, keys);
     let (mut tenures, mut broken, mut losses) = (Vec::new(), BTreeMap::new(), Vec::new());
-    let ends = stream::iter(records).map(|it| end_journal(&point, files, journal, it));
+    let ends = stream::iter(records).map(|it| end_journal(&point, files, sources, it));
     let mut ends = ends.buffered(JOURNALS_AT_ONCE);
     while let Some(ended) = ends.try_next().await? {
         metadata.merge(ended.metadata);
@@ -234,7 +229,7 @@ pub(super) async fn replay<B: Bucket + 'static>(
     drop(ends);
     (point.revision, point.starts, point.journals) = (0, starts + STARTS_MARGIN, broken);
     settle(&mut point, tenures);
-    losses.extend(hold_back(&mut point, &files.bucket, has_journals).await?);
+    losses.extend(hold_back(&mut point, &files.bucket, sources.has_journals).await?);
 
     let lost_revisions = metadata.missing();
     let key = |(key, value)| Key {

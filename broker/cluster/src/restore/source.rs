@@ -1,14 +1,16 @@
 //! The point that a restore begins with, and what is checked of the buckets before anything is changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use vela_base::counted;
 use vela_objects::{Bucket, Client, Error, PointId};
 
-use super::{Request, STARTS_MARGIN, refuse};
-use crate::format::{CLUSTER, CLUSTER_FORMAT, ClusterRecord, JournalRecord};
+use super::{JOURNALS_AT_ONCE, READ_BYTES, Request, SALVAGE, STARTS_MARGIN, refuse};
+use crate::format::{CLUSTER, CLUSTER_FORMAT, ClusterRecord, JournalRecord, Kind};
 use crate::journal::PROBE_MS;
 use crate::points::{Key, PARTS, Point};
+use crate::reader::{Buckets, Reader};
 use crate::{BrokerId, join, reader};
 
 /// How long the bucket is watched for signs of life, milliseconds. A broker without etcd writes even if it is idle.
@@ -99,7 +101,8 @@ impl Base {
             ))
         } else if ![0, shards].contains(&request.shards) {
             refuse(format!(
-                "the cluster has {shards} shards, not {}: leave --shards out, or make a new cluster with --to",
+                "the cluster has {}, not {}: leave --shards out, or make a new cluster with --to",
+                counted(shards, "shard"),
                 request.shards
             ))
         } else if !request.force && request.name_key.as_ref().is_some_and(is_unknown) {
@@ -127,8 +130,6 @@ impl Base {
             refuse("journalUrl belongs to another cluster")
         } else if is_same && (url.is_empty() || mark.is_some()) {
             Ok(true)
-        } else if url.is_empty() {
-            refuse("journalUrl of this cluster is not set: leave --journal-url out")
         } else if request.salvage {
             Ok(false)
         } else if !is_same {
@@ -142,16 +143,38 @@ impl Base {
         }
     }
 
+    /// Fails if a journal needs a detour whose store is empty or away.
+    pub(super) async fn check_detours(
+        &self,
+        buckets: &Buckets<'_, impl Bucket>,
+    ) -> Result<(), Error> {
+        let check = async |(broker, record): (BrokerId, JournalRecord)| {
+            let bucket = buckets.of(record.in_storage);
+            let numbers = reader::list(bucket, broker, record.first)
+                .await?
+                .into_iter()
+                .rev();
+            let last = reader::find(bucket, broker, numbers, |it| it.kind() == Kind::Data).await?;
+            let mut reader = Reader::new(broker, &record, READ_BYTES).with_waiver(SALVAGE, false);
+            if last.is_some_and(|it| it.detour.is_some()) {
+                reader.read(bucket).await?;
+            }
+            reader.empty_detour().map_or(Ok(()), |url| {
+                refuse(format!("{url} has no row of journal {broker}. If its data is lost for good, add {SALVAGE}"))
+            })
+        };
+        let checks = stream::iter(self.journals(buckets).await?).map(check);
+        checks.buffered(JOURNALS_AT_ONCE).try_collect().await
+    }
+
     /// Refuses to continue the point with the journals of a later generation, whose revisions are those of another etcd.
     pub(super) async fn check_lineage(
         &self,
-        journal: &Client<impl Bucket>,
+        buckets: &Buckets<'_, impl Bucket>,
         last_generation: u64,
     ) -> Result<(), Error> {
         let known = self.point.starts + STARTS_MARGIN;
-        if self.id.generation < last_generation
-            && !reader::brokers_after(journal, known).await?.is_empty()
-        {
+        if self.id.generation < last_generation && !buckets.after(known).await?.is_empty() {
             return refuse(
                 "all restore points since the last `vela restore` are lost or damaged: make a new cluster from an earlier \
                  one, with --at and --to",
@@ -161,22 +184,26 @@ impl Base {
     }
 
     /// Whether a restore has stored the point, and no broker has worked since.
-    pub(super) async fn is_unused(&self, journal: &Client<impl Bucket>) -> Result<bool, Error> {
+    pub(super) async fn is_unused(
+        &self,
+        buckets: &Buckets<'_, impl Bucket>,
+    ) -> Result<bool, Error> {
         let is_restored = self.id.generation > 0 && self.point.revision == 0;
-        Ok(is_restored
-            && reader::brokers_after(journal, self.point.starts)
-                .await?
-                .is_empty())
+        Ok(is_restored && buckets.after(self.point.starts).await?.is_empty())
     }
 
     /// The journals that continue the point.
     pub(super) async fn journals(
         &self,
-        journal: &Client<impl Bucket>,
+        buckets: &Buckets<'_, impl Bucket>,
     ) -> Result<BTreeMap<BrokerId, JournalRecord>, Error> {
         let mut journals = self.point.journals.clone();
-        for broker in reader::brokers_after(journal, self.point.starts).await? {
-            journals.entry(broker).or_default().name = format!("broker {broker}");
+        journals.extend(buckets.after(self.point.starts).await?);
+        let owners = self.point.shards.iter().map(|it| it.owner);
+        for owner in BTreeSet::from_iter(owners.filter(|it| *it != 0 && !journals.contains_key(it)))
+        {
+            let record = buckets.rebuild_record(&self.point.cluster, owner).await?;
+            journals.extend(record.map(|it| (owner, it)));
         }
         Ok(journals)
     }
@@ -185,16 +212,16 @@ impl Base {
     pub(super) async fn await_silence<B: Bucket>(
         &self,
         storage: &Client<B>,
-        journal: &Client<B>,
+        buckets: &Buckets<'_, B>,
     ) -> Result<(), Error> {
         let end = async |(broker, record): (BrokerId, JournalRecord)| {
-            let last = reader::list(journal, broker, record.first)
+            let last = reader::list(buckets.of(record.in_storage), broker, record.first)
                 .await?
                 .pop_last();
             Ok::<_, Error>((broker, last))
         };
         let look = async || {
-            let ends = stream::iter(self.journals(journal).await?).map(&end);
+            let ends = stream::iter(self.journals(buckets).await?).map(&end);
             let ends: Vec<_> = ends.buffered(LISTS_AT_ONCE).try_collect().await?;
             Ok::<_, Error>((ends, storage.points().await?.pop()))
         };

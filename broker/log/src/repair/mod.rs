@@ -56,6 +56,8 @@ pub struct Report {
     pub damage: Vec<String>,
     /// The entries that a repair gives up.
     pub lost: Vec<Lost>,
+    /// Records of unknown content are lost, which may have been further entries.
+    pub may_lose_more: bool,
     /// What else a repair gives up or makes, a sentence each.
     pub changes: Vec<String>,
     /// An unfinished write at the end of the log. It is no damage: a start cuts it off.
@@ -116,6 +118,7 @@ pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Ch
     let reader = &Reader::new(stored, Salts::default());
     let salvage = replay::replay(reader, cx, &mut report).await?;
     let has_lost = salvage.has_lost();
+    report.may_lose_more = has_lost;
     let (mut state, assumed) = salvage.finish();
     stored.learn_sizes(&state.tables);
     report

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::io;
 
 use bytes::Bytes;
+use clap::ArgMatches;
 use vela_cluster::repair::{self, Command, Findings};
 use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
@@ -12,7 +13,7 @@ use vela_log::repair::{Checked, LOST_AND_FOUND, Report};
 use vela_store::file::random_nonce;
 
 use super::{backup, confirmed, progress, say};
-use crate::runtime::repair::{lines, namespace_keys, orphaned_views};
+use crate::runtime::repair::{lines, lost_entries, namespace_keys, orphaned_views};
 
 const BEHIND: &str = "storageUrl lacks the newest restore points that etcd knows, so it may be an older copy of the \
                       cluster's bucket. If there is no newer one, repair with --bucket-is-lost";
@@ -20,23 +21,38 @@ const BEHIND: &str = "storageUrl lacks the newest restore points that etcd knows
 const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may be unmounted or at another endpoint. If \
                            the journals are gone for good, repair with --bucket-is-lost";
 
-/// Why the damage may not be real.
-fn doubt(findings: &Findings) -> Option<&'static str> {
-    let behind = findings.may_be_of_a_copy().then_some(BEHIND);
-    behind.or(findings.may_lack_the_journals().then_some(NO_JOURNALS))
+/// Why the damage may not be real, apart from the losses that the operator has confirmed.
+fn doubt(findings: &Findings, is_bucket_lost: bool, is_journal_lost: bool) -> Option<String> {
+    if findings.may_be_of_a_copy() && !is_bucket_lost {
+        Some(BEHIND.into())
+    } else if is_journal_lost {
+        None
+    } else if findings.may_lack_the_journals() && !is_bucket_lost {
+        Some(NO_JOURNALS.into())
+    } else {
+        let url = findings
+            .damaged()
+            .find_map(|(_, it)| it.empty_detour.as_ref())?;
+        Some(format!(
+            "{url} has no row of a journal, so it may be the wrong server. If its data is gone for good, repair with \
+             --journal-is-lost"
+        ))
+    }
 }
 
 struct Terminal<'a, P> {
     settings: &'a Settings,
     yes: bool,
+    is_journal_lost: bool,
     progress: P,
 }
 
-fn terminal(settings: &Settings, yes: bool) -> impl Command {
+fn terminal(settings: &Settings, yes: bool, is_journal_lost: bool) -> impl Command {
     let progress = progress();
     Terminal {
         settings,
         yes,
+        is_journal_lost,
         progress,
     }
 }
@@ -70,6 +86,10 @@ impl<P: Fn(&str, u64, u64)> Command for Terminal<'_, P> {
         (self.progress)(work, done, all);
     }
 
+    fn is_journal_lost(&self) -> bool {
+        self.is_journal_lost
+    }
+
     fn random(&self) -> u64 {
         random_nonce()
     }
@@ -97,13 +117,17 @@ fn report(findings: &Findings) -> io::Result<()> {
         shards().count(),
         shards().map(|it| it.topics).sum::<usize>(),
         shards().map(|it| it.report.entries).sum::<u64>(),
-        shards().map(|it| it.report.lost_entries()).sum::<u64>(),
+        lost_entries(shards().map(|it| &it.report)),
     ))
 }
 
 /// Checks the cluster as of now if the settings name its etcd and there is no time; else a restore point.
-pub(super) fn check(settings: &Settings, at: Option<u64>) -> Result<bool, Box<dyn Error>> {
-    let command = &terminal(settings, false);
+pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
+    let (at, is_journal_lost) = (
+        flags.get_one("at").copied(),
+        flags.get_flag("journal-is-lost"),
+    );
+    let command = &terminal(settings, false, is_journal_lost);
     let findings = match settings.is_cluster() && at.is_none() {
         true => vela_node::with_access(settings, async |access| {
             repair::check(access, command).await
@@ -121,7 +145,7 @@ pub(super) fn check(settings: &Settings, at: Option<u64>) -> Result<bool, Box<dy
             "note: running brokers may have some of this in memory: repair before you restart them",
         )?;
     }
-    if let Some(doubt) = doubt(&findings) {
+    if let Some(doubt) = doubt(&findings, false, is_journal_lost) {
         say(&format!("note: {doubt}"))?;
     }
     report(&findings)?;
@@ -138,12 +162,10 @@ pub(super) fn check(settings: &Settings, at: Option<u64>) -> Result<bool, Box<dy
     Ok(findings.is_sound())
 }
 
-pub(super) fn repair(
-    settings: &Settings,
-    yes: bool,
-    is_bucket_lost: bool,
-) -> Result<bool, Box<dyn Error>> {
-    let command = &terminal(settings, yes);
+pub(super) fn repair(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
+    let [yes, is_bucket_lost, is_journal_lost] =
+        ["yes", "bucket-is-lost", "journal-is-lost"].map(|it| flags.get_flag(it));
+    let command = &terminal(settings, yes, is_journal_lost);
     let again = |error| format!("{error}. Remove the cause and run the command again");
     vela_node::with_access(settings, async |access| {
         let mut findings = repair::check(access, command).await?;
@@ -151,7 +173,7 @@ pub(super) fn repair(
         repair::save(access, command, &mut findings)
             .await
             .map_err(again)?;
-        if let Some(doubt) = doubt(&findings).filter(|_| !is_bucket_lost) {
+        if let Some(doubt) = doubt(&findings, is_bucket_lost, is_journal_lost) {
             return Err(doubt.into());
         }
         report(&findings)?;

@@ -20,7 +20,7 @@ use vela_store::repair::{Checked, LOST_AND_FOUND};
 use vela_store::reshard::LEDGER_FLOOR;
 
 /// Ledger ids that are left out after a store was lost: topics that are deleted by now may have had them.
-const LEDGER_MARGIN: i64 = 1 << 24;
+const LEDGERS_SKIPPED: i64 = 1 << 24;
 
 /// The store as it was found, and what the logs imply about it.
 #[derive(Debug)]
@@ -179,7 +179,7 @@ impl Metadata {
         for reserved in (0..shards).filter_map(|shard| take(&LedgerIds::key(shard))) {
             floor = floor.max(reserved.saturating_mul(shards.into()));
         }
-        let floor = floor.saturating_add(LEDGER_MARGIN);
+        let floor = floor.saturating_add(LEDGERS_SKIPPED);
         add(contents, LEDGER_FLOOR.to_owned(), floor.to_string());
     }
 }

@@ -1,0 +1,80 @@
+//! *Stray* shards: etcd has no record of their owner's journal.
+//!
+//! Mostly a leader has given such a shard to a broker that was just ending, and the shard is free. But if the record was
+//! deleted by hand or is damaged, the journal has the shard's newest blocks. It then gets a record again, for a take-over.
+
+use std::rc::Rc;
+
+use prost::Message;
+use vela_objects::Error;
+
+use crate::etcd::{Check, Etcd, Op};
+use crate::format::{JOURNALS, JournalRecord, SHARDS, ShardRecord, key};
+use crate::join::etcd_error;
+use crate::leader::commit_records;
+use crate::node::{Host, Node, note};
+use crate::reader::Buckets;
+use crate::replica::{Replica, Stored, record};
+
+pub(crate) fn all(replica: &Replica) -> impl Iterator<Item = &Stored<ShardRecord>> {
+    (replica.records()).filter(|(it, _)| it.owner != 0 && !replica.journals.contains_key(&it.owner))
+}
+
+/// Deals with stray shards whenever this broker leads.
+pub(crate) async fn collect<H: Host>(node: Rc<Node<H>>) {
+    let mut failure = None;
+    loop {
+        node.until(|it| it.leader() == Some(node.me.get()) && all(it).next().is_some())
+            .await;
+        let (seen, strays) = {
+            let replica = node.replica.borrow();
+            (replica.revision, Vec::from_iter(all(&replica).cloned()))
+        };
+        let outcome = collect_of_first_owner(&node, &strays).await;
+        let error = outcome.as_ref().err().map(Error::to_string);
+        note(&mut failure, "look for a journal without a record", error);
+        if outcome.is_err() {
+            // If it cannot reach the bucket, this write costs it the lease, and the next broker leads.
+            node.journal.probe(node.now());
+        }
+        node.settle(seen, &outcome).await;
+    }
+}
+
+async fn collect_of_first_owner<H: Host>(
+    node: &Node<H>,
+    strays: &[Stored<ShardRecord>],
+) -> Result<Option<u64>, Error> {
+    let Some((first, revision)) = strays.first() else {
+        return Ok(None);
+    };
+    let cluster = node.replica.borrow().cluster.0.clone();
+    let (storage, founding) = (node.open("")?, node.open(&cluster.journal_url)?);
+    let buckets = Buckets::new(&cluster, &storage, &founding);
+    let rebuilt = buckets.rebuild_record(&cluster, first.owner).await?;
+    // After the bucket: a fence may be that of a take-over which another leader has begun meanwhile.
+    let name = key(JOURNALS, first.owner);
+    let (entries, _) = node.etcd.read(&name).await.map_err(etcd_error)?;
+    let entry = entries.iter().find(|it| it.key == name);
+    let outcome = match rebuilt {
+        _ if entry.and_then(record::<JournalRecord>).is_some() => Ok(None),
+        None => {
+            let own = strays.iter().filter(|(it, _)| it.owner == first.owner);
+            let freed = Vec::from_iter(own.map(|(it, revision)| (it.given_to(None), *revision)));
+            commit_records(&node.etcd, &freed).await
+        }
+        Some(mut journal) => {
+            tracing::error!(
+                "the key {name} in etcd is missing or damaged, and is made anew from its journal"
+            );
+            journal.taken = true;
+            let checks = [
+                Check::Revision(name.clone(), entry.map_or(0, |it| it.revision)),
+                Check::Revision(key(SHARDS, first.manifest.shard), *revision),
+            ];
+            let put = Op::Put(name, journal.encode_to_vec().into(), None);
+            node.etcd.commit(&checks, &[put]).await
+        }
+    };
+    outcome.map_err(etcd_error)
+}
