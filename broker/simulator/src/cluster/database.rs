@@ -1,6 +1,6 @@
 //! The stores of `journalUrl`, and the faults that are planted in the switch between one and the bucket.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -49,6 +49,26 @@ impl Other<'_> {
         range: Option<Range<u64>>,
     ) -> Result<Bytes, Error> {
         self.ask(move |_, store| store.get(&name, range)).await
+    }
+
+    pub(super) async fn get_range(
+        &self,
+        names: RangeInclusive<String>,
+        bytes_max: u64,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        let select = move |servers: &Servers, store: &Store| {
+            servers.count("ranges of rows");
+            let (mut rows, mut bytes) = (Vec::new(), 0);
+            for (name, data) in store.objects.borrow().range(names) {
+                rows.push((name.clone(), data.clone()));
+                bytes += data.len() as u64;
+                if bytes >= bytes_max {
+                    break;
+                }
+            }
+            Ok(rows)
+        };
+        self.ask(select).await
     }
 
     pub(super) async fn names(&self, prefix: String) -> Result<Vec<String>, Error> {

@@ -268,6 +268,21 @@ impl Bucket for Link {
         if skips { Ok(()) } else { outcome }
     }
 
+    async fn get_range(
+        &self,
+        first: &str,
+        last: &str,
+        bytes_max: u64,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        match self
+            .other()
+            .filter(|_| self.url.starts_with(database::DATABASE))
+        {
+            Some(other) => other.get_range(first.into()..=last.into(), bytes_max).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
         if let Some(other) = self.other() {
             return other.get(name.into(), range).await;

@@ -19,6 +19,7 @@ use crate::bucket;
 #[derive(Clone)]
 pub struct Spare {
     link: Link,
+    pub salvages: bool,
     pub state: Rc<RefCell<State>>,
 }
 
@@ -26,6 +27,7 @@ impl Spare {
     pub fn new(servers: &Rc<Servers>) -> Self {
         Self {
             link: Link::new(servers),
+            salvages: false,
             state: Rc::default(),
         }
     }
@@ -50,6 +52,8 @@ impl Spare {
         let request = Request {
             nonce,
             force,
+            salvage: self.salvages,
+            has_database: true,
             ..Request::default()
         };
         restore(

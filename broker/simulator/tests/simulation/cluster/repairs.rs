@@ -1,5 +1,8 @@
 //! `vela check` and `vela repair`, on copies of a small cluster whose brokers were killed.
 
+mod database;
+mod operator;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -7,89 +10,28 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use vela_bucket::{Client, Error};
-use vela_cluster::Etcd;
+use vela_bucket::Error;
 use vela_cluster::etcd::Op;
 use vela_cluster::files::Files;
 use vela_cluster::format::{journal_name, parse_journal_name};
-use vela_cluster::repair::{self, Access, ClusterShard, Command, Findings};
+use vela_cluster::repair::{ClusterShard, Finding, Findings};
+use vela_cluster::{DetourConfig, Etcd};
 use vela_log::Position;
-use vela_log::repair::{Checked, Report};
 use vela_log::stored::contract::violations;
 use vela_simulator::client::{Got, say};
-use vela_simulator::cluster::{Cluster, Link, Planted};
+use vela_simulator::cluster::{Cluster, DATABASE, Planted};
 use vela_simulator::rng::seeds;
 
+use self::operator::Operator;
 use super::clients::Topic;
 use super::opening::open;
-use super::{MINUTE, Run, config};
+use super::{MINUTE, Run, config, detours};
 
 const SHARDS: u32 = 2;
 const MESSAGES: u64 = 60;
 
 /// The number in each message of a topic.
 type Messages = BTreeMap<Position, u64>;
-
-struct Operator {
-    link: Link,
-    says_yes: bool,
-}
-
-impl Command for Operator {
-    fn shard_of(&self, topic: &str, shards: u32) -> u32 {
-        vela_engine::name::shard_of_stored(topic, shards)
-    }
-
-    fn review(&self, shard: &mut Checked) -> usize {
-        shard.topics().count()
-    }
-
-    fn lost_and_found(&self) -> Vec<(String, Bytes)> {
-        vec![("namespace/pulsar/lost-found".into(), "{}".into())]
-    }
-
-    fn accepts(&self, _: u32, _: &Report) -> bool {
-        self.says_yes
-    }
-
-    fn progress(&self, _: &str, _: u64, _: u64) {}
-
-    fn random(&self) -> u64 {
-        self.link.servers.below(u64::MAX)
-    }
-}
-
-impl Operator {
-    fn new(run: &Run) -> Self {
-        let link = Link::new(&run.cluster.servers);
-        Self {
-            link,
-            says_yes: true,
-        }
-    }
-
-    fn access(&self) -> Access<Link, Link> {
-        let bucket = || Client(self.link.clone());
-        Access {
-            etcd: self.link.clone(),
-            storage: Rc::new(bucket()),
-            journal: bucket(),
-        }
-    }
-
-    async fn check(self) -> Result<Findings, Error> {
-        repair::check(&self.access(), &self).await
-    }
-
-    async fn check_point(self) -> Result<Findings, Error> {
-        repair::check_point(&self.access().storage, None, &self).await
-    }
-
-    async fn repair(self, mut findings: Findings) -> Result<(), Error> {
-        repair::save(&self.access(), &self, &mut findings).await?;
-        repair::repair(&self.access(), &self, &findings).await
-    }
-}
 
 fn finish<T: 'static>(run: &Run, work: impl Future<Output = T> + 'static) -> T {
     let (outcome, work) = (Rc::new(RefCell::new(None)), Box::pin(work));
@@ -166,13 +108,14 @@ async fn consume(cluster: Rc<Cluster>, shard: u32) -> Messages {
     messages
 }
 
-fn stopped(seed: u64) -> Run {
+fn stopped(seed: u64, detour: Option<DetourConfig>) -> Run {
     let mut config = config(seed, Planted::None);
     (config.brokers, config.cores, config.latency_ms) = (2, 1, 3);
     let node = &mut config.node;
     (node.shards, node.balances, node.beat_ms, node.round_ms) = (SHARDS, false, 20, 2000);
     (node.held_bytes, node.segment_bytes) = (64 << 10, 4096);
     (config.shard.beat_ms, config.shard.extents) = (20, 48);
+    config.detour = detour;
     config.points.retention_ms = 60 * MINUTE;
     let (cluster, is_calm) = (Cluster::new(seed, config), false);
     cluster
@@ -205,7 +148,14 @@ struct Original {
 
 impl Original {
     fn new(seed: u64) -> Self {
-        let (run, mut sent) = (stopped(seed), vec![Messages::new(); SHARDS as usize]);
+        Self::with(seed, None)
+    }
+
+    fn with(seed: u64, detour: Option<DetourConfig>) -> Self {
+        let (run, mut sent) = (
+            stopped(seed, detour),
+            vec![Messages::new(); SHARDS as usize],
+        );
         start(&run);
         (0..SHARDS).for_each(|shard| drop(finish(&run, consume(Rc::clone(&run.cluster), shard))));
         for numbers in [0..50, 50..56, 56..MESSAGES] {
@@ -238,7 +188,10 @@ impl Original {
     }
 
     fn copy(&self) -> Run {
-        let (run, from) = (stopped(self.seed), &self.run.cluster.servers);
+        let (run, from) = (
+            stopped(self.seed, self.run.cluster.config.detour.clone()),
+            &self.run.cluster.servers,
+        );
         let servers = &run.cluster.servers;
         servers.books.borrow_mut().is_closed = true;
         servers
@@ -246,6 +199,8 @@ impl Original {
             .rng
             .replace(vela_simulator::rng::Rng::new(from.below(u64::MAX)));
         servers.store.objects.replace(self.objects());
+        let rows = from.store.open(DATABASE).objects.borrow().clone();
+        servers.store.open(DATABASE).objects.replace(rows);
         servers.etcd.borrow_mut().keys = from.etcd.borrow().keys.clone();
         servers.etcd.borrow_mut().revision = from.etcd.borrow().revision;
         servers.etcd.borrow_mut().compact();
@@ -322,6 +277,18 @@ fn try_object(original: &Original, (name, bytes): (&str, &[u8]), how: Harm, mome
     let is_damaged = !findings.is_sound();
     if is_damaged {
         assert!(format!("{findings:?}").contains(name), "{findings:#?}");
+        let lines = |shard: &Finding| {
+            shard
+                .report
+                .damage
+                .iter()
+                .filter(|it| it.contains(name))
+                .count()
+        };
+        assert!(
+            how != Harm::Lose || findings.shards.values().all(|it| lines(it) <= 1),
+            "{findings:#?}"
+        );
         mend(run, check(run));
     }
     let missing = original.missing(run, bytes);
@@ -401,7 +368,7 @@ fn a_shard_of_a_cluster_keeps_the_contract_of_stored_shards() {
 
 #[test]
 fn a_check_beside_busy_and_dying_brokers_finds_nothing() {
-    for seed in seeds(3) {
+    for (seed, config) in seeds(3).flat_map(|seed| [config, detours::config].map(|it| (seed, it))) {
         let (cluster, is_calm) = (Cluster::new(seed, config(seed, Planted::None)), false);
         let run = &Run { cluster, is_calm };
         run.await_owners();
@@ -426,38 +393,43 @@ fn a_repair_that_is_paused_at_any_step_and_overtaken_does_no_harm() {
         original.holder(".segment", 52),
         original.holder("journal/", 57),
     ] {
-        for steps in (1..).step_by(9) {
-            let (run, left) = (&original.copy(), Rc::new(Cell::new(steps)));
-            harm(run, &name, Harm::Lose);
-            if steps % 2 == 0 {
-                run.heal();
-            }
-            let mut first = Box::pin(Operator::new(run).repair(check(run)));
-            let (servers, budget) = (Rc::clone(&run.cluster.servers), Rc::clone(&left));
-            run.cluster.spawn(poll_fn(move |cx| {
-                if budget.get() == 0 {
-                    servers.store.wake_at(servers.now() + 1000, cx.waker());
-                    return Poll::Pending;
-                }
-                budget.update(|it: u64| it - 1);
-                first.as_mut().poll(cx).map(drop)
-            }));
-            let has_ended = || Rc::strong_count(&left) == 1;
-            assert!(
-                run.cluster
-                    .pass_until(MINUTE, || left.get() == 0 || has_ended())
-            );
-            if has_ended() {
-                break;
-            }
-            println!("{name} after {steps} steps");
-            mend(run, check(run));
-            let missing = original.missing(run, &bytes);
-            left.set(u64::MAX);
-            assert!(run.cluster.pass_until(5 * MINUTE, has_ended));
-            assert_sound(run);
-            assert_eq!(original.missing(run, &bytes), missing);
+        println!("{name}");
+        overtake_at_each_step(&original, |run| harm(run, &name, Harm::Lose), &bytes);
+    }
+}
+
+fn overtake_at_each_step(original: &Original, harm: impl Fn(&Run), lost: &[u8]) {
+    for steps in (1..).step_by(9) {
+        let (run, left) = (&original.copy(), Rc::new(Cell::new(steps)));
+        harm(run);
+        if steps % 2 == 0 {
+            run.heal();
         }
+        let mut first = Box::pin(Operator::new(run).repair(check(run)));
+        let (servers, budget) = (Rc::clone(&run.cluster.servers), Rc::clone(&left));
+        run.cluster.spawn(poll_fn(move |cx| {
+            if budget.get() == 0 {
+                servers.store.wake_at(servers.now() + 1000, cx.waker());
+                return Poll::Pending;
+            }
+            budget.update(|it: u64| it - 1);
+            first.as_mut().poll(cx).map(drop)
+        }));
+        let has_ended = || Rc::strong_count(&left) == 1;
+        assert!(
+            run.cluster
+                .pass_until(MINUTE, || left.get() == 0 || has_ended())
+        );
+        if has_ended() {
+            break;
+        }
+        println!("after {steps} steps");
+        mend(run, check(run));
+        let missing = original.missing(run, lost);
+        left.set(u64::MAX);
+        assert!(run.cluster.pass_until(5 * MINUTE, has_ended));
+        assert_sound(run);
+        assert_eq!(original.missing(run, lost), missing);
     }
 }
 

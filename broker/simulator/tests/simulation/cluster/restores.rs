@@ -10,12 +10,12 @@ use prost::Message;
 use vela_bucket::Error;
 use vela_cluster::format::{ClusterRecord, JournalObject, parse_journal_name};
 use vela_cluster::restore::Restored;
-use vela_simulator::cluster::{Cluster, Planted, Remains, Servers, Spare};
+use vela_simulator::cluster::{Cluster, ClusterConfig, DATABASE, Planted, Remains, Servers, Spare};
 use vela_simulator::rng::seeds;
 
 use super::admins::Admins;
 use super::clients::Topic;
-use super::{Counts, MINUTE, Run, config, run_all};
+use super::{Counts, MINUTE, Run, config, detours, run_all};
 
 type Outcome = Result<Restored, Error>;
 
@@ -141,14 +141,18 @@ pub(super) fn lose_etcd(run: &Run) {
 }
 
 fn start(seed: u64) -> (Run, Vec<Rc<Topic>>, Rc<Admins>) {
-    let (cluster, is_calm) = (Cluster::new(seed, config(seed, Planted::None)), false);
+    start_with(seed, config(seed, Planted::None))
+}
+
+fn start_with(seed: u64, config: ClusterConfig) -> (Run, Vec<Rc<Topic>>, Rc<Admins>) {
+    let (cluster, is_calm) = (Cluster::new(seed, config), false);
     let topics = Vec::from_iter((0..3).map(|it| Topic::start(&cluster, it, is_calm)));
     let admins = Admins::start(&cluster);
     (Run { cluster, is_calm }, topics, admins)
 }
 
-fn run(seed: u64) -> Counts {
-    let (run, topics, admins) = start(seed);
+fn run(seed: u64, config: ClusterConfig) -> Counts {
+    let (run, topics, admins) = start_with(seed, config);
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     servers
         .store
@@ -189,7 +193,53 @@ fn a_cluster_goes_on_after_restores_whatever_its_former_brokers_do() {
         "overtaken restores",
         "receipts",
     ];
-    run_all(8, run, &expected);
+    run_all(8, |seed| run(seed, config(seed, Planted::None)), &expected);
+}
+
+#[test]
+fn no_former_broker_escapes_a_restore_by_a_switch() {
+    let expected = ["brokers that run during a restore", "ranges of rows"];
+    run_all(
+        4,
+        |seed| run(seed, detours::config(seed, Planted::None)),
+        &expected,
+    );
+}
+
+#[test]
+fn the_stores_have_everything_at_each_moment_of_a_switch_and_back() {
+    for seed in seeds(1) {
+        let (run, _topics, admins) = start_with(seed, detours::config(seed, Planted::None));
+        let (cluster, servers) = (&run.cluster, &run.cluster.servers);
+        run.await_owners();
+        cluster.pass(2000);
+        servers
+            .store
+            .open(DATABASE)
+            .away_until
+            .set(servers.now() + 600);
+        for _ in 0..120 {
+            cluster.pass(servers.below(100));
+            check_remains(cluster, &admins);
+        }
+    }
+}
+
+#[test]
+fn a_restore_finds_the_journals_at_each_step_from_a_journal_bucket_to_a_database() {
+    let mut config = detours::config(0, Planted::None);
+    config.detour.as_mut().unwrap().url = "express".into();
+    let (run, _topics, admins) = start_with(0, config);
+    let cluster = &run.cluster;
+    for machine in &cluster.machines {
+        run.await_owners();
+        machine.journal_url.replace(DATABASE.into());
+        run.stop(machine, 0);
+        for _ in 0..12 {
+            cluster.pass(500);
+            check_remains(cluster, &admins);
+        }
+    }
 }
 
 #[test]

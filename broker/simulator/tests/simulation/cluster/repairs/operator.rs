@@ -1,0 +1,78 @@
+//! The commands, as an operator runs them.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use vela_bucket::{Client, Error};
+use vela_cluster::repair::{self, Access, Command, Findings};
+use vela_log::repair::{Checked, Report};
+use vela_simulator::cluster::Link;
+
+use super::Run;
+
+pub(super) struct Operator {
+    pub(super) link: Link,
+    pub(super) says_yes: bool,
+    pub(super) is_journal_lost: bool,
+}
+
+impl Command for Operator {
+    fn shard_of(&self, topic: &str, shards: u32) -> u32 {
+        vela_engine::name::shard_of_stored(topic, shards)
+    }
+
+    fn review(&self, shard: &mut Checked) -> usize {
+        shard.topics().count()
+    }
+
+    fn lost_and_found(&self) -> Vec<(String, Bytes)> {
+        vec![("namespace/pulsar/lost-found".into(), "{}".into())]
+    }
+
+    fn accepts(&self, _: u32, _: &Report) -> bool {
+        self.says_yes
+    }
+
+    fn progress(&self, _: &str, _: u64, _: u64) {}
+
+    fn is_journal_lost(&self) -> bool {
+        self.is_journal_lost
+    }
+
+    fn random(&self) -> u64 {
+        self.link.servers.below(u64::MAX)
+    }
+}
+
+impl Operator {
+    pub(super) fn new(run: &Run) -> Self {
+        let link = Link::new(&run.cluster.servers);
+        Self {
+            link,
+            says_yes: true,
+            is_journal_lost: false,
+        }
+    }
+
+    fn access(&self) -> Access<Link, Link> {
+        let bucket = || Client(self.link.clone());
+        Access {
+            etcd: self.link.clone(),
+            storage: Rc::new(bucket()),
+            journal: bucket(),
+        }
+    }
+
+    pub(super) async fn check(self) -> Result<Findings, Error> {
+        repair::check(&self.access(), &self).await
+    }
+
+    pub(super) async fn check_point(self) -> Result<Findings, Error> {
+        repair::check_point(&self.access().storage, None, &self).await
+    }
+
+    pub(super) async fn repair(self, mut findings: Findings) -> Result<(), Error> {
+        repair::save(&self.access(), &self, &mut findings).await?;
+        repair::repair(&self.access(), &self, &findings).await
+    }
+}
