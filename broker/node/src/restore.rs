@@ -36,6 +36,7 @@ pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error>
             secret: fresh.secret,
             nonce: fresh.id,
             journal_url: fresh.journal_url,
+            has_database: settings.journal_is_database(),
             shards: settings.shards,
             ..request
         };

@@ -53,12 +53,11 @@ impl<B: Bucket> Journals<B> {
         point: &Point,
         lists: bool,
     ) -> Result<(), Error> {
+        let own = node.detour_url();
         let used: BTreeSet<&str> = match self.kind {
             Stores::Buckets => ["", &*point.cluster.journal_url].into(),
-            Stores::Detours => {
-                let urls = point.journals.values().map(|it| &*it.detour_url);
-                urls.filter(|it| !it.is_empty()).collect()
-            }
+            // Not those that records name: in a cluster from a copy of the bucket, they may be the original's.
+            Stores::Detours => own.as_deref().into_iter().collect(),
         };
         for &url in &used {
             if let Entry::Vacant(entry) = self.stores.entry(url.into()) {

@@ -15,6 +15,7 @@ use vela_simulator::rng::seeds;
 
 use super::admins::Admins;
 use super::clients::Topic;
+use super::journals::assert_all_delivered;
 use super::{Counts, MINUTE, Run, config, detours, run_all};
 
 type Outcome = Result<Restored, Error>;
@@ -229,8 +230,10 @@ fn the_stores_have_everything_at_each_moment_of_a_switch_and_back() {
 fn a_restore_finds_the_journals_at_each_step_from_a_journal_bucket_to_a_database() {
     let mut config = detours::config(0, Planted::None);
     config.detour.as_mut().unwrap().url = "express".into();
-    let (run, _topics, admins) = start_with(0, config);
+    let (run, topics, admins) = start_with(0, config);
     let cluster = &run.cluster;
+    // The books know no journal bucket.
+    cluster.servers.books.borrow_mut().is_closed = true;
     for machine in &cluster.machines {
         run.await_owners();
         machine.journal_url.replace(DATABASE.into());
@@ -239,7 +242,10 @@ fn a_restore_finds_the_journals_at_each_step_from_a_journal_bucket_to_a_database
             cluster.pass(500);
             check_remains(cluster, &admins);
         }
+        lose_etcd(&run);
+        run.heal();
     }
+    assert_all_delivered(&run, &topics);
 }
 
 #[test]

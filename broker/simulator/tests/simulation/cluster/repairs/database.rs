@@ -152,6 +152,8 @@ fn a_journal_whose_record_is_deleted_or_damaged_loses_nothing() {
             let link = Link::new(&run.cluster.servers);
             finish(run, async move { link.commit(&[], &[op]).await }).unwrap();
             assert_eq!(check(run).shards[&0].report.entries, MESSAGES);
+            run.heal();
+            run.cluster.pass(5000);
             assert_eq!(original.missing(run, &[]), []);
         }
     }
