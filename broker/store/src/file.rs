@@ -51,6 +51,7 @@ mod table_files;
 mod tests;
 mod threads;
 mod wal;
+mod zeroing;
 
 pub use self::background::{Dispatch, Task, TaskKind, plain_threads};
 use self::checkpoints::Checkpoints;

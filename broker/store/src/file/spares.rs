@@ -17,6 +17,7 @@ use super::removal::Removals;
 use super::segment::{SEGMENT_HEADER_LEN, allocate, segment_path, write_zeros};
 use super::shared::{Completion, Shared};
 use super::streaming::Streaming;
+use super::zeroing::Zeroing;
 use vela_log::sorted::FileId;
 use vela_log::wal::Space;
 
@@ -32,8 +33,6 @@ const SHORT_SHARE: u64 = 4;
 const STARTER: u64 = 4 << 20;
 /// Bytes of a segment after which the log counts as busy. The rest of a starter segment gives time to zero a spare.
 pub(super) const BUSY_AFTER: u64 = STARTER / 8;
-/// Bytes that are zeroed in one turn of the housekeeper.
-const ZERO_SLICE: u64 = 2 << 20;
 
 /// How much a log has been used. It only rises while the log is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,6 +52,7 @@ pub(super) struct Spares {
     ready: Vec<PathBuf>,
     /// The spare that is allocated and not yet zeroed, and the offset at which zeroing continues.
     unzeroed: Option<(PathBuf, u64)>,
+    zeroing: Zeroing,
     streaming: Streaming,
     need: Need,
     removals: Removals,
@@ -72,6 +72,7 @@ impl Spares {
             need: Need::new(ready.len(), Instant::now(), shared.options.spares_half_life),
             ready,
             unzeroed: None,
+            zeroing: Zeroing::default(),
             streaming: Streaming::new(shared.segment_len, shared.options.streaming_within),
             removals: Removals::default(),
             last_name: 0,
@@ -103,8 +104,8 @@ impl Spares {
         }
         let (now, removal) = (Instant::now(), self.removals.due(&self.shared));
         let quiet = settled && self.unzeroed.is_none() && self.ready.len() <= SPARES_MIN;
-        match removal {
-            _ if zeroing => Some(now),
+        let zeroing = zeroing.then(|| self.zeroing.due(now));
+        match removal.into_iter().chain(zeroing).min() {
             Some(due) => Some(due.min(now + RETRY)),
             None => (!quiet).then(|| now + RETRY),
         }
@@ -240,16 +241,20 @@ impl Spares {
         }
     }
 
-    /// Zeroes the next slice of the unzeroed spare, unless the log streams. Returns whether to continue at once.
+    /// Zeroes the next slice of the unzeroed spare when it is due, unless the log streams. Returns whether to continue.
     fn zero_slice(&mut self) -> bool {
         self.unzeroed
             .take_if(|(path, _)| !self.ready.contains(path));
-        let calm = !self.streaming.is_on(Instant::now());
+        let now = Instant::now();
+        if now < self.zeroing.due(now) {
+            return self.unzeroed.is_some();
+        }
+        let calm = !self.streaming.is_on(now);
         let Some((path, from)) = self.unzeroed.take_if(|_| calm) else {
             return false;
         };
         let shared = &self.shared;
-        let to = (from + ZERO_SLICE).min(shared.segment_len);
+        let to = (from + self.zeroing.step(now)).min(shared.segment_len);
         let zeroed = shared.fault(Operation::Zero).and_then(|()| {
             let file = write_zeros(&path, from..to, &shared.stop)?;
             match to < shared.segment_len {
@@ -363,6 +368,7 @@ impl Spares {
     pub(super) fn opened(&mut self, first_seq: u64, len: u64) {
         let now = Instant::now();
         self.need.opened(now, self.shared.options.spares_max());
+        self.zeroing.opened(first_seq, len, now);
         self.raise_demand(Demand::Light);
         if len == self.shared.segment_len {
             self.raise_demand(Demand::Busy);
