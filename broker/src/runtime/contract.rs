@@ -27,8 +27,11 @@ pub(super) trait Storage<E>: 'static {
     fn take_writes(&mut self, _writes: &mut Vec<(u32, FileWrite)>) {}
     /// The result of one of those writes: whether the whole block is synced, or the kernel's error.
     fn wrote(&mut self, _shard: u32, _seq: u64, _result: std::io::Result<bool>) {}
-    /// Brings the write metrics of the shards up to date.
-    fn update_samples(&self, _samples: &mut BTreeMap<u32, WriteSample>) {}
+    /// Brings the write metrics of the shards up to date. Returns the microseconds of the slowest write to a local disk
+    /// that has ended since the last call.
+    fn update_samples(&self, _samples: &mut BTreeMap<u32, WriteSample>) -> Option<u64> {
+        None
+    }
     /// Whether nothing is in flight.
     fn is_idle(&self) -> bool;
     /// Closes the logs. Later effects of the engine are discarded.

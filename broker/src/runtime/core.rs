@@ -16,6 +16,7 @@ use super::post::{Accepted, Post};
 use super::queues::Queues;
 use super::reactor::{Calls, Reactor, Ready, Token};
 use super::reading::ReadCounts;
+use super::spacing::Spacing;
 use super::trickle::TrickleChecks;
 use rustix::net::Shutdown;
 use slab::Slab;
@@ -69,6 +70,7 @@ pub(super) struct Setup {
     pub(super) id: CoreId,
     pub(super) clock: Clock,
     pub(super) tick_us: u64,
+    pub(super) spacing: Option<Arc<Mutex<Spacing>>>,
     pub(super) intake: Arc<Intake>,
     pub(super) metrics: Arc<Mutex<CoreMetrics>>,
 }
@@ -101,6 +103,7 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) ready: Vec<Ready>,
     pub(super) queues: Queues,
     pub(super) pace: Pace,
+    pub(super) spacing: Option<Arc<Mutex<Spacing>>>,
     pub(super) placement: Placement,
     pub(super) read_counts: ReadCounts,
     pub(super) trickle_checks: TrickleChecks,
@@ -150,6 +153,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             ready: Vec::new(),
             queues: Queues::default(),
             pace: Pace::new(setup.tick_us),
+            spacing: setup.spacing,
             read_counts: ReadCounts::default(),
             trickle_checks,
             trickles_checked_us: 0,
@@ -562,15 +566,17 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.more = true;
     }
 
-    /// Frees the idle buffers that work has left, and publishes the metrics.
+    /// Frees the idle buffers that work has left, publishes the metrics, and adjusts a short tick.
     fn housekeeping(&mut self, began_us: u64) {
         self.cumulation.release_idle();
         let stats = self.engine.stats();
+        let mut slowest_us = None;
         if let Ok(mut shown) = self.metrics.lock() {
             shown.stats = stats;
             shown.turn_sample = self.turns;
-            self.storage.update_samples(&mut shown.writes);
+            slowest_us = self.storage.update_samples(&mut shown.writes);
         }
+        self.follow_spacing(slowest_us, began_us);
         let cost = self.clock.us().saturating_sub(began_us);
         self.housekeeping_from_us = began_us + cost * HOUSEKEEPING_PART;
     }

@@ -7,6 +7,7 @@ use super::error::StartError;
 use super::memory::Intake;
 use super::post::Post;
 use super::reactor::Kind;
+use super::spacing::Spacing;
 use super::threads;
 use super::watchdog;
 use std::sync::mpsc::{Sender, channel};
@@ -77,6 +78,7 @@ impl<M: Send + 'static> Cores<M> {
             _watched: watched,
         };
         let (ready, outcomes) = channel();
+        let spacing = Spacing::new(config.tick_us).map(|it| Arc::new(Mutex::new(it)));
         for ((id, cpu), parts) in (0..).zip(&config.cpus).zip(parts) {
             let metrics = Arc::new(Mutex::new(CoreMetrics::default()));
             cores.metrics.push(Arc::clone(&metrics));
@@ -84,6 +86,7 @@ impl<M: Send + 'static> Cores<M> {
                 id,
                 clock: config.clock,
                 tick_us: config.tick_us,
+                spacing: spacing.clone(),
                 intake: Arc::clone(&config.intake),
                 metrics,
             };

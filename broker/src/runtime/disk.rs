@@ -137,13 +137,17 @@ impl Storage<Engine> for Disk {
         self.driver.logs.wrote(shard, seq, result);
     }
 
-    fn update_samples(&self, samples: &mut BTreeMap<u32, WriteSample>) {
+    fn update_samples(&self, samples: &mut BTreeMap<u32, WriteSample>) -> Option<u64> {
+        let mut slowest_us = None;
         self.driver.logs.changed_meters(|shard, meter| {
+            slowest_us = slowest_us.max(meter.and_then(WriteMeter::take_slowest_us));
             match meter {
                 Some(meter) => samples.insert(shard, meter.sample),
                 None => samples.remove(&shard),
             };
         });
+        // In a cluster the journal decides when to write.
+        slowest_us.filter(|_| self.cache_max.is_none())
     }
 
     fn is_idle(&self) -> bool {

@@ -37,6 +37,7 @@ mod reading;
 pub(crate) mod repair;
 pub(crate) mod reshard;
 mod shards;
+mod spacing;
 mod start;
 mod threads;
 mod trickle;

@@ -5,6 +5,11 @@
 //! the tick. But that only slows down a client that sends its next message when the last is answered. The protocol does
 //! not identify such clients, so the core periodically compares the rate of frames with ticks and without. Ticks also
 //! stop when the bytes of one tick are worth a turn of their own.
+//!
+//! A tick may be stretched beyond the configured one ([`super::spacing`]). Nobody asked for that wait, so it has to gather
+//! more than one waiting client sends. And the device stalls without it, so one bad measurement does not end it.
+
+use super::spacing::STRETCHED_MAX_US;
 
 /// The length of a measurement: in frames without ticks, and in ticks with them.
 const FRAMES: u64 = 32;
@@ -18,10 +23,13 @@ const AGAIN_US: u64 = 1_000_000;
 /// The delay before ticks are tried again after they lowered the rate, in microseconds. It doubles from the first value
 /// up to the second.
 const RETRY_US: (u64, u64) = (100_000, 3_200_000);
+/// Bad measurements in a row that suspend a stretched tick, for the longest of those delays.
+const STRIKES: u32 = 3;
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Pace {
+    configured_us: u64,
     every_us: u64,
     /// When the next tick is; `None`: sockets are read as soon as they are ready.
     tick_us: Option<u64>,
@@ -33,6 +41,8 @@ pub(super) struct Pace {
     /// The earliest time to switch between ticks and no ticks.
     change_at_us: u64,
     retry_us: u64,
+    /// Bad measurements of a stretched tick since the last good one.
+    strikes: u32,
 }
 
 /// How one connection sends. One that sends a single frame and falls silent would cost an empty read at each tick.
@@ -71,6 +81,7 @@ impl Pace {
     /// Ticks every so many microseconds; 0: never.
     pub(super) fn new(every_us: u64) -> Self {
         Self {
+            configured_us: every_us,
             every_us,
             tick_us: None,
             tick_bytes: 0,
@@ -78,6 +89,42 @@ impl Pace {
             free_rate: 0,
             change_at_us: 0,
             retry_us: RETRY_US.0,
+            strikes: 0,
+        }
+    }
+
+    /// Changes the length of a tick to the configured one or more. Ticks pause until the next measurement is complete.
+    pub(super) fn stretch_to(&mut self, every_us: u64) {
+        if every_us == self.every_us {
+            return;
+        }
+        if self.strikes < STRIKES || every_us == STRETCHED_MAX_US {
+            self.change_at_us = 0;
+        }
+        (self.every_us, self.tick_us) = (every_us, None);
+        self.measurement = Measurement::default();
+    }
+
+    fn is_stretched(&self) -> bool {
+        self.every_us > self.configured_us
+    }
+
+    /// Whether the time of a stretched tick brings less than `percent` of the frames of one waiting client. Those are a SEND
+    /// and its ACK, but the longest tick counts only the SEND: it has to gather wherever the default does.
+    fn gathers_less_than(&self, percent: u64, now_us: u64) -> bool {
+        let lone = if self.every_us < STRETCHED_MAX_US {
+            2
+        } else {
+            1
+        };
+        let frames = 100 * self.measurement.frames;
+        self.is_stretched() && self.measurement.each(frames, self.every_us, now_us) < lone * percent
+    }
+
+    /// Ends the ticks after a pause or a burst. A stall causes both, so stretched ticks may resume at once.
+    fn interrupt(&mut self) {
+        if self.tick_us.take().is_some() && self.is_stretched() {
+            self.change_at_us = 0;
         }
     }
 
@@ -132,7 +179,7 @@ impl Pace {
         }
         if now_us.saturating_sub(self.measurement.since_us) > 2 * TICKS * self.every_us {
             // There was a pause, or hardly any input.
-            self.tick_us = None;
+            self.interrupt();
             self.measurement = Measurement {
                 since_us: now_us,
                 ..Measurement::default()
@@ -161,19 +208,27 @@ impl Pace {
         // wait for a tick that saves no turn.
         self.tick_bytes += bytes;
         if self.tick_bytes >= WORTH {
-            self.tick_us = None;
+            self.interrupt();
             return true;
         }
         if now_us.saturating_sub(measurement.since_us) < TICKS * self.every_us {
             return false;
         }
         let rate = measurement.each(measurement.frames, 1_000_000, now_us);
-        if rate * 5 < self.free_rate * 3 {
+        let slows = rate * 5 < self.free_rate * 3;
+        if self.is_stretched() && (slows || self.gathers_less_than(115, now_us)) {
+            self.tick_us = None;
+            self.strikes = (self.strikes + 1).min(STRIKES);
+            self.change_at_us = match self.strikes {
+                STRIKES => now_us + RETRY_US.1,
+                _ => now_us,
+            };
+        } else if slows {
             self.tick_us = None;
             self.change_at_us = now_us + self.retry_us;
             self.retry_us = (2 * self.retry_us).min(RETRY_US.1);
         } else {
-            self.retry_us = RETRY_US.0;
+            (self.retry_us, self.strikes) = (RETRY_US.0, 0);
             if now_us >= self.change_at_us {
                 self.tick_us = None;
             }
@@ -189,8 +244,13 @@ impl Pace {
         }
         let often = measurement.each(measurement.turns, self.every_us, now_us) >= 1;
         let flood = measurement.each(measurement.bytes, self.every_us, now_us) >= WORTH / 2;
-        if often && !flood && now_us >= self.change_at_us {
-            self.free_rate = measurement.each(measurement.frames, 1_000_000, now_us);
+        if often && !flood && now_us >= self.change_at_us && !self.gathers_less_than(150, now_us) {
+            let rate = measurement.each(measurement.frames, 1_000_000, now_us);
+            self.free_rate = match self.strikes {
+                // If a stall caused the strike, this measurement has the burst after it.
+                1..STRIKES => rate.min(self.free_rate),
+                _ => rate,
+            };
             self.tick_us = Some(now_us + self.every_us);
             self.tick_bytes = 0;
             self.change_at_us = now_us + AGAIN_US;

@@ -71,6 +71,27 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
+    /// Reports the core's slowest recent write, and takes over the tick that the writes of all cores call for.
+    pub(super) fn follow_spacing(&mut self, slowest_us: Option<u64>, now_us: u64) {
+        let (before_us, tick_us) = {
+            let Some(Ok(mut spacing)) = self.spacing.as_ref().map(|shared| shared.lock()) else {
+                return;
+            };
+            let before_us = spacing.tick_us();
+            if let Some(slowest_us) = slowest_us {
+                spacing.record(slowest_us, now_us);
+            }
+            (before_us, spacing.tick_us())
+        };
+        if tick_us != before_us {
+            tracing::debug!(tick_us, "the tick follows the latency of writes");
+        }
+        self.pace.stretch_to(tick_us);
+        if !self.pace.ticks() {
+            self.take_ticked();
+        }
+    }
+
     /// Queues a held connection for the next turn, because its hold may have ended.
     pub(super) fn wake(&mut self, key: usize) {
         if let Some(conn) = self.conns.get_mut(key)

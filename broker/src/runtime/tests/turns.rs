@@ -30,6 +30,7 @@ fn core(kind: Kind) -> (Core<Echo, NoStorage>, Arc<EchoPost>) {
         id: 0,
         clock: Clock::start(),
         tick_us: 500,
+        spacing: None,
         intake: Server::intake(Mode::Tracking, 0, 30_000),
         metrics: Arc::default(),
     };
