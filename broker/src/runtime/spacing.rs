@@ -120,8 +120,7 @@ impl Spacing {
                 return self.lengthen();
             }
         }
-        if self.excess_us <= noise_us && self.age >= self.hold && self.tick_us > self.configured_us
-        {
+        if self.excess_us == 0 && self.age >= self.hold && self.tick_us > self.configured_us {
             self.shorten();
         }
     }

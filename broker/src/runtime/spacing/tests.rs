@@ -1,4 +1,5 @@
 //! [`Spacing`] and the cores' [`Pace`] against modelled devices, in virtual time.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use super::super::pace::Pace;
 use super::{STRETCHED_MAX_US, Spacing};
@@ -222,6 +223,18 @@ fn stalls_that_ignore_the_rate_do_not_cost_the_median() {
         let outcome = model.spaced(0, stalling(one_in));
         assert!(outcome.p50 <= 2 * WRITE_US, "{one_in}: {outcome:?}");
     }
+}
+
+#[test]
+fn stalls_at_the_default_tick_do_not_excuse_much_longer_ones() {
+    let mut spacing = Spacing::new(0).unwrap();
+    let too_short = (0..3000).filter(|period| {
+        let stall_us = 10_000_000 / spacing.tick_us().max(200);
+        spacing.record(WRITE_US + period % 2 * stall_us, period * 100_000);
+        spacing.tick_us() < 750
+    });
+    // Those of the start.
+    assert!(too_short.count() <= 25);
 }
 
 #[test]
