@@ -174,6 +174,8 @@ pub struct Route {
     pub has_dead_pool: Cell<bool>,
     /// Uploads get no answer, and other requests do.
     pub loses_uploads: Cell<bool>,
+    /// The uploads that have begun.
+    pub uploads: Cell<u64>,
     /// When the link has sent all that it was given.
     free_ms: Cell<u64>,
 }
@@ -188,6 +190,7 @@ impl Route {
 
     /// Takes a request with a body of so many bytes to the bucket.
     pub async fn carry(&self, clock: &impl Clock, mut bytes: u64) -> Result<(), Error> {
+        self.uploads.update(|count| count + u64::from(bytes > 0));
         if self.has_dead_pool.get() || (bytes > 0 && self.loses_uploads.get()) {
             clock.sleep(SILENCE_MS).await;
             self.has_dead_pool.set(false);

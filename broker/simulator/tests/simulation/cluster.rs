@@ -5,6 +5,7 @@
 
 mod admins;
 mod clients;
+mod costs;
 mod detours;
 mod features;
 mod journals;
