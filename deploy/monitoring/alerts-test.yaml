@@ -145,6 +145,28 @@ tests:
           - {labels: '{alertname="VelaClusterUploadsFailing"}', value: 1}
           - {labels: '{alertname="VelaClusterEtcdFailing"}', value: 1}
 
+  - name: lasting trouble with the journals' database is reported, and a fail-over or a high rate is not
+    interval: 30s
+    input_series:
+      - {series: 'vela_journal_store_avoided{job="vela", instance="a", reason="failed"}', values: "1x77 stale"}
+      - {series: 'vela_journal_store_avoided{job="vela", instance="a", reason="slow"}', values: "_x78 1x5"}
+      - {series: 'vela_journal_store_avoided{job="vela", instance="b", reason="rate"}', values: "1x80"}
+      - {series: 'vela_journal_store_avoided{job="vela", instance="c", reason="failed"}', values: "_x75 1x5"}
+      - {series: 'vela_journal_store_switches_total{job="vela", instance="a"}', values: "0+1x80"}
+      - {series: 'vela_journal_store_switches_total{job="vela", instance="b"}', values: "1x60 3x20"}
+      - {series: 'vela_journal_database_synchronous_standby{job="vela", instance="a"}', values: "0x80"}
+      - {series: 'vela_journal_database_synchronous_standby{job="vela", instance="b"}', values: "1x80"}
+      - {series: 'vela_journal_database_table_bytes{job="vela", instance="a"}', values: "2000000000+30000000x80"}
+      - {series: 'vela_journal_database_table_bytes{job="vela", instance="b"}', values: "2000000000x80"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="VelaJournalStoreAvoided", instance="a"}', value: 1}
+          - {labels: '{alertname="VelaJournalStoreFlapping", instance="a"}', value: 1}
+          - {labels: '{alertname="VelaJournalWithoutStandby", instance="a"}', value: 1}
+          - {labels: '{alertname="VelaJournalTableGrowing", instance="a"}', value: 1}
+
   - name: a mistake in the settings is reported, and a rolling restart is not
     interval: 30s
     input_series:

@@ -207,6 +207,44 @@ groups:
           summary: "{{ $labels.instance }} cannot write its journal"
           description: Its producers get no receipts. Check the bucket; `vela why` has the error.
 
+      # A fail-over is shorter, and a high rate is no fault.
+      - alert: VelaJournalStoreAvoided
+        expr: max without (reason) (vela_journal_store_avoided{reason!="rate"}) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} writes its journal to the bucket, not to the store of journalUrl"
+          description: Nothing is lost, but publishes take longer and cost more. `vela why` gives the cause.
+
+      - alert: VelaJournalStoreFlapping
+        expr: increase(vela_journal_store_switches_total[15m]) > 10
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} keeps switching its journal between its stores"
+          description: The database stalls, or the rate is near journalDatabaseMaxByteRate. The log has the causes.
+
+      # Remove this alert if your service replicates the disk instead.
+      - alert: VelaJournalWithoutStandby
+        expr: vela_journal_database_synchronous_standby == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The database of {{ $labels.instance }} has no synchronous standby"
+          description: A fail-over can lose messages that had a receipt. Set synchronous_standby_names.
+
+      - alert: VelaJournalTableGrowing
+        expr: vela_journal_database_table_bytes > 2^30 and delta(vela_journal_database_table_bytes[10m]) > 2^24
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The table of the journals of {{ $labels.instance }} keeps growing"
+          description: An open transaction, as of a dump, keeps its deleted rows, or uploads to the bucket fail.
+
       - alert: VelaClusterUploadsFailing
         expr: vela_cluster_upload_failing == 1
         for: 2m

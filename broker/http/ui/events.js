@@ -15,6 +15,7 @@ const WORDS = new Map(Object.entries({
   gained: ({ shards }) => `took over ${plural(shards, "shard")}`,
   etcd: condition("could not use etcd", "reached etcd again"),
   bucket: condition("could not write to the bucket", "wrote to the bucket again"),
+  journal: condition("switched its journal to the bucket", "switched its journal back"),
   backup: condition("could not store a restore point", "stored restore points again"),
   objects: condition("missed objects in the bucket", "no longer missed objects in the bucket"),
 }));

@@ -1,4 +1,4 @@
-// The health of the brokers, of etcd and of the bucket. A single broker is shown like a cluster of one.
+// The health of the brokers, of etcd, of the bucket and of the journals' store. A single broker is shown like a cluster of one.
 
 import { brokersCard, shardCards } from "./cluster.js";
 import { diskWarnings } from "./disk.js";
@@ -36,6 +36,7 @@ export function health(title) {
         problems.length > 0 && card("What is waiting", null, findings(problems)),
         brokersCard(brokers, timeMs),
         h("div.halves", null, cluster && etcdCard(brokers), bucketCard(brokers, [...readings.values()], problems)),
+        journalCards(brokers),
         eventsCard(data.events, timeMs),
         cluster && shardCards(cluster),
       ];
@@ -62,6 +63,24 @@ function etcdCard(brokers) {
     ["Leading broker", brokers.find((row) => row.leader)?.name],
     ...failing.map((node) => [name(node.name), sentence(node.etcdError)]),
   ])));
+}
+
+/** A card for each `journalUrl`. There are two while a rolling restart changes it. */
+function journalCards(brokers) {
+  const journals = brokers.flatMap(({ name, vitals }) => (vitals?.journal ? { ...vitals.journal, name } : []));
+  return [...Map.groupBy(journals, ({ url }) => url)].map(([url, rows]) => {
+    const avoiding = rows.filter((row) => !row.inUse);
+    const { tableBytes = null, synchronousStandby = null } = rows.find((row) => row.tableBytes !== null) ?? {};
+    return card("Journal store", avoiding.length ? badge("slowed", "using the bucket") : badge("ok"), h("div.body", null, facts([
+      ["Address", name(url)],
+      ["Used by", `${rows.length - avoiding.length} of ${plural(brokers.length, "broker")}`],
+      ["Switches", count(sum(rows, "switches"))],
+      ["Table", tableBytes !== null && bytes(tableBytes)],
+      ["Synchronous standby", synchronousStandby !== null &&
+        (synchronousStandby ? "yes" : [badge("slowed", "none"), " A receipt is only as safe as the primary's disk."])],
+      ...avoiding.map((row) => [name(row.name), sentence(row.cause)]),
+    ])));
+  });
 }
 
 function bucketCard(brokers, readings, problems) {

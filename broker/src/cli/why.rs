@@ -82,6 +82,8 @@ impl Why {
         if let Some(brokers) = brokers.filter(|_| names.iter().all(|(_, name)| name.is_none())) {
             let brokers: Vec<String> = brokers.iter().filter_map(broker).collect();
             lines.push(format!("Brokers of the cluster: {}.", brokers.join(", ")));
+            let journals = answer.get("journals").and_then(Value::as_array);
+            lines.extend(journals.into_iter().flatten().filter_map(journal));
         }
         Ok(lines.join("\n"))
     }
@@ -104,6 +106,29 @@ fn broker(broker: &Value) -> Option<String> {
     let states = states.filter(|state| broker.get(state) == Some(&Value::Bool(true)));
     let states: String = states.flat_map(|state| [", ", state]).collect();
     Some(printable(&format!("{name} (shards: {shards}{states})")))
+}
+
+/// Where the journal of a broker with a `journalUrl` is. A finding says why it is in the bucket.
+fn journal(journal: &Value) -> Option<String> {
+    let (broker, url) = (
+        journal.get("broker")?.as_str()?,
+        journal.get("url")?.as_str()?,
+    );
+    let place = match journal.get("inUse")?.as_bool()? {
+        true => "in",
+        false => "in the bucket, not in",
+    };
+    let mut notes = vec![format!("switches: {}", journal.get("switches")?)];
+    if let Some(bytes) = journal.get("tableBytes").and_then(Value::as_f64) {
+        notes.push(format!("table: {:.1} MiB", bytes / 1_048_576.0));
+    }
+    if journal.get("synchronousStandby") == Some(&Value::Bool(false)) {
+        notes.push("no standby is synchronous".into());
+    }
+    let notes = notes.join(", ");
+    Some(printable(&format!(
+        "The journal of {broker} is {place} {url} ({notes})."
+    )))
 }
 
 /// Replaces control characters, so that a server's text cannot control the terminal.

@@ -1,10 +1,10 @@
 //! The diagnosis of a cluster: those of its brokers joined, with findings about the journal, etcd, brokers and shards.
 
-use super::{FINDINGS, Question, Report, WHY, own_report, sentences};
+use super::{FINDINGS, Question, Report, WHY, journal, own_report, sentences};
 use crate::cluster::peers::Peers;
 use crate::cluster::{Cluster, own_name, placement};
 use crate::response::ApiError;
-use crate::{ApiState, wall_ms};
+use crate::{ApiState, Sample, wall_ms};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +47,8 @@ const LOAD_FAILS: Kind = ("load-fails", Stopped, MEND_BUCKET);
 const TAKE_OVER_FAILS: Kind = (
     "take-over-fails",
     Stopped,
-    "it is tried again by itself: check the bucket and etcd. Lost objects take `vela repair`, lost records `vela restore`",
+    "it is tried again by itself: check the bucket, etcd and the store of `journalUrl`, if any. \
+     Lost objects take `vela repair`, lost records `vela restore`",
 );
 const NO_OWNER: Kind = (
     "no-owner",
@@ -114,6 +115,9 @@ fn of_status(broker: &str, status: &Status) -> Vec<Value> {
             status.journal_wait_ms
         );
         found.push(finding(JOURNAL_SLOW, &publishing, &cause));
+    }
+    if let Some(detour) = &status.detour {
+        found.extend(journal::in_bucket(&publishing, detour));
     }
     if let Some(error) = &status.upload_error {
         let subject = format!("Uploading on broker {broker}");
@@ -198,19 +202,23 @@ pub(super) fn unreachable(broker: &str, why: &str) -> Value {
     )
 }
 
-/// Names this broker in its own diagnosis, and adds the findings of its node for a super user.
+/// Names this broker in its own diagnosis, and adds the state of its node for a super user, for whom there is a `sample`.
 pub(super) async fn of_member(
     cluster: &Cluster,
     own: Value,
-    with_node: bool,
+    sample: Option<&Sample>,
     most: usize,
 ) -> Value {
     let map = cluster.now();
     let broker = own_name(&map);
-    let more = match with_node {
-        false => Vec::new(),
-        true => match cluster.status().await {
-            Ok(status) => of_status(broker, &status),
+    let mut store = None;
+    let more = match sample {
+        None => Vec::new(),
+        Some(sample) => match cluster.status().await {
+            Ok(status) => {
+                store = status.detour.as_ref().map(|it| journal::json(it, sample));
+                of_status(broker, &status)
+            }
             Err(why) => vec![finding(NODE_SILENT, &format!("Broker {broker}"), &why)],
         },
     };
@@ -218,6 +226,10 @@ pub(super) async fn of_member(
     let findings = joined.get_mut("findings").and_then(Value::as_array_mut);
     for finding in findings.into_iter().flatten() {
         set(finding, "broker", broker);
+    }
+    if let Some(mut store) = store {
+        set(&mut store, "broker", broker);
+        set(&mut joined, "journal", store);
     }
     joined
 }
@@ -293,6 +305,8 @@ pub(super) async fn report(
     }
     let matches = !found.is_empty() || reports.iter().any(|report| report.matches);
     let complete = before.shards == map.shards && reports.iter().all(|report| report.complete);
+    let journals = reports.iter().filter_map(|it| it.json.get("journal"));
+    let journals: Vec<Value> = journals.cloned().collect();
     let mut json = join(
         found,
         reports.into_iter().map(|it| it.json).collect(),
@@ -300,6 +314,7 @@ pub(super) async fn report(
     );
     if question.tenant.is_none() {
         set(&mut json, "brokers", placement::brokers_json(&map));
+        set(&mut json, "journals", journals);
     }
     Ok(Report {
         matches,

@@ -2,6 +2,7 @@
 //!
 //! Each broker remembers what it has seen since its start. The page joins the events of all.
 
+use super::journal;
 use crate::cluster::own_name;
 use crate::{ApiState, wall_ms};
 use serde::{Deserialize, Serialize};
@@ -165,6 +166,7 @@ async fn watch_conditions(api: &ApiState) {
             if let Ok(node) = peers.cluster.status().await {
                 conditions.push(("etcd", node.etcd_error));
                 conditions.push(("bucket", node.journal_error.or(node.upload_error)));
+                conditions.push(("journal", node.detour.as_ref().and_then(journal::condition)));
             }
         }
         let mut history = api.diagnostics.history.lock().await;

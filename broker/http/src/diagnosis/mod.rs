@@ -4,6 +4,7 @@ mod backlogs;
 mod bucket;
 mod cluster;
 pub(crate) mod events;
+mod journal;
 mod overview;
 mod rows;
 mod sentences;
@@ -243,7 +244,7 @@ impl Diagnosis {
             }
         }
         let own = cluster::join(mistakes, vec![self.json(shown)], most);
-        cluster::of_member(&peers.cluster, own, sample.is_some(), most).await
+        cluster::of_member(&peers.cluster, own, sample, most).await
     }
 
     /// A refused lookup names only a topic. If the filter names no topic, the refusal is reported only when other

@@ -1,5 +1,6 @@
 //! What the web page shows of a broker's process, and of its use of etcd and the bucket.
 
+use super::journal;
 use crate::{ApiState, Sample};
 use serde_json::{Value, json};
 
@@ -13,6 +14,7 @@ pub(super) async fn of_broker(api: &ApiState, sample: &Sample) -> Value {
         Some(peers) => peers.cluster.status().await.ok(),
         None => None,
     };
+    let detour = node.as_ref().and_then(|it| it.detour.as_ref());
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "commit": sample.commit,
@@ -23,6 +25,7 @@ pub(super) async fn of_broker(api: &ApiState, sample: &Sample) -> Value {
         "memoryLimit": memory_limit * MIB,
         "bucket": sample.bucket.as_ref().map(bucket),
         "node": node.as_ref().map(of_node),
+        "journal": detour.map(|it| journal::json(it, sample)),
     })
 }
 

@@ -1,6 +1,6 @@
 //! Metrics of a broker in a cluster. The embedded broker has none of them.
 
-use super::float;
+use super::{float, journal};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use vela_cluster::Status;
 use vela_engine::cluster::{ClusterMap, Placement};
@@ -145,4 +145,5 @@ pub(super) fn record(map: &ClusterMap, status: Option<&Status>) {
         "How long the oldest write of the journal has been under way"
     );
     gauge!(WAIT).set(float(status.journal_wait_ms) / 1000.0);
+    status.detour.iter().for_each(journal::record_store);
 }

@@ -6,6 +6,7 @@ mod columns;
 mod families;
 mod handshakes;
 pub(super) mod histograms;
+mod journal;
 pub(super) mod load;
 mod process;
 mod rows;
@@ -78,6 +79,8 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
         storage::record(sample);
         sample.bucket.iter().for_each(bucket::record_requests);
         sample.bucket.iter().for_each(bucket::record_backup);
+        let databases = sample.bucket.iter().flat_map(|it| &it.database);
+        databases.for_each(journal::record_database);
         match &cluster {
             Some((status, map)) => cluster::record(map, status.as_ref().ok()),
             None => sample.bucket.iter().for_each(bucket::record_offload),
