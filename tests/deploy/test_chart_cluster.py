@@ -87,6 +87,26 @@ class ClusterChart(unittest.TestCase):
         })
         self.assertEqual(container(manifests)["envFrom"], [{"secretRef": {"name": "keys"}}])
 
+    def test_the_url_and_the_authority_of_a_database_come_from_secrets(self) -> None:
+        manifests = cluster(cluster=SECRETS | {"journalUrlSecret": "database", "journalAuthoritySecret": "database-ca"})
+        kubernetes_validate.validate(manifests["StatefulSet"], VERSIONS[-1], strict=True)
+        env = {entry["name"]: entry.get("value") or entry["valueFrom"] for entry in container(manifests)["env"]}
+        self.assertEqual(env["VELA_JOURNAL_URL"], {"secretKeyRef": {"name": "database", "key": "uri"}})
+        [mount] = [each for each in container(manifests)["volumeMounts"] if f"{each['mountPath']}/ca.crt" == env["PGSSLROOTCERT"]]
+        self.assertIn({"name": mount["name"], "secret": {"secretName": "database-ca"}}, pod(manifests)["volumes"])
+        self.assertEqual(env["PGSSLMODE"], "verify-full")
+
+    def test_a_password_in_the_values_and_a_secret_without_effect_are_refused(self) -> None:
+        secret = {"journalUrlSecret": "database"}
+        for settings, more, text in (({"journalUrl": "postgres://vela:secret@db/vela"}, {}, "has a password"),
+                                     ({"journalUrl": "postgresql://db/vela?password=secret"}, {}, "has a password"),
+                                     ({"journalUrl": "s3://fast/vela"}, secret, "only one of"),
+                                     ({"metadataStoreUrl": ""}, secret, "needs a cluster")):
+            with self.subTest(settings=settings), self.assertRaisesRegex(AssertionError, text):
+                cluster(settings, cluster=SECRETS | more)
+        for url in ("postgres://vela@db:5432/vela", "postgres://vela:$(PASSWORD)@db/vela"):
+            self.assertEqual(variables(cluster({"journalUrl": url}))["VELA_JOURNAL_URL"], url)
+
     def test_a_cluster_needs_a_choice_of_authentication_and_time_to_stop(self) -> None:
         for wrong, remedy in (({"cluster": {}}, "tokenKeySecret"), ({"gracePeriod": 10}, "gracePeriod")):
             with self.subTest(wrong=wrong), self.assertRaisesRegex(AssertionError, remedy):

@@ -47,6 +47,11 @@ broker:
     etcdAuthoritySecret: ""
     # Has tls.crt and tls.key, which the brokers show to etcd.
     etcdCertificateSecret: ""
+    # Has the journalUrl of a PostgreSQL with its password, in the key journalUrlSecretKey. A broker reads it when it starts.
+    journalUrlSecret: ""
+    journalUrlSecretKey: uri
+    # Has ca.crt, the authority of that database's certificate. The certificate and its host name are then verified.
+    journalAuthoritySecret: ""
     # How long a restarted broker must be ready before an upgrade stops the next one: longer than DNS keeps its old address.
     minReadySeconds: 40
     # Of the pods. Empty: each on a node of its own, if there are enough.

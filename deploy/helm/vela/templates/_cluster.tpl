@@ -21,7 +21,7 @@
 {{- $mounted := dict -}}
 {{- if include "vela.isCluster" . -}}
 {{- with .Values.broker.cluster -}}
-{{- range $folder, $secret := dict "token-key" .tokenKeySecret "etcd-authority" .etcdAuthoritySecret "etcd-certificate" .etcdCertificateSecret -}}
+{{- range $folder, $secret := dict "token-key" .tokenKeySecret "etcd-authority" .etcdAuthoritySecret "etcd-certificate" .etcdCertificateSecret "journal-authority" .journalAuthoritySecret -}}
 {{- if $secret }}{{ $_ := set $mounted $folder $secret }}{{ end -}}
 {{- end -}}
 {{- end -}}
@@ -56,6 +56,30 @@
 {{- range $name, $value := $given }}{{ $_ := set $all $name (kindIs "string" $value | ternary $value (toJson $value)) }}{{ end -}}
 {{- /* There is no volume on which a broker could keep a key of its own making. */ -}}
 {{- toJson (set $all "authenticationBootstrap" false) -}}
+{{- end }}
+
+{{/* The variables that lead to the database of the journals. */}}
+{{- define "vela.journalEnv" -}}
+{{- $cluster := .Values.broker.cluster | default dict -}}
+{{- $url := (.Values.broker.configData).journalUrl | default "" | toString -}}
+{{- /* Kubernetes replaces $(NAME), so that is no password yet. */ -}}
+{{- if regexMatch "^postgres(ql)?://([^/?@:]*:[^/@]+@|.*[?&]password=[^&])" (regexReplaceAll "\\$\\(\\w+\\)" $url "") -}}
+{{- fail "broker.configData.journalUrl has a password: put the URL into broker.cluster.journalUrlSecret" -}}
+{{- end -}}
+{{- with $cluster.journalUrlSecret -}}
+{{- if $url }}{{ fail "set only one of broker.cluster.journalUrlSecret and broker.configData.journalUrl" }}{{ end -}}
+{{- if not (include "vela.isCluster" $) -}}
+{{- fail "broker.cluster.journalUrlSecret needs a cluster: set storageUrl and metadataStoreUrl: etcd:... in broker.configData" -}}
+{{- end }}
+- name: VELA_JOURNAL_URL
+  valueFrom: {secretKeyRef: {name: {{ quote . }}, key: {{ $cluster.journalUrlSecretKey | default "uri" | quote }}}}
+{{- end }}
+{{- if index (include "vela.secrets" . | fromYaml) "journal-authority" }}
+- name: PGSSLROOTCERT
+  value: /secrets/journal-authority/ca.crt
+- name: PGSSLMODE
+  value: verify-full
+{{- end }}
 {{- end }}
 
 {{/* What the pod of a cluster has beyond that of a single broker. */}}

@@ -96,6 +96,9 @@ spec:
             - name: VELA_{{ $name | snakecase | upper }}
               value: {{ (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
             {{- end }}
+            {{- with include "vela.journalEnv" . | trim }}
+            {{- . | nindent 12 }}
+            {{- end }}
             {{- with $broker.extraEnvs }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
