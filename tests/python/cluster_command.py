@@ -6,25 +6,50 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
-from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio
+from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio, folder_for_a_server
+from harness.postgres import Postgres
 
 BROKERS, FIRST_PORT, FIRST_WEB_PORT = 3, 6650, 8080
 #: Longer than a lease, so that the take-over can be seen.
 RESTART_SECONDS = 15
 
 
-def serve(cluster: Cluster) -> None:
+def describe(database: Postgres) -> None:
+    for server in database.servers:
+        role = "primary" if server is database.primary else "standby"
+        print(f"  {server.url}  {role}, process {server.process and server.process.pid}, log {server.log_path}")
+
+
+def mend(database: Postgres) -> None:
+    """Does what a managed service would do about servers that have ended."""
+    if ended := [server for server in database.servers if not server.running]:
+        print(f"{' and '.join(map(str, ended))} ended.")
+        time.sleep(RESTART_SECONDS)
+        if not database.primary.running:
+            database.promote()
+        database.heal()
+        print("The database is whole again:")
+        describe(database)
+
+
+def serve(cluster: Cluster, database: Postgres | None) -> None:
     """Runs until it is interrupted."""
     for number in range(BROKERS):
         cluster.add(port=FIRST_PORT + number, web_port=FIRST_WEB_PORT + number).start()
     print(f"The cluster is ready: pulsar://{','.join(f'{each.host}:{each.port}' for each in cluster.brokers)}")
     for broker in cluster.brokers:
         print(f"  {broker.url}  {broker.admin}  process {broker.child.pid}, log {broker.log_path}")
+    if database:
+        print(f"Its journals are in PostgreSQL. If you kill -9 the primary, a standby is promoted after {RESTART_SECONDS} s.")
+        describe(database)
     print(f"A broker that you kill is started again after {RESTART_SECONDS} s. Ctrl-C stops the cluster and deletes its messages.")
     while True:
         time.sleep(0.2)
+        if database:
+            mend(database)
         for broker in cluster.brokers:
             if not broker.running:
                 print(f"{broker.url} has ended with {broker.child.returncode}.")
@@ -50,11 +75,17 @@ def main(binary: str, *arguments: str) -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     try:
-        with (tempfile.TemporaryDirectory(prefix="vela-cluster-") as folder,
-              cluster_with_minio(Path(binary), Path(folder), [*SUITE_FLAGS, *flags] if command else flags) as cluster):
+        with tempfile.TemporaryDirectory(prefix="vela-cluster-") as folder, ExitStack() as stack:
+            database = None
+            if "--postgres" in flags:
+                database = stack.enter_context(Postgres(stack.enter_context(folder_for_a_server())))
+                flags[flags.index("--postgres")] = f"--journal-url={database.url}"
+            elif command:
+                flags = [*SUITE_FLAGS, *flags]
+            cluster = stack.enter_context(cluster_with_minio(Path(binary), Path(folder), flags))
             if command:
                 return run(cluster, command)
-            serve(cluster)
+            serve(cluster, database)
     except KeyboardInterrupt:
         return 130 if command else 0
     except (AssertionError, OSError, RuntimeError) as error:

@@ -1,4 +1,4 @@
-"""Three real brokers under load, while processes die or pause and etcd or the bucket fail.
+"""Three real brokers under load, while processes die or pause and etcd, the bucket or PostgreSQL fail.
 
 `Load.check` ends each test: no message or acknowledgement with a receipt is lost, order is kept, and ids rise. No test has a
 limit for a pause, since nobody knows how slow the machine is: bench/cluster.py measures those."""
@@ -15,8 +15,10 @@ import pytest
 from broker_faults import FAILURES, SLOWNESS, stop
 from bucket_rig import until
 from cluster_load import BROKEN, NO_ID, Load, Topic, number_of
+from database_faults import DATABASE_FAULTS, QUICK_RETURN, await_store
 from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
+from harness.postgres import Postgres
 from numbered import seeded
 
 pytestmark = pytest.mark.restart
@@ -436,28 +438,56 @@ def test_deleting_old_messages_races_a_reader_and_take_overs(start):
     load.check()
 
 
+def suffer_a_round(load, choices, counts, database=None):
+    """One or two brokers fail, and the database if one is given. A fault ends before, during or after the take-over."""
+    cluster = load.cluster
+    brokers, ids = choices.sample(cluster.brokers, choices.choice([1, 1, 2])), cluster.ids()
+    # A broker cannot stop in order while another one is away.
+    faults = choices.choices(FAILURES + SLOWNESS + [stop] * (len(brokers) == 1), k=len(brokers))
+    steps = [(fault, broker, choices.uniform(0, (5 if fault in SLOWNESS else 1.75) * LEASE_SECONDS))
+             for broker, fault in zip(brokers, faults, strict=True)]
+    if database:
+        fault, (first, broker, seconds), gap = choices.choice(DATABASE_FAULTS), steps[0], choices.choice([0, choices.uniform(0, 0.7)])
+        # The broker fails in the middle of its switch, or leaves a journal that only the failing database has.
+        steps[:1] = choices.choice([[(fault, database, gap), steps[0]], [(first, broker, gap), (fault, database, seconds)]])
+    with ExitStack() as lasting:
+        for fault, target, seconds in steps:
+            counts[fault.__name__] += 1
+            print(f"{time.strftime('%H:%M:%S', time.gmtime())} fault {counts.total()}: {fault.__name__} {target}, then {seconds:.1f} s")
+            lasting.enter_context(fault(target))
+            time.sleep(seconds)
+    load.await_progress()
+    cluster.settle()
+    assert cluster.running() == cluster.brokers, "a broker has ended by itself"
+    restarted = {broker for broker, id in cluster.ids().items() if id != ids.get(broker)}
+    slow = {broker for broker, fault in zip(brokers, faults, strict=True) if fault in SLOWNESS}
+    assert not restarted & slow, "a broker that was only slow has restarted"
+
+
 @pytest.mark.timeout(400 + 20 * ROUNDS)
 @pytest.mark.long
 def test_random_faults_lose_nothing_and_slowness_restarts_no_broker(start):
-    """In a round one or two brokers fail. A fault ends before, during or after the take-over."""
     choices, counts = seeded(), Counter()
-    cluster, load = start()
-    for number in range(ROUNDS):
-        brokers, ids = choices.sample(cluster.brokers, choices.choice([1, 1, 2])), cluster.ids()
-        # A broker cannot stop in order while another one is away.
-        faults = choices.choices(FAILURES + SLOWNESS + [stop] * (len(brokers) == 1), k=len(brokers))
-        with ExitStack() as lasting:
-            for broker, fault in zip(brokers, faults, strict=True):
-                seconds = choices.uniform(0, (5 if fault in SLOWNESS else 1.75) * LEASE_SECONDS)
-                print(f"{time.strftime('%H:%M:%S', time.gmtime())} round {number}: {fault.__name__} {broker} for {seconds:.1f} s")
-                counts[fault.__name__] += 1
-                lasting.enter_context(fault(broker))
-                time.sleep(seconds)
+    _, load = start()
+    for _ in range(ROUNDS):
+        suffer_a_round(load, choices, counts)
+    load.check()
+    print(dict(counts), sum(len(topic.receipts) for topic in load.topics), "receipts")
+
+
+@pytest.mark.timeout(400 + 20 * ROUNDS)
+@pytest.mark.long
+def test_journals_in_postgres_lose_nothing_through_faults_and_promotions(start, stack):
+    """`ROUNDS` counts faults here, of which a round has two on average. Each round begins with all journals in the database."""
+    choices, counts = seeded(), Counter()
+    database = stack.enter_context(Postgres(stack.enter_context(folder_for_a_server())))
+    cluster, load = start(f"--journal-url={database.url}", QUICK_RETURN)
+    while counts.total() < ROUNDS:
+        if choices.random() < 0.3:
+            choices.choice(database.standbys).kill()  # Only the other one gets the next commits.
+        await_store(cluster)
         load.await_progress()
-        cluster.settle()
-        assert cluster.running() == cluster.brokers, "a broker has ended by itself"
-        restarted = {broker for broker, id in cluster.ids().items() if id != ids.get(broker)}
-        slow = {broker for broker, fault in zip(brokers, faults, strict=True) if fault in SLOWNESS}
-        assert not restarted & slow, "a broker that was only slow has restarted"
+        suffer_a_round(load, choices, counts, database if choices.random() < 0.75 else None)
+        database.heal()
     load.check()
     print(dict(counts), sum(len(topic.receipts) for topic in load.topics), "receipts")

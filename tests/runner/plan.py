@@ -24,6 +24,7 @@ CONFORMANCE = f"{EMBEDDED} -m 'not restart'"
 CRASH = f"{EMBEDDED} -m restart"
 BUCKET = "tests/python/test_bucket*.py"
 CLUSTER = "tests/python/test_cluster*.py"
+POSTGRES = "tests/python/test_cluster_postgres.py"
 
 DEFAULT = [
     Step("setup", "checks and installs the programs that the other steps need",
@@ -52,7 +53,7 @@ DEFAULT = [
          Kind.TIMED, "conformance"),
     Step("crash", "kill -9, check and repair; as root, a disk that loses power or fails",
          given(pytest(f"--skip-long {CRASH}", 3), VELA_CRASH_ROUNDS=4), Kind.TIMED, "crash"),
-    Step("cluster", "three brokers with MinIO and etcd: admin calls, a take-over, a fence, a migration",
+    Step("cluster", "three brokers with MinIO, etcd and PostgreSQL: admin calls, a take-over, a fence, a migration",
          pytest(f"--skip-long {CLUSTER}"), Kind.TIMED, "cluster"),
     Step("bucket", "backup, restore and offload, with MinIO", pytest(f"--skip-long {BUCKET}", 3), needs="bucket"),
     Step("unit", "the Rust tests of code with IO", nextest(f"not ({PURE})", "-j 3"), Kind.TIMED, after=AFTER_COMPILE),
@@ -122,9 +123,16 @@ LONG = {
     "cluster": [
         Step("random-faults", "200 rounds of kills, pauses and partitions",
              faults(200, "test_cluster_faults.py -k random"), Kind.TIMED, "cluster"),
-        Step("cluster-whole", "all of `cluster`", pytest(CLUSTER), Kind.TIMED, "cluster", lock="cluster"),
+        Step("cluster-whole", "all of `cluster` that needs no PostgreSQL", pytest(f"-k 'not postgres' {CLUSTER}"),
+             Kind.TIMED, "cluster", lock="cluster"),
         Step("planned-moves", "1,000 moves of shards under load",
              faults(200, "test_cluster_faults.py -k planned"), Kind.TIMED, "cluster", lock="cluster"),
+    ],
+    "postgres": [
+        Step("promotions", "200 random faults of brokers and PostgreSQL, with promotions of a standby",
+             faults(200, "test_cluster_faults.py -k promotions"), Kind.TIMED, "cluster"),
+        Step("postgres-whole", "journals in PostgreSQL: outages, changes of the URL, restores, transactions, permissions, TLS",
+             pytest(f"-raP {POSTGRES}"), Kind.TIMED, "cluster"),
     ],
     "recovery": [
         Step("old-build", "builds a broker with cluster format 1", OLD_BUILD, Kind.COMPILES),

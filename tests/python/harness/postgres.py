@@ -69,6 +69,7 @@ class Server:
         return self.process is not None and self.process.poll() is None
 
     def start(self) -> None:
+        self.kill()  # One that was killed from outside has left its lock file.
         with open(self.log_path, "ab") as log:
             self.process = self.group.spawn("postgres", "-D", self.data, f"--port={self.port}", f"--cluster_name={self.name}",
                                             stdout=log, stderr=log)
@@ -89,6 +90,10 @@ class Server:
 
     def resume(self) -> None:
         self._signal(signal.SIGCONT)
+
+    def revive(self) -> None:
+        """Resumes or starts it."""
+        (self.resume if self.running else self.start)()
 
     def kill(self) -> None:
         if not self.process:
@@ -148,6 +153,9 @@ class Postgres:
         self.standbys: list[Server] = []
         self._secret = secrets.token_hex()
 
+    def __repr__(self) -> str:
+        return f"the database at {self.primary}"
+
     def __enter__(self) -> "Postgres":
         self.folder.mkdir(parents=True)
         try:
@@ -179,10 +187,11 @@ class Postgres:
         return sum(int(ticks) for pid in self.pids() for ticks in _stat(pid)[11:15]) / os.sysconf("SC_CLK_TCK")
 
     def promote(self) -> Server:
-        """Makes the standby with the longest log the primary. All standbys must answer, since each may be the only one with a commit.
+        """Makes the standby with the longest log the primary. It revives all standbys, since each may be the only one with a commit.
 
         The former primary stays dead, hanging or running. No standby confirms its commits any more."""
         for standby in self.standbys:
+            standby.revive()
             standby.await_true("select pg_last_wal_receive_lsn() is not null")  # After a start it replays its own log first.
             standby.configure("primary_conninfo", "")
         for standby in self.standbys:
@@ -201,7 +210,7 @@ class Postgres:
         """Resumes or starts all servers. A former primary becomes a standby, from a new copy."""
         members = [self.primary, *self.standbys]
         for server in members:
-            (server.resume if server.running else server.start)()
+            server.revive()
         for server in self.servers:
             if server not in members:
                 self._join(server)
