@@ -1,11 +1,13 @@
 """The course of a comparison."""
 
 import dataclasses
+import importlib
 import signal
 import subprocess
 import sys
 
 from . import brokers, figures, load, manifest, options, peers, plan, ruler, table, ticks, warmup
+from .cases import CASES
 from .preparation import prepare
 from .processes import Unable, say
 
@@ -132,7 +134,9 @@ class Comparison:
 def command(name: str, arguments: list[str]) -> int:
     on_signals()
     try:
-        return COMMANDS[name](arguments)
+        # A case is imported only when it runs: some need packages that the others do without.
+        run = COMMANDS.get(name) or importlib.import_module(f".cases.{name.replace('-', '_')}", __package__).main
+        return run(arguments)
     except Unable as problem:
         say(str(problem))
         return FAILED
@@ -142,7 +146,7 @@ def command(name: str, arguments: list[str]) -> int:
 
 
 def main():
-    if sys.argv[1:] and sys.argv[1] in COMMANDS:
+    if sys.argv[1:] and sys.argv[1] in (*COMMANDS, *CASES):
         return command(sys.argv[1], sys.argv[2:])
     args = options.read()
     on_signals()

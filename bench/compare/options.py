@@ -1,14 +1,17 @@
 """What can be typed."""
 
 import argparse
+import os
 import pathlib
 import shlex
 import time
 
+from .cases import CASES
 from .figures import BARE_LOOP, FLOOR
 from .processes import Unable, cpu_list
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
+RELEASE = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "x86_64-unknown-linux-gnu" / "release"
 LIMITER = ("disabled", "tracking", "auto", "enabled")
 PULSAR = "apache-pulsar"
 # From little to as much as the window allows. Of large messages 500 a second saturate a JVM peer on one core.
@@ -30,7 +33,10 @@ directory: a table of medians [least - most], everything of every run, a manifes
 listed. Ctrl-C stops all processes and leaves a valid result of what was done until then.
 
 Exit code: 0 if all runs are valid, 1 if something could not be carried out, 2 for wrong arguments, 3 if a run was invalid, 130 if interrupted.
-"""
+
+These cases have options and a method of their own, which scripts/compare CASE --help shows:
+
+""" + "".join(f"    {name:15}{what}\n" for name, what in CASES.items())
 
 SATURATED = """A run is saturated if less than 99 % of the offered messages were done, or if the publish p99, counted from when each message was due,
 is above --saturation-p99. The side (broker, load) that used 90 % of its core or more is named; 'unknown' if neither did (a disk, or others on the machine)."""

@@ -18,14 +18,24 @@ class Turn:
         return f"{self.repetition}-{self.variant}" + ("" if rate is None else f"-{rate or 'full'}")
 
 
+def rotated(variants, repetition):
+    """The order of one repetition, counted from 0."""
+    shift = repetition % len(variants)
+    return [*variants[shift:], *variants[:shift]]
+
+
+def by_turns(variants, repetitions):
+    """The order of all repetitions."""
+    return [variant for repetition in range(repetitions) for variant in rotated(list(variants), repetition)]
+
+
 def turns(variants, repetitions, rates):
     """Every variant once per repetition; each repetition begins with another one, so that none always has the same neighbours in
     time: what changes on the machine meanwhile meets all of them. Rates ascend, so that a saturated broker is measured last."""
     rates = tuple(sorted(rates, key=by_load)) or (None,)
     order = []
     for repetition in range(repetitions):
-        shift = repetition % len(variants)
-        for variant in [*variants[shift:], *variants[:shift]]:
+        for variant in rotated(variants, repetition):
             order.append(Turn(variant, repetition + 1, rates))
     return order
 

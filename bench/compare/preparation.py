@@ -8,7 +8,6 @@ from typing import Any
 
 from . import manifest, options
 from .processes import Unable, cpu_list, say
-from .ruler import built
 
 
 def build(args: argparse.Namespace) -> set[str]:
@@ -24,7 +23,8 @@ def build(args: argparse.Namespace) -> set[str]:
             raise Unable("there is no cargo to build with; install Rust, or name programs with --vela and --vela-bench") from None
         if done.returncode:
             raise Unable(f"building failed (exit code {done.returncode})")
-    args.vela, args.vela_bench = (args.vela or built("vela")).resolve(), (args.vela_bench or built("vela-bench")).resolve()
+    args.vela = (args.vela or options.RELEASE / "vela").resolve()
+    args.vela_bench = (args.vela_bench or options.RELEASE / "vela-bench").resolve()
     for path in (args.vela, args.vela_bench):
         if not os.access(path, os.X_OK):
             raise Unable(f"{path} is not a program that can be run")

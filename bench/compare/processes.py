@@ -1,6 +1,9 @@
 """Processes that are started, waited for and stopped by their id. None outlives this program, however it ends."""
 
 import ctypes
+import pathlib
+import re
+import resource
 import shutil
 import signal
 import subprocess
@@ -16,6 +19,12 @@ STOP_SECONDS = 40
 
 class Unable(Exception):
     """Something could not be carried out; its text says what."""
+
+
+def require(holds: bool, otherwise: str) -> None:
+    """Ends a measurement whose result would be wrong."""
+    if not holds:
+        raise Unable(otherwise)
 
 
 def say(text):
@@ -40,6 +49,27 @@ def cpu_seconds(pid: int) -> float:
     if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
         raise Unable(f"cannot measure process {pid}: it has ended")
     return time.clock_gettime(clock.value)
+
+
+def cpu_seconds_of_ended() -> float:
+    """The same for all children that this program has waited for."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def proc_figure(pid: int, file: str, field: str) -> int:
+    """The number after `FIELD:` in a file of /proc/PID."""
+    found = re.search(rf"^{field}:\s*(\d+)", pathlib.Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)
+    if not found:
+        raise Unable(f"cannot measure process {pid}: it has ended")
+    return int(found[1])
+
+
+def allow_open_files(needed: int = 0) -> None:
+    """Raises the limit of this program, which its children inherit, as far as it may."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    require(most >= needed, f"{needed} open files are needed, and the limit is {most}: raise it (ulimit -Hn)")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 class Process:

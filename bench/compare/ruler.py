@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from . import figures, load, options, table
+from . import figures, load, options, plan, table
 from .figures import BARE_LOOP, FLOOR, Run
 from .processes import Server, Unable, cpu_list
 
@@ -47,10 +47,6 @@ class Program:
         return [program, "broker", "--bind", "127.0.0.1", "--port", "0", "--web-port", "0", "--data-dir", directory / "data", "--cores", "1", *rest]
 
 
-def built(name: str) -> pathlib.Path:
-    return options.ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "x86_64-unknown-linux-gnu" / "release" / name
-
-
 def vela(text: str) -> tuple[str | None, list[str]]:
     """[NAME=]PATH, and arguments behind it."""
     first, *rest = shlex.split(text)
@@ -62,7 +58,7 @@ def parser() -> argparse.ArgumentParser:
     p = argparse.ArgumentParser(prog="scripts/compare ruler", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter)
     p.add_argument("scenario", nargs="?", default="iot", help="scenario of vela-bench run (default: %(default)s)")
     p.add_argument("--vela", type=vela, action="append", metavar="[NAME=]PATH", help="a broker to measure, and its arguments; may be repeated (default: the release build)")
-    p.add_argument("--vela-bench", type=pathlib.Path, default=built("vela-bench"), metavar="PATH", help="load generator and floor (default: the release build)")
+    p.add_argument("--vela-bench", type=pathlib.Path, default=options.RELEASE / "vela-bench", metavar="PATH", help="load generator and floor (default: the release build)")
     p.add_argument("--rates", type=options.rates, default=[1000, 10_000, 0], metavar="LIST", help="messages per second, 0 for the full window (default: 1000,10000,0)")
     p.add_argument("--runs", type=options.positive, default=3, metavar="N", help="repetitions (default: %(default)s)")
     p.add_argument("--within", type=options.seconds, default=160, metavar="SECONDS", help="how long all may take: the time of each run follows from it (default: %(default)s)")
@@ -75,7 +71,7 @@ def parser() -> argparse.ArgumentParser:
 
 def programs(args: argparse.Namespace) -> list[Program]:
     """What is measured, the rulers first."""
-    wanted = args.vela or [(None, [str(built("vela"))])]
+    wanted = args.vela or [(None, [str(options.RELEASE / "vela")])]
     found = [Program(FLOOR, (args.vela_bench, "floor")), Program(BARE_LOOP, (args.vela_bench, "floor"))]
     for number, (name, words) in enumerate(wanted, 1):
         found.append(Program(name or ("vela" if len(wanted) == 1 else f"vela-{number}"), tuple(words), is_vela=True))
@@ -108,8 +104,7 @@ def carry_out(args: argparse.Namespace, found: list[Program], work: pathlib.Path
                 directory.mkdir()
                 servers[program.name] = Server(program.command(directory), directory / "server", cpu_list(args.broker_cpu), metrics=False)
             for number, rate in enumerate(sorted(args.rates, key=figures.by_load)):
-                shift = (repetition - 1 + number) % len(found)
-                for program in [*found[shift:], *found[:shift]]:
+                for program in plan.rotated(found, repetition - 1 + number):
                     result = load.run(args, servers[program.name], rate, work / f"{repetition}-{program.name}-{rate}", warmup, seconds)
                     core = result.figures.get("broker_share")
                     add(Run(program.name, rate, repetition, result.state, result.reason, figures={**result.figures, "core": core and 100 * core}))

@@ -1,13 +1,9 @@
 """A broker that keeps a backlog, and the steps that deep_backlog.py measures on it."""
 
-import argparse
-import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -18,15 +14,16 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-import harness_path  # noqa: F401
-from harness.broker import BrokerProcess
 from harness.polling import eventually
-from idle_load import idle_load
 from rawpulsar.connection import RawConnection
 from rawpulsar.frames import command_frame
-from retention import MIB, call
 
-BROKER_CPU, LOAD_CPU = 0, 1
+from ..case import MIB
+from ..generator import Generator, all_sent, publish_ms
+from ..idle_load import idle_load
+from ..processes import proc_figure, require, say
+from ..servers import BROKER_CPU, KEEP_ALL, LOAD_CPU, PATIENCE, call, memory_mib, on_cpus, single_broker
+
 PREFIX = "persistent://public/default/deep"
 # The subscription that every topic has and nobody reads.
 UNREAD = "unread"
@@ -34,24 +31,8 @@ SETTINGS = [
     "--buffer-memory=128", "--expose-topic-level-metrics-in-prometheus=false", "--metrics-servlet-timeout-ms=0",
     "--broker-delete-inactive-topics-enabled=false",
 ]
-KEEP_ALL = ["--default-retention-time-in-minutes=-1", "--default-retention-size-in-mb=-1"]
-# Longest wait for a state of the broker, in seconds.
-PATIENCE = 600
 # A load is ended when the volume has fewer free bytes.
 LEAST_FREE = 1 << 30
-
-
-class Failed(Exception):
-    """A measurement that does not count."""
-
-
-def check_machine(parser: argparse.ArgumentParser, *programs: Path | None) -> None:
-    """Ends with a usage error unless the programs that are given and both CPUs can be used."""
-    for program in filter(None, programs):
-        if not (program.is_file() and os.access(program, os.X_OK)):
-            parser.error(f"{program} is not a program")
-    if not {BROKER_CPU, LOAD_CPU} <= os.sched_getaffinity(0):
-        parser.error(f"CPUs {BROKER_CPU} and {LOAD_CPU} must be available")
 
 
 @dataclass(frozen=True)
@@ -80,17 +61,6 @@ class Drain:
     p99_during: float
 
 
-def note(text: str) -> None:
-    """Progress, on standard error."""
-    print(f"{time.strftime('%X')} {text}", file=sys.stderr, flush=True)
-
-
-def require(holds: bool, otherwise: str) -> None:
-    """Ends a measurement whose result would be wrong."""
-    if not holds:
-        raise Failed(otherwise)
-
-
 def topic_path(topic: int) -> str:
     """Of the admin API."""
     return f"{PREFIX}-{topic}".replace("://", "/")
@@ -101,65 +71,44 @@ class Backlog:
 
     def __init__(self, vela: Path, bench: Path, folder: Path, topics: int, keeps: bool = True) -> None:
         self.bench, self.topics = bench, topics
-        self.folder = Path(tempfile.mkdtemp(prefix="vela-deep-backlog-", dir=folder))
-        arguments = SETTINGS + (KEEP_ALL if keeps else [])
-        self.broker = BrokerProcess(vela, self.folder / "data", self.folder / "log", arguments=arguments)
+        self.server, self.stack = single_broker(vela, *SETTINGS, *(KEEP_ALL if keeps else []), parent=folder), ExitStack()
         self.keeps, self.messages, self.batch = keeps, 0, 1
         # Of the processes that were killed.
         self.written_before = 0
 
     def __enter__(self) -> "Backlog":
-        with ExitStack() as undo:
-            undo.callback(self.close)
-            self.start()
+        with ExitStack() as stack:
+            self.broker = stack.enter_context(self.server)
+            self.folder = self.broker.log_path.parent
             if self.keeps:
                 self.subscribe(UNREAD)
-            undo.pop_all()
+            self.stack = stack.pop_all()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind and self.broker.process:
-            note(self.broker.log(15))
-        self.close()
+    def __exit__(self, *error: Any) -> None:
+        self.stack.__exit__(*error)
 
     def close(self) -> None:
         """Ends the broker and removes its files. May be repeated."""
-        self.broker.kill()
-        if self.folder.exists():
-            shutil.rmtree(self.folder)
-            # A file system that discards does so at its next commit, which must not fall into the next measurement.
-            os.sync()
+        self.stack.close()
 
     def start(self) -> None:
-        """The broker inherits its CPU."""
-        os.sched_setaffinity(0, [BROKER_CPU])
-        try:
+        """After a kill."""
+        with on_cpus(BROKER_CPU):
             self.broker.start()
-        finally:
-            os.sched_setaffinity(0, [LOAD_CPU])
 
     def kill(self) -> None:
         """kill -9."""
         self.written_before = self.written()
         self.broker.kill()
 
-    def process_figure(self, file: str, field: str) -> int:
-        """A number in a file of /proc/PID."""
-        require(self.broker.running, "the broker has ended")
-        text = Path(f"/proc/{self.broker.child.pid}/{file}").read_text()
-        return int(text.split(f"\n{field}:")[1].split()[0])
-
     def written(self) -> int:
         """Bytes written to the disk since the directory was made."""
-        return self.written_before + self.process_figure("io", "write_bytes")
+        return self.written_before + proc_figure(self.broker.child.pid, "io", "write_bytes")
 
     def read(self) -> int:
         """Bytes read from the disk since the last start."""
-        return self.process_figure("io", "read_bytes")
-
-    def private_memory(self) -> float:
-        """MiB."""
-        return self.process_figure("status", "RssAnon") / 1024
+        return proc_figure(self.broker.child.pid, "io", "read_bytes")
 
     def metric(self, name: str) -> int | None:
         """None if the build has no such metric. Unlike BrokerProcess.metric, a scrape that fails is an error."""
@@ -209,41 +158,25 @@ class Backlog:
                 for _ in frames:
                     connection.expect("SUCCESS")
 
-    @contextmanager
-    def load(self, command: str, **flags: object) -> Iterator[subprocess.Popen[bytes]]:
-        """vela-bench, which does not outlive the block."""
-        flags = {"url": self.broker.url, "cpu": LOAD_CPU, "topic_prefix": PREFIX, "topics": self.topics,
-                 "patience": 120, **flags}
-        words = [*command.split(), "--json", *(f"--{key.replace('_', '-')}={value}" for key, value in flags.items())]
-        with subprocess.Popen([self.bench, *words], stdout=subprocess.PIPE) as load:
-            try:
-                yield load
-            finally:
-                load.kill()
+    def load(self, command: str, **flags: object) -> Generator:
+        """vela-bench, which runs within `with`."""
+        flags = {"url": self.broker.url, "cpu": LOAD_CPU, "topic_prefix": PREFIX, "topics": self.topics, "patience": 120, **flags}
+        return Generator(self.bench, command, **flags)
 
-    def result(self, load: subprocess.Popen[bytes], samples: list[float] | None = None) -> Any:
-        """Waits for the report of a valid load. Adds the private memory to `samples` ten times a second."""
-        while True:
-            try:
-                report = json.loads(load.communicate(timeout=0.1)[0] or "{}")
-                break
-            except subprocess.TimeoutExpired:
-                require(shutil.disk_usage(self.folder).free > LEAST_FREE, "the disk is nearly full")
-                if samples is not None:
-                    samples.append(self.private_memory())
-        faults = report.get("faults") or report.get("fault") or "see its message above"
-        require(load.returncode == 0, f"vela-bench ended with {load.returncode}: {faults}")
-        return report
+    def sample(self) -> float:
+        """The private memory during a load, which must leave room on the disk."""
+        require(shutil.disk_usage(self.folder).free > LEAST_FREE, "the disk is nearly full")
+        return memory_mib(self.broker)
 
     def publish(self, **flags: object) -> tuple[Any, Memory]:
         """Runs the scenario deep-backlog, by default without its consumers and at full rate."""
         samples: list[float] = []
         flags = {"backlog": 0, "subscriptions": 0, "rate": 0, "batch": self.batch, **flags}
         with self.load("run deep-backlog --same-topics --quiet", **flags) as load:
-            report = self.result(load, samples)
-        end = self.private_memory()
+            report = load.report(lambda: samples.append(self.sample()))
+        end = memory_mib(self.broker)
         self.messages += report["publish"]["acknowledged"]
-        note(f"{self.messages:,} messages in {self.topics:,} topics, {report['publish']['messages_per_second']:,.0f}/s, "
+        say(f"{self.messages:,} messages in {self.topics:,} topics, {report['publish']['messages_per_second']:,.0f}/s, "
              f"{end:.0f} MiB, {self.pending() // MIB} MiB to merge")
         return report, Memory(max([*samples, end]), end)
 
@@ -258,7 +191,7 @@ class Backlog:
         """Reads topics from their beginning. They must have exactly so many messages, each whole, once and in order."""
         flags = {"first_topic": first, "topics": topics, "messages": messages, "subscription": subscription}
         with self.load("consume --earliest --unsubscribe --applications=8", **flags) as load:
-            report = self.result(load)
+            report = load.report(self.sample)
         require(report["received"] == messages, f"{report['received']} messages were read, {messages} were expected")
         return report
 
@@ -386,11 +319,6 @@ class Backlog:
 
     def drain(self, seconds_without: float) -> Drain:
         """Reads everything from cold files, beside a paced publisher that was measured alone before."""
-        def p99(report: Any) -> float:
-            require(report["publish"]["latency_us"] is not None, "the paced publisher measured nothing")
-            require(report["publish"]["unsent"] == 0, "the paced publisher could not send all that was due")
-            return float(report["publish"]["latency_us"]["p99"]) / 1000
-
         def drain() -> Any:
             with redirect_stdout(sys.stderr), idle_load():
                 return self.consume(0, self.topics, self.messages, "drain")
@@ -399,12 +327,12 @@ class Backlog:
         self.subscribe("drain")
         self.make_cold()
         with self.load(paced, topics=8, duration=seconds_without) as publisher:
-            without = p99(self.result(publisher))
+            without = publish_ms(all_sent(publisher.report(self.sample)), "p99")
         # A thread of its own, because a thread cannot always leave the idle class again.
         with ThreadPoolExecutor(1) as thread, self.load(paced, topics=8, duration=100_000) as publisher:
             time.sleep(1)
             drained = thread.submit(drain).result()
-            publisher.send_signal(signal.SIGUSR1)
-            during = p99(self.result(publisher))
+            publisher.child.send_signal(signal.SIGUSR1)
+            during = publish_ms(all_sent(publisher.report(self.sample)), "p99")
         cost = drained["cost"]
         return Drain(self.messages / cost["seconds"], cost["own_cpu_seconds"] / cost["seconds"], without, during)

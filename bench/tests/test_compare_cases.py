@@ -1,0 +1,103 @@
+"""Tests of what the cases of scripts/compare share, and of the commands that call them."""
+
+import argparse
+import http.client
+import importlib
+import os
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from certificates import Authority
+from compare import usage
+from compare.case import Case
+from compare.cases import CASES
+from compare.generator import Generator
+from compare.options import ROOT
+from compare.processes import Unable, require
+from compare.waiting_store import WaitingStore
+
+CALLERS = {
+    "bench/bucket.py": "--vela --bench --rows --scale --rounds --dir --bucket-dir",
+    "bench/cluster.py": "--vela --bench --rows --scale --rounds --dir --bucket-dir",
+    "bench/deep_backlog.py": "--vela --before --bench --rows --scale --rest --rounds --read-all --dir",
+    "bench/full_rate.py": "--servers --binaries --seconds --rounds",
+    "bench/retention.py": "--build --topics --rate --seconds --segment-mb --cleaning-mb --rounds",
+    "bench/scrape.py": "--build --topics --bare --rate --seconds --pause --rounds",
+    "scripts/bench-client": "--broker --vela --client --messages --rounds --sizes",
+    "scripts/bench-raw": "--duration --warmup --skip-build",
+    "scripts/bench-tls.py": "--binaries --seconds --rounds",
+    "scripts/overload": "--seconds --rounds --broker --samples",
+}
+
+
+class TwoRows(Case):
+    def broken(self):
+        require(False, "a | b")
+
+    def compared(self):
+        for ours, theirs in ((1, 4), (90, 5), (2, 3)):
+            self.medians.add("ours", {"ms": ours})
+            self.medians.add("theirs", {"ms": theirs})
+        self.ratio_row("ms", "ours", "theirs", self.args.most)
+        self.ratio_row("ms", "ours", "left out", 0)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_case_prints_its_method_as_help(name, capsys):
+    case = importlib.import_module(f"compare.cases.{name.replace('-', '_')}")
+    with pytest.raises(SystemExit, match="0"):
+        case.main(["--help"])
+    assert case.__doc__.strip() in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("caller", CALLERS)
+def test_a_released_command_keeps_its_flags(caller):
+    words = subprocess.check_output([sys.executable, ROOT / caller, "--help"], text=True).partition("\noptions:")[2]
+    assert set(CALLERS[caller].split()) <= set(words.replace(",", " ").split())
+
+
+@pytest.mark.parametrize(("most", "code"), [(0.5, 0), (0.49, 1)])
+def test_a_target_is_judged_by_medians(most, code, capsys):
+    assert TwoRows(argparse.Namespace(rows=["compared"], most=most)).run() == code
+    assert "| ms | 2.00 [1.00 - 90.00] | 4.00 [3.00 - 5.00] |" in capsys.readouterr().out
+
+
+def test_a_failed_measurement_fails_the_case_and_the_next_one_runs(capsys):
+    assert TwoRows(argparse.Namespace(rows=["broken", "compared"], most=1)).run() == 1
+    failed, compared = capsys.readouterr().out.splitlines()[-2:]
+    assert failed.endswith("| failed: a \\| b | **no** |") and compared.endswith("| yes |")
+
+
+def test_an_invalid_load_is_an_error_unless_it_is_allowed(tmp_path):
+    (tmp_path / "load").write_text("""echo "{\\"faults\\": [\\"$2\\"]}"; exit 3""")
+    with Generator("sh", str(tmp_path / "load"), tick_us=5) as load:
+        assert load.report(allows_invalid=True) == {"faults": ["--tick-us=5"]}
+        with pytest.raises(Unable, match="ended with 3.*tick"):
+            load.report()
+
+
+def test_cpu_time_includes_children_that_have_ended():
+    before = usage.cpu_with_ended_children(os.getpid())
+    with subprocess.Popen([sys.executable, "-c", "import time\nwhile time.process_time() < 0.2: pass"]) as child:
+        child.wait()
+    assert usage.total(usage.cpu_with_ended_children, [os.getpid(), child.pid]) - before >= 0.17
+
+
+def test_the_waiting_store_keeps_conditions_ranges_and_deletions(tmp_path):
+    authority = Authority(tmp_path)
+    with (WaitingStore(authority.issue("store")) as store,
+          closing(http.client.HTTPSConnection("127.0.0.1", store.port, context=authority.context())) as connection):
+
+        def ask(method, path, body=None, headers=()):
+            connection.request(method, f"/waiting{path}", body, dict(headers))
+            answer = connection.getresponse()
+            return answer.status, answer.read()
+
+        assert [ask("PUT", "/a/b", body, {"If-None-Match": "*"})[0] for body in (b"first", b"other")] == [200, 412]
+        assert ask("GET", "/a/b", headers={"Range": "bytes=1-2"}) == (206, b"ir")
+        assert b"<Key>a/b</Key>" in ask("GET", "?prefix=a/")[1] and b"<Key>" not in ask("GET", "?start-after=a/b")[1]
+        ask("POST", "?delete", b"<Delete><Object><Key>a/b</Key></Object></Delete>")
+        assert ask("GET", "/a/b")[0] == 404
