@@ -72,13 +72,12 @@ def vela(args: argparse.Namespace, parent: Path, *flags: str) -> Iterator[Vela]:
             folder = stack.enter_context(new_folder(parent))
             folder.chmod(0o755)  # PostgreSQL may run as another user.
             database = stack.enter_context(Postgres(folder / "postgres", cpus=args.server_cpus))
+            os.sync()  # Otherwise its new files are written out during a run.
             minio = stack.enter_context(new_minio(args.bucket_dir))
             flags = (f"--journal-url={database.url}", *flags, *args.vela_arguments)
             cluster = stack.enter_context(new_cluster(args.vela, minio, *flags, proxies=True))
             broker = cluster.start(1).brokers[0]
         broker.proxy.delay = DELAY_SECONDS
-        # The new data directories are not on the disk yet.
-        os.sync()
         started = Vela(broker, database, {"the broker": lambda: [broker.child.pid], "PostgreSQL": database.pids,
                                           "etcd": lambda: [cluster.etcd.members[0].process.pid], "MinIO": lambda: [minio.process.pid]})
         started.await_database()

@@ -54,7 +54,7 @@ def main(arguments: list[str]) -> int:
     parser = three_copies.parser("failover", __doc__)
     parser.rows(list(ROWS))
     parser.runs(5, "faults of each kind")
-    parser.seconds(3)
+    parser.seconds(5)
     parser.rate(10_000)
     args = parser.parse_args(arguments)
     leave_broker_cpu()
