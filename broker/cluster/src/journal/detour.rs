@@ -217,9 +217,12 @@ impl<H: Host> Switch<'_, H> {
     /// Returns the bytes that it has stored.
     async fn put(&self, number: u64, content: Bytes) -> Result<u64, Error> {
         let name = journal_name(self.node.me.get(), number);
-        let stored = object::encode(&name, &content);
-        let bytes = stored.len() as u64;
-        self.store.put(&name, stored, true).await.map(|()| bytes)
+        let bytes = object::stored_len(content.len() as u64);
+        let stored = object::encode_pieces(&name, [content]);
+        self.store
+            .put_pieces(&name, &stored, true)
+            .await
+            .map(|()| bytes)
     }
 
     /// Writes rows until one fails. That may be a fence, and then the bucket has one too.
