@@ -4,6 +4,7 @@
 //! of the tables. What a survey then leads to is in [`decisions`].
 
 mod decisions;
+mod small_sorts;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -93,6 +94,7 @@ pub(crate) struct Merger {
     checks: [u64; 3],
 
     sort: Slot,
+    small_sorts: small_sorts::SmallSorts,
     /// The blocks of the sort under way, and the oldest block of the extents that it was not given.
     sorting: Option<(RangeInclusive<u64>, u64)>,
     /// The topics that have not taken in the last sort yet, and the number of that sort.

@@ -76,6 +76,11 @@ impl Merger {
         let merges_first = is_short && self.merge.is_running;
         let may_sort = may_write || self.must_shrink_checkpoint(commits);
         if may_sort && !merges_first && cx.settings.segment_cleaning_bytes_per_second > 0 {
+            let aged = is_worth_sorting(survey.needed_aged).then_some(survey.needed_aged.bytes);
+            self.small_sorts.note(aged, commits, cx, now);
+            if self.small_sorts.is_waiting() {
+                self.plan_check(&cx.settings, now);
+            }
             let is_new = self.set_goal(&survey, &in_tables, commits);
             match survey.plan.take() {
                 Some(plan) => self.begin_sort(plan, commits, cx, now),
@@ -194,6 +199,7 @@ impl Merger {
         self.goal = match thin.filter(|_| policy::is_wasteful(wasted, live, segment_bytes)) {
             Some(last) => (last, true),
             None if is_short => (0, false),
+            None if self.small_sorts.is_waiting() => self.goal,
             None if is_worth_sorting(survey.needed_aged) => (survey.aged, false),
             None => self.goal,
         };
