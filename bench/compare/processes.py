@@ -118,7 +118,7 @@ class Process:
 class Server(Process):
     """A process that prints a ready line. `metrics`: /metrics is read each second of a run."""
 
-    def __init__(self, command, output, cpus=None, metrics=True, patience=200):
+    def __init__(self, command, output, cpus=None, metrics=True, patience=260):
         super().__init__(command, output, cpus)
         self.metrics = metrics
         try:
