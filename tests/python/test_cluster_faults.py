@@ -480,7 +480,7 @@ def test_random_faults_lose_nothing_and_slowness_restarts_no_broker(start):
 def test_journals_in_postgres_lose_nothing_through_faults_and_promotions(start, stack):
     """`ROUNDS` counts faults here, of which a round has two on average. Each round begins with all journals in the database."""
     choices, counts = seeded(), Counter()
-    database = stack.enter_context(Postgres(stack.enter_context(folder_for_a_server())))
+    database = stack.enter_context(Postgres(stack.enter_context(folder_for_a_server()), cheap_logins=True))
     cluster, load = start(f"--journal-url={database.url}", QUICK_RETURN)
     while counts.total() < ROUNDS:
         if choices.random() < 0.3:

@@ -39,7 +39,7 @@ def minio():
 
 @pytest.fixture(scope="module")
 def shared_database():
-    with folder_for_a_server() as data, Postgres(data) as servers:
+    with folder_for_a_server() as data, Postgres(data, cheap_logins=True) as servers:
         yield servers
 
 
@@ -202,7 +202,7 @@ def test_a_cluster_starts_without_its_database_and_leaves_it_while_the_rate_is_t
 @pytest.mark.long
 def test_rolling_restarts_add_change_and_remove_the_journal_url_and_fail_no_send(make_cluster, database, minio):
     cluster = make_cluster(url="").start()
-    with Load(cluster, official=True) as load, folder_for_a_server() as data, Postgres(data, standbys=0) as other:
+    with Load(cluster, official=True) as load, folder_for_a_server() as data, Postgres(data, standbys=0, cheap_logins=True) as other:
         for url, former in [(database.url, None), (other.url, database),
                             (f"s3://{minio.bucket().name}/journals", other), ("", None)]:
             for broker in cluster.brokers:

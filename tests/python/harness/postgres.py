@@ -2,11 +2,14 @@
 
 import ctypes
 import functools
+import hashlib
+import hmac
 import os
 import secrets
 import shutil
 import signal
 import subprocess
+from base64 import b64encode
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -42,6 +45,15 @@ def _hand_over(path: Path, mode: int) -> Path:
     if _unprivileged():
         os.chown(path, NOBODY, NOBODY)
     return path
+
+
+def _verifier(iterations: int) -> str:
+    """`PASSWORD` as the server stores it (RFC 5803). PostgreSQL 15 has no setting for the iterations."""
+    salt = secrets.token_bytes(16)
+    salted = hashlib.pbkdf2_hmac("sha256", PASSWORD.encode(), salt, iterations)
+    client, server = (hmac.digest(salted, name, "sha256") for name in (b"Client Key", b"Server Key"))
+    parts = (b64encode(each).decode() for each in (salt, hashlib.sha256(client).digest(), server))
+    return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *parts)
 
 
 def _stat(pid: int) -> list[str]:
@@ -141,10 +153,11 @@ class Server:
 class Postgres:
     """Runs within `with`. It makes `folder` for its data, and removes it at its end.
 
-    With `tls`, the files of a certificate and its key, `USER` can connect only with TLS. `settings` go into postgresql.conf."""
+    With `tls`, the files of a certificate and its key, `USER` can connect only with TLS. `settings` go into postgresql.conf.
+    `cheap_logins` is for unoptimised brokers, which otherwise hash the password for a quarter of a second at each login."""
 
     def __init__(self, folder: Path, standbys: int = 2, *, tls: tuple[str, str] | None = None, cpus: Iterable[int] = (),
-                 settings: Mapping[str, str] | None = None) -> None:
+                 settings: Mapping[str, str] | None = None, cheap_logins: bool = False) -> None:
         self.folder, self.tls, self.cpus = folder.absolute(), tls, list(cpus)
         self.settings = {**SETTINGS, "synchronous_standby_names": "any 1 (*)" if standbys else "", **(settings or {})}
         self.servers = [Server(self, f"postgres-{number}") for number in range(1 + standbys)]
@@ -152,6 +165,7 @@ class Postgres:
         #: A former primary is not among them before `heal`.
         self.standbys: list[Server] = []
         self._secret = secrets.token_hex()
+        self._verifier = _verifier(1 if cheap_logins else 4096)
 
     def __repr__(self) -> str:
         return f"the database at {self.primary}"
@@ -249,7 +263,7 @@ class Postgres:
         with open(self.primary.data / "postgresql.conf", "a") as file:
             file.writelines(f"{name} = '{value}'\n" for name, value in (settings | self.settings).items())
         self.primary.start()
-        self.primary.sql("set synchronous_commit = local", f"create user {USER} password '{PASSWORD}'",
+        self.primary.sql("set synchronous_commit = local", f"create user {USER} password '{self._verifier}'",
                          f"create database {USER} owner {USER}", database="postgres")
 
     def _join(self, server: Server) -> None:
