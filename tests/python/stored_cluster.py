@@ -1,8 +1,8 @@
 """Makes the bucket and the etcd keys of a cluster that later versions must open whole.
 
-    .venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-2
+    .venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-3
 
-migrates the directory of format 4 and continues it. It writes `data.tar.gz` with the folder `bucket` and `etcd.json`, as a
+migrates the directory of format 4 and continues it. It writes `data.tar.gz` with the folders `bucket` and `rows` and `etcd.json`, as a
 broker left them that was killed, and `expected.json` as stored_directory.py does."""
 
 import json
@@ -15,11 +15,14 @@ from pathlib import Path
 
 from harness.bucket_broker import environment
 from harness.cluster import PREFIX, Cluster, cluster_with_minio
+from harness.minio import Bucket
 from harness.polling import eventually
 from stored_directory import CLEANING, FILLING, connect, fill, publish
 
 BEFORE = Path(__file__).parents[1] / "data" / "format-4"
 POINTS = ["--backup-retention-seconds=60"]
+#: The store of the detour. Journals name it, and a database would need the same port in every run.
+ROWS = "vela-stored-rows"
 ALL_KEYS = {"key": b64encode(b"/").decode(), "range_end": b64encode(b"0").decode()}
 
 
@@ -32,7 +35,7 @@ def migration(cluster: Cluster, data: Path, *flags: str, port: int = 0) -> subpr
                             stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
 
-def load(cluster: Cluster, stored: Path) -> None:
+def load(cluster: Cluster, stored: Path, rows: Bucket | None = None) -> None:
     """Puts what `write` has saved into the servers of a cluster without brokers."""
     with tarfile.open(stored / "data.tar.gz") as archive:
         files = {each.name: source.read() for each in archive if (source := archive.extractfile(each))}
@@ -42,31 +45,35 @@ def load(cluster: Cluster, stored: Path) -> None:
         while int(cluster.etcd.members[0].call("kv/put", pair)["header"]["revision"]) < revision:
             pass
     for name, content in files.items():
-        cluster.bucket.request("PUT", name.removeprefix("bucket/"), body=content)
+        part, key = name.split("/", 1)
+        if store := {"bucket": cluster.bucket, "rows": rows}[part]:
+            store.request("PUT", key, body=content)
 
 
-def save(cluster: Cluster, folder: Path, target: Path) -> None:
+def save(cluster: Cluster, rows: Bucket, folder: Path, target: Path) -> None:
     pairs = cluster.etcd.members[0].call("kv/range", ALL_KEYS)["kvs"]
     lasting = [{field: pair.get(field, "") for field in ("key", "value", "mod_revision")} for pair in pairs if "lease" not in pair]
     (folder / "etcd.json").write_text(json.dumps(lasting, indent=0))
-    for name in cluster.objects():
-        (folder / "bucket" / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / "bucket" / name).write_bytes(cluster.bucket.request("GET", name))
+    for part, store in ("bucket", cluster.bucket), ("rows", rows):
+        for name in store.objects():
+            (folder / part / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / part / name).write_bytes(store.request("GET", name))
     target.mkdir(parents=True, exist_ok=True)
     with tarfile.open(target / "data.tar.gz", "w:gz") as archive:
-        for part in ("etcd.json", "bucket"):
+        for part in ("etcd.json", "bucket", "rows"):
             archive.add(folder / part, part)
 
 
 def write(binary: Path, target: Path) -> None:
-    """A table that points into segments, a hand-over, restore points, an inventory, and a journal that nobody has taken over."""
+    """A table that points into segments, a hand-over, restore points, an inventory, and a killed broker's journal with a detour."""
     with tempfile.TemporaryDirectory() as name, cluster_with_minio(binary, Path(name), [*CLEANING, *POINTS]) as cluster:
         folder = Path(name)
         with tarfile.open(BEFORE / "data.tar.gz") as archive:
             archive.extractall(folder, filter="data")
         left = json.loads((BEFORE / "expected.json").read_text())
         assert migration(cluster, folder / "data", "--shards", "4").wait() == 0
-        broker, topic = cluster.add().start(), "persistent://public/default/in-segments"
+        rows = Bucket(cluster.bucket.port, ROWS)
+        broker, topic = cluster.add(f"--journal-url=s3://{ROWS}/fast").start(), "persistent://public/default/in-segments"
         left[topic], before = [f"kept {number:03}" for number in range(20)], set(cluster.objects("shards"))
         client = connect(broker)
         client.subscribe(topic, "s").close()
@@ -79,7 +86,7 @@ def write(binary: Path, target: Path) -> None:
         left |= fill(broker.start(), "fourth")
         broker.call("PUT", "/admin/v2/namespaces/public/last")
         broker.kill()
-        save(cluster, folder, target)
+        save(cluster, rows, folder, target)
     (target / "expected.json").write_text(json.dumps(left, indent=0) + "\n")
 
 

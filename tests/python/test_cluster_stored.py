@@ -7,15 +7,16 @@ import pytest
 
 from harness.bucket_proxy import Proxy
 from harness.cluster import SUITE_FLAGS, Cluster
-from harness.minio import Minio
+from harness.minio import Bucket, Minio
 from harness.polling import eventually
-from stored_cluster import ALL_KEYS, load, migration
+from stored_cluster import ALL_KEYS, ROWS, load, migration
 from stored_directory import connect
 from test_data_directories import STORED, assert_whole, unpack
 
 pytestmark = pytest.mark.restart
 CLUSTER_1 = STORED[0].with_name("cluster-1")
 CLUSTER_2 = STORED[0].with_name("cluster-2")
+CLUSTER_3 = STORED[0].with_name("cluster-3")
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +118,7 @@ def test_the_first_format_is_upgraded_and_then_restored_from_the_bucket(empty):
     load(empty, CLUSTER_1)
     broker = empty.start(1).brokers[0]
     eventually(lambda: empty.objects("points"), "the cluster has a restore point", 120)
-    assert "the cluster was upgraded to format 2" in broker.log(1000)
+    assert "the cluster was upgraded to format 3" in broker.log(1000)
     empty.destroy()
     empty.run("restore")
     assert_whole(empty.start(1).brokers[0], CLUSTER_1)
@@ -127,12 +128,31 @@ def test_the_first_format_is_upgraded_and_then_restored_from_the_bucket(empty):
 def test_the_second_format_of_a_cluster_has_everything(empty, etcd):
     load(empty, CLUSTER_2)
     assert len(empty.objects("journal/00000002")) > 1 and empty.objects("points") and empty.objects("inventories")
+    assert "journalUrl of this cluster is not set" in refusal(empty, f"--journal-url=s3://{empty.bucket.name}/fast")
     if etcd == "lost":
         empty.destroy()
         empty.run("restore")
     broker = empty.start(1).brokers[0]
     assert "public/last" in broker.call("GET", "/admin/v2/namespaces/public")
     assert_whole(broker, CLUSTER_2)
+
+
+@pytest.fixture(scope="module")
+def rows(minio):
+    return Bucket(minio.port, ROWS)
+
+
+@pytest.mark.parametrize("etcd", ["kept", pytest.param("lost", marks=pytest.mark.long)])
+def test_the_third_format_of_a_cluster_has_everything(empty, rows, etcd):
+    for name in rows.objects():
+        rows.request("DELETE", name)
+    load(empty, CLUSTER_3, rows)
+    stored = rows.objects("fast/journal/00000002")
+    if etcd == "lost":
+        empty.destroy()
+        empty.run("restore")
+    assert_whole(empty.start(1).brokers[0], CLUSTER_3)
+    assert max(rows.objects("fast/journal/00000002")) > max(stored), "the detour is fenced"
 
 
 def test_stores_that_do_not_belong_together_are_refused(empty):
@@ -142,7 +162,6 @@ def test_stores_that_do_not_belong_together_are_refused(empty):
     snapshot = etcd.call("kv/range", ALL_KEYS)["kvs"]
     broker.start().stop()
     assert "leave --shards out" in refusal(empty, "--shards=7")
-    assert "journalUrl of this cluster is not set" in refusal(empty, f"--journal-url=s3://{empty.bucket.name}/fast")
     assert "that etcd does not know" in refusal(empty, "--cluster-name=another")
     assert "all brokers need the same one" in refusal(empty, "--authentication-bootstrap")
     client = connect(broker.start())

@@ -43,8 +43,8 @@ def signed(method: str, port: int, path: str, query: str = "") -> dict[str, str]
 class Bucket:
     """A new bucket. Its requests go to MinIO itself, past any proxy."""
 
-    def __init__(self, port: int) -> None:
-        self.port, self.name = port, f"vela-{uuid.uuid4().hex[:12]}"
+    def __init__(self, port: int, name: str = "") -> None:
+        self.port, self.name = port, name or f"vela-{uuid.uuid4().hex[:12]}"
         self.request("PUT")
 
     def path(self, key: str) -> str:
