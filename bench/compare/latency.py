@@ -19,7 +19,8 @@ def synchronous(args: argparse.Namespace, url: str, seconds: float) -> dict[str,
             "synchronous sends a second": report["publish"]["messages_per_second"]}
 
 
-def paced(args: argparse.Namespace, url: str, groups: Groups, seconds: float, warmup: int = 1) -> dict[str, float]:
+def paced(args: argparse.Namespace, url: str, groups: Groups, seconds: float, warmup: int = 1,
+          allows_invalid: bool = False) -> dict[str, float]:
     """The scenario iot at --rate. CPU time counts in the measured window only, so connecting and new topics are left out."""
     with Generator(args.bench, "run iot --patience=60", url=url, cpu=LOAD_CPU, rate=args.rate, tick_us=args.load_tick_us,
                    warmup=warmup, duration=seconds) as load:
@@ -28,7 +29,7 @@ def paced(args: argparse.Namespace, url: str, groups: Groups, seconds: float, wa
         time.sleep(warmup - 1)
         meter = Meter(groups)
         time.sleep(max(0, end - time.monotonic()))
-        cores, steal, report = meter.cores(), meter.steal_percent(), load.report()
+        cores, steal, report = meter.cores(), meter.steal_percent(), load.report(allows_invalid=allows_invalid)
     done = report["publish"]["messages_per_second"]
     costs = {f"of that, {name}": busy * 1e6 / max(done, 1) for name, busy in cores.items()}
     # A server that is far behind was sent nothing that was due in the window.

@@ -28,6 +28,7 @@ from ..case import Case, directory
 from ..figures import CARRIED, VALID
 from ..latency import CPU, DONE, P50, P99, SYNCHRONOUS_P50
 from ..load import Result
+from ..processes import require
 from ..servers import leave_broker_cpu
 from ..usage import Groups, proportional_mib
 
@@ -77,8 +78,10 @@ class Replicated(Case):
     def runs(self, name: str, url: str, groups: Groups, around: Callable[[Callable[[], Figures]], Figures]) -> None:
         args = self.args
         for _ in range(args.runs):
-            run = around(lambda: latency.paced(args, url, groups, args.seconds))
-            self.medians.add(name, run | {"memory, MiB": proportional_mib(pid for pids in groups.values() for pid in pids())})
+            with self.attempt(name):
+                run = around(lambda: latency.paced(args, url, groups, args.seconds))
+                self.medians.add(name, run | {"memory, MiB": proportional_mib(pid for pids in groups.values() for pid in pids())})
+        require(name in self.medians.values, "no run was valid")
         self.medians.add(name, {MEAN_CPU: statistics.mean(self.medians.values[name][CPU])})
         for _ in range(args.runs):
             self.medians.add(name, around(lambda: latency.synchronous(args, url, args.seconds / 4)))
@@ -99,7 +102,9 @@ class Replicated(Case):
             groups = {"Pulsar": lambda: [server.pid]}
 
             def window(_: int) -> Result:
-                return Result(VALID, figures={"broker_cpu": latency.paced(args, server.url, groups, SETTLE_WINDOW)[CPU]})
+                # A cold JVM may answer too late for a valid run.
+                run = latency.paced(args, server.url, groups, SETTLE_WINDOW, allows_invalid=True)
+                return Result(VALID, figures={"broker_cpu": run[CPU]})
 
             latency.synchronous(args, server.url, args.seconds)
             three_copies.require_three_copies(server)
