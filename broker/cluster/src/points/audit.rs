@@ -210,6 +210,10 @@ impl Audited {
         if !new.is_empty() || shard.manifest().files().any(is_lost) {
             shard.ask_for_checkpoint();
         }
+        // Restore points name a lost file until a round has replaced it, and an idle broker makes none.
+        if self.lost.keys().any(|it| !listing.missing.contains_key(it)) {
+            rounds::ask(node, 0);
+        }
         self.lost = listing.missing;
         Ok(!listing.orphans.is_empty())
     }
