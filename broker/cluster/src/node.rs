@@ -81,6 +81,9 @@ pub trait Host: 'static {
     /// Whether all cores make progress. The lease is renewed only then.
     fn is_healthy(&self) -> bool;
 
+    /// The journal has changed its store, and is written on this beat now. See [`Config::beat_ms`].
+    fn beat_changed(&self, _beat_ms: u64) {}
+
     /// Whether the advertised address of another member has taken a connection from this broker.
     fn has_reached(&self, _broker: BrokerId) -> bool {
         true
@@ -106,9 +109,6 @@ pub trait Host: 'static {
 
     /// The journal has so many bytes in memory now.
     fn holds(&self, bytes: u64);
-
-    /// The journal has changed its store, and is written on this beat now. See [`Config::beat_ms`].
-    fn beat_changed(&self, _beat_ms: u64) {}
 }
 
 /// What a node stores through.
