@@ -43,7 +43,8 @@ class Vela:
     groups: Groups
 
     def is_in_database(self) -> bool:
-        return self.broker.figure("vela_journal_store_in_use") == 1
+        """A broker that has just started may not have the metric yet."""
+        return self.broker.metric("vela_journal_store_in_use") == 1
 
     def switches(self) -> float:
         return self.broker.figure("vela_journal_store_switches_total")
