@@ -19,7 +19,7 @@ pub struct Store {
 }
 
 enum Kind {
-    Bucket(Box<Objects>),
+    Bucket(Rc<Objects>),
     Database(Rc<Database>),
 }
 
@@ -29,6 +29,8 @@ struct Shared {
     /// The database of `journalUrl`, with its password.
     own: Option<Location>,
     report: Report,
+    /// Kept, since a new client of a bucket takes milliseconds to read certificates.
+    storage: Rc<Objects>,
     /// Those that are open, by URL. Their users share the connections.
     databases: RefCell<BTreeMap<String, Weak<Database>>>,
 }
@@ -42,7 +44,10 @@ fn locate(url: &str) -> Result<Location, Error> {
 pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, Error> {
     let url = |text| vela_s3::connect_journal(settings, text).map(|it| it.0.report().status().url);
     match settings.journal_url.as_deref() {
-        Some(text) if !is_database_url(text) && url(text)? != url("")? => url(text),
+        Some(text) if !is_database_url(text) => {
+            let own = url(text)?;
+            Ok(if own == url("")? { String::new() } else { own })
+        }
         _ => Ok(String::new()),
     }
 }
@@ -67,10 +72,11 @@ impl Store {
             settings: settings.clone(),
             own: url.map(locate).transpose()?,
             report: storage.report(),
+            storage: Rc::new(storage),
             databases: RefCell::default(),
         });
         Ok(Self {
-            kind: Kind::Bucket(storage.into()),
+            kind: Kind::Bucket(Rc::clone(&shared.storage)),
             shared,
         })
     }
@@ -201,7 +207,9 @@ impl Bucket for Store {
 
     fn open(&self, url: &str) -> Result<Self, Error> {
         let shared = Rc::clone(&self.shared);
-        let kind = if is_database_url(url) {
+        let kind = if url.is_empty() {
+            Kind::Bucket(Rc::clone(&shared.storage))
+        } else if is_database_url(url) {
             Kind::Database(shared.database(url)?)
         } else {
             let bucket = vela_s3::connect_journal(&shared.settings, url)?;
