@@ -115,8 +115,9 @@ impl Search {
         let mut if_late = "it does not answer";
         let attempt = async {
             let connection = self.log_in(route, password).await?;
-            if_late = "it commits nothing: is its synchronous standby away?";
+            if_late = "it takes the login, but does not find or make the table in time";
             let mut table = Table::open(connection, self.location.cluster).await?;
+            if_late = "it commits nothing: is its synchronous standby away?";
             table.confirm().await.map(|()| table)
         };
         let outcome = timeout_at(self.deadline, attempt).await;

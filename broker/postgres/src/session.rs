@@ -12,6 +12,8 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
@@ -117,6 +119,26 @@ impl Route {
     }
 }
 
+/// Does `work` on a thread that ends when this future is dropped. It may use sockets, but no timer: that would panic if
+/// the runtime ended first.
+async fn on_own_thread<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, Failure> {
+    let (runtime, (mut reply, outcome)) = (Handle::current(), oneshot::channel());
+    let run = move || {
+        let mut work = pin!(work);
+        let output = runtime.block_on(poll_fn(|cx| match reply.poll_closed(cx) {
+            Poll::Ready(()) => Poll::Ready(None),
+            Poll::Pending => work.as_mut().poll(cx).map(Some),
+        }));
+        // That fails only if nobody waits any more.
+        drop(output.map(|it| reply.send(it)));
+    };
+    let thread = std::thread::Builder::new().name("vela-login".into());
+    thread.spawn(run).map_err(Failure::new)?;
+    outcome.await.map_err(Failure::new)
+}
+
 /// The socket's side of a [`Client`].
 pub(crate) struct Session {
     pub(crate) route: Route,
@@ -132,7 +154,10 @@ impl Session {
     pub(crate) async fn open(mut route: Route, config: &Config) -> Result<(Client, Self), Failure> {
         let progress = Progress::default();
         let socket = route.dial(&progress).await.map_err(Failure::new)?;
-        let (client, mut connection) = config.connect_raw(socket, route.tls()?).await?;
+        let (config, tls) = (config.clone(), route.tls()?);
+        // SCRAM hashes the password thousands of times, and this thread writes the journal.
+        let login = on_own_thread(async move { config.connect_raw(socket, tls).await });
+        let (client, mut connection) = login.await??;
         let messages = stream::poll_fn(move |cx| connection.poll_message(cx)).boxed();
         let mut session = Self {
             route,
@@ -205,9 +230,27 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         if self.is_busy
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+            && let Ok(runtime) = Handle::try_current()
         {
             runtime.spawn(self.route.clone().cancel(self.token.clone()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_login_blocks_no_other_task_and_ends_when_it_is_given_up() {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let blocking = on_own_thread(async move { receiver.recv() });
+        let (outcome, _) = tokio::join!(blocking, async { sender.send(1) });
+        assert_eq!(outcome.unwrap(), Ok(1));
+        let (mut silent, waiting) = oneshot::channel::<()>();
+        assert!(on_own_thread(waiting).now_or_never().is_none());
+        silent.closed().await;
     }
 }
