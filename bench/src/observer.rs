@@ -1,15 +1,18 @@
 //! The broker under test, seen from outside: processor time, memory, and two of its metrics.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::error::{Context as _, Failure, Result, fail};
+use tokio_rustls::rustls::crypto::ring;
+use ureq::Agent;
+use ureq::tls::TlsConfig;
+
+use crate::error::{Context as _, Result, fail};
 use crate::measure::{cpu_seconds, rss};
 
 /// Memory that received messages keep alive, in bytes (PIP-442).
@@ -202,86 +205,29 @@ fn scrape(url: &str, latest: &Mutex<Option<Metrics>>, ended: &Receiver<()>) {
 }
 
 fn fetch(url: &str) -> Result<Metrics> {
-    let mut url = url.to_owned();
-    for _ in 0..4 {
-        let page = get(&url).context(|| format!("cannot read the metrics at {url}"))?;
-        let (head, body) = page.split_once("\r\n\r\n").unwrap_or((&page, ""));
-        let mut lines = head.lines();
-        let status = lines.next().unwrap_or_default();
-        let code = status.split_ascii_whitespace().nth(1).unwrap_or_default();
-        let location = lines.find_map(|line| {
-            let (name, value) = line.split_once(':')?;
-            name.eq_ignore_ascii_case("location")
-                .then(|| value.trim().to_owned())
-        });
-        match (code, location) {
-            ("200", _) => return Ok(Metrics::parse(body)),
-            ("301" | "302" | "303" | "307" | "308", Some(to)) if to.starts_with("http://") => {
-                url = to
-            }
-            ("301" | "302" | "303" | "307" | "308", Some(to)) => {
-                let (host, _) = split_url(&url)?;
-                url = format!("http://{host}{to}");
-            }
-            _ => {
-                return fail(format!(
-                    "cannot read the metrics at {url}: it answers '{status}'"
-                ));
-            }
-        }
-    }
-    fail(format!(
-        "cannot read the metrics at {url}: redirected too often"
-    ))
-}
-
-/// Host with port, and path.
-fn split_url(url: &str) -> Result<(&str, &str)> {
-    let rest = url.strip_prefix("http://").ok_or_else(|| {
-        Failure(format!(
-            "'{url}' is not a URL of the form http://HOST:PORT/PATH"
-        ))
-    })?;
-    Ok(match rest.find('/') {
-        Some(at) => rest.split_at(at),
-        None => (rest, "/"),
-    })
-}
-
-/// Speaks HTTP/1.0: the answer comes in one piece and ends with the connection.
-fn get(url: &str) -> Result<String> {
-    let (host, path) = split_url(url)?;
-    let with_port = if host.contains(':') {
-        host.to_owned()
-    } else {
-        format!("{host}:80")
-    };
-    let address = with_port
-        .to_socket_addrs()
-        .context(|| format!("cannot resolve {host}"))?
-        .next()
-        .ok_or_else(|| Failure(format!("{host} has no address")))?;
-    let doing = || format!("no answer from {host}");
-    let mut stream = TcpStream::connect_timeout(&address, METRICS_TIMEOUT).context(doing)?;
-    stream
-        .set_read_timeout(Some(METRICS_TIMEOUT))
+    let doing = || format!("cannot read the metrics at {url}");
+    // ureq panics without a provider, also at a redirection to HTTPS.
+    let tls =
+        TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
+    let config = Agent::config_builder()
+        .tls_config(tls.build())
+        .timeout_global(Some(METRICS_TIMEOUT))
+        .proxy(None);
+    let request = Agent::from(config.build()).get(url);
+    let answer = request
+        .header("Accept", "text/plain")
+        .call()
         .context(doing)?;
-    stream
-        .write_all(
-            format!("GET {path} HTTP/1.0\r\nHost: {host}\r\nAccept: text/plain\r\n\r\n").as_bytes(),
-        )
-        .context(doing)?;
+    let mut body = answer.into_body().into_reader().take(MAX_PAGE);
     let mut page = Vec::new();
-    stream
-        .take(MAX_PAGE)
-        .read_to_end(&mut page)
-        .context(doing)?;
-    Ok(String::from_utf8_lossy(&page).into_owned())
+    body.read_to_end(&mut page).context(doing)?;
+    Ok(Metrics::parse(&String::from_utf8_lossy(&page)))
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::io::Write as _;
     use std::net::TcpListener;
 
     use super::*;
@@ -308,7 +254,7 @@ mod tests {
         let host = listener.local_addr().unwrap();
         std::thread::spawn(move || {
             for answer in [
-                "HTTP/1.1 302 Found\r\nLocation: /metrics/\r\n\r\n",
+                "HTTP/1.1 302 Found\r\nConnection: close\r\nLocation: /metrics/\r\n\r\n",
                 "HTTP/1.1 200 OK\r\n\r\n",
                 "HTTP/1.1 401 Unauthorized\r\n\r\n",
             ] {

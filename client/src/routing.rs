@@ -36,37 +36,7 @@ fn java_string_hash(text: &str) -> u32 {
 /// Murmur3, 32 bits, seed 0.
 #[must_use]
 pub fn murmur3_32(data: &[u8]) -> u32 {
-    fn scramble(word: u32) -> u32 {
-        word.wrapping_mul(0xcc9e_2d51)
-            .rotate_left(15)
-            .wrapping_mul(0x1b87_3593)
-    }
-    let mut words = data.chunks_exact(4);
-    let mut hash = words.by_ref().fold(0u32, |hash, word| {
-        let word = word
-            .iter()
-            .rev()
-            .fold(0, |word, byte| word << 8 | u32::from(*byte));
-        (hash ^ scramble(word))
-            .rotate_left(13)
-            .wrapping_mul(5)
-            .wrapping_add(0xe654_6b64)
-    });
-    let tail = words
-        .remainder()
-        .iter()
-        .rev()
-        .fold(0, |word, byte| word << 8 | u32::from(*byte));
-    if !words.remainder().is_empty() {
-        hash ^= scramble(tail);
-    }
-    // The length modulo 2^32 is the algorithm's.
-    #[allow(clippy::cast_possible_truncation)]
-    let length = data.len() as u32;
-    hash ^= length;
-    hash = (hash ^ hash >> 16).wrapping_mul(0x85eb_ca6b);
-    hash = (hash ^ hash >> 13).wrapping_mul(0xc2b2_ae35);
-    hash ^ hash >> 16
+    mur3::murmurhash3_x86_32(data, 0)
 }
 
 /// Chooses partitions by a rule of the application.

@@ -1,6 +1,7 @@
 //! Names of topics.
 
 use crate::{Error, Result};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -153,17 +154,12 @@ impl TopicName {
 /// All but letters, digits, `-`, `.`, `_` and `~` as `%XX`.
 #[must_use]
 pub fn percent_encode(text: &str) -> String {
-    use fmt::Write as _;
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            // Writing to a string cannot fail.
-            let _ = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
+    utf8_percent_encode(text, ESCAPED).collect()
 }
 
 impl FromStr for TopicName {
@@ -191,6 +187,14 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+
+    #[test]
+    fn only_unreserved_characters_stay_unencoded() {
+        assert_eq!(
+            percent_encode("aZ9-._~ +*/%é"),
+            "aZ9-._~%20%2B%2A%2F%25%C3%A9"
+        );
+    }
 
     #[test]
     fn short_names_are_completed() {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::Deserializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
@@ -22,7 +23,7 @@ fn points(log: &[u8]) -> Option<Vec<(f64, f64)>> {
         if let LogEntry::Interval(interval) = entry.ok()?
             && interval.tag().is_none()
         {
-            let bytes = base64(interval.encoded_histogram())?;
+            let bytes = BASE64_STANDARD.decode(interval.encoded_histogram()).ok()?;
             let part: Histogram<u64> = Deserializer::new()
                 .deserialize(&mut bytes.as_slice())
                 .ok()?;
@@ -50,31 +51,6 @@ fn points(log: &[u8]) -> Option<Vec<(f64, f64)>> {
     Some(curve)
 }
 
-/// Decodes standard base64; `None` if it is none.
-fn base64(text: &str) -> Option<Vec<u8>> {
-    let text = text.trim_end_matches('=');
-    let mut out = Vec::with_capacity(text.len() * 3 / 4);
-    let (mut bits, mut held) = (0_u32, 0);
-    for byte in text.bytes() {
-        let value = match byte {
-            b'A'..=b'Z' => byte - b'A',
-            b'a'..=b'z' => byte - b'a' + 26,
-            b'0'..=b'9' => byte - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => return None,
-        };
-        bits = bits << 6 | u32::from(value);
-        held += 6;
-        if held >= 8 {
-            held -= 8;
-            out.push((bits >> held) as u8);
-            bits &= (1 << held) - 1;
-        }
-    }
-    Some(out)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -84,20 +60,6 @@ mod tests {
     use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
     use super::*;
-
-    #[test]
-    fn base64_of_all_lengths() {
-        for (text, bytes) in [
-            ("", ""),
-            ("TQ==", "M"),
-            ("TWE=", "Ma"),
-            ("TWFu", "Man"),
-            ("Pz8/Pg==", "???>"),
-        ] {
-            assert_eq!(base64(text).unwrap(), bytes.as_bytes(), "{text}");
-        }
-        assert_eq!(base64("T*=="), None);
-    }
 
     #[test]
     fn a_log_becomes_a_curve_of_its_measured_window() {

@@ -3,32 +3,7 @@
 
 /// Murmur3-32 of the bytes with the sign bit cleared: 0 to 2^31 - 1.
 pub(crate) fn murmur3(bytes: &[u8]) -> u32 {
-    const C1: u32 = 0xcc9e_2d51;
-    const C2: u32 = 0x1b87_3593;
-    let scramble = |k: u32| k.wrapping_mul(C1).rotate_left(15).wrapping_mul(C2);
-    let (blocks, tail) = bytes.as_chunks::<4>();
-    let mut hash = 0_u32;
-    for block in blocks {
-        hash ^= scramble(u32::from_le_bytes(*block));
-        hash = hash
-            .rotate_left(13)
-            .wrapping_mul(5)
-            .wrapping_add(0xe654_6b64);
-    }
-    if !tail.is_empty() {
-        let rest = tail
-            .iter()
-            .rev()
-            .fold(0_u32, |rest, byte| (rest << 8) | u32::from(*byte));
-        hash ^= scramble(rest);
-    }
-    hash ^= bytes.len() as u32;
-    hash ^= hash >> 16;
-    hash = hash.wrapping_mul(0x85eb_ca6b);
-    hash ^= hash >> 13;
-    hash = hash.wrapping_mul(0xc2b2_ae35);
-    hash ^= hash >> 16;
-    hash & 0x7fff_ffff
+    mur3::murmurhash3_x86_32(bytes, 0) & 0x7fff_ffff
 }
 
 #[cfg(test)]
