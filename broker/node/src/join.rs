@@ -69,6 +69,26 @@ pub(crate) fn founding(
     Ok(Founding { record, metadata })
 }
 
+/// Tests what a detour to the bucket of `journalUrl` relies on. The deciding fence is in the storage. And rows have the
+/// names of the journal's objects, so deleting them through an alias of the storage would delete the journal.
+async fn test_detour(buckets: &Buckets) -> Result<(), Error> {
+    let (storage, journal) = (&buckets.storage, &buckets.journal);
+    let nonce = u64::from_le_bytes(random()?);
+    test_store(storage, nonce).await?;
+    let name = format!("tests/{nonce:016x}");
+    let names = std::slice::from_ref(&name);
+    (journal.retry(async || journal.0.put(&name, vec![0].into(), false).await)).await?;
+    let is_alias = storage.retry(async || storage.0.has(&name).await).await;
+    (journal.retry(async || journal.0.delete(names).await)).await?;
+    match is_alias? {
+        true => Err(Error::Refused(
+            "journalUrl is another name for storageUrl: leave it out, or give it another prefix"
+                .into(),
+        )),
+        false => Ok(()),
+    }
+}
+
 /// Tests the store of the journals, and returns the record of the cluster, with what counts the requests to its buckets.
 /// A new cluster gets `metadata`. Servers that do not answer are tried again while `waits` holds of the time so far.
 ///
@@ -95,7 +115,12 @@ pub fn read_cluster(
                      slower: turn versioning off, or let a lifecycle rule remove noncurrent versions and delete markers"
                 ));
             }
-            found_or_read(&etcd, &buckets.storage, &buckets.journal, &founding).await
+            let record =
+                found_or_read(&etcd, &buckets.storage, &buckets.journal, &founding).await?;
+            if !buckets.journal_url.is_empty() && buckets.journal_url != record.journal_url {
+                test_detour(&buckets).await?;
+            }
+            Ok::<_, Error>(record)
         };
         loop {
             match attempt().await {
