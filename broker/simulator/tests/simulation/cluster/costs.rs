@@ -12,11 +12,13 @@ use vela_simulator::cluster::{Cluster, ClusterConfig, Planted};
 
 use super::membership::status;
 use super::opening::open;
-use super::{Run, config};
+use super::{MINUTE, Run, config};
 
 const BEAT_MS: u64 = 25;
+/// Enough for 50 s.
+const MESSAGES: u64 = 2000;
 
-/// One broker with the default times and sizes, and a message at each beat.
+/// One broker with the default times and sizes, and a message at each beat, which nobody consumes.
 struct Steady {
     run: Run,
     /// How long each receipt took.
@@ -75,9 +77,11 @@ impl Steady {
 
 async fn produce(cluster: Rc<Cluster>, waits: Rc<RefCell<Vec<u64>>>) {
     let (topic, servers) = ("persistent://public/default/t", &cluster.servers);
+    let subscribe = say::subscribe_command(say::subscribe(topic, "s", false, 1, 1));
+    open(&cluster, topic, None, &subscribe).await;
     let connection = open(&cluster, topic, None, &say::producer(topic, 1, 1, None)).await;
     let began = servers.now();
-    for number in 0.. {
+    for number in 0..MESSAGES {
         connection.send(say::send(1, number, None, 1, &[7; 100]));
         let next = began + (number + 1) * BEAT_MS;
         while let Ok(incoming) = connection.next(next).await {
@@ -108,13 +112,22 @@ fn a_bucket_that_is_often_or_never_slow_gets_few_copies() {
 }
 
 #[test]
-fn light_traffic_makes_one_round_in_30_seconds() {
+fn light_traffic_makes_one_round_in_30_seconds_and_one_sort_in_10_minutes() {
     let steady = Steady::start(|_| ());
     let before = steady.status();
     steady.run.cluster.pass(40_000);
     let after = steady.status();
     assert!(after.journal_objects - before.journal_objects > 1500);
     assert_eq!(after.rounds - before.rounds, 1);
+    let cluster = &steady.run.cluster;
+    for (minutes, tables) in [(9, 0), (2, 1)] {
+        cluster.pass(minutes * MINUTE);
+        let objects = cluster.servers.store.objects.borrow();
+        assert_eq!(
+            objects.keys().filter(|it| it.contains(".index")).count(),
+            tables
+        );
+    }
 }
 
 #[test]
