@@ -115,6 +115,7 @@ fn chains(
         .map(|path| read("sslcrl", &path));
     WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider))
         .with_crls(revoked.transpose()?.unwrap_or_default())
+        .enforce_revocation_expiration()
         .build()
         .map_err(|error| format!("sslrootcert or sslcrl cannot be used: {error}"))
 }
