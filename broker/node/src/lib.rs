@@ -22,4 +22,4 @@ pub use repair::{check_restore_point, with_access};
 pub use restore::{is_cluster_prefix, restore};
 pub use settings::admit;
 pub use store::Store;
-pub use threads::{Caches, Running, start};
+pub use threads::{Caches, Running, start, start_in};

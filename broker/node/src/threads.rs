@@ -8,9 +8,10 @@ use vela_cluster::points::Schedule;
 use vela_cluster::{Config, DetourConfig, End, Handle, Host, Node, Stores};
 use vela_config::Settings;
 use vela_objects::{Bucket, Error};
-use vela_s3::Report;
+use vela_s3::{Objects, Report};
 use vela_system::Niceness;
 
+use crate::store::journal_bucket_url;
 use crate::{EtcdClient, Store};
 
 /// The journal leaves the store of `journalUrl` when a write has had no answer for so long, milliseconds.
@@ -57,13 +58,17 @@ fn spawn<T: Send + 'static, F: Future<Output = ()>>(
     begun.recv().map_err(|error| fail(&error))?
 }
 
-fn lane(
+/// Makes a client of the storage for the calling thread.
+type Connect<B> = fn(&Settings, Report) -> Result<B, Error>;
+
+fn lane<B: Bucket + 'static>(
     name: &str,
+    connect: Connect<B>,
     settings: &Settings,
     report: &Report,
     cache: usize,
     gives_way: bool,
-) -> Result<Lane<Store>, String> {
+) -> Result<Lane<B>, String> {
     let (settings, report) = (settings.clone(), report.clone());
     spawn(name, move || {
         if gives_way {
@@ -72,7 +77,7 @@ fn lane(
         let (lane, end): (_, LaneEnd<_>) = Lane::new();
         Ok((
             lane,
-            Files::new(Store::counted_in(&settings, report)?, cache).serve(end),
+            Files::new(connect(&settings, report)?, cache).serve(end),
         ))
     })
 }
@@ -90,31 +95,83 @@ fn detour(settings: &Settings, url: String) -> DetourConfig {
     }
 }
 
-/// Starts a node, which joins its cluster. `ended` is called on its thread.
+/// Starts a node, which joins the cluster of this record. `ended` is called on its thread.
 ///
 /// # Errors
 /// A text for the operator if a thread or a client cannot be made.
-pub fn start<H: Host<Bucket = Store, Etcd = EtcdClient> + Send>(
+pub fn start_in<H: Host<Bucket = Store, Etcd = EtcdClient> + Send>(
     settings: &Settings,
-    (config, caches): (Config, Caches),
+    sizes: (Config, Caches),
     (record, report): (&ClusterRecord, &Report),
     host: H,
     ended: impl FnOnce(End) + Send + 'static,
 ) -> Result<Running, String> {
-    let reads = lane("vela-reads", settings, report, caches.reads, true)?;
+    let (id, founding_url) = (record.id, record.journal_url.clone());
+    let route = move |settings: &Settings, storage: &Store| match storage.journal_url(id)? {
+        // Only the bucket that the cluster was founded with has whole journals.
+        url if url.is_empty() || url == founding_url => Ok((url, None)),
+        url => {
+            tokio::task::spawn_local(storage.open(&url)?.keep_tending());
+            Ok((String::new(), Some(detour(settings, url))))
+        }
+    };
+    launch(
+        settings,
+        sizes,
+        report,
+        Store::counted_in,
+        route,
+        host,
+        ended,
+    )
+}
+
+/// The same for a cluster without a database, whose `journalUrl` is still the one that it was founded with.
+///
+/// # Errors
+/// As [`start_in`].
+pub fn start<H: Host<Bucket = Objects, Etcd = EtcdClient> + Send>(
+    settings: &Settings,
+    sizes: (Config, Caches),
+    report: &Report,
+    host: H,
+    ended: impl FnOnce(End) + Send + 'static,
+) -> Result<Running, String> {
+    let connect: Connect<Objects> =
+        |settings, report| Ok(vela_s3::connect(settings)?.0.counted_in(report));
+    let route = |settings: &Settings, _: &Objects| Ok((journal_bucket_url(settings)?, None));
+    launch(settings, sizes, report, connect, route, host, ended)
+}
+
+/// `route` returns the URL of the journal's bucket, and its detour.
+fn launch<H: Host<Etcd = EtcdClient> + Send>(
+    settings: &Settings,
+    (config, caches): (Config, Caches),
+    report: &Report,
+    connect: Connect<H::Bucket>,
+    route: impl FnOnce(&Settings, &H::Bucket) -> Result<(String, Option<DetourConfig>), Error>
+    + Send
+    + 'static,
+    host: H,
+    ended: impl FnOnce(End) + Send + 'static,
+) -> Result<Running, String> {
+    let reads = lane("vela-reads", connect, settings, report, caches.reads, true)?;
     // Publishes wait for rounds, so they keep the priority of the cores.
-    let writes = lane("vela-uploads", settings, report, caches.jobs, false)?;
-    let (settings, record, report) = (settings.clone(), record.clone(), report.clone());
+    let writes = lane(
+        "vela-uploads",
+        connect,
+        settings,
+        report,
+        caches.jobs,
+        false,
+    )?;
+    let (settings, report) = (settings.clone(), report.clone());
     spawn("vela-journal", move || {
         let etcd = EtcdClient::new(&settings).map_err(Error::Refused)?;
         let checker = EtcdClient::new(&settings).map_err(Error::Refused)?;
         tokio::spawn(checker.check_versions());
-        let storage = Store::counted_in(&settings, report)?;
-        // Only the bucket that the cluster was founded with has whole journals.
-        let (bucket_url, detour_url) = match storage.journal_url(record.id)? {
-            url if url == record.journal_url => (url, String::new()),
-            url => (String::new(), url),
-        };
+        let storage = connect(&settings, report)?;
+        let (bucket_url, detour) = route(&settings, &storage)?;
         let journal = storage.open(&bucket_url)?;
         let node = Node::new(
             config,
@@ -127,9 +184,8 @@ pub fn start<H: Host<Bucket = Store, Etcd = EtcdClient> + Send>(
             host,
         );
         node.set_journal_url(bucket_url);
-        if !detour_url.is_empty() {
-            tokio::task::spawn_local(storage.open(&detour_url)?.keep_tending());
-            node.set_detour(detour(&settings, detour_url));
+        if let Some(detour) = detour {
+            node.set_detour(detour);
         }
         node.set_schedule(Schedule {
             interval_ms: settings.backup_interval_seconds * 1000,

@@ -28,7 +28,7 @@ const BLOCKING_THREADS: usize = 4;
 pub fn connect(settings: &Settings) -> Result<Client<Objects>, Error> {
     let url = location::url(settings).map_err(Error::Refused)?;
     location::open(url, Role::Storage, settings)
-        .map(Client)
+        .map(|it| Client(it.opening_by(settings)))
         .map_err(Error::Refused)
 }
 
@@ -39,7 +39,7 @@ pub fn connect(settings: &Settings) -> Result<Client<Objects>, Error> {
 pub fn connect_journal(settings: &Settings, url: &str) -> Result<Client<Objects>, Error> {
     let (url, role) = location::of_journal(url, settings).map_err(Error::Refused)?;
     location::open(url, role, settings)
-        .map(Client)
+        .map(|it| Client(it.opening_by(settings)))
         .map_err(Error::Refused)
 }
 

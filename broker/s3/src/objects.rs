@@ -10,6 +10,7 @@ use futures_util::{StreamExt, stream};
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, PutMode, PutPayload, PutResult};
 use url::Url;
+use vela_config::Settings;
 use vela_objects::{Bucket, Clock, Error, Requests, Status};
 
 use crate::amazon::is_directory_bucket;
@@ -78,6 +79,16 @@ pub struct Objects {
     uploads: Arc<()>,
     has_slow_lists: AtomicBool,
     is_versioned: AtomicBool,
+    others: Option<Others>,
+}
+
+/// The settings by which the other buckets of a cluster are opened. They have secrets, so they are not shown.
+struct Others(Box<Settings>);
+
+impl std::fmt::Debug for Others {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Others").finish_non_exhaustive()
+    }
 }
 
 type Kind = fn(&mut Status) -> &mut Requests;
@@ -145,7 +156,14 @@ impl Objects {
             uploads: Arc::default(),
             has_slow_lists: AtomicBool::new(false),
             is_versioned: AtomicBool::new(false),
+            others: None,
         }
+    }
+
+    /// Lets [`Bucket::open`] reach the other buckets of the cluster with these settings.
+    pub(crate) fn opening_by(self, settings: &Settings) -> Self {
+        let others = Some(Others(settings.clone().into()));
+        Self { others, ..self }
     }
 
     pub(crate) fn with_unsigned(self, unsigned: Option<Box<dyn ObjectStore>>) -> Self {
@@ -446,6 +464,14 @@ impl Bucket for Objects {
                 end => return self.count(|it| &mut it.deletes, end.map(drop)),
             }
         }
+    }
+
+    fn open(&self, url: &str) -> Result<Self, Error> {
+        let refused = || Error::Refused(format!("cannot open the store {url:?}"));
+        let Others(settings) = self.others.as_ref().ok_or_else(refused)?;
+        Ok(crate::connect_journal(settings, url)?
+            .0
+            .counted_in(self.report()))
     }
 
     fn reconnect(&self) {

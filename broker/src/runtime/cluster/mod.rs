@@ -189,7 +189,7 @@ impl Member {
             End::Replaced => give_way(),
         };
         let known = (&found.record, &found.report);
-        let running = vela_node::start(settings, (config, caches), known, host, ended);
+        let running = vela_node::start_in(settings, (config, caches), known, host, ended);
         let (node, secret) = (
             running.map_err(StartError::Cluster)?.handle,
             found.record.secret[..].into(),
