@@ -311,21 +311,20 @@ fn journal_url_is_added_changed_and_removed_by_rolling_restarts() {
         };
         run.await_owners();
         assert_eq!(founding(), "bucket");
-        for (url, machine) in urls
-            .iter()
-            .flat_map(|url| cluster.machines.iter().map(move |it| (*url, it)))
-        {
-            cluster.pass(3000);
-            let process = machine.process().unwrap();
-            machine.journal_url.replace(url.into());
-            match servers.below(2) {
-                0 => process.kill(),
-                _ => run.stop(machine, 0),
+        for url in urls {
+            for machine in &cluster.machines {
+                cluster.pass(3000);
+                let process = machine.process().unwrap();
+                machine.journal_url.replace(url.into());
+                match servers.below(2) {
+                    0 => process.kill(),
+                    _ => run.stop(machine, 0),
+                }
+                assert!(cluster.pass_until(MINUTE, || process.is_dead()));
+                run.await_owners();
             }
-            assert!(cluster.pass_until(MINUTE, || process.is_dead()));
-            run.await_owners();
+            assert!(cluster.pass_until(MINUTE, || founding().is_empty()));
         }
-        assert_eq!(founding(), "");
         assert_all_delivered(&run, &topics);
     }
 }
