@@ -479,16 +479,13 @@ fn the_planted_faults_are_found() {
         (Planted::UnguardedRecord, &["is lost", "two contents"]),
         (Planted::ReceiptBeyondGap, &["is lost"]),
     ] {
-        assert_is_found(planted, config, signs);
+        assert_is_found(planted, |seed, it| drop(run(seed, false, it)), signs);
     }
 }
 
-fn assert_is_found(planted: Planted, config: fn(u64, Planted) -> ClusterConfig, signs: &[&str]) {
+fn assert_is_found(planted: Planted, run: fn(u64, Planted), signs: &[&str]) {
     let finds = |seed: &u64| {
-        let panic = catch_unwind(AssertUnwindSafe(|| {
-            run_with(*seed, false, config(*seed, planted))
-        }))
-        .err();
+        let panic = catch_unwind(AssertUnwindSafe(|| run(*seed, planted))).err();
         let text = panic
             .and_then(|it| it.downcast::<String>().ok())
             .unwrap_or_default();

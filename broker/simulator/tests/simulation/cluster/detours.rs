@@ -99,22 +99,26 @@ fn rows(cluster: &Cluster, broker: BrokerId) -> Vec<u64> {
 
 /// Sends one message after another for so long. Returns the time that each has taken, in rising order.
 fn send_for(cluster: &Rc<Cluster>, ms: u64) -> Vec<u64> {
+    let mut times = try_sending(cluster, ms).expect("a send has failed");
+    times.sort_unstable();
+    times
+}
+
+fn try_sending(cluster: &Rc<Cluster>, ms: u64) -> Option<Vec<u64>> {
     let own = Rc::clone(cluster);
-    let mut times = outcome(cluster, async move {
+    outcome(cluster, async move {
         let (servers, topic) = (&own.servers, "persistent://public/default/timed");
         let connection = open(&own, topic, None, &say::producer(topic, 1, 1, None)).await;
         let (end, mut times) = (servers.now() + ms, Vec::new());
         while servers.now() < end {
             let sent = servers.now();
             connection.send(say::send(1, times.len() as u64, None, 1, &[7; 100]));
-            let answer = connection.next(sent + MINUTE).await.unwrap();
-            assert!(answer.command.send_receipt.is_some());
+            let answer = connection.next(sent + MINUTE).await.ok()?;
+            answer.command.send_receipt?;
             times.push(servers.now() - sent);
         }
-        times
-    });
-    times.sort_unstable();
-    times
+        Some(times)
+    })
 }
 
 fn busiest(cluster: &Cluster) -> Rc<Process> {
@@ -129,7 +133,6 @@ fn no_order_of_faults_and_switches_loses_a_message_or_leaves_a_row() {
         "deleted rows",
         "restored copies",
         "take-overs during a detour",
-        "take-overs during a switch",
     ];
     run_all(
         12,
@@ -147,14 +150,35 @@ fn planned_moves_and_stops_fail_no_send_during_detours() {
     );
 }
 
+/// While a producer sends, its broker leaves the database, returns, and is taken over without hearing of it.
+fn switch_and_fence(seed: u64, planted: Planted) {
+    let (run, _) = start_with(
+        seed,
+        ClusterConfig {
+            planted,
+            ..steady(seed)
+        },
+    );
+    let cluster = &run.cluster;
+    send_for(cluster, 1000);
+    let broker = busiest(cluster);
+    take_database_away(cluster, cluster.servers.now() + 500);
+    send_for(cluster, 2 * RETURN_MS);
+    broker.link.cuts.etcd_until.set(u64::MAX);
+    cluster.pass(cluster.config.node.lease_ms / 2);
+    try_sending(cluster, 20_000);
+    assert!(broker.is_dead());
+}
+
 #[test]
 fn the_planted_faults_of_the_switch_are_found() {
+    switch_and_fence(0, Planted::None);
     for planted in [
         Planted::UnguardedSwitch,
         Planted::SwitchWithoutUpload,
         Planted::ReceiptBeforeSwitch,
     ] {
-        assert_is_found(planted, config, &["is lost", "two contents"]);
+        assert_is_found(planted, switch_and_fence, &["is lost", "two contents"]);
     }
 }
 
@@ -181,6 +205,26 @@ fn a_send_waits_under_a_second_when_the_database_goes_away_even_without_etcd() {
         await_database(cluster);
         assert_eq!(status(cluster, &broker).detour.unwrap().switches, 3);
     }
+}
+
+#[test]
+fn a_broker_that_dies_during_a_switch_loses_nothing() {
+    let (run, _) = start(0);
+    let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
+    for delay_ms in [0, 20, 60, 150] {
+        await_database(cluster);
+        cluster.pass(1500);
+        let broker = busiest(cluster);
+        broker.link.cuts.database_until.set(u64::MAX);
+        assert!((0..1000).any(|_| avoided(cluster, &broker).is_some()));
+        cluster.pass(delay_ms);
+        broker.kill();
+        run.heal();
+        run.await_owners();
+    }
+    assert_all_delivered(&run, &topics);
+    let counts = &servers.books.borrow().counts;
+    assert!(counts.contains_key("take-overs during a switch"));
 }
 
 #[test]
