@@ -1,6 +1,7 @@
 //! Tasks that share one thread, and how they wait for each other.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::{Poll, Waker};
@@ -40,26 +41,55 @@ impl Spawner {
 
 /// Wakes the tasks that wait for some state to change.
 #[derive(Default)]
-pub(crate) struct Signal(RefCell<Vec<Waker>>);
+pub(crate) struct Signal {
+    /// One for each wait, by its ticket. Wakers cannot be compared: in an optimised build a clone may differ from its original.
+    wakers: RefCell<BTreeMap<u64, Waker>>,
+    last_ticket: Cell<u64>,
+}
+
+/// Takes its waker along when it ends.
+struct Wait<'a> {
+    signal: &'a Signal,
+    ticket: u64,
+}
+
+impl Wait<'_> {
+    fn register(&mut self, waker: &Waker) {
+        let mut wakers = self.signal.wakers.borrow_mut();
+        if let Some(known) = wakers.get_mut(&self.ticket) {
+            return known.clone_from(waker);
+        }
+        self.ticket = self.signal.last_ticket.get() + 1;
+        self.signal.last_ticket.set(self.ticket);
+        wakers.insert(self.ticket, waker.clone());
+    }
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        self.signal.wakers.borrow_mut().remove(&self.ticket);
+    }
+}
 
 impl Signal {
     pub(crate) fn notify(&self) {
-        self.0.take().into_iter().for_each(Waker::wake);
+        self.wakers.take().into_values().for_each(Waker::wake);
     }
 
     /// Returns when `holds` does. It is tried now, and after each notification.
     pub(crate) async fn until(&self, mut holds: impl FnMut() -> bool) {
-        let wait = poll_fn(|cx| {
+        let mut wait = Wait {
+            signal: self,
+            ticket: 0,
+        };
+        let held = poll_fn(|cx| {
             if holds() {
                 return Poll::Ready(());
             }
-            let mut wakers = self.0.borrow_mut();
-            if !wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
-                wakers.push(cx.waker().clone());
-            }
+            wait.register(cx.waker());
             Poll::Pending
         });
-        wait.await;
+        held.await;
     }
 }
 
@@ -100,5 +130,37 @@ pub(crate) async fn within<T>(
     match select(pin!(work), pin!(clock.sleep(ms))).await {
         Either::Left((output, _)) => Some(output),
         Either::Right(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::task::{Context, Wake, Waker};
+
+    use super::Signal;
+
+    struct Task;
+
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {}
+    }
+
+    #[test]
+    fn a_wait_keeps_only_its_last_waker_and_none_after_its_end() {
+        let (signal, tasks) = (Signal::default(), [Task, Task, Task].map(Arc::new));
+        let kept = || tasks.each_ref().map(|it| Arc::strong_count(it) - 1);
+        let mut wait = Box::pin(signal.until(|| false));
+        for task in &tasks {
+            let waker = Waker::from(Arc::clone(task));
+            assert!(
+                wait.as_mut()
+                    .poll(&mut Context::from_waker(&waker))
+                    .is_pending()
+            );
+        }
+        assert_eq!(kept(), [0, 0, 1]);
+        drop(wait);
+        assert_eq!(kept(), [0; 3]);
     }
 }
