@@ -100,9 +100,10 @@ impl Inbox {
             return Poll::Ready(Ok(message));
         }
         {
-            let mut state = self.lock();
-            if !state.wakers.iter().any(|w| w.will_wake(context.waker())) {
-                state.wakers.push(context.waker().clone());
+            // Clones are compared: in an optimised build the original may differ from all of them.
+            let (waker, mut state) = (context.waker().clone(), self.lock());
+            if !state.wakers.iter().any(|w| w.will_wake(&waker)) {
+                state.wakers.push(waker);
             }
         }
         // Once more, for what came in between.
