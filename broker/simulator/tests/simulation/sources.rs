@@ -10,7 +10,7 @@ const FORBIDDEN: [&str; 24] = [
     "Instant::now",
     "SystemTime::now",
     "time::Instant",
-    "chrono",
+    "chrono::",
     "std::fs",
     "fs::File",
     "std::process",

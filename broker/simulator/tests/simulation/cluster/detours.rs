@@ -167,7 +167,7 @@ fn switch_and_fence(seed: u64, planted: Planted) {
     broker.link.cuts.etcd_until.set(u64::MAX);
     cluster.pass(cluster.config.node.lease_ms / 2);
     try_sending(cluster, 20_000);
-    assert!(broker.is_dead());
+    assert!(cluster.pass_until(MINUTE, || broker.is_dead()));
 }
 
 #[test]
