@@ -130,9 +130,9 @@ pub fn command() -> Command {
         .mut_subcommand("relocate", showing(&["storage-url", "from", "salvage"]))
         .mut_subcommand("reshard", showing(&["shards", "segment-size-mb", "storage-url"]))
         .mut_subcommand("migrate", showing(&["storage-url", "metadata-store-url", "journal-url", "cluster-name", "shards"]))
-        .mut_subcommand("check", showing(&["storage-url", "metadata-store-url", "cluster-name", "at"]))
+        .mut_subcommand("check", showing(&["storage-url", "metadata-store-url", "cluster-name", "journal-url", "journal-is-lost", "at"]))
         .mut_subcommand("restore", showing(restore::SHOWN))
-        .mut_subcommand("repair", showing(&["storage-url", "metadata-store-url", "cluster-name", "bucket-is-lost", "yes"]))
+        .mut_subcommand("repair", showing(&["storage-url", "metadata-store-url", "cluster-name", "journal-url", "journal-is-lost", "bucket-is-lost", "yes"]))
         // Settings mean nothing to the subcommands below.
         .subcommand(why::command())
         .subcommand(vela_security::authentication::cli::command())
