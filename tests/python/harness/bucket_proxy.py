@@ -6,6 +6,7 @@ import fcntl
 import os
 import random
 import socket
+import ssl
 import threading
 import time
 from contextlib import closing, suppress
@@ -69,7 +70,7 @@ class Wire:
 
     def pass_on(self, head: Head, to: socket.socket) -> None:
         """Sends the head, and the body that follows it here."""
-        if head.is_chunked or head.length <= len(self.buffer):
+        if head.is_chunked or head.length <= len(self.buffer) or any(isinstance(it, ssl.SSLSocket) for it in (self.socket, to)):
             return to.sendall(head.raw + self.body(head))
         left = head.length - len(self.buffer)
         to.sendall(head.raw + self.read(len(self.buffer)))
