@@ -105,7 +105,7 @@ async fn take_id<H: Host>(
     let last = value.and_then(parse_starts).zip(found.first());
     let (id, revision) = last.map_or((1, 0), |(last, it)| (last + 1, it.revision));
     let suffix = value.map_or("", starts_suffix);
-    // Only now: whoever gives the bucket up later also sets `starts`.
+    // Checked after reading `starts`: a leader that drops the journal bucket later changes that key, which fails this commit.
     if is_bucket_given_up(node).await? {
         let text = "the cluster has given up its journal bucket during this start";
         node.end(End::Fenced(text.into()));
