@@ -10,17 +10,17 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from support import BENCH, DEPLOY, MANUAL, ROOT, VELA, Broker, run, tokens
+from support import BENCH, DEPLOY, MANUAL, ROOT, VELA, Broker, build, run, tokens
 
 
 class DebianRoot(unittest.TestCase):
     def setUp(self) -> None:
-        package = os.environ.get("VELA_DEB") or run(DEPLOY / "debian/build", VELA, MANUAL, seconds=900).splitlines()[-1]
+        package = os.environ.get("VELA_DEB") or build(DEPLOY / "debian/build", VELA, MANUAL, seconds=900).splitlines()[-1]
         self.place = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.root = self.place / "root"
         # Every mount is made in a namespace that ends with its command, so none is left when the root is removed.
         base = ["debootstrap", "--variant=minbase", "--include=systemd", "bookworm", str(self.root)]
-        run("unshare", "--mount", *base, seconds=1800)
+        build("unshare", "--mount", *base, seconds=1800)
         (self.root / "vela.deb").write_bytes((ROOT / package).read_bytes())
 
     def inside(self, *command: str, user: str = "root") -> list[str]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.children import spawn
+from harness.isolation import build_environment
 from harness.polling import eventually
 from harness.ready import parse_ready
 
@@ -32,6 +33,11 @@ def run(*command: str | Path, cwd: Path | None = None, env: dict[str, str] | Non
     if done.returncode != 0:
         raise AssertionError(f"{' '.join(map(str, command))} ended with {done.returncode}:\n{done.stdout}")
     return done.stdout
+
+
+def build(*command: str | Path, seconds: float = 100) -> str:
+    """As `run`, for a program that calls Cargo or downloads."""
+    return run(*command, cwd=ROOT, env=build_environment(), seconds=seconds)
 
 
 def get(url: str) -> str:

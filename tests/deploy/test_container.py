@@ -10,7 +10,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from support import DEPLOY, LOOPBACK, VELA, Broker, get, run
+from support import DEPLOY, LOOPBACK, VELA, Broker, build, get, run
 
 MIB = 1 << 20
 RING = {"io_uring_setup", "io_uring_enter", "io_uring_register"}
@@ -34,7 +34,7 @@ class Container(unittest.TestCase):
         holder = tempfile.TemporaryDirectory()
         self.addCleanup(holder.cleanup)
         self.place = Path(holder.name)
-        run(DEPLOY / "container/build", self.place / "rootfs", VELA)
+        build(DEPLOY / "container/build", self.place / "rootfs", VELA)
 
     def start(self, profile: dict[str, Any]) -> tuple[Broker, str]:
         """A broker in the smallest container of docs/installing.md, which has one CPU."""

@@ -8,7 +8,8 @@ import tomllib
 
 import pytest
 
-from support import DEPLOY, MANUAL, ROOT, VELA, run
+from harness.isolation import build_environment
+from support import DEPLOY, MANUAL, ROOT, VELA, build, run
 
 NAME = "THIRD-PARTY-NOTICES"
 SCRIPT = ROOT / "scripts/notices.py"
@@ -21,7 +22,7 @@ GRANT = re.compile(
 @pytest.fixture(scope="module")
 def notices(tmp_path_factory):
     file = tmp_path_factory.mktemp("notices") / NAME
-    run("sh", "-c", '"$0" >"$1"', SCRIPT, file)
+    build("sh", "-c", '"$0" >"$1"', SCRIPT, file)
     return file.read_bytes()
 
 
@@ -38,7 +39,7 @@ def entries(notices):
 
 
 def test_every_linked_crate_has_the_text_of_a_license(entries):
-    tree = run("cargo", "tree", "--locked", "--edges=normal,no-proc-macro", "-pvela-broker", "-pvela-client", "-pvela-bench", cwd=ROOT)
+    tree = build("cargo", "tree", "--locked", "--edges=normal,no-proc-macro", "-pvela-broker", "-pvela-client", "-pvela-bench")
     linked = {f"{name} {version}" for name, version in re.findall(r" ([\w-]+) v(\d\S+)", tree) if not name.startswith("vela-")}
     assert len(linked) > 100
     assert [crate for crate in linked if not GRANT.search(entries.get(crate, ""))] == []
@@ -69,13 +70,13 @@ def test_a_crate_without_a_text_of_its_own_is_refused(tmp_path, declared):
 
 
 def test_the_archive_carries_them(tmp_path, notices):
-    run(DEPLOY / "archive/build", tmp_path / "archive", MANUAL.parent)
+    build(DEPLOY / "archive/build", tmp_path / "archive", MANUAL.parent)
     assert (tmp_path / "archive" / NAME).read_bytes() == notices
 
 
 @pytest.mark.parametrize("image", ["container", "standalone"])
 def test_the_image_carries_them(tmp_path, notices, image):
-    run(DEPLOY / image / "build", tmp_path / "image", VELA)
+    build(DEPLOY / image / "build", tmp_path / "image", VELA)
     assert (tmp_path / "image/usr/share/doc/vela" / NAME).read_bytes() == notices
 
 
@@ -86,7 +87,7 @@ def test_the_package_is_made_with_them(tmp_path, notices):
     for tool, answer in [("cargo-deb", "vela.deb"), ("dpkg-deb", "systemd-sysusers")]:
         (tmp_path / tool).write_text(f"#!/bin/sh\necho {answer}\n")
         (tmp_path / tool).chmod(0o755)
-    run(tmp_path / "deploy/debian/build", VELA, MANUAL, env=os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"})
+    run(tmp_path / "deploy/debian/build", VELA, MANUAL, env=build_environment() | {"PATH": f"{tmp_path}:{os.environ['PATH']}"})
     assets = tomllib.loads((ROOT / "broker/Cargo.toml").read_text())["package"]["metadata"]["deb"]["assets"]
     [source] = [source for source, place, _ in assets if place == f"usr/share/doc/vela/{NAME}"]
     assert (tmp_path / source.removeprefix("../")).read_bytes() == notices

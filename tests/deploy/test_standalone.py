@@ -15,7 +15,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from support import BENCH, DEPLOY, VELA, Broker, run, until
+from support import BENCH, DEPLOY, VELA, Broker, build, run, until
 
 PROGRAMS = ["/bin/sh", "/bin/bash", "/usr/bin/env", "/usr/bin/dirname", "/usr/bin/sleep", "/usr/bin/curl"]
 # The modules for Java and Go.
@@ -55,7 +55,7 @@ class Standalone(unittest.TestCase):
         holder = tempfile.TemporaryDirectory()
         cls.addClassCleanup(holder.cleanup)
         cls.image = Path(holder.name) / "image"
-        run(DEPLOY / "standalone/build", cls.image, VELA)
+        build(DEPLOY / "standalone/build", cls.image, VELA)
         libraries = re.findall(r"(/\S+) \(0x", run("ldd", *PROGRAMS))
         for file in {*PROGRAMS, *libraries}:
             (cls.image / file[1:]).parent.mkdir(parents=True, exist_ok=True)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.broker import BrokerProcess
+from harness.isolation import build_environment, for_tests
 from harness.ports import free_port
 from publishing import make_partitions
 from secure_broker import secure_broker
@@ -31,7 +32,7 @@ def run(project, command, broker, **variables):
     """A test that creates the file KILL_REQUEST gets a kill -9 of the broker. The file goes when the broker is ready again."""
     request = broker.log_path.with_name("kill-request")
     variables |= {"PULSAR_URL": broker.url, "PULSAR_ADMIN_URL": broker.admin, "KILL_REQUEST": str(request)}
-    with subprocess.Popen(command, cwd=HERE / project, env=os.environ | variables) as tests:
+    with subprocess.Popen(command, cwd=HERE / project, env=build_environment() | for_tests(variables)) as tests:
         try:
             while tests.poll() is None:
                 if request.exists():

@@ -46,13 +46,13 @@ func vela() (string, error) {
 		return named, nil
 	}
 	for _, profile := range []string{"ci", "release", "quick", "debug"} {
-		path := filepath.Join("..", "..", "target", "x86_64-unknown-linux-gnu", profile, "vela")
+		path := filepath.Join(checkout, "target", "x86_64-unknown-linux-gnu", profile, "vela")
 		if _, err := os.Stat(path); err == nil {
-			return filepath.Abs(path)
+			return path, nil
 		}
 	}
 	return "", errors.New("no broker binary in target: build it (scripts/test binary), set VELA_BIN, " +
-		"or set PULSAR_URL and PULSAR_ADMIN_URL to test a running broker")
+		"or use --broker and --admin to test a running broker")
 }
 
 // newBroker makes a broker that is not started yet; port and webPort 0 let it choose.

@@ -36,13 +36,20 @@ var (
 	external bool
 )
 
+// checkout is the root of the repository, as tests/isolation/run names it.
+var checkout = os.Getenv("TEST_CHECKOUT")
+
 func TestMain(m *testing.M) { os.Exit(runAll(m)) }
 
 func runAll(m *testing.M) int {
+	if checkout == "" {
+		fmt.Fprintln(os.Stderr, "these tests would see your files and variables: start them with tests/go/run")
+		return 2
+	}
 	under = address{os.Getenv("PULSAR_URL"), strings.TrimRight(os.Getenv("PULSAR_ADMIN_URL"), "/")}
 	if external = under.url != ""; external {
 		if under.admin == "" {
-			fmt.Fprintln(os.Stderr, "PULSAR_URL needs PULSAR_ADMIN_URL=http://HOST:PORT as well")
+			fmt.Fprintln(os.Stderr, "--broker needs --admin http://HOST:PORT as well")
 			return 2
 		}
 		return m.Run()

@@ -27,7 +27,7 @@ func (s *scenario) secure(mode string) *secureBroker {
 	}
 	binary, err := vela()
 	s.must(err, "binary")
-	command := exec.Command("python3", "../python/secure_broker.py", binary, mode)
+	command := exec.Command("python3", checkout+"/tests/python/secure_broker.py", binary, mode)
 	command.Stderr = os.Stderr
 	input, err := command.StdinPipe()
 	s.must(err, "input")

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio, folder_for_a_server
+from harness.isolation import for_tests
 from harness.postgres import Postgres
 
 BROKERS, FIRST_PORT, FIRST_WEB_PORT = 3, 6650, 8080
@@ -62,7 +63,7 @@ def run(cluster: Cluster, command: list[str]) -> int:
     """The command connects to one broker and makes its admin calls at another."""
     first, second, _ = cluster.start(BROKERS).brokers
     variables = {"PULSAR_URL": first.url, "PULSAR_ADMIN_URL": second.admin, "PULSAR_IS_VELA": "true"}
-    status = subprocess.run(command, env=os.environ | variables, check=False).returncode
+    status = subprocess.run(command, env=os.environ | variables | for_tests(variables), check=False).returncode
     if status:
         print(*(broker.log(30) for broker in cluster.brokers), sep="\n", file=sys.stderr)
     cluster.stop()

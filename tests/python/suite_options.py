@@ -10,7 +10,7 @@ def pytest_addoption(parser):
     group = parser.getgroup("broker under test")
     group.addoption("--broker", help="pulsar:// URL of a running broker; without it the suite starts Vela")
     group.addoption("--admin", help="http:// URL of the running broker's web port")
-    group.addoption("--vela", default=os.environ.get("VELA_BIN"), help="the Vela binary [VELA_BIN, else target/…/{ci,release,quick,debug}/vela]")
+    group.addoption("--vela", type=os.path.abspath, default=os.environ.get("VELA_BIN"), help="the Vela binary [VELA_BIN, else target/…/{ci,release,quick,debug}/vela]")
     group.addoption("--cores", default="1", help="cores of the Vela that is started [1]")
     group.addoption("--sync", choices=["always", "interval", "never"], help="Vela's --sync, if not its default")
     group.addoption("--cluster", action="store_true", help="start three brokers of a cluster, with MinIO and etcd")

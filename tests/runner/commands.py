@@ -10,7 +10,7 @@ REPORT = '-q --junit-xml "$REPORTS/pytest.xml"'
 def pytest(arguments: str, workers: int = 0, by: str = "loadscope") -> str:
     """With `loadscope` the tests of a module or a class share a worker, and so their servers. `worksteal` spreads single tests."""
     spread = f"-n {workers} --dist {by} --no-loadscope-reorder --max-worker-restart 0" if workers else ""
-    return f'"$VELA_VENV/bin/python" -m pytest {REPORT} {spread} {arguments}'
+    return f"tests/isolation/pytest {REPORT} {spread} {arguments}"
 
 
 def nextest(tests: str, options: str = "") -> str:

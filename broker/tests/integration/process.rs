@@ -14,14 +14,7 @@ use std::time::{Duration, Instant};
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn vela() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_vela"));
-    // Nothing of the surroundings may change the settings.
-    for (name, _) in std::env::vars()
-        .filter(|(name, _)| name.starts_with("VELA_") || name.starts_with("PULSAR_PREFIX_"))
-    {
-        command.env_remove(name);
-    }
-    command
+    Command::new(env!("CARGO_BIN_EXE_vela"))
 }
 
 fn broker(data: &Path) -> Command {
@@ -169,12 +162,6 @@ fn a_hang_up_that_is_ignored_at_the_start_stays_ignored() {
     let plain = broker(dir.path());
     let mut command = Command::new("nohup");
     command.arg(plain.get_program()).args(plain.get_args());
-    for (name, value) in plain.get_envs() {
-        match value {
-            Some(value) => command.env(name, value),
-            None => command.env_remove(name),
-        };
-    }
     let mut running = Running::start(command.stdin(Stdio::null()));
     assert!(ignores_hang_up(&running.child.id().to_string()));
     running.signal(Signal::HUP);
@@ -365,9 +352,6 @@ fn connections_leave_descriptors_to_the_log() {
         .args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""])
         .arg(inner.get_program())
         .args(inner.get_args());
-    for (name, _) in inner.get_envs() {
-        limited.env_remove(name);
-    }
     let mut running = Running::start(&mut limited);
     let connect = |scheme| {
         let stream = TcpStream::connect(running.address(scheme)).unwrap();

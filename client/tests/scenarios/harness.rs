@@ -1,5 +1,5 @@
-//! The broker that the scenarios run against: the one named by `PULSAR_URL` and `PULSAR_WEB_URL`, else a Vela started from `VELA_BIN` or
-//! from what was built last.
+//! The broker that the scenarios run against: the one named by `TEST_ENV_PULSAR_URL` and `TEST_ENV_PULSAR_WEB_URL`, which arrive
+//! here without their prefix, else a Vela started from `VELA_BIN` or from what was built last.
 
 use std::future::Future;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -52,7 +52,7 @@ fn binary() -> PathBuf {
     let built =
         ["ci", "release", "quick", "debug"].map(|profile| target.join(profile).join("vela"));
     let found = built.into_iter().find(|path| path.is_file());
-    found.unwrap_or_else(|| panic!("no broker in {}: build one with scripts/test binary, or set PULSAR_URL and PULSAR_WEB_URL", target.display()))
+    found.unwrap_or_else(|| panic!("no broker in {}: build one with scripts/test binary, or set TEST_ENV_PULSAR_URL and TEST_ENV_PULSAR_WEB_URL", target.display()))
 }
 
 impl BrokerProcess {
@@ -132,7 +132,7 @@ pub fn broker() -> &'static Broker {
                 };
                 (broker, None)
             }
-            (Ok(_), Err(_)) => panic!("PULSAR_URL needs PULSAR_WEB_URL as well"),
+            (Ok(_), Err(_)) => panic!("TEST_ENV_PULSAR_URL needs TEST_ENV_PULSAR_WEB_URL as well"),
             _ => {
                 let data = tempfile::tempdir().unwrap();
                 let process = BrokerProcess::start(&data.path().join("data"), 0, &[]);

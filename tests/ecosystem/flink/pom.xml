@@ -55,6 +55,8 @@
         <artifactId>maven-surefire-plugin</artifactId>
         <version>3.5.6</version>
         <configuration>
+          <jvm>${project.basedir}/../../isolation/bin/java</jvm>
+          <environmentVariables><TEST_JAVA_HOME>${java.home}</TEST_JAVA_HOME></environmentVariables>
           <forkedProcessTimeoutInSeconds>900</forkedProcessTimeoutInSeconds>
           <failIfNoTests>true</failIfNoTests>
           <argLine>-Xmx768m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Djava.net.preferIPv4Stack=true

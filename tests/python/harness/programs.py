@@ -6,6 +6,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from harness.isolation import build_environment
+
 ROOT = Path(__file__).resolve().parents[3]
 TOOLS = str(ROOT / "target/tools/bin")
 
@@ -14,7 +16,7 @@ TOOLS = str(ROOT / "target/tools/bin")
 def program(name: str, step: str) -> str:
     """The path of a program. Runs `scripts/setup STEP` unless the PATH comes from that script and has the program."""
     if TOOLS not in os.get_exec_path() or not shutil.which(name):
-        subprocess.run([ROOT / "scripts/setup", step], stdout=subprocess.DEVNULL, check=True)
+        subprocess.run([ROOT / "scripts/setup", step], env=build_environment(), stdout=subprocess.DEVNULL, check=True)
     found = shutil.which(name, path=TOOLS) or shutil.which(name)
     if not found:
         raise FileNotFoundError(f"scripts/setup {step} did not provide {name}")

@@ -55,7 +55,7 @@ impl Servers {
         let folder = tempfile::tempdir_in("/tmp").unwrap();
         fs::set_permissions(&folder, Permissions::from_mode(0o755)).unwrap();
         write_certificates(&folder);
-        let package = std::env::current_dir().unwrap();
+        let package = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
         let harness = Command::new("python3")
             .args([
                 package.join("tests/server/servers.py"),

@@ -76,7 +76,7 @@ fn config_and_version_start_nothing() {
     let output = vela().arg("--version").output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.starts_with("vela 0."), "{text}");
-    if Path::new("../.git").exists() {
+    if Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.git")).exists() {
         let commit = text.split(['(', ')']).nth(1);
         assert!(commit.is_some_and(|commit| commit.len() >= 7), "{text}");
     }

@@ -10,6 +10,7 @@ import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
+import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.regex.Matcher;
@@ -17,6 +18,9 @@ import java.util.regex.Pattern;
 
 /** A broker: a running one that is only named, or a process of our own. */
 class Broker implements AutoCloseable {
+    /** The root of the repository, as tests/isolation/run names it. */
+    static final String CHECKOUT = Objects.requireNonNull(System.getenv("TEST_CHECKOUT"),
+            "these tests would see your files and variables: start them with tests/java/run");
     private static final Pattern READY = Pattern.compile("vela is ready: (pulsar://\\S+) (http://\\S+)");
     private static final int START_LIMIT_SECONDS = 60;
     private static final int STOP_LIMIT_SECONDS = 20;
@@ -66,13 +70,13 @@ class Broker implements AutoCloseable {
             throw new IllegalStateException("no broker binary at VELA_BIN=" + named);
         }
         for (String profile : List.of("ci", "release", "quick", "debug")) {
-            Path path = Path.of("../../target/x86_64-unknown-linux-gnu", profile, "vela").toAbsolutePath().normalize();
+            Path path = Path.of(CHECKOUT, "target/x86_64-unknown-linux-gnu", profile, "vela");
             if (Files.isExecutable(path)) {
                 return path.toString();
             }
         }
         throw new IllegalStateException("no broker binary in target: build it (scripts/test binary), set VELA_BIN, "
-                + "or set PULSAR_URL and PULSAR_ADMIN_URL to test a running broker");
+                + "or use --broker and --admin to test a running broker");
     }
 
     private static int portsTried;

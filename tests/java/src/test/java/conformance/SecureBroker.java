@@ -4,8 +4,6 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assumptions.assumeFalse;
 
 import java.io.IOException;
-import java.nio.file.Files;
-import java.nio.file.Path;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -13,7 +11,7 @@ import java.util.Map;
 /** A running tests/python/secure_broker.py: TLS, every authentication provider, and credentials for each. */
 class SecureBroker implements AutoCloseable {
     static final List<String> METHODS = List.of("tls", "token", "basic", "oauth2");
-    private static final String SCRIPT = "python/secure_broker.py";
+    private static final String SCRIPT = Broker.CHECKOUT + "/tests/python/secure_broker.py";
 
     private final Map<String, String> facts = new HashMap<>();
     private final Process process;
@@ -21,8 +19,7 @@ class SecureBroker implements AutoCloseable {
     /** The mode says how OAuth2 tokens are: "lasting" or "expiring". */
     SecureBroker(String mode) throws IOException {
         assumeFalse(UnderTest.EXTERNAL, "needs a broker with settings of its own");
-        String script = (Files.exists(Path.of("..", SCRIPT)) ? "../" : "../../") + SCRIPT;
-        process = new ProcessBuilder("python3", script, Broker.binary(), mode)
+        process = new ProcessBuilder("python3", SCRIPT, Broker.binary(), mode)
                 .redirectError(ProcessBuilder.Redirect.INHERIT).start();
         process.inputReader().lines().takeWhile(line -> !line.isEmpty())
                 .map(line -> line.split("=", 2)).forEach(pair -> facts.put(pair[0], pair[1]));

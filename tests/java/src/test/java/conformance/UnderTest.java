@@ -33,7 +33,7 @@ class UnderTest implements BeforeAllCallback, InvocationInterceptor {
                 if (EXTERNAL) {
                     String admin = System.getenv().getOrDefault("PULSAR_ADMIN_URL", "");
                     if (admin.isEmpty()) {
-                        throw new IllegalStateException("PULSAR_URL needs PULSAR_ADMIN_URL=http://HOST:PORT as well");
+                        throw new IllegalStateException("--broker needs --admin http://HOST:PORT as well");
                     }
                     broker = Broker.running(System.getenv("PULSAR_URL"), admin);
                 } else {

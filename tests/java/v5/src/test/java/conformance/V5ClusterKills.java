@@ -14,7 +14,7 @@ class V5ClusterKills extends V5ChangesScenario {
     @Test
     @Timeout(value = 40, unit = TimeUnit.MINUTES)
     void killsOfAnyBrokerDuringSplitsAndMergesLoseNothingWithAReceipt() throws Exception {
-        Process cluster = new ProcessBuilder("python3", "../../python/killable_cluster.py", Broker.binary(), "" + BROKERS)
+        Process cluster = new ProcessBuilder("python3", Broker.CHECKOUT + "/tests/python/killable_cluster.py", Broker.binary(), "" + BROKERS)
                 .redirectError(ProcessBuilder.Redirect.INHERIT).start();
         keep(() -> {
             cluster.outputWriter().close();
