@@ -92,7 +92,7 @@ def need_official_client() -> None:
     """Starts this program again in the environment of the Python suite, unless it can import `pulsar`."""
     if not importlib.util.find_spec("pulsar"):
         subprocess.run([options.ROOT / "tests/python/run", "--version"], stdout=sys.stderr, check=True)
-        python = Path(os.environ.get("VELA_VENV", options.ROOT / ".venv")) / "bin/python"
+        python = Path(os.environ.get("VELA_VENV", options.ROOT / "target/tools/venv")) / "bin/python"
         os.execv(python, [str(python), *sys.argv])
 
 

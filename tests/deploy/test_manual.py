@@ -9,7 +9,11 @@ from pathlib import Path
 
 from support import BENCH, DEPLOY, ROOT, VELA, run, settings
 
-PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("[!.]*/README.md")]
+#: By name, because a user's own notes may lie in the checkout.
+PAGES = [
+    *(ROOT / f"{name}.md" for name in ("README", "ARCHITECTURE", "CHANGELOG", "CONTRIBUTING", "SECURITY")),
+    *(ROOT / name / "README.md" for name in ("bench", "client", "tests")), *ROOT.glob("docs/**/*.md"),
+]
 #: The changelog may name what is gone.
 CURRENT = [page for page in PAGES if page.name != "CHANGELOG.md"]
 #: Flags and names of Pulsar, etcd and other tools that the pages mention.

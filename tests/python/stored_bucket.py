@@ -1,6 +1,6 @@
 """Makes a bucket, and a data directory with offloaded files, that later versions must open whole.
 
-    .venv/bin/python tests/python/stored_bucket.py path/to/vela tests/data/bucket-5
+    target/tools/venv/bin/python tests/python/stored_bucket.py path/to/vela tests/data/bucket-5
 
 continues the directory of format 4 with a `file://` bucket. It writes `data.tar.gz` with the folders `data` and `bucket`, as
 a broker left them that was killed, and `expected.json` as stored_directory.py does."""

@@ -1,6 +1,6 @@
 """Makes the bucket and the etcd keys of a cluster that later versions must open whole.
 
-    .venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-7
+    target/tools/venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-7
 
 migrates the directory of format 4 and continues it. It writes `data.tar.gz` with the folders `bucket` and `rows` and `etcd.json`, as a
 broker left them that was killed, and `expected.json` as stored_directory.py does."""

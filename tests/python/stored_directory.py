@@ -1,6 +1,6 @@
 """Makes a data directory that later versions must open whole, and says what is in it.
 
-    .venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-9
+    target/tools/venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-9
 
 writes `data.tar.gz`, what a broker left behind that was killed, and `expected.json`, what its clients had been promised."""
 

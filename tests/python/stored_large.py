@@ -1,6 +1,6 @@
 """Makes a data directory with large topics that later versions must open whole.
 
-    .venv/bin/python tests/python/stored_large.py path/to/vela tests/data/large-7
+    target/tools/venv/bin/python tests/python/stored_large.py path/to/vela tests/data/large-7
 
 writes `data.tar.gz`, what a broker left behind that was killed. The topic `stored` is in a catalog. The topic `loaded` has
 returned from one to the log, in parts."""

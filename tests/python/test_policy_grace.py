@@ -2,7 +2,7 @@
 
 `tests/data/format-1/policies.tar.gz` is `data.tar.gz` after the version that wrote it has stored `STORED`:
 
-    .venv/bin/python tests/python/test_policy_grace.py path/to/that/vela
+    target/tools/venv/bin/python tests/python/test_policy_grace.py path/to/that/vela
 """
 
 import json

@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 import random
+import re
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -19,6 +20,8 @@ LOGS = ROOT / "target/test-logs"
 SHOWN_LINES = 150
 #: A run that takes longer hangs. It is stopped while CI still shows its output.
 LIMIT_MINUTES = 80
+#: Build tools get the user's variables, but for these: they would change what is built, or how tests are run.
+BUILD_OVERRIDES = re.compile(r"(CARGO_ENCODED_)?RUSTFLAGS|CARGO_BUILD_TARGET|CARGO_PROFILE_.*|CARGO_TARGET_.*_RUNNER|NEXTEST_.*")
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM)
 
 
@@ -113,7 +116,9 @@ def main() -> int:
         chosen = rounds(options.names)
     except KeyError as error:
         parser().error(f"{error} is unknown here: steps stand before `long`, its parts after it, and --help lists both")
-    os.environ.update(plan.PROGRAMS)
+    for name in list(filter(BUILD_OVERRIDES.fullmatch, os.environ)):
+        del os.environ[name]
+    os.environ.update(plan.PROGRAMS, CARGO_TARGET_DIR=str(ROOT / "target"))
     # Each of the many Python processes would compile all its modules again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     seed = os.environ.setdefault("PROPTEST_RNG_SEED", str(random.randrange(1 << 48)))

@@ -102,16 +102,19 @@ def test_reports_give_times_and_the_reasons_of_skips(tmp_path):
 
 
 SOURCES = {
-    "crate/Cargo.toml": "[package]\nname = 'crate'",
-    "crate/a.rs": "#[test]\n#[ignore]\nfn same() {}\nfn helper() {}",
-    "crate/b.rs": "#[tokio::test(start_paused = true)]\nasync fn same() {}",
-    "suite/one_test.go": "func TestMain(m *testing.M) {}\nfunc TestGo(t *testing.T) {}",
-    "suite/One.java": "@ParameterizedTest\n@ValueSource(ints = 1)\nvoid java(int a) {}",
-    "suite/misnamed.py": "class TestA:\n    def test_python(self): pass",
+    "codec/Cargo.toml": "[package]\nname = 'crate'",
+    "codec/a.rs": "#[test]\n#[ignore]\nfn same() {}\nfn helper() {}",
+    "codec/b.rs": "#[tokio::test(start_paused = true)]\nasync fn same() {}",
+    "tests/one_test.go": "func TestMain(m *testing.M) {}\nfunc TestGo(t *testing.T) {}",
+    "tests/One.java": "@ParameterizedTest\n@ValueSource(ints = 1)\nvoid java(int a) {}",
+    "tests/misnamed.py": "class TestA:\n    def test_python(self): pass",
+    # A user's files, which count for nothing.
+    "example.py": "def test_mine(): pass",
+    "data/draft.py": "not Python at all",
 }
 RAN = [
     Case("", "crate", "a::same", 0), Case("", "crate::program", "b::same", 0), Case("", "go", "TestGo", 0),
-    Case("", "suite.One", "java(int)[1]", 0), Case("", "suite.misnamed.TestA", "test_python[::1]", 0),
+    Case("", "tests.One", "java(int)[1]", 0), Case("", "tests.misnamed.TestA", "test_python[::1]", 0),
 ]
 
 
@@ -136,4 +139,4 @@ def test_a_skip_counts_as_a_run_only_if_the_machine_is_the_reason(declared, reas
 
 
 def test_what_is_left_to_long_must_exist(declared):
-    assert tiers.check_all_but(("suite/misnamed.py", "suite/gone.py"), declared, RAN[:-1]) == ["suite/gone.py names no test"]
+    assert tiers.check_all_but(("tests/misnamed.py", "tests/gone.py"), declared, RAN[:-1]) == ["tests/gone.py names no test"]

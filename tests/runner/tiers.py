@@ -9,12 +9,15 @@ import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 from .reports import Case
 
 #: A test may be skipped because it is marked `long` or `later`, or because the machine lacks something. Otherwise it never runs.
 GOOD_REASON = re.compile(r"left to scripts/test long|not served by Vela yet|\broot\b|\bmount\b|IPv6|two processors")
+#: The project's own folders. Beside them may lie a user's programs and data.
+FOLDERS = ("bench", "broker", "client", "codec", "deploy", "docs", "input", "limiter", "proto", "scripts", "tests")
 DECLARATIONS = {
     ".rs": re.compile(r"^\s*#\[(?:tokio::)?test\b.*?\bfn (\w+)", re.MULTILINE | re.DOTALL),
     ".go": re.compile(r"^func (Test\w*)\(\w+ \*testing\.T\)", re.MULTILINE),
@@ -55,7 +58,7 @@ def place(path: Path) -> str:
 
 
 def declared(root: Path) -> Iterator[Declared]:
-    for folder, folders, files in os.walk(root):
+    for folder, folders, files in chain.from_iterable(os.walk(root / name) for name in FOLDERS):
         folders[:] = sorted(name for name in folders if name not in ("target", "site-packages") and not name.startswith("."))
         for path in (Path(folder, name) for name in sorted(files)):
             relative = path.relative_to(root)
