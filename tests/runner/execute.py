@@ -9,9 +9,10 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from . import brokers
 from .schedule import Schedule
 from .step import ROOT, Kind, Step
 
@@ -19,6 +20,8 @@ from .step import ROOT, Kind, Step
 GRACE_SECONDS = 20
 #: Other steps wait for the compilers. None waits for what computes, so that only gets the time that is left over.
 NICENESS = {Kind.COMPILES: 5, Kind.COMPUTES: 19}
+#: Between two looks for brokers in the checkout, and for steps that have ended.
+POLL_SECONDS = 0.05
 PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -42,6 +45,8 @@ class Running:
     #: Its TMPDIR, which stays if it fails: the brokers' logs and data are there.
     scratch: Path
     start: float
+    #: Descriptions of its brokers that were seen in the checkout. One is enough to fail it.
+    misplaced: set[str] = field(default_factory=set)
 
 
 def adopt_orphans() -> None:
@@ -61,7 +66,7 @@ def launch(step: Step, logs: Path, start: float) -> Running:
     # Not below the repository: the path of a Unix socket is short, and other users must be able to reach it.
     scratch = tempfile.mkdtemp(prefix="vela-")
     os.chmod(scratch, 0o755)
-    variables = os.environ | {"REPORTS": str(folder), "TMPDIR": scratch}
+    variables = os.environ | brokers.TRIPWIRE | {"REPORTS": str(folder), "TMPDIR": scratch}
     with open(folder / "log", "wb") as log:
         process = subprocess.Popen(command, cwd=ROOT, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                                    process_group=0, preexec_fn=adopt_orphans)
@@ -91,15 +96,22 @@ class Execution:
                 self._running[running.process.pid] = running
             if not self._running:
                 return
-            pid, status, usage = os.wait4(-1, 0)
+            pid, status, usage = os.wait4(-1, os.WNOHANG)
             # Any other child is an orphan, which the first process of a container inherits.
             if pid in self._running:
                 yield self._end(pid, status, usage.ru_utime + usage.ru_stime)
+            elif not pid:
+                for owner, description in brokers.in_checkout(self._running):
+                    self._running[owner].misplaced.add(description)
+                time.sleep(POLL_SECONDS)
 
     def _end(self, pid: int, status: int, cpu: float) -> Result:
-        ended, has_passed = self._running.pop(pid), status == 0
+        ended = self._running.pop(pid)
+        has_passed = status == 0 and not ended.misplaced
         ended.process.returncode = os.waitstatus_to_exitcode(status)
         signal_group(ended.process, signal.SIGKILL)
+        for description in sorted(ended.misplaced):
+            print(f"== {ended.step.name}: {description}")
         if has_passed:
             shutil.rmtree(ended.scratch, onerror=lambda _, path, error: print(f"== cannot remove {path}: {error[1]}"))
         else:

@@ -83,7 +83,7 @@ DEFAULT = [
     Step("compare", "what scripts/compare decides and calculates",
          pytest("bench/tests/test_compare*.py"), needs="compare", after=AFTER_SETUP),
     Step("dependencies", "licenses, bans and sources of the crates", "scripts/check-dependencies", needs="dependencies", after=AFTER_SETUP),
-    Step("runner", "the code of scripts/test", pytest("tests/runner"), needs="compare", after=AFTER_SETUP),
+    Step("runner", "the code of scripts/test, and the isolation of tests", pytest("tests/runner"), needs="compare"),
 ]
 
 BY_NAME = [
