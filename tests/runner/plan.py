@@ -216,6 +216,10 @@ LONG = {
         Step("debian", "the Debian package in a new Debian 12; needs root", pytest("--timeout 1800 tests/deploy/debian_root.py"),
              needs="deploy package", only_here=("tests/deploy/debian_root.py",)),
     ],
+    "readme": [
+        Step("new-user", "the README word for word in a new clone of the last commit, not as root; needs the ports 6650 and 8080",
+             pytest("-raP tests/readme"), Kind.COMPILES, "binary compare", AFTER_SETUP, only_here=("tests/readme/test_readme.py",)),
+    ],
 }
 
 STEPS = {step.name: step for steps in (DEFAULT, BY_NAME, *LONG.values()) for step in steps}
