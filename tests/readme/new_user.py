@@ -14,6 +14,8 @@ from harness.programs import ROOT
 
 #: The variables by which this machine reaches the registries.
 NETWORK = re.compile(r"(?i:\w+_proxy)|GOPROXY|PIP_(INDEX_URL|CERT|DEFAULT_TIMEOUT)|SSL_CERT_(FILE|DIR)|\w+_CA_BUNDLE")
+#: The soft limit of a login shell.
+OPEN_FILES = 1024
 
 
 class NewUser:
@@ -31,7 +33,7 @@ class NewUser:
         if micromamba := shutil.which("micromamba"):
             shutil.copy(micromamba, folder / "programs/bin")
         # SIGTERM, so that scripts/test stops its servers even if this process is killed.
-        self._prefix = ["setpriv", "--pdeathsig=TERM"]
+        self._prefix = ["prlimit", f"--nofile={OPEN_FILES}:", "setpriv", "--pdeathsig=TERM"]
         if os.geteuid() == 0:
             self._prefix += [f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
             run("chown", "-R", f"{NOBODY}:{NOBODY}", folder)

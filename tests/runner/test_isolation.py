@@ -72,6 +72,18 @@ def test_a_build_within_a_test_gets_the_users_variables(call):
     assert call("run", sys.executable, "-c", code, CARGO_HOME="/a=b", TEST_ENV_PYTHONPATH=ROOT / "tests/python").stdout == "/a=b\n"
 
 
+def test_a_low_limit_of_open_files_is_raised():
+    assert run("prlimit", "--nofile=1024:4096", ISOLATION / "run", "sh", "-c", "ulimit -n") == "4096"
+
+
+def test_the_paths_in_pytests_arguments_are_relative_to_the_caller(call, tmp_path):
+    (tmp_path / "data/test_chosen.py").write_text("import os\ndef test_it(): assert os.listdir() == []")
+    (tmp_path / "data/test_ignored.py").write_text("def test_it(): assert False")
+    done = call("pytest", "-c", ROOT / "pytest.ini", "--rootdir=.", "--confcutdir=.", "data", "--ignore-glob=*/test_ig*",
+                VELA_VENV=sys.prefix)
+    assert done.returncode == 0 and "1 passed" in done.stdout, done
+
+
 def test_a_python_test_runs_in_an_empty_directory_outside_the_checkout():
     assert os.listdir() == [] and not Path.cwd().is_relative_to(ROOT)
 
