@@ -1,10 +1,11 @@
 //! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`,
-//! `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela relocate`, `vela migrate`.
+//! `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela relocate`, `vela migrate`, `vela upgrade`,
 
 mod backup;
 mod relocate;
 pub mod repair;
 mod restore;
+mod upgrade;
 mod web_client;
 pub mod why;
 
@@ -15,7 +16,7 @@ use vela_config::{self as config, Conf, DEFINITIONS, Definition, Effective, GROU
 /// The command that the command line selects.
 #[derive(Debug)]
 pub enum Invocation {
-    /// Run the broker, unless [`repair::run`] finds that the settings are meant for `vela check`, `repair` or `restore`.
+    /// Run the broker, unless [`repair::run`] finds another command, such as `vela check`.
     Broker(Effective),
     /// Give the data directory the number of shards that the settings name.
     Reshard(Effective),
@@ -79,8 +80,10 @@ fn showing(flags: &'static [&'static str]) -> impl FnOnce(Command) -> Command {
         command.mut_args(|flag| {
             let name = flag.get_long().unwrap_or_default();
             let reaches_etcd = name.starts_with("etcd-") && flags.contains(&"metadata-store-url");
-            let matters =
-                matches!(name, "conf" | "data-dir") || reaches_etcd || flags.contains(&name);
+            let matters = flag.is_positional()
+                || matches!(name, "conf" | "data-dir")
+                || reaches_etcd
+                || flags.contains(&name);
             flag.hide(!matters)
                 .hide_short_help(false)
                 .help_heading(None)
@@ -134,8 +137,15 @@ pub fn command() -> Command {
         .mut_subcommand("restore", showing(restore::SHOWN))
         .mut_subcommand("repair", showing(&["storage-url", "metadata-store-url", "cluster-name", "journal-url", "journal-is-lost", "bucket-is-lost", "yes"]))
         // Settings mean nothing to the subcommands below.
+        .subcommand(upgrade::command())
         .subcommand(why::command())
         .subcommand(vela_security::authentication::cli::command())
+}
+
+/// The subcommand, if it has the flags of settings.
+fn with_settings(matches: &ArgMatches) -> (&str, &ArgMatches) {
+    let subcommand = matches.subcommand().filter(|(name, _)| *name != "upgrade");
+    subcommand.unwrap_or(("broker", matches))
 }
 
 /// Reads Pulsar's forms of configuration: the file that `matches` or [`CONF`] name, and `variables`.
@@ -143,7 +153,7 @@ pub fn command() -> Command {
 /// # Errors
 /// As [`Conf::read`].
 pub fn conf(matches: &ArgMatches, variables: Vec<(String, String)>) -> Result<Conf, String> {
-    let inner = matches.subcommand().map_or(matches, |(_, inner)| inner);
+    let (_, inner) = with_settings(matches);
     let named = variables.iter().find(|(name, _)| name == CONF);
     let file = inner
         .get_one::<PathBuf>("conf")
@@ -162,7 +172,7 @@ pub fn interpret(
     environment: &dyn Fn(&str) -> Option<String>,
     conf: &Conf,
 ) -> Result<Invocation, SettingError> {
-    let (name, inner) = matches.subcommand().unwrap_or(("broker", matches));
+    let (name, inner) = with_settings(matches);
     let flags = |definition: &'static Definition| {
         inner
             .get_one::<String>(definition.name)

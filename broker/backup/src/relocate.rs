@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::path::Path;
 
+use vela_base::format::Format;
 use vela_bucket::format::{Binding, File, Run};
 use vela_bucket::{Applicant, Directory, Error, Relocated, Relocation};
 use vela_config::Settings;
@@ -20,6 +21,10 @@ struct Stopped {
 }
 
 impl Directory for Stopped {
+    fn format(&self) -> Format {
+        self.data.format()
+    }
+
     fn binding(&self) -> Binding {
         self.binding.borrow().clone()
     }

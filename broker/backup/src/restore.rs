@@ -103,7 +103,13 @@ pub fn restore(
     })?;
     let restored = complete(fetch(&point, &vacancy.staging(), mode, progress))?;
     let shards = point.restore.catalog.shards.len() as u32;
-    vacancy.fill(shards, binding.as_ref()).map_err(local)?;
+    let format = match mode {
+        Mode::TakeOver { .. } => point.restore.backup_format,
+        Mode::Copy | Mode::Salvage => point.restore.point.format(),
+    };
+    vacancy
+        .fill(format, shards, binding.as_ref())
+        .map_err(local)?;
     Ok(restored)
 }
 

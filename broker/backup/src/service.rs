@@ -12,11 +12,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 use vela_bucket::format::{Binding, Catalog, Writer};
 use vela_bucket::object::{CHUNK_BYTES, OBJECT_BYTES};
-use vela_bucket::{Applicant, Backup, Client, Config, Error, Fence, Source, Volume, claim};
+use vela_bucket::{Applicant, Backup, Client, Config, End, Error, Fence, Source, Volume, claim};
 use vela_config::Settings;
 use vela_s3::{Objects, Report, local};
 use vela_store::file::{Mirror, Remote, RemoteRead};
-use vela_store::lock::DataDir;
+use vela_store::lock::{DataDir, FormatFile};
 use vela_system::{Niceness, give_way_to_cores};
 
 use crate::offload::{self, room};
@@ -73,6 +73,7 @@ impl std::fmt::Debug for Service {
 struct Thread {
     client: Client<Objects>,
     dir: PathBuf,
+    format: Arc<FormatFile>,
     binding: Binding,
     mirrors: Vec<Arc<Mirror>>,
     signals: Arc<Signals>,
@@ -139,6 +140,7 @@ impl Service {
             reads,
             begin: begun,
             claimed: verdict,
+            format: data.format_file(),
             dir,
         };
         let builder = std::thread::Builder::new().name("vela-bucket".into());
@@ -250,6 +252,7 @@ impl Thread {
         let broker = Rc::new(Broker {
             meta: self.begin.await.map_err(local)?,
             dir: self.dir,
+            format: self.format,
             mirrors: self.mirrors,
             binding: RefCell::new(self.binding),
             signals: self.signals,
@@ -259,11 +262,16 @@ impl Thread {
         });
         let fence = Cell::new(None);
         let backup = async {
-            let claimed = become_writer(&client, &broker, self.config, &self.claimed).await?;
+            let claimed = become_writer(&client, &broker, self.config, Some(&self.claimed)).await?;
             fence.set(Some(claimed.0));
-            Backup::new(&*client, &*broker, self.config, claimed)
-                .run()
-                .await
+            let mut backup = Backup::new(&*client, &*broker, self.config, claimed);
+            while backup.run().await? == End::Upgraded {
+                fence.set(None);
+                let (next, _) = become_writer(&client, &broker, self.config, None).await?;
+                fence.set(Some(next));
+                backup = backup.continued_as(next);
+            }
+            Ok::<_, Error>(())
         };
         let backup = async {
             match backup.await {
@@ -290,9 +298,9 @@ async fn become_writer(
     client: &Client<Objects>,
     broker: &Broker,
     config: Config,
-    first: &Sender<Result<(), Error>>,
+    mut first: Option<&Sender<Result<(), Error>>>,
 ) -> Result<(Fence, Catalog), Error> {
-    let (mut first, writer) = (Some(first), writer(&broker.dir)?);
+    let writer = writer(&broker.dir)?;
     loop {
         let attempt = async {
             let applicant = Applicant {

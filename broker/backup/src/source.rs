@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
+use vela_base::format::Format;
 use vela_bucket::format::{Binding, CHECKPOINT, Entry, File, Metadata, Run, Shard, Writer};
 use vela_bucket::{Directory, Error, Snapshot, Source, Status};
 use vela_log::LedgerIds;
@@ -21,7 +22,7 @@ use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
 use vela_s3::{Report, blocking, local};
 use vela_store::file::{Mirror, StoredSnapshot, random_nonce};
-use vela_store::lock;
+use vela_store::lock::{self, FormatFile};
 use vela_store::meta::{MetaReply, MetaRequest, MetaService};
 use vela_store::reshard::LEDGER_FLOOR;
 
@@ -41,6 +42,7 @@ pub(crate) struct Signals {
 /// See the module.
 pub(crate) struct Broker {
     pub(crate) dir: PathBuf,
+    pub(crate) format: Arc<FormatFile>,
     pub(crate) mirrors: Vec<Arc<Mirror>>,
     pub(crate) meta: MetaHandle,
     pub(crate) binding: RefCell<Binding>,
@@ -160,6 +162,7 @@ impl Source for Broker {
             shards,
             metadata_version,
             metadata,
+            format: self.format.get(),
         })
     }
 
@@ -252,13 +255,17 @@ impl Source for Broker {
 }
 
 impl Directory for Broker {
+    fn format(&self) -> Format {
+        self.format.get()
+    }
+
     fn binding(&self) -> Binding {
         self.binding.borrow().clone()
     }
 
     async fn bind(&self, binding: Binding) -> Result<(), Error> {
-        let (dir, shards, stored) = (self.dir.clone(), self.mirrors.len() as u32, binding.clone());
-        blocking(move || lock::bind(&dir, shards, &stored)).await?;
+        let (dir, stored) = (self.dir.clone(), binding.clone());
+        blocking(move || lock::bind(&dir, &stored)).await?;
         self.binding.replace(binding);
         Ok(())
     }

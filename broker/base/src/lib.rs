@@ -1,6 +1,7 @@
-//! Building blocks of the broker's crates, free of IO: invariant macros, a histogram, a compact collection, and the
-//! interface of the rate limiters that cores share.
+//! Building blocks of the broker's crates, free of IO: the format of stored data, invariant macros, a histogram, a
+//! compact collection, and the interface of the rate limiters that cores share.
 
+pub mod format;
 pub mod histogram;
 pub mod invariant;
 pub mod rates;

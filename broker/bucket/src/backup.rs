@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use prost::Message;
+use vela_base::format::{Feature, Format};
 
 use crate::buffers::Buffers;
 use crate::claim::IF_GONE;
@@ -47,6 +48,17 @@ pub struct Snapshot {
     pub metadata_version: u64,
     /// The metadata, read after the shards, and the end of the ledger ids in it. `None` if it has the known version.
     pub metadata: Option<(Metadata, u64)>,
+    /// The format of the directory, read last.
+    pub format: Format,
+}
+
+/// Why a writer makes no further round.
+#[derive(Copy, Clone, Debug, Eq, PartialEq)]
+pub enum End {
+    /// The broker has stopped, and the last point is stored.
+    Stopped,
+    /// The directory has a later format than the writer has stated. It needs a new claim, with another token.
+    Upgraded,
 }
 
 /// The running broker, as its backup sees it.
@@ -160,11 +172,26 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         }
     }
 
-    /// Makes rounds and sweeps, until the round after the broker's stop has ended.
+    /// The backup after [`End::Upgraded`]. Files keep their objects, with which they may be leaving the disk.
+    #[must_use]
+    pub fn continued_as(self, fence: Fence) -> Self {
+        let new = Self::new(
+            self.client,
+            self.source,
+            self.config,
+            (fence, self.catalog.0),
+        );
+        Self {
+            files: self.files,
+            ..new
+        }
+    }
+
+    /// Makes rounds and sweeps.
     ///
     /// # Errors
     /// `Refused` when another process has taken over; any error of the last round.
-    pub async fn run(mut self) -> Result<(), Error> {
+    pub async fn run(&mut self) -> Result<End, Error> {
         let (has_point, losses) = (Cell::new(false), Losses::default());
         let (client, source, fence) = (self.client, self.source, self.fence);
         let retention_ms = self.config.retention_ms;
@@ -193,7 +220,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         outcome
     }
 
-    async fn rounds(&mut self, has_point: &Cell<bool>, losses: &Losses) -> Result<(), Error> {
+    async fn rounds(&mut self, has_point: &Cell<bool>, losses: &Losses) -> Result<End, Error> {
         let mut pause_ms = PAUSE_MS;
         loop {
             let (began, is_last) = (self.client.0.now_ms(), self.source.has_stopped());
@@ -205,9 +232,9 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                 status.lost_objects += losses.take_count();
             });
             match outcome {
-                Err(Error::Refused(_)) => return outcome,
-                _ if is_last => return outcome,
-                Ok(()) => {
+                Err(error) if is_last || matches!(error, Error::Refused(_)) => return Err(error),
+                Ok(Some(end)) => return Ok(end),
+                Ok(None) => {
                     has_point.set(true);
                     pause_ms = PAUSE_MS;
                     let due = began + self.config.interval_ms;
@@ -248,7 +275,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         Ok(())
     }
 
-    async fn round(&mut self, is_last: bool, losses: &Losses) -> Result<(), Error> {
+    async fn round(&mut self, is_last: bool, losses: &Losses) -> Result<Option<End>, Error> {
         // First, so that a bucket that is away keeps no file on the disk.
         self.check_fence(losses).await?;
         self.find_lost(losses).await?;
@@ -260,6 +287,9 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         let (now_ms, wall_ms) = (self.client.0.now_ms(), self.client.0.wall_ms());
         let known = self.metadata.filter(|it| !self.lost.meets(it.run));
         let mut snapshot = self.source.snapshot(known.map(|it| it.version)).await?;
+        if snapshot.format > self.fence.format {
+            return Ok(Some(End::Upgraded));
+        }
         let metadata = self.store_metadata(&mut snapshot, losses).await?;
         let uploads = self.plan(&mut snapshot.shards).await;
         let outcome = self.upload(&uploads, &mut snapshot.shards, losses).await;
@@ -286,6 +316,10 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             is_partial: unreadable.is_some(),
             is_last,
             ledger_end: metadata.ledger_end,
+            format: match snapshot.format.allows(Feature::FormatCopies) {
+                true => snapshot.format.in_backup(),
+                false => 0,
+            },
         };
         self.next_point += 1;
         let id = PointId {
@@ -297,7 +331,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         losses.stored_point(id, &point, &self.catalog.0);
         unreadable.map_or(Ok(()), Err)?;
         (self.source).report(|status| status.backed_up_ms = now_ms);
-        Ok(())
+        Ok(is_last.then_some(End::Stopped))
     }
 
     /// Gathers the objects that this round is to upload again, and keeps their files on the disk.

@@ -4,9 +4,10 @@
 //! after that generation, so two writers never write the same name. Only deleting needs the fence, see `sweep.rs`.
 
 use futures_util::{StreamExt, stream};
+use vela_base::format::Format;
 
 use crate::fence::{Fence, VERIFIED_MAX};
-use crate::format::{BUCKET_FORMAT, Binding, CLUSTER, Catalog, Run, Writer};
+use crate::format::{Binding, CLUSTER, Catalog, Run, Writer};
 use crate::object_set::name_some;
 use crate::records::{Records, writer_name};
 use crate::{Bucket, Client, Error};
@@ -36,6 +37,9 @@ pub struct Applicant {
 /// What a broker's claim needs of its data directory.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait Directory {
+    /// What may be written to it.
+    fn format(&self) -> Format;
+
     /// What it remembers of a bucket.
     fn binding(&self) -> Binding;
 
@@ -65,7 +69,7 @@ pub async fn claim(
     applicant: &Applicant,
 ) -> Result<(Fence, Catalog), Error> {
     let (url, token) = (&applicant.url, applicant.writer.token);
-    let generation = loop {
+    let (generation, format) = loop {
         let mut binding = directory.binding();
         let last = match client.last_writer().await {
             Err(Error::Absent(_) | Error::Damaged(_)) => {
@@ -73,8 +77,9 @@ pub async fn claim(
             }
             last => last?,
         };
+        let earlier = last.as_ref().map(|(_, it)| it.format()).unwrap_or_default();
         let next = match last {
-            Some((generation, last)) if last.token == token => break generation,
+            Some((generation, last)) if last.token == token => break (generation, earlier),
             Some((generation, last))
                 if binding.tokens.contains(&last.token)
                     || (binding.earlier.contains(&last.token) && !directory.has_offloaded()) =>
@@ -103,8 +108,12 @@ pub async fn claim(
             binding.tokens.push(token);
             directory.bind(binding).await?;
         }
-        if create(client, next, &applicant.writer).await? {
-            break next;
+        let format = directory.format().max(earlier);
+        if create(client, next, &applicant.writer, format).await? {
+            // A late request of an earlier attempt may have created it, before `vela upgrade`.
+            let created = client.writer(next).await?;
+            let created = created.ok_or_else(|| Error::Absent(writer_name(next)))?;
+            break (next, created.format());
         }
     };
     directory
@@ -115,7 +124,12 @@ pub async fn claim(
         Some(newest) => client.catalog(*newest).await.map(|(_, catalog)| catalog),
         None => Ok(Catalog::default()),
     };
-    Ok((Fence { generation, token }, or_nothing(uploaded)?))
+    let fence = Fence {
+        generation,
+        token,
+        format,
+    };
+    Ok((fence, or_nothing(uploaded)?))
 }
 
 /// Whether a directory may begin a backup at a prefix without writers.
@@ -265,9 +279,10 @@ pub(crate) async fn create(
     client: &Client<impl Bucket>,
     generation: u64,
     writer: &Writer,
+    format: Format,
 ) -> Result<bool, Error> {
     let writer = Writer {
-        format: BUCKET_FORMAT,
+        format: format.in_backup(),
         started_ms: client.0.wall_ms(),
         ..writer.clone()
     };

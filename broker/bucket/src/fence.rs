@@ -1,6 +1,7 @@
 //! The right to write to a bucket, and the looks at whether a writer still has it.
 
 use futures_util::{StreamExt, stream};
+use vela_base::format::Format;
 
 use crate::format::{Catalog, File, Run, Writer};
 use crate::object_set::ObjectSet;
@@ -15,6 +16,8 @@ pub(crate) const VERIFIED_MAX: usize = 16;
 pub struct Fence {
     pub(crate) generation: u64,
     pub(crate) token: u64,
+    /// What the writer has stated. It stores no point of a later format.
+    pub(crate) format: Format,
 }
 
 fn taken_over(by: &str) -> Error {

@@ -4,13 +4,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
+use vela_base::format::Format;
 pub use vela_objects::format::{CLUSTER, Run, seal, unseal};
 
 use crate::object::{CHUNK_BYTES, Chunk, OBJECT_BYTES, ObjectId};
 
-/// The format of a bucket that this build writes. It reads all from 1 on. It rises with the format of the data directory,
-/// or an earlier version would take the prefix over, and restore files that it takes for damaged.
-pub const BUCKET_FORMAT: u32 = 5;
 /// The id of a shard's checkpoint among its files. No segment or table has it.
 pub const CHECKPOINT: u64 = 0;
 
@@ -134,12 +132,23 @@ pub struct Point {
     /// All ledger ids that were reserved are below this one.
     #[prost(uint64, tag = "6")]
     pub ledger_end: u64,
+    /// The format of its files and its metadata; absent up to [`Format::AUTOMATIC`].
+    #[prost(uint32, tag = "7")]
+    pub format: u32,
+}
+
+impl Point {
+    /// The format of a directory that is restored from it.
+    pub fn format(&self) -> Format {
+        Format::of_single_broker(self.format)
+    }
 }
 
 /// A process that has taken the right to write.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Writer {
-    /// [`BUCKET_FORMAT`].
+    /// The [highest format](Format::in_backup) of its points and of all earlier ones. It keeps earlier versions from taking
+    /// the prefix over, and from restoring files that they would take for damaged.
     #[prost(uint32, tag = "1")]
     pub format: u32,
     /// A random number, which the writer's data directory remembers.
@@ -160,6 +169,13 @@ pub struct Writer {
     /// All ledger ids that were reserved when it began are below this one.
     #[prost(uint64, tag = "7")]
     pub ledger_end: u64,
+}
+
+impl Writer {
+    /// The format in which the backup is continued.
+    pub fn format(&self) -> Format {
+        Format::of_single_broker(self.format)
+    }
 }
 
 /// What a data directory remembers of its bucket.

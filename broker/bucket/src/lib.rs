@@ -1,7 +1,7 @@
 //! Backup and offload: what is in a bucket, and who may write and delete it.
 //!
 //! ```text
-//! writers/G        one for each start of the broker, created only if it is absent and never deleted: the fence
+//! writers/G        one for each start and each upgrade, created only if it is absent and never deleted: the fence
 //! points/G-N-TIME  a restore point, which names a catalog and a copy of the metadata
 //! data/G-SERIAL    up to 4 MiB of a file, a catalog or the metadata. No name gets a second content
 //! ```
@@ -30,7 +30,7 @@ pub use vela_objects::{
     Bucket, Client, Clock, Error, PointId, ReadAhead, Requests, Slots, Status, object,
 };
 
-pub use self::backup::{Backup, Config, Snapshot, Source};
+pub use self::backup::{Backup, Config, End, Snapshot, Source};
 pub use self::claim::{Applicant, Directory, claim};
 pub use self::fence::Fence;
 pub use self::pressure::{Pressure, Volume};

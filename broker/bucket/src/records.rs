@@ -1,12 +1,24 @@
 //! Reads the restore points and the writers of a backup.
 
-use crate::format::{BUCKET_FORMAT, Catalog, Point, Writer};
+use vela_base::format::Format;
+
+use crate::format::{Catalog, Point, Writer};
 use crate::{Bucket, Client, Error, PointId};
 
 const WRITERS: &str = "writers";
 
 pub(crate) fn writer_name(generation: u64) -> String {
     format!("{WRITERS}/{generation:08}")
+}
+
+fn check_known(format: Format) -> Result<(), Error> {
+    match format <= Format::NEWEST {
+        true => Ok(()),
+        false => Err(Error::Refused(format!(
+            "the bucket has format {format}, this build reads formats 1 to {}: use the build that wrote it",
+            Format::NEWEST
+        ))),
+    }
 }
 
 pub(crate) trait Records {
@@ -29,7 +41,8 @@ pub(crate) trait Records {
 
 impl<B: Bucket> Records for Client<B> {
     async fn point(&self, id: PointId) -> Result<Point, Error> {
-        self.get_sealed(&id.to_string()).await
+        let point: Point = self.get_sealed(&id.to_string()).await?;
+        check_known(point.format()).map(|()| point)
     }
 
     async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error> {
@@ -40,13 +53,7 @@ impl<B: Bucket> Records for Client<B> {
 
     async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error> {
         match self.get_sealed::<Writer>(&writer_name(generation)).await {
-            Ok(writer) if !(1..=BUCKET_FORMAT).contains(&writer.format) => {
-                Err(Error::Refused(format!(
-                    "the bucket has format {}, this build reads formats 1 to {BUCKET_FORMAT}: use the build that wrote it",
-                    writer.format
-                )))
-            }
-            Ok(writer) => Ok(Some(writer)),
+            Ok(writer) => check_known(writer.format()).map(|()| Some(writer)),
             Err(Error::Absent(_)) => Ok(None),
             Err(error) => Err(error),
         }

@@ -213,7 +213,7 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
             ..Writer::default()
         };
         for generation in generations {
-            if !create(self.to, generation, &writer).await? {
+            if !create(self.to, generation, &writer, self.directory.format()).await? {
                 let url = &self.applicant.url;
                 return Err(Error::Local(format!(
                     "another process has just written to {url}"

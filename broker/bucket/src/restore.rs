@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use vela_base::format::Format;
+
 use crate::claim::{await_silence, create, damaged_generation};
 use crate::format::{Catalog, Point, Writer};
 use crate::object::ObjectId;
@@ -22,6 +24,8 @@ pub struct Restore {
     pub catalog: Catalog,
     /// No ledger id from this one on was given out.
     pub first_ledger: u64,
+    /// The format of the whole backup, which is later than that of a point from before `vela upgrade`.
+    pub backup_format: Format,
 }
 
 /// The newest point, or the last one whose time is not after `at`.
@@ -40,13 +44,16 @@ pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Res
     }
     let id = PointId::choose(&points, at)?;
     let (point, catalog) = client.catalog(id).await?;
-    let mut ledger_end = writer
-        .map_or(0, |(_, it)| it.ledger_end)
-        .max(point.ledger_end);
+    let (_, writer) = writer.unwrap_or_default();
+    let mut ledger_end = writer.ledger_end.max(point.ledger_end);
+    let mut backup_format = writer.format().max(point.format());
     // Damage to the newest points is a reason to restore an older one.
     for later in points.iter().rev().take_while(|it| **it > id) {
         match client.point(*later).await {
-            Ok(later) => ledger_end = ledger_end.max(later.ledger_end),
+            Ok(later) => {
+                ledger_end = ledger_end.max(later.ledger_end);
+                backup_format = backup_format.max(later.format());
+            }
             Err(Error::Damaged(_) | Error::Absent(_)) => continue,
             Err(error) => return Err(error),
         }
@@ -57,6 +64,7 @@ pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Res
         point,
         catalog,
         first_ledger: ledger_end + LEDGER_MARGIN,
+        backup_format,
     })
 }
 
@@ -124,7 +132,8 @@ pub async fn take_over(
         interval_ms: 0,
         ..writer.clone()
     };
-    if !create(client, generation + 1, &writer).await? {
+    let format = planned.backup_format.max(last.format());
+    if !create(client, generation + 1, &writer, format).await? {
         let text = "another process has just begun to write to this prefix. Stop it first";
         return Err(Error::Refused(text.into()));
     }

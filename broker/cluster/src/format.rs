@@ -1,4 +1,4 @@
-//! What a cluster stores: format 7.
+//! What a cluster stores.
 //!
 //! ```text
 //! bucket  cluster                              the cluster's id, which etcd must have too
@@ -30,14 +30,11 @@
 //! Format 3 lets a journal take a [`Detour`], and be in another bucket than the cluster was made with. Earlier versions
 //! would not find such a journal, so brokers do neither until the cluster has that format.
 //!
-//! Format 4 lets shards write [`Format::V7`], and format 5 [`Format::V8`].
-//!
-//! Format 6 changes no encoding. It shuts out the versions that would ignore replicators, their marks and migrations.
-//! Format 7 does the same for scalable topics.
+//! [`Feature`] has what the later formats allow.
 
 use bytes::Bytes;
 use prost::Message;
-use vela_log::Format;
+use vela_base::format::{Feature, Format};
 use vela_log::sorted::FileId;
 use vela_log::wal::Segment;
 use vela_objects::{Error, object};
@@ -45,8 +42,6 @@ use vela_objects::{Error, object};
 use crate::BrokerId;
 pub use crate::namespaces::Namespaces;
 
-/// The format of a cluster's bucket and of its keys in etcd.
-pub const CLUSTER_FORMAT: u32 = 7;
 /// Shards of a new cluster, unless another number is asked for.
 pub const DEFAULT_SHARDS: u32 = 64;
 
@@ -74,26 +69,25 @@ pub fn key(prefix: &str, number: impl Into<u64>) -> String {
     format!("{prefix}{}", number.into())
 }
 
-/// What follows the number in `starts` after an upgrade to each format. A broker that does not know the suffix cannot
+/// What follows the number in `starts` after an upgrade to this format. A broker that does not know the suffix cannot
 /// register.
-pub(crate) const UPGRADES: [(u32, &str); 6] = [
-    (2, " upgraded"),
-    (3, " format 3"),
-    (4, " format 4"),
-    (5, " format 5"),
-    (6, " format 6"),
-    (7, " format 7"),
-];
+pub(crate) fn upgrade_suffix(stored: u32) -> String {
+    match stored {
+        ..2 => String::new(),
+        2 => " upgraded".into(),
+        _ => format!(" format {stored}"),
+    }
+}
 
-pub(crate) fn starts_suffix(value: &[u8]) -> &'static str {
-    let mut suffixes = UPGRADES.into_iter().map(|(_, suffix)| suffix);
+pub(crate) fn starts_suffix(value: &[u8]) -> String {
+    let mut suffixes = (2..=Format::NEWEST.in_cluster()).map(upgrade_suffix);
     (suffixes.find(|it| value.ends_with(it.as_bytes()))).unwrap_or_default()
 }
 
 /// The last broker id, from the value of the key `starts`.
 pub fn parse_starts(value: &[u8]) -> Option<BrokerId> {
     let text = std::str::from_utf8(value).ok()?;
-    text.strip_suffix(starts_suffix(value))?.parse().ok()
+    text.strip_suffix(&starts_suffix(value))?.parse().ok()
 }
 
 pub(crate) fn starts_value(last: BrokerId, suffix: &str) -> Bytes {
@@ -104,7 +98,7 @@ pub(crate) fn starts_value(last: BrokerId, suffix: &str) -> Bytes {
 #[derive(Clone, Eq, Message, PartialEq)]
 #[prost(skip_debug)]
 pub struct ClusterRecord {
-    /// [`CLUSTER_FORMAT`] at most. The copy in the bucket keeps the format that the cluster was made with.
+    /// As [`Format::in_cluster`]. The copy in the bucket keeps the format that the cluster was made with.
     #[prost(uint32, tag = 1)]
     pub format: u32,
     /// A random number.
@@ -125,35 +119,37 @@ pub struct ClusterRecord {
     /// Rises with each restore in place.
     #[prost(uint64, tag = 7)]
     pub generation: u64,
+    /// The format before `vela upgrade`, which brokers write until two restore points have the new one; else 0.
+    #[prost(uint32, tag = 8)]
+    pub earlier_format: u32,
 }
 
 impl ClusterRecord {
-    /// Whether the cluster has restore points, so that only the leader deletes objects.
-    pub fn has_points(&self) -> bool {
-        self.format >= 2
+    /// The format that a version must know to use the cluster.
+    pub fn format(&self) -> Format {
+        Format::of_cluster(self.format)
     }
 
-    /// Whether a broker may have another `journalUrl` than the cluster was made with.
-    pub fn has_detours(&self) -> bool {
-        self.format >= 3
+    /// What the brokers may write.
+    pub fn written_format(&self) -> Format {
+        match self.earlier_format {
+            0 => self.format(),
+            earlier => Format::of_cluster(earlier),
+        }
     }
 
-    /// Whether topics may be replicated to other clusters, and clients sent there.
-    pub fn has_replication(&self) -> bool {
-        self.format >= 6
+    pub(crate) fn allows(&self, feature: Feature) -> bool {
+        self.written_format().allows(feature)
     }
 
-    /// Whether it may have scalable topics.
-    pub fn has_scalable_topics(&self) -> bool {
-        self.format >= 7
-    }
-
-    /// What its shards may write.
-    pub fn shard_format(&self) -> Format {
-        match self.format {
-            ..4 => Format::V6,
-            4 => Format::V7,
-            5.. => Format::V8,
+    /// `Refused` if this version does not know the format.
+    pub(crate) fn check_known(&self) -> Result<(), Error> {
+        let (format, newest) = (self.format, Format::NEWEST.in_cluster());
+        match (1..=newest).contains(&format) {
+            true => Ok(()),
+            false => Err(Error::Refused(format!(
+                "the cluster has format {format}, this build reads formats 1 to {newest}: use the build that wrote it"
+            ))),
         }
     }
 }

@@ -22,6 +22,7 @@ pub(crate) enum Command {
     StuckWithout(String, Reply<Vec<u32>>),
     Lock(Reply<Lock>),
     Move(u32, Option<BrokerId>, Reply<()>),
+    Upgrade(Reply<()>),
 }
 
 /// The cluster's lock for changes of several keys. Dropping it releases the lock.
@@ -81,6 +82,11 @@ impl Handle {
     /// Takes the lock. A broker must not ask for it twice at once.
     pub async fn lock(&self) -> Result<Lock, String> {
         self.ask(Command::Lock).await
+    }
+
+    /// Gives the cluster the newest format. Returns when the brokers may write it.
+    pub async fn upgrade(&self) -> Result<(), String> {
+        self.ask(Command::Upgrade).await
     }
 
     /// Moves a shard to a broker, or to the least loaded other one. Returns when that broker owns it. Balancing leaves

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message;
+use vela_base::format::Feature;
 use vela_base::invariant::invariant;
 use vela_objects::{Bucket, Client, Error};
 
@@ -259,7 +260,8 @@ impl<'a, E: Etcd> Import<'a, E> {
             return Err(Error::Local("not every shard was uploaded".into()));
         }
         // Format 1 has no points. An earlier build has begun such a copy.
-        if record.format > 1 {
+        if record.allows(Feature::RestorePoints) {
+            point.cluster.format = record.format;
             point.cluster.migrating = false;
             let mut counter = Counter::read(self.etcd).await?;
             // Two, as a cluster always keeps: the loss of one object must not cost everything.

@@ -3,12 +3,11 @@
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use prost::Message;
+use vela_base::format::Feature;
 use vela_objects::{Bucket, Client, Error, object};
 
 use crate::etcd::{Check, Etcd, EtcdError, Op};
-use crate::format::{
-    CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts,
-};
+use crate::format::{CLUSTER, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts};
 use crate::{generation, points, rollback};
 
 /// Names for which writers race, and the writers for each.
@@ -91,11 +90,7 @@ pub(crate) async fn read_starts(etcd: &impl Etcd) -> Result<u64, Error> {
 /// `Refused` if there is none, or this build does not know its format.
 pub async fn read_record(etcd: &impl Etcd) -> Result<ClusterRecord, Error> {
     match read_key(etcd, CLUSTER).await?.map(ClusterRecord::decode) {
-        Some(Ok(record)) if (1..=CLUSTER_FORMAT).contains(&record.format) => Ok(record),
-        Some(Ok(record)) => Err(Error::Refused(format!(
-            "the cluster has format {}, this build reads formats 1 to {CLUSTER_FORMAT}: use the build that wrote it",
-            record.format
-        ))),
+        Some(Ok(record)) => record.check_known().map(|()| record),
         _ => Err(Error::Refused(UNKNOWN.into())),
     }
 }
@@ -200,7 +195,7 @@ pub async fn found_or_read<B: Bucket>(
     generation::check(storage, record.generation).await?;
     let starts = read_starts(etcd).await?;
     let is_changed = record.journal_url != founding.record.journal_url;
-    let may_change = is_changed && record.has_detours();
+    let may_change = is_changed && record.allows(Feature::Detours);
     for (id, bucket) in ids.iter_mut().zip([storage, journal]) {
         // A broker registers only after it has seen both marks.
         if id.is_none() && starts == 0 {

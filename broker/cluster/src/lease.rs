@@ -7,12 +7,13 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use prost::Message;
+use vela_base::format::{Feature, Format};
 use vela_objects::Error;
 
 use crate::etcd::{self, Check, Etcd, EtcdError, Op};
 use crate::format::{
-    APPLIED, BROKERS, BrokerRecord, CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNALS,
-    JournalRecord, STARTS, key, parse_starts, starts_suffix, starts_value,
+    APPLIED, BROKERS, BrokerRecord, CLUSTER, ClusterRecord, JOURNALS, JournalRecord, STARTS, key,
+    parse_starts, starts_suffix, starts_value,
 };
 use crate::join::read_record;
 use crate::node::{Config, End, Host, Node, RETRY_MS, note};
@@ -104,7 +105,7 @@ async fn take_id<H: Host>(
     let value = found.first().and_then(|it| it.value.as_deref());
     let last = value.and_then(parse_starts).zip(found.first());
     let (id, revision) = last.map_or((1, 0), |(last, it)| (last + 1, it.revision));
-    let suffix = value.map_or("", starts_suffix);
+    let suffix = value.map(starts_suffix).unwrap_or_default();
     // Checked after reading `starts`: a leader that drops the journal bucket later changes that key, which fails this commit.
     if is_bucket_given_up(node).await? {
         let text = "the cluster has given up its journal bucket during this start";
@@ -113,14 +114,14 @@ async fn take_id<H: Host>(
     }
     let journal = JournalRecord {
         name: node.config.name.clone(),
-        format: CLUSTER_FORMAT,
+        format: Format::NEWEST.in_cluster(),
         keeps_files,
         in_storage: node.journal_url.get().is_some_and(String::is_empty),
         detour_url: node.detour_url().unwrap_or_default(),
         ..JournalRecord::default()
     };
     let ops = [
-        Op::Put(STARTS.into(), starts_value(id, suffix), None),
+        Op::Put(STARTS.into(), starts_value(id, &suffix), None),
         Op::Put(key(JOURNALS, id), journal.encode_to_vec().into(), None),
         put_record(node, id),
     ];
@@ -139,7 +140,7 @@ pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
             rollback::check_start(&node.etcd, &node.bucket, &cluster, own_url).await?;
         }
         let began = node.now();
-        let outcome = take_id(node, cluster.has_points()).await;
+        let outcome = take_id(node, cluster.allows(Feature::RestorePoints)).await;
         outcome.map_err(|error| match error {
             // After a slow attempt etcd may only have refused the lease, which has ended.
             EtcdError::Refused(_) if node.now() - began < node.config.lease_ms => {

@@ -294,6 +294,7 @@ impl<H: Host> Node<H> {
         self.spawn(rounds::publish);
         self.spawn(journal::detour::run);
         self.spawn(upgrade::run);
+        self.spawn(upgrade::complete);
         self.spawn(upgrade::follow);
         self.spawn(rounds::trim);
         self.spawn(owner::own_all);
@@ -327,6 +328,7 @@ impl<H: Host> Node<H> {
                     drop(reply.send(Ok(self.stuck.without(&name))))
                 }
                 Command::Lock(reply) => self.spawn(|node| metadata::lock(node, reply)),
+                Command::Upgrade(reply) => self.spawn(|node| upgrade::on_request(node, reply)),
                 Command::Move(shard, to, reply) => {
                     self.spawn(async move |node| {
                         drop(reply.send(moves::on_request(&node, shard, to).await))
@@ -348,6 +350,8 @@ impl<H: Host> Node<H> {
         let replica = self.replica.borrow();
         Status {
             is_leader: replica.leader() == Some(self.me.get()),
+            format: replica.cluster.0.format(),
+            upgrade_obstacle: upgrade::obstacle(&replica),
             etcd_error: self.etcd_error(),
             journal_wait_ms: self.journal.wait_ms(self.now()),
             journal_stalled_ms: self.journal.stalled_ms(self.now()),

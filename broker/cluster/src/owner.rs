@@ -9,7 +9,7 @@ use futures_channel::mpsc;
 use prost::Message;
 use vela_log::idle::Packing;
 use vela_log::wal::WalError;
-use vela_log::{CLUSTER_REMEDY, Format, LedgerIds, REMEDY, RecoverError};
+use vela_log::{CLUSTER_REMEDY, Feature, LedgerIds, REMEDY, RecoverError};
 
 use crate::etcd::{Check, Etcd, Op};
 use crate::files::{Files, Needed, Recovered, load_bytes};
@@ -195,10 +195,10 @@ async fn attach<H: Host>(
         topics = state.topic_count(),
         "shard loaded"
     );
-    let mut format = node.replica.borrow().cluster.0.shard_format();
+    let mut format = node.replica.borrow().cluster.0.written_format();
     // A restore may have continued a point from before the upgrade with journals from after it.
     if !state.tables.catalog_list().is_empty() {
-        format = format.max(Format::V7);
+        format = format.max(Feature::Catalogs.format());
     }
     let wal = BucketWal::new(node.handle(), notices, number, epoch, last, format);
     node.host.attach(Loaded { state, ids, wal });

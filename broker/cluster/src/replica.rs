@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message;
+use vela_base::format::Feature;
 
 use crate::etcd::{Entry, Etcd, EtcdError};
 use crate::format::{self, BrokerRecord, ClusterRecord, JournalRecord, LoadRecord, ShardRecord};
@@ -162,9 +163,9 @@ impl Replica {
         entries
     }
 
-    /// See [`ClusterRecord::has_points`].
+    /// See [`Feature::RestorePoints`].
     pub(crate) fn has_points(&self) -> bool {
-        self.cluster.0.has_points()
+        self.cluster.0.allows(Feature::RestorePoints)
     }
 
     pub(crate) fn shard(&self, number: u32) -> Option<&Stored<ShardRecord>> {
@@ -234,8 +235,7 @@ impl Replica {
         };
         View {
             me,
-            upgrading: !self.cluster.0.has_replication(),
-            lacks_scalable_topics: !self.cluster.0.has_scalable_topics(),
+            format: self.cluster.0.written_format(),
             members: brokers.iter().map(member).collect(),
             shards: (self
                 .shards

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use vela_base::format::Format;
 
 /// The number of a broker process. Each start gets a higher one.
 pub type BrokerId = u64;
@@ -40,10 +41,8 @@ pub struct View {
     pub members: Vec<Member>,
     /// By shard number.
     pub shards: Vec<Placement>,
-    /// The cluster's format is from before [replication](crate::format::ClusterRecord::has_replication).
-    pub upgrading: bool,
-    /// It is from before [scalable topics](crate::format::ClusterRecord::has_scalable_topics).
-    pub lacks_scalable_topics: bool,
+    /// What the brokers may write.
+    pub format: Format,
 }
 
 /// Why a journal is written to the bucket, and not to the store of `journalUrl`.
@@ -110,6 +109,10 @@ pub struct DetourStatus {
 pub struct Status {
     /// This broker is the leader.
     pub is_leader: bool,
+    /// The format that a version must know to use the cluster.
+    pub format: Format,
+    /// Why `vela upgrade` would be refused.
+    pub upgrade_obstacle: Option<String>,
     /// Why the lease is not renewed, or why other requests to etcd fail.
     pub etcd_error: Option<String>,
     /// Why the last write of the journal has failed, until one succeeds.

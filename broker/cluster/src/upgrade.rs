@@ -2,24 +2,32 @@
 //!
 //! A broker checks the cluster's record only before it registers. So the same transaction gives `starts` the suffix of
 //! the format. An earlier version takes such a value for a key that does not exist, and its registration fails.
+//!
+//! Beyond [`Format::AUTOMATIC`] only `vela upgrade` raises the format, in two steps. The first shuts earlier versions out.
+//! The second lets the brokers write the format, once the restore points have it. Otherwise a restore would continue a
+//! point of the old format with journals of the new one.
 
 use std::rc::Rc;
 
 use prost::Message;
-use vela_log::wal::WalEvent;
+use vela_base::format::{Feature, Format};
 use vela_objects::Error;
 
 use crate::etcd::{Check, Etcd, EtcdError, Op};
 use crate::format::{
-    CLUSTER, CLUSTER_FORMAT, ClusterRecord, STARTS, UPGRADES, parse_starts, starts_value,
+    CLUSTER, ClusterRecord, JournalRecord, STARTS, parse_starts, starts_value, upgrade_suffix,
 };
+use crate::handle::Reply;
 use crate::node::{Host, Node, RETRY_MS, note};
-use crate::points::{Counter, Point, newest_after};
+use crate::points::{self, Counter, Point, newest_after};
 use crate::replica::Replica;
 use crate::rounds;
+use crate::tasks::within;
 
 /// The leader waits for so many leases, so that an earlier version that is only restarting can come back.
 const PATIENCE_LEASES: u64 = 2;
+/// `vela upgrade` is answered within this time, milliseconds.
+const REQUEST_MS: u64 = 20_000;
 
 /// The record that this broker is to store now, if any.
 ///
@@ -32,7 +40,7 @@ fn due<H: Host>(node: &Node<H>, replica: &Replica) -> Option<ClusterRecord> {
     let known = journals
         .clone()
         .map(|(it, _)| it.format)
-        .fold(CLUSTER_FORMAT, u32::min);
+        .fold(Format::AUTOMATIC.in_cluster(), u32::min);
     let mut new = ClusterRecord {
         format: old.format.max(known),
         ..old.clone()
@@ -43,7 +51,16 @@ fn due<H: Host>(node: &Node<H>, replica: &Replica) -> Option<ClusterRecord> {
     (new != *old).then_some(new)
 }
 
-async fn store<H: Host>(node: &Node<H>) -> Result<Option<u64>, EtcdError> {
+/// Stores the record that `wanted` gives for a replica that knows all brokers, and waits for the outcome.
+async fn change<H: Host>(node: &Node<H>, wanted: impl Fn(&Replica) -> Option<ClusterRecord>) {
+    let seen = node.replica.borrow().revision;
+    node.settle(seen, &store(node, wanted).await).await;
+}
+
+async fn store<H: Host>(
+    node: &Node<H>,
+    wanted: impl Fn(&Replica) -> Option<ClusterRecord>,
+) -> Result<Option<u64>, EtcdError> {
     let (found, _) = node.etcd.read(STARTS).await?;
     let (checks, ops) = {
         let replica = node.replica.borrow();
@@ -51,11 +68,10 @@ async fn store<H: Host>(node: &Node<H>) -> Result<Option<u64>, EtcdError> {
         let starts = found
             .first()
             .filter(|it| it.value.as_deref().and_then(parse_starts) == Some(replica.starts));
-        let Some((starts, record)) = starts.zip(due(node, &replica)) else {
+        let Some((starts, record)) = starts.zip(wanted(&replica)) else {
             return Ok(None);
         };
-        let upgrade = UPGRADES.into_iter().find(|(it, _)| *it == record.format);
-        let suffix = upgrade.map_or("", |(_, suffix)| suffix);
+        let suffix = &upgrade_suffix(record.format);
         let checks = [
             Check::Revision(CLUSTER.into(), replica.cluster.1),
             Check::Revision(STARTS.into(), starts.revision),
@@ -79,21 +95,103 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
             .until_within(patience, |it| due(&node, it) != wanted)
             .await
         {
-            let seen = node.replica.borrow().revision;
-            node.settle(seen, &store(&node).await).await;
+            change(&node, |it| due(&node, it)).await;
         }
     }
 }
 
-/// Logs the changes of the record, and tells the shards of a new format. Once there are points, it has etcd get manifests
-/// of this broker whose files are kept.
+/// What keeps the cluster from the newest format.
+pub(crate) fn obstacle(replica: &Replica) -> Option<String> {
+    if replica.cluster.0.format() >= Format::NEWEST {
+        return None;
+    }
+    let journals = replica.journals.iter();
+    let earlier = journals.filter(|(_, (it, _))| Format::of_cluster(it.format) < Format::NEWEST);
+    let brokers = earlier.map(|(id, (JournalRecord { name, restored, .. }, _))| {
+        match (restored, replica.brokers.contains_key(id)) {
+            (true, _) => format!("the journal of {name} waits for `vela repair`"),
+            (_, true) => format!("{name} runs an earlier version"),
+            (_, false) => format!("{name} ran an earlier version, and is not taken over yet"),
+        }
+    });
+    // Its version is not known.
+    let repair = (replica.repair.iter()).map(|_| "`vela repair` is running".to_owned());
+    Some(Vec::from_iter(brokers.chain(repair)).join("; ")).filter(|it| !it.is_empty())
+}
+
+/// The record after the first step of `vela upgrade`, if that is possible and not done.
+fn raised(replica: &Replica) -> Option<ClusterRecord> {
+    let old = &replica.cluster.0;
+    let is_due = old.format > 0 && old.format() < Format::NEWEST && obstacle(replica).is_none();
+    is_due.then(|| ClusterRecord {
+        format: Format::NEWEST.in_cluster(),
+        earlier_format: old.written_format().max(Format::AUTOMATIC).in_cluster(),
+        ..old.clone()
+    })
+}
+
+/// `vela upgrade`: makes the first step, and waits for the second.
+pub(crate) async fn on_request<H: Host>(node: Rc<Node<H>>, reply: Reply<()>) {
+    let is_raised = || node.replica.borrow().cluster.0.format() >= Format::NEWEST;
+    let upgrade = async {
+        while !is_raised() {
+            obstacle(&node.replica.borrow()).map_or(Ok(()), Err)?;
+            change(&node, raised).await;
+        }
+        node.until(|it| it.cluster.0.earlier_format == 0).await;
+        Ok(())
+    };
+    let late = || {
+        match (is_raised(), node.etcd_error()) {
+        (true, _) => "earlier versions are shut out, and the leader does the rest when it can store restore points".to_owned(),
+        (false, error) => format!(
+            "etcd has not confirmed it ({}). It may still take effect",
+            error.as_deref().unwrap_or("no answer")
+        ),
+    }
+    };
+    let outcome = within(node.clock(), REQUEST_MS, upgrade).await;
+    // The reply fails only if nobody waits for it any more.
+    drop(reply.send(outcome.unwrap_or_else(|| Err(late()))));
+}
+
+/// Makes the second step whenever this broker leads.
+pub(crate) async fn complete<H: Host>(node: Rc<Node<H>>) {
+    let mut failure = None;
+    loop {
+        node.until(|it| it.cluster.0.earlier_format > 0 && it.leader() == Some(node.me.get()))
+            .await;
+        let begun = node.replica.borrow().cluster.0.clone();
+        // Two, because a restore takes the one before if the newest is lost.
+        let stored = async {
+            points::store(&node).await?;
+            points::store(&node).await
+        };
+        let error = stored.await.err().map(|it| it.to_string());
+        note(
+            &mut failure,
+            "store a restore point of the new format",
+            error,
+        );
+        let ended = ClusterRecord {
+            earlier_format: 0,
+            ..begun.clone()
+        };
+        match failure {
+            Some(_) => node.sleep(4 * RETRY_MS).await,
+            None => change(&node, |it| (it.cluster.0 == begun).then(|| ended.clone())).await,
+        }
+    }
+}
+
+/// Logs the changes of the record. Once there are points, it has etcd get manifests of this broker whose files are kept.
 pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
     let me = node.me.get();
     loop {
         let old = node.replica.borrow().cluster.0.clone();
         let deletes =
             (node.replica.borrow().journals.get(&me)).is_some_and(|(it, _)| !it.keeps_files);
-        if old.has_points() && deletes {
+        if old.allows(Feature::RestorePoints) && deletes {
             rounds::ask(&node, 0);
         }
         node.until(|it| it.cluster.0 != old).await;
@@ -101,11 +199,8 @@ pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
         if new.format > old.format {
             tracing::info!(
                 "the cluster was upgraded to format {}, so earlier versions can no longer join it",
-                new.format
+                new.format()
             );
-            for shard in node.shards.borrow().values() {
-                shard.report(WalEvent::Format(new.shard_format()));
-            }
         }
         if new.journal_url != old.journal_url {
             tracing::info!(
@@ -118,7 +213,7 @@ pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
 
 /// Returns when no earlier version can miss a detour: it can neither join the cluster, nor restore its newest point.
 pub(crate) async fn until_detours<H: Host>(node: &Node<H>) {
-    node.until(|it| it.cluster.0.has_detours()).await;
+    node.until(|it| it.cluster.0.allows(Feature::Detours)).await;
     let has_point = async || {
         let (counter, _) = node.replica.borrow().counter;
         // The last one may still be on its way.
@@ -126,7 +221,7 @@ pub(crate) async fn until_detours<H: Host>(node: &Node<H>) {
         if let Some(id) = newest_after(&node.bucket, Counter { number, ..counter }).await?
             && Point::load(&node.bucket, id)
                 .await
-                .is_ok_and(|it| it.cluster.has_detours())
+                .is_ok_and(|it| it.cluster.allows(Feature::Detours))
         {
             return Ok(true);
         }

@@ -107,7 +107,7 @@ impl BucketWal {
         }
     }
 
-    /// What the shard may write until [`WalEvent::Format`] says otherwise.
+    /// What the shard may write when it is loaded.
     pub fn format(&self) -> Format {
         self.format
     }

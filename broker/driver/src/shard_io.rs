@@ -155,7 +155,6 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
             },
             WalEvent::Done(done) => engine.work_done(self.shard, *done, now),
             WalEvent::Offload(state) => engine.offload_changed(self.shard, state, now),
-            WalEvent::Format(format) => engine.format_raised(self.shard, format, now),
             WalEvent::CheckpointDue => engine.checkpoint_due(self.shard, now),
             WalEvent::Failed { error } => self.fail(engine, error, now),
             WalEvent::Space(space) => {

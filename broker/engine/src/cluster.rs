@@ -63,10 +63,8 @@ pub struct ClusterMap {
     pub brokers: Vec<Peer>,
     /// The placement of each shard, by its number.
     pub shards: Vec<Placement>,
-    /// A broker of a version that knows neither replication nor migration may still get a shard.
-    pub upgrading: bool,
-    /// The same for a version without scalable topics.
-    pub lacks_scalable_topics: bool,
+    /// What the brokers may write.
+    pub format: vela_log::Format,
 }
 
 impl ClusterMap {

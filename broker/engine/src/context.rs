@@ -144,6 +144,8 @@ pub struct Context {
     pub routing: Arc<RoutingTable>,
     /// The cluster; `None` in the embedded broker.
     pub(super) cluster: Option<Arc<ClusterMap>>,
+    /// The format of the stored data; `None` until the core is told.
+    pub(super) format: Option<vela_log::Format>,
     /// When something that waits for other brokers is due, monotonic milliseconds.
     pub(super) peers_wakeup: Option<u64>,
     /// Settings.
@@ -240,6 +242,7 @@ impl Context {
             cores: routing.cores(),
             routing,
             cluster: None,
+            format: None,
             peers_wakeup: None,
             sealing: Sealing::default(),
             settings: Arc::clone(&settings),

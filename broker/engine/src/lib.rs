@@ -145,9 +145,12 @@ impl Engine {
             .notify(&mut self.cx, shard, now, |shard, _| shard.checkpoint_due());
     }
 
-    /// A shard may write a newer format from now on.
-    pub fn format_raised(&mut self, shard: ShardId, to: vela_log::Format, now: Now) {
-        (self.host).notify(&mut self.cx, shard, now, |it, cx| it.format_raised(cx, to));
+    /// The stored data has this format from now on, also the shards that arrive later.
+    pub fn format_raised(&mut self, to: vela_log::Format, now: Now) {
+        if self.cx.format < Some(to) {
+            self.cx.format = Some(to);
+            (self.host).notify_all(&mut self.cx, Some(now), |it, cx| it.format_raised(cx, to));
+        }
     }
 
     /// Blocks of a shard up to `upto` are committed; those up to `synced` survive a loss of power.

@@ -72,6 +72,7 @@ mod transactions;
 mod ui;
 mod unreadable;
 mod unused_features;
+mod upgrade;
 mod urls;
 mod write_timeout;
 
@@ -97,6 +98,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
+use vela_base::format::Format;
 use vela_config::Settings;
 use vela_config::endpoints::Listeners;
 use vela_engine::admin::{Request, Responder};
@@ -112,6 +114,7 @@ pub use self::gateway::Dialer;
 pub use self::health::DiskSample;
 pub use self::metrics::histograms::{TurnSample, WriteSample};
 pub use self::sample::{CoreSample, MemorySample, Sample};
+pub use self::upgrade::Directory;
 
 /// The settings at one moment.
 #[derive(Debug, Clone)]
@@ -180,6 +183,10 @@ pub trait Broker: Send + Sync + 'static {
     ) -> Result<(), (Responder, Box<Request>)>;
     /// The cluster that the broker is a member of; `None` for the embedded broker. Called once.
     fn cluster(&self) -> Option<Cluster> {
+        None
+    }
+    /// The data directory; `None` in a cluster, and when the broker has stopped.
+    fn directory(&self) -> Option<Arc<dyn Directory>> {
         None
     }
 }
@@ -277,11 +284,12 @@ impl ApiState {
         self.broker.configuration().settings
     }
 
-    /// Whether the cluster may still have brokers of an earlier format.
-    fn is_upgrading(&self) -> bool {
-        self.peers
-            .as_ref()
-            .is_some_and(|it| it.cluster.now().upgrading)
+    /// What may be written.
+    fn format(&self) -> Format {
+        match &self.peers {
+            Some(peers) => peers.cluster.now().format,
+            None => (self.broker.directory().map(|it| it.format())).unwrap_or_default(),
+        }
     }
 
     /// Whether this broker runs the jobs that must run only once in a cluster.
@@ -392,6 +400,7 @@ fn resources(is_cluster: bool) -> Routes {
         .merge(publish_rates::routes())
         .merge(brokers::routes())
         .merge(shards::routes())
+        .merge(upgrade::routes())
         .merge(unreadable::routes())
         .merge(diagnosis::routes())
         .merge(ui::routes())

@@ -27,7 +27,7 @@ const ASSETS: &[(&str, &str, &str)] = assets! {
         "events.js", "format.js", "health.js", "main.js", "messages.js", "namespaces.js", "overview.js", "payload.js",
         "permissions.js", "policies.js", "protobuf.js", "publish.js", "replay.js", "save.js", "scalable.js",
         "scheduled.js", "schemas.js", "search.js", "segments.js", "session.js", "subscriptions.js", "tenants.js",
-        "topic.js", "topics.js", "traffic.js", "why.js", "widgets.js";
+        "topic.js", "topics.js", "traffic.js", "upgrade.js", "why.js", "widgets.js";
 };
 
 pub(super) fn routes() -> Routes {

@@ -6,6 +6,7 @@ import { h } from "./dom.js";
 import { eventsCard, lossWarnings } from "./events.js";
 import { bytes, count, duration, plural, rate, sentence, sum } from "./format.js";
 import { list } from "./session.js";
+import { formatCard } from "./upgrade.js";
 import { badge, card, empty, facts, findings, heading, name } from "./widgets.js";
 
 const OF_BUCKET = /^(backup|bucket|journal|objects|sweep|upload)-/;
@@ -16,7 +17,7 @@ export function health(title) {
   return {
     title,
     async load(signal) {
-      const { broker, totals, timeMs } = await list("", {}, signal);
+      const { broker, totals, timeMs, storageFormat } = await list("", {}, signal);
       const { vitals, cores, disk: { backupLagMs } } = broker;
       const brokers = broker.cluster?.brokers ??
         [{ name: location.host, vitals, totals, backupLagMs, connections: sum(cores, "connections") }];
@@ -24,7 +25,7 @@ export function health(title) {
         const known = readings.get(id) ?? [];
         return [id, known[0]?.timeMs === timeMs ? known : [{ ...vitals.bucket, timeMs }, known[0]]];
       }));
-      return { ...broker, brokers, timeMs };
+      return { ...broker, brokers, timeMs, storageFormat };
     },
     draw(data) {
       const { cluster, brokers, why, timeMs } = data;
@@ -37,6 +38,7 @@ export function health(title) {
         brokersCard(brokers, timeMs),
         h("div.halves", null, cluster && etcdCard(brokers), bucketCard(brokers, [...readings.values()], problems)),
         journalCards(brokers),
+        data.storageFormat && formatCard(data.storageFormat),
         eventsCard(data.events, timeMs),
         cluster && shardCards(cluster),
       ];

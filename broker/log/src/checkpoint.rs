@@ -13,9 +13,11 @@ use super::transactions::Transactions;
 use super::{AckState, CursorState, Format, Sequence, Sequences, ShardState, TopicState};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
-pub(crate) const VERSION: u32 = Format::V8.version();
+pub(crate) const VERSION: u32 = 8;
+/// Has no redelivery counts.
+pub(crate) const VERSION_7: u32 = 7;
 /// Without catalogs and bitmaps; still read, and written for a cluster that is not upgraded.
-const VERSION_6: u32 = Format::V6.version();
+const VERSION_6: u32 = 6;
 /// Without transactions; still read.
 const VERSION_5: u32 = 5;
 /// Without tables, and without sorted and trimmed entries of ledgers; still read.

@@ -20,7 +20,6 @@ pub mod catalog;
 pub mod checkpoint;
 pub mod cursor;
 mod fields;
-mod format;
 pub mod given_up;
 pub mod idle;
 pub mod ids;
@@ -49,7 +48,6 @@ pub mod wal;
 pub use cache::BlockCache;
 pub use checkpoint::RANGE_BYTES;
 pub use cursor::{AckSet, AckState, AlreadyMarkDeleted, Outcome};
-pub use format::Format;
 pub use ids::{LedgerIds, NoneReserved};
 pub use ledgers::{Extent, LedgerInfo, Ledgers, Location, Prefix, RollPolicy, Trimmed};
 pub use position::Position;
@@ -59,6 +57,7 @@ pub use recover::{RecoverError, recover, recover_shard};
 pub use sequences::{MARK_PREFIX, Sequence, SequenceId, Sequences};
 pub use shard::{Appended, Read, ReadHint, ShardConfig, ShardLog, TooLarge};
 pub use state::{CursorState, Damage, ShardState, TopicState};
+pub use vela_base::format::{Feature, Format};
 
 /// The advice at the end of every error about damaged data.
 pub const REMEDY: &str = "With the broker stopped, `vela check --data-dir DIR` lists what is damaged, and `vela repair` gives up only \

@@ -7,8 +7,8 @@
 
 use std::ops::Deref;
 
-use super::Position;
 use super::sequences::SequenceId;
+use super::{Feature, Position};
 
 mod encoding;
 mod entry;
@@ -161,7 +161,7 @@ pub enum Record<'a> {
         /// The batch indexes of the next entry that are to be delivered (bit 1); empty means all.
         ack_set_of_next: List<'a, i64>,
     },
-    /// Entries are to be delivered again. From [`Format::V8`](crate::Format::V8) on.
+    /// Entries are to be delivered again.
     Redelivered {
         /// The topic.
         topic: TopicId,
@@ -224,6 +224,36 @@ pub enum Record<'a> {
         /// The property's value.
         value: &'a [u8],
     },
+}
+
+impl Record<'_> {
+    /// What a shard's format must allow for this record; `None` if every format has it. A new kind needs a feature.
+    pub const fn feature(&self) -> Option<Feature> {
+        match self {
+            Self::Catalogs { .. } | Self::TopicLoaded { .. } => Some(Feature::Catalogs),
+            Self::Redelivered { .. } => Some(Feature::RedeliveryCounts),
+            Self::TopicCreated { .. }
+            | Self::TopicDeleted { .. }
+            | Self::LedgerOpened { .. }
+            | Self::Entry { .. }
+            | Self::Sequenced { .. }
+            | Self::Moved { .. }
+            | Self::SequenceOpened { .. }
+            | Self::SourceLedger { .. }
+            | Self::SequenceClosed { .. }
+            | Self::CursorCreated { .. }
+            | Self::CursorDeleted { .. }
+            | Self::Acked { .. }
+            | Self::MarkDeleted { .. }
+            | Self::CursorReset { .. }
+            | Self::Trimmed { .. }
+            | Self::EntriesTrimmed { .. }
+            | Self::Tables { .. }
+            | Self::Terminated { .. }
+            | Self::Transaction { .. }
+            | Self::TopicProperty { .. } => None,
+        }
+    }
 }
 
 /// A list that is borrowed when a record is written and owned when it was read. (A `Cow` of a slice would tie the

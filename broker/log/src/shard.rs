@@ -222,7 +222,7 @@ impl ShardLog {
         self
     }
 
-    /// What the shard may write: the newest format, unless another was set.
+    /// What the shard may write.
     pub fn format(&self) -> Format {
         self.format
     }
@@ -248,6 +248,11 @@ impl ShardLog {
     /// # Errors
     /// [`TooLarge`] above `max_entry` and 2 MiB.
     pub fn append(&mut self, record: &Record<'_>) -> Result<Appended, TooLarge> {
+        debug_assert!(
+            record.feature().is_none_or(|it| self.format.allows(it)),
+            "a shard of format {} writes {record:?}",
+            self.format
+        );
         let mut head = std::mem::take(&mut self.head);
         head.clear();
         record.encode_head(&mut head);

@@ -13,8 +13,7 @@ use super::record::{AckedId, CursorId, List, Malformed, Record, TopicId};
 use super::sorted::{Change, Tables};
 use super::transactions::{self, Transactions};
 use super::{
-    AckState, AlreadyMarkDeleted, Format, Ledgers, Outcome, Position, SequenceId, Sequences,
-    Trimmed,
+    AckState, AlreadyMarkDeleted, Ledgers, Outcome, Position, SequenceId, Sequences, Trimmed,
 };
 use vela_base::invariant::invariant;
 
@@ -167,13 +166,13 @@ impl TopicState {
         }
     }
 
-    /// The oldest format whose catalogs can hold this state. A topic is packed in it, so that packing need not know
+    /// The oldest version in which a catalog can hold this state. A topic is packed in it, so that packing need not know
     /// whether a cluster is upgraded.
-    pub(crate) fn packed_format(&self) -> Format {
+    pub(crate) fn packed_version(&self) -> u32 {
         let has_counts = |it: &CursorState| !it.acks.redeliveries().is_empty();
         match self.cursors.values().any(has_counts) {
-            true => Format::V8,
-            false => Format::V7,
+            true => crate::checkpoint::VERSION,
+            false => crate::checkpoint::VERSION_7,
         }
     }
 

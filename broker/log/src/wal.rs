@@ -151,8 +151,6 @@ pub enum WalEvent {
     Offload(OffloadState),
     /// So many segments follow the last checkpoint that the next recovery would be slow.
     CheckpointDue,
-    /// The cluster was upgraded, so the shard may write this format from now on.
-    Format(crate::Format),
 }
 
 /// What a log that offloads files needs of its shard, and how far it has come.

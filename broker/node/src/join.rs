@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use ring::rand::{SystemRandom, generate};
-use vela_cluster::format::{CLUSTER_FORMAT, ClusterRecord, DEFAULT_SHARDS};
+use vela_base::format::Format;
+use vela_cluster::format::{ClusterRecord, DEFAULT_SHARDS};
 use vela_cluster::{Founding, found_or_read, test_store};
 use vela_config::Settings;
 use vela_objects::{Bucket, Client, Error};
@@ -56,7 +57,8 @@ pub(crate) fn founding(
     metadata: Vec<(String, Bytes)>,
 ) -> Result<Founding, Error> {
     let record = ClusterRecord {
-        format: CLUSTER_FORMAT,
+        format: Format::NEWEST.in_cluster(),
+        earlier_format: 0,
         id: u64::from_le_bytes(random()?),
         shards: Some(settings.shards)
             .filter(|shards| *shards > 0)

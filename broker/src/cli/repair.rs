@@ -52,7 +52,8 @@ pub(super) fn commands() -> [Command; 2] {
     ]
 }
 
-/// Runs `vela check`, `vela repair`, `vela restore` or `vela migrate`, if `matches` ask for one of them.
+/// Runs the command on stored data that `matches` ask for, if any. The `main` of a program that embeds the broker gets
+/// new commands through this call.
 #[must_use]
 pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
     let (name, outcome) = match matches.subcommand()? {
@@ -61,6 +62,7 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
         (name @ "repair", flags) => (name, repair(settings, matches, flags)),
         (name @ "migrate", _) => (name, migrate(settings)),
         (name @ "relocate", flags) => (name, super::relocate::run(settings, flags)),
+        (name @ "upgrade", flags) => (name, super::upgrade::run(matches, flags)),
         _ => return None,
     };
     Some(match outcome {
@@ -192,7 +194,12 @@ fn examine_and_report(
 }
 
 fn confirmed() -> io::Result<bool> {
-    eprint!("Give up what is listed as lost, and make these changes? [y/N] ");
+    ask("Give up what is listed as lost, and make these changes?")
+}
+
+/// Whether the user answers yes.
+pub(super) fn ask(question: &str) -> io::Result<bool> {
+    eprint!("{question} [y/N] ");
     let mut answer = Vec::new();
     io::stdin().lock().take(64).read_until(b'\n', &mut answer)?;
     Ok(matches!(

@@ -10,8 +10,9 @@ use std::time::Duration;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::sign::CertifiedKey;
-use ureq::http::{HeaderValue, StatusCode, Uri, header};
+use ureq::http::{HeaderValue, Response, StatusCode, Uri, header};
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
+use ureq::{Agent, Body, RequestBuilder};
 use vela_security::tls::pem;
 
 /// Longer than the broker waits for a core, so that its own explanation arrives first.
@@ -58,27 +59,45 @@ impl WebClient {
         path: &str,
         query: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Value, String> {
-        let url = &self.admin_url;
+        let request = self.agent()?.get(format!("{}{path}", self.admin_url));
+        self.send(request.query_pairs(query), |it| it.call())
+    }
+
+    /// The same for a POST without a body.
+    pub(super) fn post(&self, path: &str) -> Result<Value, String> {
+        let request = self.agent()?.post(format!("{}{path}", self.admin_url));
+        self.send(request, |it| it.send(&[][..]))
+    }
+
+    pub(super) fn url(&self) -> &str {
+        &self.admin_url
+    }
+
+    fn agent(&self) -> Result<Agent, String> {
         // Credentials go to the address that was named and to no other.
-        let config = ureq::Agent::config_builder()
+        let config = Agent::config_builder()
             .proxy(None)
             .max_redirects(0)
             .tls_config(self.tls()?)
             .timeout_global(Some(TIMEOUT))
             .http_status_as_error(false)
             .accept("application/json");
-        let mut request = config
-            .build()
-            .new_agent()
-            .get(format!("{url}{path}"))
-            .query_pairs(query);
+        Ok(config.build().new_agent())
+    }
+
+    fn send<B>(
+        &self,
+        mut request: RequestBuilder<B>,
+        call: impl FnOnce(RequestBuilder<B>) -> Result<Response<Body>, ureq::Error>,
+    ) -> Result<Value, String> {
+        let url = &self.admin_url;
         let authorization = self.authorization()?;
         let has_credentials = authorization.is_some() || self.tls_certificate_file.is_some();
         if let Some(authorization) = authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
         let failed = |error| format!("no answer from {url}: {error}");
-        let mut response = request.call().map_err(failed)?;
+        let mut response = call(request).map_err(failed)?;
         let body = response.body_mut().read_to_vec().map_err(failed)?;
         let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
         let reason = answer.get("reason").and_then(Value::as_str);

@@ -89,6 +89,8 @@ impl Why {
             let journals = answer.get("journals").and_then(Value::as_array);
             lines.extend(journals.into_iter().flatten().filter_map(journal));
         }
+        let format = answer.pointer("/storageFormat/sentence");
+        lines.extend(format.and_then(Value::as_str).map(printable));
         let memory = answer.pointer("/memory/sentence").and_then(Value::as_str);
         lines.extend(memory.map(printable));
         Ok(lines.join("\n"))

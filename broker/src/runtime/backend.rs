@@ -24,6 +24,7 @@ use super::post::Post;
 use super::reactor::Kind;
 use super::shards::OpenShard;
 use super::start::to_usize;
+use super::upgrade::DirectoryFormat;
 use super::{allocator, bootstrap, bucket};
 
 /// See the module.
@@ -41,6 +42,7 @@ pub(super) struct Backend {
     pub(super) metadata: Metadata,
     /// The first epoch of this start in the data directory.
     pub(super) epoch: Option<u64>,
+    pub(super) format: Option<Arc<DirectoryFormat>>,
     /// The backup of the data directory.
     pub(super) bucket: Option<Service>,
     pub(super) report: Option<Report>,
@@ -90,6 +92,7 @@ impl Backend {
         let (store, channels) = SharedMeta::share(MetaStore::Local(service), subscribers);
         let (report, member) = (bucket.as_ref().map(Service::report), None);
         Ok(Self {
+            format: Some(DirectoryFormat::share(data, &hosts)),
             dynamic,
             intake,
             gauge,
@@ -142,6 +145,7 @@ impl Backend {
             shards: Vec::new(),
             metadata: Metadata::default(),
             epoch: None,
+            format: None,
             bucket: None,
             report: Some(found.report.clone()),
             member: Some(member),

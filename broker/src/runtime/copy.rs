@@ -39,7 +39,7 @@ pub fn copy_to_directory(
     let epochs = (0..shards).filter_map(|shard| FileWal::last_epoch(&dir, shard));
     let epoch = epochs.fold(source.floors.epoch, u64::max) + 2;
     let options = copy_options(settings, path, shards)?;
-    let to = Destination::Directory(&dir, [epoch - 1, epoch], &options);
+    let to = Destination::Directory(&dir, source.format(), [epoch - 1, epoch], &options);
     let copied = source.copy(shards, &|name| shard_of_stored(name, shards), to, progress)?;
 
     let mut keys = copied_keys(source.metadata.iter().cloned(), false);
@@ -51,7 +51,7 @@ pub fn copy_to_directory(
         revision: 0,
     };
     meta::rebuild(&dir.join("meta.redb"), &contents)?;
-    filling.finish(shards)?;
+    filling.finish(source.format(), shards)?;
     let start = "Start a broker on it without metadataStoreUrl and journalUrl, and without storageUrl or with a new prefix.";
     Ok(report(&source, &settings.data_dir, shards, &copied, start))
 }
@@ -84,7 +84,7 @@ pub fn copy_to_cluster(
     let metadata = &copied_keys(source.metadata.iter().cloned(), true);
     let cluster = NewCluster {
         settings: new,
-        record: open_cluster(new, source.cluster_shards(), metadata)?,
+        record: open_cluster(new, source.format(), source.cluster_shards(), metadata)?,
         token: source.token.clone(),
         floors: source.floors,
         metadata,

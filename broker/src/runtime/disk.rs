@@ -68,11 +68,14 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    /// Does what the node of a cluster wants. True if it wanted something.
+    /// True if there were any.
     fn follow_orders(&self, engine: &mut Engine, now: Now) -> bool {
         let Some(orders) = self.host.take_orders() else {
             return false;
         };
+        if let Some(format) = orders.format {
+            engine.format_raised(format, now);
+        }
         if let Some(map) = orders.map {
             engine.cluster_changed(map, now);
         }
@@ -115,13 +118,13 @@ impl Storage<Engine> for Disk {
                 tracing::info!(shard = number, core = self.host.core, "shard moved");
             }
         }
-        let Some(cache_max) = self.cache_max else {
-            return self.driver.poll(engine, now) || arrived;
-        };
         let (ordered, polled) = (
             self.follow_orders(engine, now),
             self.driver.poll(engine, now),
         );
+        let Some(cache_max) = self.cache_max else {
+            return ordered || polled || arrived;
+        };
         let cached = engine.buffer_memory().cache as u64;
         if cached > cache_max {
             // In steps, since each goes over all shards.

@@ -8,6 +8,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use vela_base::format::Format;
 use vela_base::invariant::broken;
 use vela_cluster::Outbox;
 use vela_driver::{Logs, MovingShard, ShardSet};
@@ -18,9 +19,11 @@ use vela_store::file::DiskThreads;
 
 type Shard = MovingShard<AnyWal, WriteMeter>;
 
-/// What the node of a cluster wants of a core.
+/// What the node of a cluster, or `vela upgrade`, wants of a core.
 #[derive(Default)]
 pub(super) struct Orders {
+    /// The format of the data directory.
+    pub(super) format: Option<Format>,
     /// The newest map.
     pub(super) map: Option<Arc<ClusterMap>>,
     /// The new beat of the journal.

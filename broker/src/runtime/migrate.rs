@@ -4,6 +4,7 @@ use std::error::Error;
 use std::path::Path;
 
 use bytes::Bytes;
+use vela_base::format::Format;
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::import::{EXISTS, check_metadata};
 use vela_config::Settings;
@@ -40,7 +41,7 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
         has_only_folder.then(|| (record::KEY.into(), Record::of_bootstrap().encode().into()));
     let metadata = &copied_keys(keys.chain(implied), true);
 
-    let record = open_cluster(settings, None, metadata)?;
+    let record = open_cluster(settings, data.format(), None, metadata)?;
     if !record.migrating && !staging::exists(&data) {
         return Err(EXISTS.into());
     }
@@ -96,6 +97,7 @@ pub(super) fn copied_keys(
 /// The cluster that is to get this metadata. A new one has `usual_shards`, unless the settings name a number.
 pub(super) fn open_cluster(
     settings: &Settings,
+    format: Format,
     usual_shards: Option<u32>,
     metadata: &[(String, Bytes)],
 ) -> Result<ClusterRecord, Box<dyn Error>> {
@@ -114,10 +116,11 @@ pub(super) fn open_cluster(
     let shards = usual_shards
         .filter(|_| settings.shards == 0)
         .unwrap_or(settings.shards);
-    let record = vela_node::open_target(&Settings {
+    let target = Settings {
         shards,
         ..settings.clone()
-    })?;
+    };
+    let record = vela_node::open_target(&target, format)?;
     match [0, record.shards].contains(&settings.shards) {
         true => Ok(record),
         false => Err(format!(

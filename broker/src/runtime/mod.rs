@@ -46,6 +46,7 @@ mod spacing;
 mod start;
 mod threads;
 mod trickle;
+mod upgrade;
 mod verifier;
 mod volume;
 mod wal;

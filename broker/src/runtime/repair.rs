@@ -85,6 +85,7 @@ pub(crate) fn examine_with(
         let mut checked = with_context(shard, shards, progress, |cx| {
             repair::check_with(path, shard, bucket.clone(), cx)
         })?;
+        checked.set_format(examined.data.format());
         examined.metadata.learn(&checked);
         let served = |name: &String| !name.starts_with(COMPANION_PREFIX);
         examined.topics += checked.topics().filter(|topic| served(&topic.name)).count();
@@ -119,7 +120,7 @@ pub(crate) fn orphaned_views<'a>(topics: impl Iterator<Item = &'a TopicState>) -
     views.collect()
 }
 
-fn wall_ms() -> u64 {
+pub(super) fn wall_ms() -> u64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
@@ -189,7 +190,7 @@ impl Examined {
         if self.format.is_some() {
             keep(&path.join("format"), &aside)?;
         }
-        self.data.upgrade()?;
+        self.data.store_format()?;
         // First, so that no log is ever of an epoch that the store has not assigned.
         let epoch = self.metadata.repair(shards, &aside)?;
         for (shard, checked) in self.damaged {

@@ -125,7 +125,8 @@ pub(super) fn open_shards(
     let mut wals = shards.iter().filter_map(|shard| shard.wal.as_ref().ok());
     wals.try_for_each(|wal| check_segment(settings, &config, wal))?;
     // This is last, so that a refused start leaves a directory that the previous build still opens.
-    data.upgrade()?;
+    data.store_format()?;
+    (shards.iter_mut()).for_each(|shard| shard.log.set_format(data.format()));
     Ok(shards)
 }
 

@@ -165,6 +165,11 @@ impl Source {
     }
 
     fn log_ready(&self, cores: u16, shards: u32, epoch: Option<u64>, addresses: &str) {
+        let format = match self {
+            Self::Directory(data) => data.format(),
+            Self::Cluster(found) => found.record.format(),
+        };
+        tracing::info!("{}", format.describe());
         let data = self.directory().map(|data| data.path().display());
         let data = data.map(tracing::field::display);
         tracing::info!(
@@ -238,6 +243,7 @@ fn start_cores(
         startup: Arc::new(startup),
         meta: Arc::downgrade(&backend.store),
         bucket: backend.report.clone(),
+        format: backend.format.as_ref().map(Arc::downgrade),
         cluster,
         topology,
         tls: ports.tls.clone(),

@@ -6,6 +6,7 @@ use super::dynamic::Dynamic;
 use super::memory::Intake;
 use super::metadata::SharedMeta;
 use super::post::{Accepted, Post};
+use super::upgrade::DirectoryFormat;
 use super::volume::disk_sample;
 use socket2::{Domain, Socket, Type};
 use std::io;
@@ -42,6 +43,8 @@ pub(super) struct Web {
     /// Weak: the store closes with the last core, not with a connection of HTTP.
     pub(super) meta: Weak<SharedMeta>,
     pub(super) bucket: Option<vela_s3::Report>,
+    /// Weak, because the hosts close logs when they are dropped.
+    pub(super) format: Option<Weak<DirectoryFormat>>,
     pub(super) cluster: Option<vela_http::Cluster>,
     pub(super) topology: Topology,
     pub(super) tls: Option<Arc<Tls>>,
@@ -148,6 +151,10 @@ impl Broker for Web {
 
     fn cluster(&self) -> Option<vela_http::Cluster> {
         self.cluster.clone()
+    }
+
+    fn directory(&self) -> Option<Arc<dyn vela_http::Directory>> {
+        Some(self.format.as_ref()?.upgrade()?)
     }
 
     fn limiter(&self) -> Arc<MemoryLimiter> {

@@ -2,27 +2,26 @@
 
 mod bucket;
 mod filling;
+pub(crate) mod format;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::fs::{FlockOperation, flock};
+use vela_base::format::Format;
 
 pub use self::bucket::{Vacancy, bind};
 pub use self::filling::Filling;
-use super::file::{shard_dir, write_atomically};
+use self::format::FORMAT;
+pub use self::format::FormatFile;
 use super::{REMEDY, regular};
 
-/// Version of the layout of the data directory that this build writes. It reads all from 1 on.
-pub const FORMAT_VERSION: u32 = 9;
 /// From this format on a directory may have offloaded files.
 const OFFLOAD_SINCE: u32 = 5;
-/// From this format on the file `format` ends with a checksum.
-const CHECKSUM_SINCE: u32 = 3;
 const LOCK: &str = "LOCK";
-const FORMAT: &str = "format";
 /// The folder of keys and tokens, which a first start fills before it opens the directory.
 pub const AUTH_FOLDER: &str = "auth";
 
@@ -42,9 +41,10 @@ pub enum DataDirError {
     },
     /// The directory was made by another version.
     #[error(
-        "the data directory {} has format version {found}, this build reads versions 1 to {FORMAT_VERSION}: \
+        "the data directory {} has format version {found}, this build reads versions 1 to {}: \
          use the build that made it, or another directory",
-        dir.display()
+        dir.display(),
+        Format::NEWEST
     )]
     Version {
         /// The directory.
@@ -154,6 +154,7 @@ pub struct DataDir {
     shards: u32,
     /// The format that it had when it was opened.
     version: u32,
+    format: Arc<FormatFile>,
     // The lock lives as long as the open file.
     _lock: Option<File>,
 }
@@ -180,26 +181,31 @@ impl DataDir {
         make_private(path).map_err(io)?;
         let lock = lock(path)?;
         super::reshard::staging::finish(path).map_err(io)?;
-        let (version, shards) = match read_format(path, shards)? {
-            Some(found) => found,
-            None => {
+        let (version, shards) = match (format::read(path)?, shards) {
+            (Some((_, found)), Some(wanted)) if found != wanted => {
+                let dir = path.to_path_buf();
+                return Err(DataDirError::Shards { dir, found, wanted });
+            }
+            (Some(found), _) => found,
+            (None, _) => {
                 let shards = shards.unwrap_or(shards_default).max(1);
                 sync_ancestors(path).map_err(io)?;
-                write_format(path, shards)?;
-                (FORMAT_VERSION, shards)
+                format::write(path, Format::NEWEST, shards)?;
+                (Format::NEWEST.number(), shards)
             }
         };
         Ok(Self {
             path: path.to_path_buf(),
             shards,
             version,
+            format: FormatFile::new(path, Format::of_single_broker(version), shards).into(),
             _lock: Some(lock),
         })
     }
 
     /// Locks an existing directory without writing to it, unless `to_write` or a `vela reshard` has to be completed. If
     /// its file `format` is damaged, the second value says how, the shards are counted by their folders, and
-    /// [`Self::upgrade`] writes the file anew.
+    /// [`Self::store_format`] writes the file anew.
     pub fn inspect(path: &Path, to_write: bool) -> Result<(Self, Option<String>), DataDirError> {
         let io = io_at(path);
         let no_data = || DataDirError::NoData {
@@ -221,7 +227,7 @@ impl DataDir {
         let folders = names
             .iter()
             .filter_map(|name| name.to_str()?.strip_prefix("lane-")?.parse::<u16>().ok());
-        let ((version, shards), damage) = match (read_format(path, None), folders.max()) {
+        let ((version, shards), damage) = match (format::read(path), folders.max()) {
             (Ok(Some(found)), _) => (found, None),
             (Err(DataDirError::Format { file, what }), Some(last)) => {
                 let damage = format!("{} is damaged or missing: {what}", file.display());
@@ -234,9 +240,9 @@ impl DataDir {
             None if to_write => Some(lock(path)?),
             held => held,
         };
-        let path = path.to_path_buf();
         let data = Self {
-            path,
+            path: path.to_path_buf(),
+            format: FormatFile::new(path, format::salvage(path)?, shards).into(),
             shards,
             version,
             _lock,
@@ -244,18 +250,30 @@ impl DataDir {
         Ok((data, damage))
     }
 
-    /// Marks a directory of an older format as one of [`FORMAT_VERSION`], so that older builds refuse it by name. To be
-    /// called before records or checkpoints are written. Nothing else changes: a newer format only adds to the older.
-    pub fn upgrade(&self) -> Result<(), DataDirError> {
-        if self.version < FORMAT_VERSION {
-            write_format(&self.path, self.shards)?;
-        }
-        if let from @ 1..FORMAT_VERSION = self.version {
-            tracing::info!(
-                "the data directory was upgraded from format {from} to {FORMAT_VERSION}"
-            );
+    /// Stores [`Self::format`] if the directory has an older one, so that older builds refuse it by name. To be called
+    /// before records or checkpoints are written. Nothing else changes: a newer format only adds to the older.
+    pub fn store_format(&self) -> Result<(), DataDirError> {
+        let (from, to) = (self.version, self.format());
+        if from < to.number() {
+            format::write(&self.path, to, self.shards)?;
+            if from > 0 {
+                tracing::info!("the data directory was upgraded from format {from} to {to}");
+            }
+        } else if let Err(error) = format::write_copy(&self.path, to, self.shards) {
+            // Only a running broker can make room.
+            tracing::warn!("the copy of the format stays as it is until the next start: {error}");
         }
         Ok(())
+    }
+
+    /// What may be written to the directory.
+    pub fn format(&self) -> Format {
+        self.format.get()
+    }
+
+    /// The same for the threads of a broker, which may raise it.
+    pub fn format_file(&self) -> Arc<FormatFile> {
+        Arc::clone(&self.format)
     }
 
     /// Whether a broker has made `path` its data directory.
@@ -308,21 +326,6 @@ fn sync_ancestors(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The last line of the file `format`. Without it, a damaged number of shards would send topics to other logs.
-fn checksum_line(before: &str) -> String {
-    format!("checksum={:08x}\n", crc32c::crc32c(before.as_bytes()))
-}
-
-pub(super) fn write_format(dir: &Path, shards: u32) -> Result<(), DataDirError> {
-    write_version(dir, FORMAT_VERSION, shards)
-}
-
-fn write_version(dir: &Path, version: u32, shards: u32) -> Result<(), DataDirError> {
-    let mut text = format!("version={version}\nshards={shards}\n");
-    text += &checksum_line(&text);
-    write_atomically(dir, FORMAT, &[text.as_bytes()]).map_err(io_at(&dir.join(FORMAT)))
-}
-
 fn lock(dir: &Path) -> Result<File, DataDirError> {
     let path = dir.join(LOCK);
     let io = io_at(&path);
@@ -359,71 +362,6 @@ fn take_lock(dir: &Path, mut file: File) -> Result<File, DataDirError> {
             })
         }
         Err(e) => Err(io_at(&dir.join(LOCK))(e.into())),
-    }
-}
-
-/// The version and the shards of a directory; `None` for one without logs that has no file `format` yet.
-fn read_format(dir: &Path, wanted: Option<u32>) -> Result<Option<(u32, u32)>, DataDirError> {
-    let file = dir.join(FORMAT);
-    let what = match regular::read(&file).map(String::from_utf8) {
-        Ok(Ok(text)) => return check(dir, &file, &text, wanted).map(Some),
-        Ok(Err(_)) => "it is not text",
-        Err(e) if e.kind() == io::ErrorKind::NotFound && !shard_dir(dir, 0).exists() => {
-            return Ok(None);
-        }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => "the directory already holds logs",
-        Err(error) => return Err(DataDirError::Io { path: file, error }),
-    };
-    let what = what.into();
-    Err(DataDirError::Format { file, what })
-}
-
-/// Reads the format file and compares it with the requested shards. Returns the version and the shards.
-fn check(
-    dir: &Path,
-    file: &Path,
-    text: &str,
-    wanted: Option<u32>,
-) -> Result<(u32, u32), DataDirError> {
-    let damaged = |what: &str| DataDirError::Format {
-        file: file.to_path_buf(),
-        what: what.into(),
-    };
-    let value = |name: &str| {
-        let line = text
-            .lines()
-            .find_map(|l| l.strip_prefix(name)?.strip_prefix('='));
-        line.and_then(|v| v.trim().parse::<u32>().ok())
-            .ok_or_else(|| damaged(&format!("it has no number for {name:?}")))
-    };
-    let version = value("version")?;
-    let sound = match text.find("checksum=") {
-        Some(at) => {
-            let (before, line) = text.split_at(at);
-            line == checksum_line(before)
-        }
-        None => !(CHECKSUM_SINCE..=FORMAT_VERSION).contains(&version),
-    };
-    if !sound {
-        return Err(damaged("it does not match its checksum"));
-    }
-    if !(1..=FORMAT_VERSION).contains(&version) {
-        return Err(DataDirError::Version {
-            dir: dir.to_path_buf(),
-            found: version,
-        });
-    }
-    let found = value("shards")?;
-    if found == 0 {
-        return Err(damaged("it states no shards"));
-    }
-    match wanted {
-        Some(wanted) if wanted != found => Err(DataDirError::Shards {
-            dir: dir.to_path_buf(),
-            found,
-            wanted,
-        }),
-        _ => Ok((version, found)),
     }
 }
 

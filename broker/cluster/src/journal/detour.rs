@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, join, select};
 use futures_util::stream::FuturesOrdered;
 use prost::Message;
+use vela_base::format::Feature;
 use vela_base::invariant::{broken, subtract};
 use vela_objects::{Bucket, Error, object};
 
@@ -149,7 +150,7 @@ fn report<H: Host>(node: &Node<H>, avoided: Option<Reason>) {
 impl<H: Host> Switch<'_, H> {
     async fn alternate(&self) {
         let (node, config, journal) = (self.node, self.config, &self.node.journal);
-        if !node.replica.borrow().cluster.0.has_detours() {
+        if !node.replica.borrow().cluster.0.allows(Feature::Detours) {
             report(node, Some(Reason::Upgrade));
         }
         upgrade::until_detours(node).await;

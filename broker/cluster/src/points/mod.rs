@@ -31,7 +31,7 @@ pub(crate) use self::parts::PARTS;
 pub use self::parts::{Key, Part};
 pub(crate) use self::point::refuse_older_etcd;
 pub use self::point::{COUNTER, Counter, Point, choose, newest_after};
-pub(crate) use self::writer::{store_first, store_last};
+pub(crate) use self::writer::{store, store_first, store_last};
 
 /// Objects that one request deletes.
 const DELETIONS_MAX: usize = 1000;

@@ -215,9 +215,10 @@ impl Point {
     /// A stored point.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Those of the requests; `Refused` if this version does not know its format.
     pub async fn load(bucket: &Client<impl Bucket>, id: PointId) -> Result<Self, Error> {
-        bucket.get_sealed(&id.to_string()).await
+        let point: Self = bucket.get_sealed(&id.to_string()).await?;
+        point.cluster.check_known().map(|()| point)
     }
 
     /// The metadata of a stored point, in the order of its keys.

@@ -46,7 +46,7 @@ impl Writer {
 }
 
 /// Stores a point, unless the last two have the present state. Two, so that either may be lost.
-pub(super) async fn store<H: Host>(node: &Node<H>) -> Result<(), Error> {
+pub(crate) async fn store<H: Host>(node: &Node<H>) -> Result<(), Error> {
     while !node.points.writer.turn.run(1, attempt(node)).await? {
         node.sleep(RETRY_MS).await;
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use vela_base::format::Feature;
 use vela_objects::{Bucket, Client, Error};
 
 use super::{brokers_after, find, list};
@@ -88,7 +89,7 @@ impl<'a, B: Bucket> Buckets<'a, B> {
                     first: last.first.max(listed),
                     committed: last.committed,
                     format: cluster.format,
-                    keeps_files: cluster.has_points(),
+                    keeps_files: cluster.allows(Feature::RestorePoints),
                     ..unknown(broker, in_storage)
                 }));
             }

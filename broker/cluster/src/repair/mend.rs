@@ -161,7 +161,7 @@ async fn attempt<B: Bucket + 'static, E: Etcd>(
         return Ok(false);
     }
     let mut examined = examiner.examine(&present).await?;
-    examined.checked.format = logs.replica.cluster.0.shard_format();
+    examined.checked.format = logs.replica.cluster.0.written_format();
     let report = &examined.checked.report;
     if report.is_sound() {
         return Ok(true);

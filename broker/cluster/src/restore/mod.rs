@@ -131,6 +131,8 @@ pub async fn restore<B: Bucket + 'static>(
     point.cluster = ClusterRecord {
         generation,
         migrating: false,
+        // The journals may have gone on in the new format.
+        earlier_format: 0,
         journal_url: request.journal_url.clone(),
         secret: request.secret.clone(),
         ..point.cluster

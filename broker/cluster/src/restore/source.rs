@@ -7,7 +7,7 @@ use vela_base::counted;
 use vela_objects::{Bucket, Client, Error, PointId};
 
 use super::{JOURNALS_AT_ONCE, READ_BYTES, Request, SALVAGE, STARTS_MARGIN, refuse};
-use crate::format::{CLUSTER, CLUSTER_FORMAT, ClusterRecord, JournalRecord, Kind};
+use crate::format::{CLUSTER, ClusterRecord, JournalRecord, Kind};
 use crate::journal::PROBE_MS;
 use crate::points::{Key, PARTS, Point};
 use crate::reader::{Buckets, Reader};
@@ -86,15 +86,9 @@ impl Base {
         storage: &Client<impl Bucket>,
         request: &Request,
     ) -> Result<(), Error> {
-        let ClusterRecord {
-            format, id, shards, ..
-        } = self.point.cluster;
+        let ClusterRecord { id, shards, .. } = self.point.cluster;
         let is_unknown = |key: &String| self.metadata.iter().all(|it| it.key != *key);
-        if format > CLUSTER_FORMAT {
-            refuse(format!(
-                "the cluster has format {format}, this build reads formats up to {CLUSTER_FORMAT}: use the build that wrote it"
-            ))
-        } else if read_mark(storage).await?.is_some_and(|it| it != id) {
+        if read_mark(storage).await?.is_some_and(|it| it != id) {
             refuse(format!(
                 "the objects {CLUSTER} and {} of storageUrl belong to different clusters",
                 self.id

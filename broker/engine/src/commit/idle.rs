@@ -65,7 +65,11 @@ impl CommitLog {
 
     /// Makes a topic idle, unless it cannot be packed. If true, the caller drops its state in the same turn.
     pub(crate) fn pack(&mut self, state: &mut Checkpointed, since: u32) -> bool {
-        if self.log.format() < vela_log::Format::V8 {
+        if !self
+            .log
+            .format()
+            .allows(vela_log::Feature::RedeliveryCounts)
+        {
             // A catalog would get a state that older brokers cannot read.
             let cursors = state.change(&mut self.checkpoint).cursors.values_mut();
             cursors.for_each(|it| it.acks.forget_redeliveries());

@@ -185,6 +185,9 @@ impl Host {
             // Its readers were at another broker a moment ago.
             parts.readers_expected_until = now.ms + ORPHAN_MS;
         }
+        if let Some(format) = engine.format {
+            parts.log.set_format(format.max(parts.log.format()));
+        }
         parts.log.share_buffers(&mut self.buffers);
         let shard = Shard::new(parts, self.log_budget);
         *slot = Some(Box::new(Hosted {

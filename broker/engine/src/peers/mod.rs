@@ -76,6 +76,7 @@ impl Engine {
     pub fn cluster_changed(&mut self, map: Arc<ClusterMap>, now: Now) {
         let ids = |map: &ClusterMap| (map.me, Vec::from_iter(map.brokers.iter().map(|it| it.id)));
         let brokers = ids(&map);
+        self.format_raised(map.format, now);
         let before = self.cx.cluster.replace(map);
         if before.is_none() {
             self.peers.limits_changed(&mut self.cx);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use vela_base::format::Feature;
 use vela_limiter::{Charge, Kind};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
@@ -200,12 +201,9 @@ pub(super) fn creation(
 fn creation_refusal(cx: &Context, topic: &TopicName) -> Option<String> {
     let mut targets = replication::of_topic(&cx.metadata, topic).targets(&cx.settings.cluster_name);
     let namespace = cx.metadata.namespace(topic.namespace());
-    let obstacle = if cx
-        .cluster
-        .as_ref()
-        .is_some_and(|map| map.lacks_scalable_topics)
-    {
-        Obstacle::Upgrade
+    let format = cx.format.unwrap_or_default();
+    let obstacle = if let Err(too_old) = format.require(Feature::ScalableTopics) {
+        Obstacle::Upgrade(too_old)
     } else if targets.next().is_some() {
         Obstacle::Replication
     } else if namespace.is_some_and(|it| it.migration.is_some()) {

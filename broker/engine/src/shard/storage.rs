@@ -183,9 +183,10 @@ impl Shard {
 
     /// Packed topics may be stored now, however quiet the shard is.
     pub(crate) fn format_raised(&mut self, cx: &ShardContext<'_>, to: vela_log::Format) {
-        let log = &mut self.commits.log;
-        log.set_format(to.max(log.format()));
-        self.merger.plan_check(&cx.engine.settings, cx.now);
+        if to > self.commits.log.format() {
+            self.commits.log.set_format(to);
+            self.merger.plan_check(&cx.engine.settings, cx.now);
+        }
     }
 
     /// The metadata store has reserved more ledger ids, or could not.

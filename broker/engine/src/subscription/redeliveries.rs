@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use vela_base::invariant::broken;
-use vela_log::{Format, Position, Record};
+use vela_log::{Feature, Position, Record};
 
 use super::{Log, Subscription};
 use crate::context::Context;
@@ -72,7 +72,7 @@ pub(crate) fn count(sub: &mut Subscription, cx: &mut Context, log: &mut Log<'_>,
     sub.memory.note(counts.len());
     if let Some(cursor) = sub.cursor
         && !counts.is_empty()
-        && log.commits.log.format() >= Format::V8
+        && log.commits.log.format().allows(Feature::RedeliveryCounts)
     {
         log.commits.append(&Record::Redelivered {
             topic: state.id,

@@ -343,8 +343,7 @@ mod tests {
         };
         let map = ClusterMap {
             me: 1,
-            upgrading: false,
-            lacks_scalable_topics: false,
+            format: Default::default(),
             brokers: vec![Peer {
                 id: 1,
                 name: "a:1".into(),

@@ -185,8 +185,7 @@ mod tests {
     fn departure(leaving: bool, owner: Option<BrokerId>) -> Vec<Event> {
         let map = |last, owner| ClusterMap {
             me: 1,
-            upgrading: false,
-            lacks_scalable_topics: false,
+            format: Default::default(),
             brokers: Vec::from_iter((1..=last).map(|id| Peer {
                 id,
                 leaving,

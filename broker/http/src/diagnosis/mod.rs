@@ -25,6 +25,7 @@ use crate::pool::Pool;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{InspectTopic, ManageBroker, ReadTenant};
 use crate::routes::{Routes, get};
+use crate::upgrade::FormatStatus;
 use crate::{ApiResult, ApiState, Sample, wall_ms};
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
@@ -145,6 +146,14 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
         None => own_report(api, question.clone()).await?,
     };
     scalable::say_once(&mut report.json);
+    // A node that does not answer is among the findings.
+    if tenant.is_none()
+        && question.filter.is_empty()
+        && let Ok(format) = FormatStatus::read(api).await
+        && let Some(json) = report.json.as_object_mut()
+    {
+        json.insert("storageFormat".into(), json!(format));
+    }
     if tenant.is_none()
         && params.flag("memory")
         && let Some(json) = report.json.as_object_mut()

@@ -115,6 +115,8 @@ pub(super) async fn of_broker(api: ApiState, params: Params) -> ApiResult {
     let snapshot = shared_snapshot(&api).await?;
     let mut page = list(&api, &snapshot, "", &params, &selection).await?;
     page.insert("broker".to_owned(), snapshot.broker.clone());
+    let format = crate::upgrade::FormatStatus::read(&api).await.ok();
+    page.insert("storageFormat".to_owned(), json!(format));
     Ok(response::value(&page.into()))
 }
 

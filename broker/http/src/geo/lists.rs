@@ -8,6 +8,7 @@ use crate::response::{self, ApiError};
 use crate::{ApiState, CLUSTER};
 use axum::http::StatusCode;
 use serde_json::Value;
+use vela_base::format::Feature;
 use vela_engine::metadata::cluster_list::{CONFIRMED, ClusterList};
 use vela_engine::metadata::global::effective_policies;
 use vela_engine::metadata::topic_policies_key;
@@ -125,10 +126,10 @@ pub(crate) async fn check(
              list to [{own}] and delete the topics"
         )));
     }
-    if api.is_upgrading() && beyond(api, clusters, &[]).is_some() {
-        return Err(response::failed(
-            "Replication can be turned on only when all brokers of this cluster have been upgraded",
-        ));
+    if let Err(too_old) = api.format().require(Feature::Replication)
+        && beyond(api, clusters, &[]).is_some()
+    {
+        return Err(response::failed(&format!("Replication {too_old}")));
     }
     Ok(())
 }

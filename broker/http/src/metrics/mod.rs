@@ -98,6 +98,10 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
         }
         account::record(&api.account);
         storage::record(sample);
+        storage::record_format(match &cluster {
+            Some((Ok(status), _)) => status.format,
+            _ => api.format(),
+        });
         sample.bucket.iter().for_each(bucket::record_requests);
         sample.bucket.iter().for_each(bucket::record_backup);
         let databases = sample.bucket.iter().flat_map(|it| &it.database);

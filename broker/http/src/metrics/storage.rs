@@ -3,6 +3,7 @@
 use super::float;
 use crate::{Sample, health};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
+use vela_base::format::Format;
 use vela_engine::TableStats;
 
 const ROOM: &str = "vela_disk_room_bytes";
@@ -80,4 +81,14 @@ pub(super) fn record(sample: &Sample) {
     gauge!(METADATA_FAILED).set(u8::from(health::metadata_failure(sample).is_some()));
     counter!(METADATA_ERRORS, "cause" => "disk_full").absolute(sample.metadata.disk_full_errors);
     counter!(METADATA_ERRORS, "cause" => "io").absolute(sample.metadata.io_errors);
+}
+
+pub(super) fn record_format(format: Format) {
+    describe_gauge!("vela_storage_format", "The format of the stored data");
+    gauge!("vela_storage_format").set(format.number());
+    describe_gauge!(
+        "vela_storage_format_can_go_back",
+        "1 while versions of an earlier format can open the stored data, which vela upgrade ends"
+    );
+    gauge!("vela_storage_format_can_go_back").set(u8::from(format.can_go_back()));
 }

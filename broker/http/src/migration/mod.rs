@@ -17,6 +17,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use vela_base::format::Feature;
 use vela_engine::metadata::NAMESPACE;
 use vela_engine::metadata::migration::{FIELD, Migration, NewCluster};
 
@@ -147,10 +148,8 @@ async fn set_plan(
             "The new cluster needs a brokerServiceUrl or a brokerServiceUrlTls",
         ));
     }
-    if api.is_upgrading() {
-        return Err(response::failed(
-            "Clients can migrate when all brokers of this cluster are upgraded",
-        ));
+    if let Err(too_old) = api.format().require(Feature::Replication) {
+        return Err(response::failed(&format!("A migration {too_old}")));
     }
     let _changing = api.changes.lock().await?;
     if *cluster != *api.cluster {

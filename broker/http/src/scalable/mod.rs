@@ -29,6 +29,7 @@ use crate::{ApiResult, ApiState, answer, permissions, wall_ms};
 use axum::http::{StatusCode, Uri};
 use axum::response::IntoResponse;
 use serde_json::{Map, Value, json};
+use vela_base::format::Feature;
 use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::metadata::scalable::{SCALABLE, record_key, subscription_key};
 use vela_engine::name::{Domain, TopicName};
@@ -170,12 +171,8 @@ async fn check_new(api: &ApiState, name: &TopicName) -> Result<(), ApiError> {
     let namespace = api.store.namespace_of(name).await?;
     let is_replicated = !lists::targets_of_namespace(api, &namespace).is_empty()
         || !lists::targets_of_topic(api, name).await?.is_empty();
-    let obstacle = if api
-        .peers
-        .as_ref()
-        .is_some_and(|it| it.cluster.now().lacks_scalable_topics)
-    {
-        Obstacle::Upgrade
+    let obstacle = if let Err(too_old) = api.format().require(Feature::ScalableTopics) {
+        Obstacle::Upgrade(too_old)
     } else if is_replicated {
         Obstacle::Replication
     } else if crate::migration::is_wanted(api, name.namespace(), &namespace).await? {

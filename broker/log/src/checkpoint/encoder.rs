@@ -9,7 +9,7 @@ use super::super::pieces::{Pieces, Sink};
 use super::super::record::TopicId;
 use super::super::sorted::Tables;
 use super::super::transactions::Transactions;
-use super::super::{CursorState, Format, TopicState};
+use super::super::{CursorState, Feature, Format, TopicState};
 use super::MAGIC;
 use vela_base::invariant::invariant;
 
@@ -42,13 +42,24 @@ pub struct Encoder {
     tail: Vec<u8>,
 }
 
+/// The version of the checkpoints of a format.
+fn version(format: Format) -> u32 {
+    if format.allows(Feature::RedeliveryCounts) {
+        super::VERSION
+    } else if format.allows(Feature::Catalogs) {
+        super::VERSION_7
+    } else {
+        super::VERSION_6
+    }
+}
+
 impl Encoder {
     /// For the state that the blocks up to `seq` leave. The output has room for `capacity` bytes at first.
     pub fn new(seq: u64, next_topic: TopicId, tables: &Tables, capacity: usize) -> Self {
         Self::with_format(Format::default(), seq, next_topic, tables, capacity)
     }
 
-    /// [`Self::new`] in a format that may be older.
+    /// [`Self::new`] in another format than the default.
     pub fn with_format(
         mut format: Format,
         seq: u64,
@@ -57,23 +68,23 @@ impl Encoder {
         capacity: usize,
     ) -> Self {
         if !invariant!(
-            format >= Format::V7 || tables.catalog_list().is_empty(),
-            "a shard of format {format:?} has catalogs"
+            format.allows(Feature::Catalogs) || tables.catalog_list().is_empty(),
+            "a shard of format {format} has catalogs"
         ) {
             // Better a checkpoint that an older broker refuses than one without the stored topics.
-            format = Format::V7;
+            format = Feature::Catalogs.format();
         }
         let mut tail = Vec::new();
         put_u32(&mut tail, MAGIC);
-        put_u32(&mut tail, format.version());
+        put_u32(&mut tail, version(format));
         put_u64(&mut tail, seq);
         put_u32(&mut tail, next_topic);
         tables.encode(&mut tail);
-        if format >= Format::V7 {
+        if format.allows(Feature::Catalogs) {
             tables.encode_catalogs(&mut tail);
         }
         Self {
-            version: format.version(),
+            version: version(format),
             seq,
             out: Vec::with_capacity(capacity),
             crc: 0,
@@ -181,11 +192,11 @@ impl Sink for Encoder {
     }
 }
 
-/// Encodes the fields after a topic's name at once, in the version of [`TopicState::packed_format`].
+/// Encodes the fields after a topic's name at once, in the version of [`TopicState::packed_version`].
 pub(crate) fn encode_unnamed(out: &mut Vec<u8>, topic: &TopicState) {
     put_head(out, topic);
     put_ledgers(out, topic);
-    end_topic(out, topic, topic.packed_format().version());
+    end_topic(out, topic, topic.packed_version());
 }
 
 /// Encodes the fields between a topic's name and its ledgers.

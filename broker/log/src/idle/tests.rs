@@ -32,8 +32,8 @@ proptest! {
         let run = run(&ops);
         let checkpoint = run.checkpoints.first().map(|(_, bytes)| {
             let (seq, it) = checkpoint::decode(bytes).unwrap();
-            let has_counts = it.topics.values().any(|it| it.packed_format() == Format::V8);
-            let format = if has_counts { Format::V8 } else { [Format::V6, Format::V7, Format::V8][format] };
+            let has_counts = it.topics.values().any(|it| it.packed_version() == checkpoint::VERSION);
+            let format = if has_counts { Format::NEWEST } else { Format::of_cluster([3, 4, 5][format]) };
             checkpoint::encode_as(format, seq, it.next_topic, &it.tables, it.topics.values())
         });
         let blocks = run.blocks.values().cloned().map(Ok);

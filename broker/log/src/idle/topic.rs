@@ -22,7 +22,7 @@ use crate::block::u32_at;
 use crate::checkpoint::{VERSION, decode_unnamed, encode_unnamed};
 use crate::fields::{Reader, put_u32, put_varint, take_varint};
 use crate::summary::{Summary, summed_ranges};
-use crate::{Format, Malformed, Position, TopicId, TopicState};
+use crate::{Malformed, Position, TopicId, TopicState};
 
 /// Bytes of a state that is packed, without its bitmaps. A larger topic stays as it is, since packing takes one turn.
 const STATE_MAX: usize = 256 << 10;
@@ -104,7 +104,7 @@ impl IdleTopic {
         }
         put_short(&mut out, &part);
         put_varint(&mut out, since.into());
-        out.extend([0, state.packed_format().version() as u8]);
+        out.extend([0, state.packed_version() as u8]);
         if large.is_some() {
             return Self(Content::Large(Arc::new((out.into(), state.clone()))));
         }
@@ -324,7 +324,7 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<TopicState, Malformed> {
 fn decode_body(id: TopicId, name: &str, body: &[u8]) -> Result<TopicState, Malformed> {
     let (version, squeezed) = body.split_first().ok_or(Malformed::Short)?;
     let version = u32::from(*version);
-    if !(Format::V7.version()..=VERSION).contains(&version) {
+    if !(crate::checkpoint::VERSION_7..=VERSION).contains(&version) {
         return Err(Malformed::Version(version));
     }
     let (mut plain, mut bytes) = (Vec::with_capacity(3 * squeezed.len()), squeezed.iter());

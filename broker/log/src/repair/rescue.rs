@@ -18,7 +18,7 @@ use crate::stored::rows::numbers;
 use crate::stored::{Span, StoredShard};
 use crate::wal::Checkpoint;
 use crate::{
-    Format, Position, Record, ShardConfig, ShardLog, ShardState, TopicId, catalog, checkpoint,
+    Feature, Position, Record, ShardConfig, ShardLog, ShardState, TopicId, catalog, checkpoint,
 };
 
 /// Where a repair writes its tables, and with which numbers it continues the shard.
@@ -105,7 +105,7 @@ impl Checked {
         drop_bookmarks(&mut state);
         let mut replaced = reader.list().await?;
         if self.has_catalogs {
-            self.format = self.format.max(Format::V7);
+            self.format = self.format.max(Feature::Catalogs.format());
             store_idle(&mut state, &replaced, &to).await?;
         }
         let (tables, topics) = (&state.tables, state.topics.values());

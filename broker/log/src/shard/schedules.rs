@@ -3,12 +3,12 @@
 use super::ShardLog;
 use crate::idle::TopicIds;
 use crate::sorted::{DueKey, DueRows, Lookup, Question, Reply, SCHEDULED_MAX, Table, Target};
-use crate::{Format, Ledgers, Position, TopicId};
+use crate::{Feature, Ledgers, Position, TopicId};
 
 impl ShardLog {
     /// The topics that new tables get a schedule of; `None` if the format has none.
     pub fn scheduled(&self) -> Option<&TopicIds> {
-        (self.format >= Format::V8).then_some(&self.scheduled)
+        (self.format.allows(Feature::Schedules)).then_some(&self.scheduled)
     }
 
     /// Makes a topic one of [`Self::scheduled`]. False if the format or the number of topics does not allow it.

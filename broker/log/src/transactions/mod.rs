@@ -20,7 +20,7 @@ pub use self::coordinator::{Coordinated, Coordinator, OUTCOMES_MAX};
 pub use self::participant::{Joined, Participant, Reservation};
 use crate::fields::Reader;
 use crate::pieces::Sink;
-use crate::{Format, Malformed, PositionSet};
+use crate::{Malformed, PositionSet};
 
 /// Bits of an id that number the transactions of one coordinator.
 const NUMBER_BITS: u32 = 56;
@@ -108,7 +108,7 @@ impl Transactions {
         else {
             return;
         };
-        let with_ranges = version < Format::V7.version();
+        let with_ranges = version < crate::checkpoint::VERSION_7;
         let changes = participant
             .changes(with_ranges)
             .chain(coordinator.changes(with_ranges));

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use vela_backup::StoredPoint;
+use vela_base::format::Format;
 use vela_bucket::LEDGER_MARGIN;
 use vela_cluster::files::Files;
 use vela_cluster::format::Manifest;
@@ -33,7 +34,7 @@ const EPOCH_MARGIN: u64 = 256;
 /// Where the shards of a copy go.
 pub enum Destination<'a> {
     /// The arguments of [`write_shards`].
-    Directory(&'a Path, [u64; 2], &'a FileOptions),
+    Directory(&'a Path, Format, [u64; 2], &'a FileOptions),
     /// A cluster.
     Cluster(&'a NewCluster<'a>),
 }
@@ -46,9 +47,9 @@ impl Destination<'_> {
     ) -> Result<Copied, Failure> {
         match self {
             Self::Cluster(cluster) => cluster.fill(plan, progress).await,
-            Self::Directory(dir, epochs, options) => {
+            Self::Directory(dir, format, epochs, options) => {
                 let shards = plan.shards();
-                let summary = write_shards(plan, dir, epochs, options, progress).await?;
+                let summary = write_shards(plan, dir, format, epochs, options, progress).await?;
                 Ok(Copied { summary, shards })
             }
         }
@@ -178,6 +179,14 @@ impl Source {
             },
             kind: Kind::Backup(point),
         })
+    }
+
+    /// The format of a copy.
+    pub fn format(&self) -> Format {
+        match &self.kind {
+            Kind::Cluster(point) => point.cluster.format().max(Format::AUTOMATIC),
+            Kind::Backup(point) => point.restore.point.format(),
+        }
     }
 
     /// The number of shards, if the source is a cluster.

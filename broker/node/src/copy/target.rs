@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
+use vela_base::format::Format;
 use vela_cluster::files::{Files, Lane};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::import::{self, Import};
@@ -68,11 +69,11 @@ pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
     })
 }
 
-/// The cluster that a copy is to fill. It is made if it is new.
+/// The cluster that a copy is to fill with data of this format. It is made if it is new.
 ///
 /// # Errors
 /// etcd or a bucket cannot be used.
-pub fn open_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
+pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord, Failure> {
     let open = async {
         let etcd = EtcdClient::new(settings).map_err(Error::Refused)?;
         let buckets = Buckets::open(settings)?;
@@ -86,10 +87,14 @@ pub fn open_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
         }
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;
+        founding.record.format = format.in_cluster();
         test_store(&buckets.journal, founding.record.id).await?;
         found_or_read(&etcd, &buckets.storage, &buckets.journal, &founding).await
     };
-    Ok(run(open)?)
+    let mut record = run(open)?;
+    // The source may have been upgraded since an interrupted run.
+    record.format = record.format.max(format.in_cluster());
+    Ok(record)
 }
 
 /// What a copy has done.

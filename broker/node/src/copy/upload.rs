@@ -106,9 +106,8 @@ impl NewShard for Upload<'_> {
         }
     }
 
-    /// An earlier version may have begun the copy, and made the cluster's record.
     fn format(&self) -> Format {
-        self.cluster.record.shard_format()
+        self.cluster.record.written_format()
     }
 
     async fn append(&mut self, block: Block) -> Result<u64, ReshardError> {
@@ -166,7 +165,7 @@ impl NewShard for Upload<'_> {
         let (tables, topics) = (&state.tables, state.topics.values());
         manifest.last_table = tables.last_id().max(FIRST);
         if checkpoint::encode_as(
-            record.shard_format(),
+            record.written_format(),
             upto,
             state.next_topic,
             tables,

@@ -59,6 +59,8 @@ pub enum Planted {
 pub struct ClusterConfig {
     pub brokers: usize,
     pub cores: CoreId,
+    /// What the cluster is made with.
+    pub format: vela_log::Format,
     /// Each broker gives it its name.
     pub node: vela_cluster::Config,
     /// Its URL is the first `journalUrl` of all machines.

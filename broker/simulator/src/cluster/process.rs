@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_bucket::{Bucket, Client, Clock, Error};
 use vela_cluster::files::{Files, Lane};
-use vela_cluster::format::{CLUSTER, CLUSTER_FORMAT, ClusterRecord};
+use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::{
     Applied, BrokerId, DetourConfig, End, Founding, Handle, Host, Loaded, Member, Node, Stores,
     View, found_or_read,
@@ -132,7 +132,7 @@ impl Process {
     async fn find_cluster(&self, journal_url: String) {
         let journal = Client(self.link.open(&journal_url).unwrap());
         let record = ClusterRecord {
-            format: CLUSTER_FORMAT,
+            format: self.config.format.in_cluster(),
             id: self.link.servers.below(u64::MAX),
             shards: self.config.node.shards,
             journal_url,
@@ -226,8 +226,7 @@ impl Host for Broker {
             |vela_cluster::Placement { owner, next, epoch }| Placement { owner, next, epoch };
         let map = Arc::new(ClusterMap {
             me: view.me,
-            upgrading: view.upgrading,
-            lacks_scalable_topics: view.lacks_scalable_topics,
+            format: view.format,
             brokers: view.members.into_iter().map(peer).collect(),
             shards: view.shards.into_iter().map(placement).collect(),
         });

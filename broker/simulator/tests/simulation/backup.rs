@@ -16,8 +16,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use vela_bucket::format::{Binding, Catalog, File, Metadata, Point, Run, Writer, unseal};
 use vela_bucket::object::OBJECT_BYTES;
 use vela_bucket::{
-    Applicant, Backup, Client, Clock, Config, Error, Restore, choose, claim, take_over,
+    Applicant, Backup, Client, Clock, Config, End, Error, Restore, choose, claim, take_over,
 };
+use vela_log::Format;
 use vela_log::sorted::complete;
 use vela_simulator::bucket::{LATE_MS, Link, Store};
 use vela_simulator::rng::seeds;
@@ -111,17 +112,23 @@ impl World {
     fn start(&mut self, dir: &Rc<Dir>) -> (u64, Outcome<()>) {
         dir.open();
         let (client, url, writer) = (self.client(false), self.url.into(), self.writer(dir));
-        let (dir, link, applicant) = (Rc::clone(dir), client.0.clone(), Applicant { url, writer });
+        let (dir, link, mut applicant) =
+            (Rc::clone(dir), client.0.clone(), Applicant { url, writer });
         self.spawn(async move {
             let broker = Broker { dir, link };
-            let claimed = loop {
-                match claim(&client, &broker, &applicant).await {
-                    Err(refused @ Error::Refused(_)) => return Err(refused),
+            let claim = async |applicant: &Applicant| loop {
+                match claim(&client, &broker, applicant).await {
+                    outcome @ (Ok(_) | Err(Error::Refused(_))) => return outcome,
                     Err(_) => client.0.sleep(500).await,
-                    Ok(claimed) => break claimed,
                 }
             };
-            Backup::new(&client, &broker, CONFIG, claimed).run().await
+            let mut backup = Backup::new(&client, &broker, CONFIG, claim(&applicant).await?);
+            while backup.run().await? == End::Upgraded {
+                applicant.writer.token += 1 << 32;
+                applicant.writer.ledger_end = broker.dir.ledger_end.get();
+                backup = backup.continued_as(claim(&applicant).await?.0);
+            }
+            Ok(())
         })
     }
 
@@ -220,6 +227,13 @@ impl World {
             .collect()
     }
 
+    /// An earlier version looks only at its format.
+    fn last_writer(&self) -> Writer {
+        let objects = self.store.objects.borrow();
+        let (name, stored) = (objects.iter().rfind(|it| it.0.starts_with("writers/"))).unwrap();
+        unseal(name, stored).unwrap()
+    }
+
     fn check_runs(&self, what: &str, runs: impl IntoIterator<Item = Run>) {
         let objects = self.store.objects.borrow();
         for name in runs
@@ -251,6 +265,7 @@ impl World {
             let catalog: Catalog = complete(client.load(point.catalog)).unwrap();
             self.check_runs(name, catalog.runs());
             if self.checked.1.insert(name.clone()) {
+                assert!(point.format().can_go_back() || !self.last_writer().format().can_go_back());
                 assert_eq!(catalog.shards.len(), SHARDS as usize);
                 for shard in &catalog.shards {
                     assert_eq!(summary(shard.files.iter()), shard.manifest, "{name}");
@@ -281,6 +296,10 @@ impl World {
         assert_eq!(dir.status.borrow().failure, None);
         assert_eq!(dir.status.borrow().loss, None);
         let newest = complete(choose(&client, None)).unwrap();
+        assert_eq!(
+            [newest.point.format(), newest.backup_format],
+            [dir.format.get(); 2]
+        );
         let files = newest.catalog.shards.iter().flat_map(|it| &it.files);
         assert_eq!(summary(files), summary(dir.files.borrow().values()));
         let metadata: Metadata = complete(client.load(newest.point.metadata)).unwrap();
@@ -342,8 +361,12 @@ fn no_order_of_requests_and_failures_damages_a_backup_or_leaves_an_orphan() {
         let (mut world, mut dir, (mut broker, mut outcome)) = running(seed);
         let store = Rc::clone(&world.store);
         store.fault_one_in.set([0, 8, 30][seed as usize % 3]);
-        for _ in 0..12 {
+        for step in 0..12 {
             world.work(&dir, store.below(60));
+            if step == seed % 16 {
+                dir.format.set(Format::NEWEST);
+                world.work(&dir, store.below(10));
+            }
             assert_eq!(*outcome.borrow(), None, "the owner has ended");
             assert_eq!(dir.status.borrow().missing_objects, 0);
             if store.below(3) == 0 {
@@ -430,6 +453,23 @@ fn a_restart_uploads_nothing_again_and_an_idle_round_one_object() {
     world.kill(broker);
     world.start(&dir);
     world.pass(5 * CONFIG.interval_ms);
+    let objects = world.store.objects.borrow();
+    let new = objects.keys().filter(|it| it.starts_with("data/00000002-"));
+    assert_eq!(new.count(), 2, "the catalog and the metadata");
+}
+
+#[test]
+fn an_upgrade_uploads_nothing_again_and_earlier_points_keep_their_format() {
+    let (mut world, dir, _) = running(3);
+    let before = world.client(true).0.wall_ms() - 1;
+    assert_eq!(world.last_writer().format, 5);
+    dir.format.set(Format::NEWEST);
+    world.pass(3 * CONFIG.interval_ms);
+    let earlier = complete(choose(&world.client(true), Some(before))).unwrap();
+    assert_eq!(
+        (earlier.point.format, earlier.backup_format),
+        (0, Format::NEWEST)
+    );
     let objects = world.store.objects.borrow();
     let new = objects.keys().filter(|it| it.starts_with("data/00000002-"));
     assert_eq!(new.count(), 2, "the catalog and the metadata");

@@ -26,7 +26,7 @@ use std::rc::Rc;
 use vela_cluster::points::Schedule;
 use vela_cluster::{MetadataError, MetadataRequest};
 use vela_engine::Settings;
-use vela_log::ShardConfig;
+use vela_log::{Format, ShardConfig};
 use vela_simulator::cluster::{Cluster, ClusterConfig, DATABASE, Machine, Planted};
 use vela_simulator::rng::{Rng, seeds, seeds_with_fresh};
 
@@ -85,6 +85,7 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
             interval_ms: 1000 << rng.below(3),
             retention_ms: 4000 << rng.below(4),
         },
+        format: [Format::AUTOMATIC, Format::NEWEST][seed as usize % 2],
         node,
         detour: None,
         shard,
@@ -294,10 +295,11 @@ fn run_with(seed: u64, is_calm: bool, config: ClusterConfig) -> Counts {
     let topics =
         Vec::from_iter((0..2 + servers.below(3)).map(|it| Topic::start(cluster, it, is_calm)));
     let admins = Admins::start(cluster);
-    for _ in 0..STEPS {
+    for step in 0..STEPS {
         cluster.pass(servers.below([200, 2000, 8000][servers.below(3) as usize]));
         if planted == Planted::None {
             restores::check_remains(cluster, &admins);
+            upgrades::step(cluster, step >= seed * 7 % STEPS);
         }
         if is_calm { run.plan() } else { run.strike() }
     }
@@ -362,6 +364,7 @@ fn no_order_of_faults_loses_a_message_or_an_ack_or_leaves_a_shard_without_an_own
         "restored copies",
         "sorts",
         "trimmed journal objects",
+        "upgrades",
     ];
     run_all(24, |seed| run(seed, false, Planted::None), &expected);
 }

@@ -176,17 +176,16 @@ fn marks_are_limited_and_their_names_reserved() {
 #[test]
 fn a_cluster_keeps_no_mark_until_all_its_brokers_are_upgraded() {
     let mut world = target();
-    for (upgrading, answer) in [(true, Type::Error), (false, Type::ProducerSuccess)] {
+    for (format, answer) in [(5, Type::Error), (6, Type::ProducerSuccess)] {
         let placement = Placement {
             owner: Some(0),
             ..Placement::default()
         };
         let map = ClusterMap {
-            lacks_scalable_topics: false,
             me: 0,
             brokers: vec![Peer::default()],
             shards: vec![placement],
-            upgrading,
+            format: vela_log::Format::of_cluster(format),
         };
         let now = world.now;
         world.engine_mut(0).cluster_changed(Arc::new(map), now);

@@ -144,8 +144,7 @@ impl vela_cluster::Host for NodeHost {
             me,
             brokers,
             shards,
-            upgrading: view.upgrading,
-            lacks_scalable_topics: view.lacks_scalable_topics,
+            format: view.format,
         });
     }
 

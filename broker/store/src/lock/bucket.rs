@@ -4,11 +4,12 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use vela_base::format::Format;
 use vela_bucket::format::{self, Binding};
 
 use super::{
-    AUTH_FOLDER, DataDir, DataDirError, FORMAT_VERSION, LOCK, OFFLOAD_SINCE, io_at, lock,
-    make_private, sync_ancestors, write_version,
+    AUTH_FOLDER, DataDir, DataDirError, LOCK, OFFLOAD_SINCE, io_at, lock, make_private,
+    sync_ancestors,
 };
 use crate::file::{has_offloaded, write_atomically};
 use crate::regular;
@@ -21,12 +22,7 @@ pub(super) const STAGING: &str = "restoring";
 ///
 /// # Errors
 /// Those of the file system.
-pub fn bind(dir: &Path, shards: u32, binding: &Binding) -> Result<(), DataDirError> {
-    write_binding(dir, binding)?;
-    write_version(dir, FORMAT_VERSION, shards)
-}
-
-fn write_binding(dir: &Path, binding: &Binding) -> Result<(), DataDirError> {
+pub fn bind(dir: &Path, binding: &Binding) -> Result<(), DataDirError> {
     let stored = write_atomically(dir, BUCKET, &[&format::seal(BUCKET, binding)]);
     stored.map_err(io_at(&dir.join(BUCKET)))
 }
@@ -47,12 +43,12 @@ impl DataDir {
         }
     }
 
-    /// Replaces that. The directory keeps its format, since it may be meant for an earlier release.
+    /// Replaces that.
     ///
     /// # Errors
     /// Those of the file system.
     pub fn rebind(&self, binding: &Binding) -> Result<(), DataDirError> {
-        write_binding(&self.path, binding)
+        bind(&self.path, binding)
     }
 
     /// Whether a broker has had a bucket with this directory.
@@ -127,7 +123,12 @@ impl Vacancy {
     ///
     /// # Errors
     /// Those of the file system.
-    pub fn fill(&self, shards: u32, binding: Option<&Binding>) -> Result<(), DataDirError> {
+    pub fn fill(
+        &self,
+        format: Format,
+        shards: u32,
+        binding: Option<&Binding>,
+    ) -> Result<(), DataDirError> {
         let (io, staging) = (io_at(&self.path), self.staging());
         let move_up = || {
             sync_all_in(&staging)?;
@@ -139,11 +140,11 @@ impl Vacancy {
             sync_ancestors(&self.path)
         };
         move_up().map_err(io)?;
-        // Last: a start refuses logs without the file `format`.
-        match binding {
-            Some(binding) => bind(&self.path, shards, binding),
-            None => write_version(&self.path, FORMAT_VERSION, shards),
+        if let Some(binding) = binding {
+            bind(&self.path, binding)?;
         }
+        // Last: a start refuses logs without the file `format`.
+        super::format::write(&self.path, format, shards)
     }
 }
 

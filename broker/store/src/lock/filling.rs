@@ -4,8 +4,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use vela_base::format::Format;
+
 use super::bucket::STAGING;
-use super::{DataDirError, FORMAT, Vacancy, io_at, lock, sync_ancestors, write_format};
+use super::{DataDirError, FORMAT, Vacancy, format, io_at, lock, sync_ancestors};
 use crate::file::write_atomically;
 use crate::regular;
 
@@ -77,9 +79,9 @@ impl Filling {
     ///
     /// # Errors
     /// Those of the file system.
-    pub fn finish(self, shards: u32) -> Result<(), DataDirError> {
+    pub fn finish(self, format: Format, shards: u32) -> Result<(), DataDirError> {
         let (staging, io) = (self.path.join(STAGING), io_at(&self.path));
-        write_format(&staging, shards)?;
+        format::write(&staging, format, shards)?;
         move_data(&staging, &self.path).map_err(io)?;
         // One rename both lets brokers in and takes the token away.
         let ended = staging.with_extension("done");
@@ -95,7 +97,7 @@ fn data_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
         let begins = |start: &str| name.as_encoded_bytes().starts_with(start.as_bytes());
-        if begins("lane-") || begins("meta") || name == FORMAT {
+        if begins("lane-") || begins("meta") || begins(FORMAT) {
             found.push(dir.join(name));
         }
     }
@@ -142,7 +144,7 @@ mod tests {
             let filling = Filling::lock(path).unwrap();
             assert_eq!(filling.token(), Some(&b"a"[..]));
             assert_eq!(data_in(&filling.begin(b"a").unwrap()).unwrap().len(), 4);
-            filling.finish(2).unwrap();
+            filling.finish(Format::NEWEST, 2).unwrap();
             assert_eq!(DataDir::open(path, None, 1).unwrap().shards(), 2);
             assert!(matches!(
                 Filling::lock(path),

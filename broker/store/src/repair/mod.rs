@@ -7,11 +7,11 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use vela_log::TopicState;
 use vela_log::repair::{self, Target};
 pub use vela_log::repair::{Context, LOST_AND_FOUND, Lost, Report};
 use vela_log::sorted::complete;
 use vela_log::stored::StoredShard;
+use vela_log::{Format, TopicState};
 
 use crate::file::{Offloaded, PlainIo, Rewrite, StoredFiles, Worker};
 
@@ -60,6 +60,11 @@ impl Checked {
     /// The shard's topics as they are after a repair.
     pub fn topics(&self) -> impl Iterator<Item = &TopicState> {
         self.checked.topics()
+    }
+
+    /// Has a repair write this format, which is that of the directory.
+    pub fn set_format(&mut self, format: Format) {
+        self.checked.format = format;
     }
 
     /// Repairs the shard in `epoch`, which is above [`Self::epoch`]. The files and stubs that are replaced stay in the

@@ -11,7 +11,7 @@ use vela_log::ledgers::ENTRY_OVERHEAD;
 use vela_log::sorted::Tables;
 use vela_log::stored::StoredShard;
 use vela_log::wal::Checkpoint;
-use vela_log::{Extent, Format, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
+use vela_log::{Extent, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
 
 /// The entries of one ledger in the new log.
 #[derive(Default)]
@@ -51,8 +51,9 @@ pub(super) async fn complete_shard(
     new.end_log(take).await?;
     let earlier = new.earlier_tables()?;
     // The new shards must start in as little memory as the old ones.
-    let stores =
-        earlier.is_none() && new.format() >= Format::V7 && sources.iter().any(|it| it.has_stored);
+    let stores = earlier.is_none()
+        && new.format().allows(Feature::Catalogs)
+        && sources.iter().any(|it| it.has_stored);
     let mut tables = match earlier {
         Some(tables) => tables,
         None => {

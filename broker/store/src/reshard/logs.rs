@@ -15,7 +15,7 @@ use vela_log::block::Block;
 use vela_log::sorted::{Disk, Output, Tables};
 use vela_log::stored::StoredShard;
 use vela_log::wal::{Checkpoint, Recovery, Wal, WalError, WalEvent};
-use vela_log::{Position, TopicId, checkpoint};
+use vela_log::{Format, Position, TopicId, checkpoint};
 
 /// Makes the shards of a plan in `dir`, or resumes doing so. The `epochs` rise, and are above those of earlier runs.
 ///
@@ -24,6 +24,7 @@ use vela_log::{Position, TopicId, checkpoint};
 pub async fn write_shards(
     plan: Plan<impl StoredShard>,
     dir: &Path,
+    format: Format,
     epochs: [u64; 2],
     options: &FileOptions,
     progress: Progress<'_>,
@@ -46,6 +47,7 @@ pub async fn write_shards(
         Ok(Some(Folder {
             shard,
             layout,
+            format,
             log: Some(log),
             checking: &checking,
             earlier: None,
@@ -69,6 +71,7 @@ fn last_entry(log: &mut Recovery) -> Result<Option<(TopicId, Position)>, WalErro
 struct Folder<'a> {
     shard: u32,
     layout: Layout,
+    format: Format,
     /// `None` while it is opened again.
     log: Option<Log>,
     checking: &'a Logs<'a>,
@@ -80,6 +83,10 @@ struct Folder<'a> {
 impl NewShard for Folder<'_> {
     fn layout(&self) -> Layout {
         self.layout
+    }
+
+    fn format(&self) -> Format {
+        self.format
     }
 
     async fn append(&mut self, block: Block) -> Result<u64, ReshardError> {

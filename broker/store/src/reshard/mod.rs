@@ -191,8 +191,9 @@ impl Plan<StoredFiles> {
     ) -> Result<Staged, ReshardError> {
         let (token, floors) = self.begin(data, meta)?;
         let (dir, epochs) = (staging::path(data), [floors.epoch, meta.new_epoch()?]);
+        let written = write_shards(self, &dir, data.format(), epochs, options, progress);
         Ok(Staged {
-            summary: complete(write_shards(self, &dir, epochs, options, progress))?,
+            summary: complete(written)?,
             token,
             epoch: meta.new_epoch()?,
             ledger_floor: floors.ledger,

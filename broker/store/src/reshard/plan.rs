@@ -44,10 +44,8 @@ pub trait NewShard {
     /// See [`Layout`].
     fn layout(&self) -> Layout;
 
-    /// What its readers know.
-    fn format(&self) -> Format {
-        Format::default()
-    }
+    /// What may be written to it.
+    fn format(&self) -> Format;
 
     /// Adds a block to the log. Returns the last block that it no longer waits for: this one, or the one before.
     async fn append(&mut self, block: Block) -> Result<u64, ReshardError>;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use super::ReshardError;
 use crate::file::{random_nonce, shard_dir, write_atomically};
-use crate::lock::{DataDir, write_format};
+use crate::lock::{DataDir, format};
 use crate::regular;
 
 const STAGING: &str = "reshard";
@@ -39,7 +39,7 @@ pub(super) fn check(data: &DataDir) -> Result<(), ReshardError> {
 /// The directory for the new logs, with what an earlier run for as many shards has left.
 pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
     // A build that does not know the staging directory must not change the old logs under it.
-    data.upgrade().map_err(io::Error::other)?;
+    data.store_format().map_err(io::Error::other)?;
     let dir = path(data);
     if shards_in(&dir.join(COPYING))? != Some(shards) {
         discard(data)?;
@@ -98,6 +98,7 @@ pub(crate) fn finish(data: &Path) -> io::Result<()> {
     let Some(shards) = shards_in(&dir.join(COMMITTED))? else {
         return Ok(());
     };
+    let format = format::salvage(data).map_err(io::Error::other)?;
     sync(&dir)?;
     for shard in 0..shards {
         let (new, place) = (shard_dir(&dir, shard), shard_dir(data, shard));
@@ -115,7 +116,7 @@ pub(crate) fn finish(data: &Path) -> io::Result<()> {
         .iter()
         .rev()
         .try_for_each(fs::remove_dir_all)?;
-    write_format(data, shards).map_err(io::Error::other)?;
+    format::write(data, format, shards).map_err(io::Error::other)?;
     fs::remove_dir_all(dir)?;
     sync(data)
 }

@@ -6,7 +6,7 @@ use vela_base::invariant::broken;
 use vela_limiter::{Charge, Kind, Owner};
 use vela_log::catalog::{CatalogChange, Written};
 use vela_log::sorted::Job;
-use vela_log::{Format, Record};
+use vela_log::{Feature, Record};
 
 use super::Merger;
 use super::decisions::begin;
@@ -56,7 +56,7 @@ impl Merger {
     ) {
         if std::mem::take(&mut self.catalogs.may_hurry) {
             self.catalogs.packed = 0;
-            if commits.log.format() >= Format::V7
+            if commits.log.format().allows(Feature::Catalogs)
                 && (commits.idle().packed() >= settings.catalog_topics_min
                     || !commits.idle().large().is_empty())
             {
@@ -90,7 +90,7 @@ impl Merger {
                 .any(|it| it.is_sparse() || commits.idle().is_flawed(it.id));
         if is_due
             && self.merge.is_free()
-            && commits.log.format() >= Format::V7
+            && commits.log.format().allows(Feature::Catalogs)
             && commits.refusal().is_none()
             && cx.settings.segment_cleaning_bytes_per_second > 0
         {

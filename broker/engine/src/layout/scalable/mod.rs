@@ -132,7 +132,7 @@ pub fn name_refusal(name: &TopicName) -> Option<String> {
 #[derive(Copy, Clone, Debug)]
 pub enum Obstacle {
     /// The cluster may have brokers that do not know scalable topics.
-    Upgrade,
+    Upgrade(vela_base::format::TooOld),
     /// A topic of that name would be replicated to other clusters.
     Replication,
     /// The clients of the namespace are sent to another cluster.
@@ -143,7 +143,7 @@ impl Obstacle {
     /// The refusal of the scalable topic `name`.
     pub fn text(self, name: &TopicName) -> String {
         let reason = match self {
-            Self::Upgrade => "not all brokers of this cluster are upgraded yet",
+            Self::Upgrade(too_old) => &format!("it {too_old}"),
             Self::Replication => {
                 "its namespace or its name is replicated to other clusters, and scalable topics are not"
             }

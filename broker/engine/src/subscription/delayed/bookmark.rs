@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut};
 use vela_log::sorted::DueKey;
 use vela_log::state::BOOKMARKS;
-use vela_log::{CursorId, Format, Position, TopicState};
+use vela_log::{CursorId, Feature, Position, TopicState};
 
 use super::super::Subscription;
 use super::Rule;
@@ -135,7 +135,7 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
     };
     // A broker that knows only earlier formats would keep the property over a seek.
     if let Some(cursor) = sub.cursor
-        && commits.log.format() >= Format::V8
+        && commits.log.format().allows(Feature::Schedules)
         && commits.refusal().is_none()
     {
         commits.set_property(state, &property(cursor), &new.encode());

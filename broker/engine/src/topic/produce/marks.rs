@@ -5,6 +5,7 @@
 //! long as the topic.
 
 use bytes::{Buf, BufMut};
+use vela_base::format::Feature;
 use vela_codec::replication::{is_same_topic, opened_ms};
 use vela_log::{MARK_PREFIX, Position, SequenceId, TopicState};
 use vela_proto::ServerError;
@@ -125,9 +126,10 @@ pub(super) fn register(
     cx: &mut TopicContext<'_>,
     replicator: &str,
 ) -> Result<Option<SequenceId>, OpenError> {
-    if cx.engine.cluster.as_ref().is_some_and(|map| map.upgrading) {
-        let text = "Replication from Vela begins when all brokers of this cluster are upgraded";
-        return Err((ServerError::ServiceNotReady, text.into()));
+    let format = cx.engine.format.unwrap_or_default();
+    if let Err(too_old) = format.require(Feature::Replication) {
+        let text = format!("Replication from Vela {too_old}");
+        return Err((ServerError::ServiceNotReady, text));
     }
     let own: &str = &cx.engine.settings.cluster_name;
     if Replicator::source(replicator) == Some(own) {

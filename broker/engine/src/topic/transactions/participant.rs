@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_codec::entry::Entry;
 use vela_limiter::Kind;
 use vela_log::transactions::{Change, Decision, Participant, TxnId};
-use vela_log::{CursorId, Format};
+use vela_log::{CursorId, Feature};
 use vela_proto::ServerError;
 
 use super::{ask, change, live, payer, recharge, report, shares, stored};
@@ -75,9 +75,9 @@ fn admit(topic: &Topic, cx: &TopicContext<'_>, bytes: usize) -> Result<(), Refus
 
 /// Whether the topic may have one more range of entries.
 fn admit_range(topic: &Topic, cx: &TopicContext<'_>) -> Result<(), Refusal> {
-    let counted = match cx.commits.log.format() {
-        Format::V6 => Participant::ranges,
-        Format::V7 | Format::V8 => Participant::open_ranges,
+    let counted = match cx.commits.log.format().allows(Feature::Bitmaps) {
+        false => Participant::ranges,
+        true => Participant::open_ranges,
     };
     if part(topic).map_or(0, counted) >= RANGES_MAX {
         return Err(TOO_MANY_RANGES);

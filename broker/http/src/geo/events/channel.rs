@@ -10,6 +10,7 @@ use crate::response::{self, ApiError};
 use crate::subscriptions::cursor_at;
 use crate::{ApiState, target};
 use serde_json::json;
+use vela_base::format::Feature;
 use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
 use vela_engine::metadata::global::{EVENTS, TOPIC_QUOTAS, is_events_topic};
 use vela_engine::metadata::topic_policies_key;
@@ -141,7 +142,7 @@ async fn mark(api: &ApiState, events: &TopicName, is_new: bool) -> Result<Positi
     if !is_followed(&document) {
         document.extend(exemptions());
     }
-    if is_new && !api.is_upgrading() {
+    if is_new && api.format().allows(Feature::Replication) {
         document.insert(GUARDED.to_owned(), true.into());
     }
     let from = match document.contains_key(GUARDED) {

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use vela_bucket::format::{Binding, Entry, File, Metadata, Run, Shard};
 use vela_bucket::{Clock, Directory, Error, Restore, Snapshot, Source, Status};
+use vela_log::Format;
 use vela_simulator::bucket::{Link, Store};
 
 pub(super) const SHARDS: u32 = 2;
@@ -22,6 +23,7 @@ pub(super) fn content(file: &File, range: Range<u64>) -> Bytes {
 #[derive(Clone, Default)]
 pub(super) struct Dir {
     binding: RefCell<Binding>,
+    pub(super) format: Cell<Format>,
     /// By shard and id. Those with runs are offloaded.
     pub(super) files: RefCell<BTreeMap<(u32, u64), File>>,
     /// The file that grows in each shard.
@@ -55,6 +57,7 @@ impl Dir {
         let dir = Self::default();
         dir.files.replace(files.collect());
         dir.binding.replace(binding);
+        dir.format.set(restore.backup_format);
         dir.ledger_end.set(restore.first_ledger);
         dir.epoch.set(
             restore
@@ -167,6 +170,7 @@ impl Source for Broker {
         Ok(Snapshot {
             shards: (0..SHARDS).map(shard).collect(),
             metadata_version: end,
+            format: dir.format.get(),
             metadata: (known_metadata != Some(end)).then_some((Metadata { entries }, end)),
         })
     }
@@ -221,6 +225,10 @@ impl Source for Broker {
 }
 
 impl Directory for Broker {
+    fn format(&self) -> Format {
+        self.dir.format.get()
+    }
+
     fn binding(&self) -> Binding {
         self.dir.binding.borrow().clone()
     }

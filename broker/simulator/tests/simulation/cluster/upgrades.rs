@@ -1,13 +1,13 @@
-//! A cluster gets the newest format. A broker stands in for an earlier version by what it leaves in the stores.
+//! A cluster gets a newer format. A broker stands in for an earlier version by what it leaves in the stores.
 
 use std::rc::Rc;
 
 use prost::Message;
 use vela_cluster::etcd::{Check, Op};
 use vela_cluster::format::{
-    CLUSTER, CLUSTER_FORMAT, ClusterRecord, JOURNALS, JournalObject, JournalRecord, key,
-    parse_starts,
+    CLUSTER, ClusterRecord, JOURNALS, JournalObject, JournalRecord, key, parse_starts,
 };
+use vela_cluster::points::Point;
 use vela_cluster::{BrokerId, Etcd, Reason};
 use vela_log::sorted::Tables;
 use vela_log::{Format, checkpoint};
@@ -62,13 +62,89 @@ fn start(seed: u64, format: u32) -> Run {
     run
 }
 
+fn record(cluster: &Cluster) -> Option<ClusterRecord> {
+    cluster.servers.etcd.borrow().record(CLUSTER)
+}
+
 fn format(cluster: &Cluster) -> u32 {
-    let record = cluster
-        .servers
-        .etcd
-        .borrow()
-        .record::<ClusterRecord>(CLUSTER);
-    record.unwrap().format
+    record(cluster).unwrap().format
+}
+
+/// Neither point that a restore may begin with is behind what the brokers write.
+fn check_points(cluster: &Cluster) {
+    let objects = cluster.servers.store.objects.borrow();
+    let points = objects
+        .iter()
+        .filter(|(name, _)| name.starts_with("points/"));
+    for (name, stored) in points.rev().take(2) {
+        let point: Point = vela_bucket::format::unseal(name, stored).unwrap();
+        assert!(
+            point.cluster.format() >= record(cluster).unwrap().written_format(),
+            "{name}"
+        );
+    }
+}
+
+/// One step of a random run. From some step on the operator `wants` the newest format.
+pub(super) fn step(cluster: &Rc<Cluster>, wants: bool) {
+    let Some(record) = record(cluster) else {
+        return;
+    };
+    assert!(wants || record.format() == cluster.config.format);
+    check_points(cluster);
+    let process = cluster.processes().filter(|it| it.has_joined.get()).last();
+    if let Some(process) = process.filter(|_| wants && record.format() < Format::NEWEST) {
+        let upgraded = Rc::clone(cluster);
+        cluster.spawn(async move {
+            if process.handle().upgrade().await.is_ok() {
+                check_points(&upgraded);
+                upgraded.servers.count("upgrades");
+            }
+        });
+    }
+}
+
+fn upgrade(cluster: &Cluster) -> Result<(), String> {
+    let handle = cluster.processes().last().unwrap().handle();
+    outcome(cluster, async move { handle.upgrade().await })
+}
+
+#[test]
+fn the_newest_format_waits_for_the_command_and_that_for_the_last_earlier_broker() {
+    let run = start(0, 7);
+    let (cluster, topics) = (&run.cluster, load(&run.cluster));
+    for earlier in Vec::from_iter(cluster.processes()) {
+        let refusal = upgrade(cluster).unwrap_err();
+        assert!(
+            refusal.contains(&format!("{} runs an earlier", earlier.name)),
+            "{refusal}"
+        );
+        earlier.kill();
+        cluster.pass(30_000);
+        assert_eq!(format(cluster), 7);
+    }
+    upgrade(cluster).unwrap();
+    assert_eq!(record(cluster).unwrap().written_format(), Format::NEWEST);
+    check_points(cluster);
+    let starts = cluster.servers.etcd.borrow().keys["starts"].bytes.clone();
+    assert!(starts.ends_with(format!(" format {}", Format::NEWEST).as_bytes()));
+    assert_all_delivered(&run, &topics);
+}
+
+#[test]
+fn an_upgrade_without_the_bucket_is_completed_by_a_later_leader() {
+    let run = start(0, 7);
+    let (cluster, store) = (&run.cluster, &run.cluster.servers.store);
+    cluster.processes().for_each(|it| it.kill());
+    cluster.pass(MINUTE);
+    store.away_until.set(u64::MAX);
+    assert!(upgrade(cluster).unwrap_err().contains("are shut out"));
+    let written = || record(cluster).unwrap().written_format();
+    assert_eq!(written(), Format::AUTOMATIC);
+    cluster.processes().for_each(|it| it.kill());
+    store.away_until.set(0);
+    assert!(cluster.pass_until(MINUTE, || written() == Format::NEWEST));
+    check_points(cluster);
 }
 
 /// Leaves a journal's record only the fields of the cluster's format.
@@ -120,10 +196,11 @@ fn outdate_objects(cluster: &Cluster, broker: BrokerId) {
     }
 }
 
-fn await_newest_format(cluster: &Cluster) {
+fn await_automatic_format(cluster: &Cluster) {
     let keeps_files = |id| (cluster.servers.journal_record(id)).is_some_and(|it| it.keeps_files);
     let is_done = || {
-        format(cluster) == CLUSTER_FORMAT && cluster.processes().all(|it| keeps_files(it.id.get()))
+        format(cluster) == Format::AUTOMATIC.in_cluster()
+            && cluster.processes().all(|it| keeps_files(it.id.get()))
     };
     assert!(cluster.pass_until(MINUTE, is_done));
     // A broker of format 1 registers only if this is a number, or does not exist.
@@ -171,9 +248,9 @@ fn the_format_rises_when_the_last_journal_of_format_1_is_taken_over() {
             servers.journal_record(dead).unwrap().first,
             false,
         );
-        await_newest_format(cluster);
+        await_automatic_format(cluster);
         assert_all_delivered(&run, &topics);
-        await_newest_format(cluster);
+        await_automatic_format(cluster);
     }
 }
 
@@ -192,7 +269,7 @@ fn an_upgrade_amid_faults_loses_nothing() {
             earlier.iter().take(step / 3).for_each(|it| it.kill());
         }
         assert_all_delivered(&run, &topics);
-        await_newest_format(cluster);
+        await_automatic_format(cluster);
     }
 }
 
@@ -210,7 +287,7 @@ fn no_journal_takes_a_detour_beside_a_broker_of_format_2() {
         assert!(servers.store.open(DATABASE).objects.borrow().is_empty());
         earlier.kill();
     }
-    await_newest_format(cluster);
+    await_automatic_format(cluster);
     // Neither can a broker of format 2 register.
     assert!(
         !servers.etcd.borrow().keys["starts"]
@@ -237,10 +314,14 @@ fn running_shards_write_the_new_format_when_the_last_broker_of_format_3_has_gone
     assert_all_delivered(&run, &topics);
     for earlier in Vec::from_iter(cluster.processes()) {
         cluster.pass(30_000);
-        assert!(has_checkpoint(Format::V6) && !has_checkpoint(Format::V8) && !has_catalog());
+        assert!(
+            has_checkpoint(Format::of_cluster(3))
+                && !has_checkpoint(Format::AUTOMATIC)
+                && !has_catalog()
+        );
         earlier.kill();
     }
-    await_newest_format(cluster);
+    await_automatic_format(cluster);
     let epochs = || [0, 1, 2].map(|it| cluster.servers.shard_record(it).manifest.epoch);
     let before = epochs();
     assert!(cluster.pass_until(MINUTE, has_catalog));
@@ -274,7 +355,7 @@ fn redelivery_counts_are_stored_from_format_5_on_and_then_survive_each_take_over
     assert_eq!([next_count(), next_count()], [0, 0]);
     for count in 0..3 {
         cluster.processes().for_each(|it| it.kill());
-        await_newest_format(cluster);
+        await_automatic_format(cluster);
         assert_eq!(next_count(), count);
     }
 }

@@ -1,0 +1,99 @@
+//! `/admin/v2/brokers/storage-format`: the format of the stored data, and `vela upgrade`.
+
+use crate::response::ApiError;
+use crate::routes::Operation::ManageBroker;
+use crate::routes::{Routes, get, post};
+use crate::{ApiResult, ApiState, response};
+use serde::Serialize;
+use std::sync::Arc;
+use vela_base::format::Format;
+
+/// The data directory of a single broker.
+pub trait Directory: Send + Sync {
+    /// What may be written to it.
+    fn format(&self) -> Format;
+    /// Gives it the newest format. It waits for the disk.
+    ///
+    /// # Errors
+    /// A text for the operator.
+    fn upgrade(&self) -> Result<(), String>;
+}
+
+/// The format, as the API shows it.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FormatStatus {
+    format: u32,
+    newest: u32,
+    can_go_back: bool,
+    /// Why an upgrade would be refused.
+    obstacle: Option<String>,
+    sentence: String,
+}
+
+impl FormatStatus {
+    pub(crate) async fn read(api: &ApiState) -> Result<Self, ApiError> {
+        let (format, obstacle) = match &api.peers {
+            Some(peers) => {
+                let unknown = |why| {
+                    response::unavailable(&format!("The broker cannot tell the format: {why}"))
+                };
+                let status = peers.cluster.status().await.map_err(unknown)?;
+                (status.format, status.upgrade_obstacle)
+            }
+            None => (directory(api)?.format(), None),
+        };
+        let mut sentence = format.describe();
+        if let Some(obstacle) = &obstacle {
+            sentence += &format!(" That has to wait: {obstacle}.");
+        } else if api.format() < format {
+            sentence += " Its features wait until the leader has stored restore points.";
+        }
+        Ok(Self {
+            format: format.number(),
+            newest: Format::NEWEST.number(),
+            can_go_back: format.can_go_back(),
+            obstacle,
+            sentence,
+        })
+    }
+}
+
+pub(super) fn routes() -> Routes {
+    Routes::under("/admin/v2/brokers/storage-format")
+        .route("", get(ManageBroker, show))
+        .route("/upgrade", post(ManageBroker, upgrade))
+}
+
+fn directory(api: &ApiState) -> Result<Arc<dyn Directory>, ApiError> {
+    (api.broker.directory()).ok_or_else(|| response::unavailable("The broker is stopping"))
+}
+
+async fn show(api: ApiState) -> ApiResult {
+    response::json(&FormatStatus::read(&api).await?)
+}
+
+async fn upgrade(api: ApiState) -> ApiResult {
+    if let Some(obstacle) = FormatStatus::read(&api).await?.obstacle {
+        let text = format!("The format cannot be raised yet: {obstacle}");
+        return Err(response::conflict(&text));
+    }
+    // The task keeps the lock if the client goes, so at most one upgrade waits for the disk or for etcd.
+    let changing = api.changes.lock().await?;
+    let task = match api.peers.clone() {
+        Some(peers) => tokio::spawn(async move { (peers.cluster.node.upgrade().await, changing) }),
+        None => {
+            let directory = directory(&api)?;
+            tokio::task::spawn_blocking(move || (directory.upgrade(), changing))
+        }
+    };
+    match task
+        .await
+        .map_or_else(|error| Err(error.to_string()), |(outcome, _)| outcome)
+    {
+        Ok(()) => show(api).await,
+        Err(why) => Err(response::unavailable(&format!(
+            "The upgrade is not complete: {why}"
+        ))),
+    }
+}

@@ -1,0 +1,70 @@
+//! `vela upgrade`: has a running broker give its stored data the newest format.
+
+use std::error::Error;
+use std::io::{self, IsTerminal};
+
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use serde_json::Value;
+
+use super::repair::{ask, say};
+use super::web_client::WebClient;
+
+const PATH: &str = "/admin/v2/brokers/storage-format";
+
+/// Give the data of a running broker or cluster the newest format, which earlier versions cannot open
+#[derive(Args)]
+#[command(
+    after_help = "Exit code: 0 if it is done (or, with --dry-run, possible), 1 if it was declined, 2 if it could not be done."
+)]
+struct Upgrade {
+    /// Only show the format, and whether it can be raised
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask. Without a terminal it never does
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten, next_help_heading = "Connection")]
+    connection: WebClient,
+}
+
+pub(super) fn command() -> Command {
+    Upgrade::augment_args(Command::new("upgrade"))
+}
+
+/// False if the user has declined.
+pub(super) fn run(outer: &ArgMatches, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
+    if outer.args_present() {
+        return Err("it takes no settings; name the running broker with --admin-url".into());
+    }
+    let Upgrade {
+        dry_run,
+        yes,
+        connection,
+    } = Upgrade::from_arg_matches(flags)?;
+    let url = connection.url();
+    let sentence = |status: &Value| {
+        let sentence = status.get("sentence").and_then(Value::as_str);
+        let unknown =
+            || format!("{url} runs an earlier version, or is not Vela: install this version first");
+        sentence.map(str::to_owned).ok_or_else(unknown)
+    };
+    let status = connection.get(PATH, std::iter::empty())?;
+    let before = sentence(&status)?;
+    if status.get("obstacle").is_some_and(Value::is_string) {
+        return Err(before.into());
+    }
+    if dry_run {
+        say(&before)?;
+        return Ok(true);
+    }
+    let is_final = status.get("canGoBack") == Some(&Value::Bool(true));
+    if is_final && !yes && io::stdin().is_terminal() {
+        say(&before)?;
+        if !ask(&format!("Upgrade the data of {url}?"))? {
+            say("Nothing was changed.")?;
+            return Ok(false);
+        }
+    }
+    say(&sentence(&connection.post(&format!("{PATH}/upgrade"))?)?)?;
+    Ok(true)
+}

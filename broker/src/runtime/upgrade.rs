@@ -1,0 +1,48 @@
+//! `vela upgrade` on a single broker: the file `format` first, then the cores. The backup follows with its next round.
+
+use std::sync::Arc;
+
+use vela_base::format::Format;
+use vela_store::lock::{DataDir, FormatFile};
+
+use super::hosts::Host;
+
+/// The format of the data directory, and the cores that write in it.
+pub(super) struct DirectoryFormat {
+    file: Arc<FormatFile>,
+    hosts: Vec<Arc<Host>>,
+}
+
+impl DirectoryFormat {
+    pub(super) fn share(data: &DataDir, hosts: &[Arc<Host>]) -> Arc<Self> {
+        let shared = Self {
+            file: data.format_file(),
+            hosts: hosts.to_vec(),
+        };
+        shared.tell_cores();
+        Arc::new(shared)
+    }
+
+    fn tell_cores(&self) {
+        for host in &self.hosts {
+            host.order(|orders| orders.format = Some(self.file.get()));
+        }
+    }
+}
+
+impl vela_http::Directory for DirectoryFormat {
+    fn format(&self) -> Format {
+        self.file.get()
+    }
+
+    fn upgrade(&self) -> Result<(), String> {
+        if self.file.upgrade().map_err(|error| error.to_string())? {
+            self.tell_cores();
+            tracing::info!(
+                "the data directory was upgraded to format {}, so earlier versions can no longer open it",
+                self.file.get()
+            );
+        }
+        Ok(())
+    }
+}

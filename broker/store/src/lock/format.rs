@@ -1,0 +1,213 @@
+//! The file `format` of a data directory: its format and its number of shards.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use vela_base::format::{Feature, Format};
+
+use super::{DataDirError, io_at};
+use crate::file::{shard_dir, write_atomically};
+use crate::regular;
+
+pub(super) const FORMAT: &str = "format";
+/// Has the same text, and is read only if `format` is damaged.
+const COPY: &str = "format.copy";
+/// From this format on the file ends with a checksum.
+const CHECKSUM_SINCE: u32 = 3;
+
+/// The format of a locked directory, which the threads of its broker share.
+#[derive(Debug)]
+pub struct FormatFile {
+    dir: PathBuf,
+    shards: u32,
+    number: AtomicU32,
+    writing: Mutex<()>,
+}
+
+impl FormatFile {
+    pub(super) fn new(dir: &Path, format: Format, shards: u32) -> Self {
+        Self {
+            dir: dir.to_path_buf(),
+            shards,
+            number: format.number().into(),
+            writing: Mutex::default(),
+        }
+    }
+
+    /// What may be written to the directory. It never waits.
+    pub fn get(&self) -> Format {
+        Format::of_single_broker(self.number.load(Ordering::SeqCst))
+    }
+
+    /// Gives the directory the newest format, durably. False if it had that.
+    ///
+    /// # Errors
+    /// Those of the file system. The call may be repeated.
+    pub fn upgrade(&self) -> Result<bool, DataDirError> {
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_older = self.get() < Format::NEWEST;
+        if is_older {
+            write(&self.dir, Format::NEWEST, self.shards)?;
+            self.number.store(Format::NEWEST.number(), Ordering::SeqCst);
+        }
+        Ok(is_older)
+    }
+}
+
+/// The last line of the file. Without it, a damaged number of shards would send topics to other logs.
+fn checksum_line(before: &str) -> String {
+    format!("checksum={:08x}\n", crc32c::crc32c(before.as_bytes()))
+}
+
+fn text(format: Format, shards: u32) -> String {
+    let lines = format!("version={format}\nshards={shards}\n");
+    format!("{lines}{}", checksum_line(&lines))
+}
+
+pub(crate) fn write(dir: &Path, format: Format, shards: u32) -> Result<(), DataDirError> {
+    // First, so that the copy is never behind.
+    write_copy(dir, format, shards)?;
+    let written = write_atomically(dir, FORMAT, &[text(format, shards).as_bytes()]);
+    written.map_err(io_at(&dir.join(FORMAT)))
+}
+
+/// Replaces a copy that is lost, damaged, or left by an interrupted upgrade.
+pub(super) fn write_copy(dir: &Path, format: Format, shards: u32) -> Result<(), DataDirError> {
+    let (file, text) = (dir.join(COPY), text(format, shards));
+    let outcome = match (format.allows(Feature::FormatCopies), regular::read(&file)) {
+        (true, Ok(found)) if found == text.as_bytes() => Ok(()),
+        (true, _) => write_atomically(dir, COPY, &[text.as_bytes()]),
+        (false, Err(e)) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        (false, _) => std::fs::remove_file(&file),
+    };
+    outcome.map_err(io_at(&file))
+}
+
+/// The version and the shards of a directory; `None` for one without logs that has no file `format` yet.
+pub(super) fn read(dir: &Path) -> Result<Option<(u32, u32)>, DataDirError> {
+    match read_file(dir, FORMAT)? {
+        None if shard_dir(dir, 0).exists() => Err(DataDirError::Format {
+            file: dir.join(FORMAT),
+            what: "the directory already holds logs".into(),
+        }),
+        found => Ok(found),
+    }
+}
+
+/// The format of a directory whose file `format` may be damaged.
+pub(crate) fn salvage(dir: &Path) -> Result<Format, DataDirError> {
+    let found = match read_file(dir, FORMAT) {
+        Ok(None) | Err(DataDirError::Format { .. }) => read_file(dir, COPY),
+        found => found,
+    };
+    match found {
+        Ok(Some((version, _))) => Ok(Format::of_single_broker(version)),
+        Ok(None) => Ok(Format::AUTOMATIC),
+        // Too high a format costs the way back. Too low a one may cost data.
+        Err(DataDirError::Format { .. }) => Ok(Format::NEWEST),
+        Err(error) => Err(error),
+    }
+}
+
+fn read_file(dir: &Path, name: &str) -> Result<Option<(u32, u32)>, DataDirError> {
+    let (file, newest) = (dir.join(name), Format::NEWEST.number());
+    let damaged = |what: &str| DataDirError::Format {
+        file: file.clone(),
+        what: what.into(),
+    };
+    let text = match regular::read(&file) {
+        Ok(bytes) => String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(io_at(&file)(error)),
+    };
+    let value = |name: &str| {
+        let line = text
+            .lines()
+            .find_map(|l| l.strip_prefix(name)?.strip_prefix('='));
+        line.and_then(|v| v.trim().parse::<u32>().ok())
+            .ok_or_else(|| damaged(&format!("it has no number for {name:?}")))
+    };
+    let version = value("version")?;
+    let sound = match text.find("checksum=") {
+        Some(at) => {
+            let (before, line) = text.split_at(at);
+            line == checksum_line(before)
+        }
+        None => !(CHECKSUM_SINCE..=newest).contains(&version),
+    };
+    if !sound {
+        return Err(damaged("it does not match its checksum"));
+    }
+    if !(1..=newest).contains(&version) {
+        return Err(DataDirError::Version {
+            dir: dir.to_path_buf(),
+            found: version,
+        });
+    }
+    match value("shards")? {
+        0 => Err(damaged("it states no shards")),
+        shards => Ok(Some((version, shards))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::super::DataDir;
+    use super::*;
+
+    fn directory(format: Format) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), format, 1).unwrap();
+        fs::create_dir(shard_dir(dir.path(), 0)).unwrap();
+        dir
+    }
+
+    fn start(dir: &Path) -> DataDir {
+        let data = DataDir::open(dir, None, 1).unwrap();
+        data.store_format().unwrap();
+        data
+    }
+
+    #[test]
+    fn a_repair_of_the_file_keeps_the_format() {
+        for format in [Format::AUTOMATIC, Format::NEWEST] {
+            let dir = directory(format);
+            fs::write(dir.path().join(FORMAT), "?").unwrap();
+            let (data, _) = DataDir::inspect(dir.path(), true).unwrap();
+            data.store_format().unwrap();
+            assert_eq!(read(dir.path()).unwrap(), Some((format.number(), 1)));
+        }
+    }
+
+    #[test]
+    fn a_damaged_copy_of_a_lost_file_counts_as_the_newest_format() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(COPY), "?").unwrap();
+        assert_eq!(salvage(dir.path()).unwrap(), Format::NEWEST);
+    }
+
+    #[test]
+    fn a_start_replaces_a_lost_copy() {
+        let dir = directory(Format::NEWEST);
+        fs::remove_file(dir.path().join(COPY)).unwrap();
+        start(dir.path());
+        assert_eq!(
+            read_file(dir.path(), COPY).unwrap(),
+            read(dir.path()).unwrap()
+        );
+    }
+
+    #[test]
+    fn an_interrupted_upgrade_leaves_the_way_back_and_can_be_repeated() {
+        let dir = directory(Format::AUTOMATIC);
+        write_copy(dir.path(), Format::NEWEST, 1).unwrap();
+        let file = start(dir.path()).format_file();
+        assert!(file.get() == Format::AUTOMATIC && !dir.path().join(COPY).exists());
+        assert!(file.upgrade().unwrap() && !file.upgrade().unwrap());
+        assert_eq!(start(dir.path()).format(), Format::NEWEST);
+    }
+}
