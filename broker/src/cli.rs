@@ -1,6 +1,8 @@
 //! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`,
 //! `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela relocate`, `vela migrate`, `vela upgrade`,
+//! `vela allow-settings`.
 
+mod allow_settings;
 mod backup;
 mod relocate;
 pub mod repair;
@@ -129,6 +131,7 @@ pub fn command() -> Command {
         .subcommand(relocate::command())
         .subcommands(repair::commands())
         .subcommand(restore::command())
+        .subcommand(allow_settings::command())
         .mut_subcommands(|command| command.args(&settings))
         .mut_subcommand("relocate", showing(&["storage-url", "from", "salvage"]))
         .mut_subcommand("reshard", showing(&["shards", "segment-size-mb", "storage-url"]))
@@ -136,6 +139,7 @@ pub fn command() -> Command {
         .mut_subcommand("check", showing(&["storage-url", "metadata-store-url", "cluster-name", "journal-url", "journal-is-lost", "at"]))
         .mut_subcommand("restore", showing(restore::SHOWN))
         .mut_subcommand("repair", showing(&["storage-url", "metadata-store-url", "cluster-name", "journal-url", "journal-is-lost", "bucket-is-lost", "yes"]))
+        .mut_subcommand("allow-settings", showing(&["storage-url", "metadata-store-url", "cluster-name"]))
         // Settings mean nothing to the subcommands below.
         .subcommand(upgrade::command())
         .subcommand(why::command())

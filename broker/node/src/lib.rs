@@ -20,6 +20,6 @@ use join::{Buckets, founding};
 pub use probe::Probes;
 pub use repair::{check_restore_point, with_access};
 pub use restore::{is_cluster_prefix, restore};
-pub use settings::admit;
+pub use settings::{admit, allow};
 pub use store::Store;
 pub use threads::{Caches, Running, start, start_in};

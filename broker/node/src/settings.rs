@@ -1,10 +1,10 @@
-//! Compares a broker's settings with the cluster's record of them, before the broker joins.
+//! Changes the cluster's record of the settings: before a broker joins, and for `vela allow-settings`.
 
 use std::time::{Duration, Instant};
 
 use vela_cluster::etcd::{Check, Entry, Etcd, EtcdError, Op};
 use vela_cluster::format::META;
-use vela_config::record::{self, Profile, Record};
+use vela_config::record::{self, Allowance, Profile, Record, Values};
 use vela_config::{DYNAMIC, Settings};
 use vela_objects::Error;
 
@@ -12,6 +12,11 @@ use crate::EtcdClient;
 
 /// The pause before etcd is asked again.
 const PAUSE: Duration = Duration::from_millis(500);
+/// For so long a command asks again.
+const COMMAND_WAIT: Duration = Duration::from_secs(5);
+
+/// Gets the stored record and the dynamic overrides. Returns the record to store, if any.
+type Decide<'a> = &'a dyn Fn(Option<&[u8]>, &Values) -> Result<Option<Vec<u8>>, String>;
 
 /// Carries out [`Record::admit`]. If etcd does not answer, it is tried again while `waits` holds of the time so far.
 ///
@@ -22,11 +27,31 @@ pub fn admit(
     profile: &Profile,
     waits: impl Fn(Duration) -> bool,
 ) -> Result<(), String> {
+    change(settings, waits, &|stored, overrides| {
+        Record::admit(stored, overrides, settings, profile)
+    })
+}
+
+/// Carries out [`Allowance::apply`].
+///
+/// # Errors
+/// A text for the operator.
+pub fn allow(settings: &Settings, allowance: &Allowance, wall_ms: u64) -> Result<(), String> {
+    change(settings, |so_far| so_far < COMMAND_WAIT, &|stored, _| {
+        allowance.apply(stored, wall_ms).map(Some)
+    })
+}
+
+fn change(
+    settings: &Settings,
+    waits: impl Fn(Duration) -> bool,
+    decide: Decide<'_>,
+) -> Result<(), String> {
     let began = Instant::now();
     let outcome = vela_s3::run(async {
         let etcd = EtcdClient::new(settings).map_err(Error::Refused)?;
         loop {
-            match attempt(&etcd, settings, profile).await {
+            match attempt(&etcd, decide).await {
                 Ok(verdict) => return Ok(verdict),
                 Err(EtcdError::Unavailable(_) | EtcdError::Compacted) if waits(began.elapsed()) => {
                     tokio::time::sleep(PAUSE).await;
@@ -38,11 +63,7 @@ pub fn admit(
     outcome.map_err(|error| error.to_string())?
 }
 
-async fn attempt(
-    etcd: &impl Etcd,
-    settings: &Settings,
-    profile: &Profile,
-) -> Result<Result<(), String>, EtcdError> {
+async fn attempt(etcd: &impl Etcd, decide: Decide<'_>) -> Result<Result<(), String>, EtcdError> {
     let (key, prefix) = (format!("{META}{}", record::KEY), format!("{META}{DYNAMIC}"));
     let setting = |entry: Entry| {
         let text = String::from_utf8_lossy(&entry.value?).into_owned();
@@ -54,7 +75,7 @@ async fn attempt(
         let overrides = overrides.into_iter().filter_map(setting).collect();
         let found = found.into_iter().find(|entry| entry.key == key);
         let (stored, revision) = found.map_or((None, 0), |it| (it.value, it.revision));
-        let put = match Record::admit(stored.as_deref(), &overrides, settings, profile) {
+        let put = match decide(stored.as_deref(), &overrides) {
             Ok(Some(record)) => Op::Put(key.clone(), record.into(), None),
             verdict => return Ok(verdict.map(drop)),
         };

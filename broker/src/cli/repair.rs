@@ -63,6 +63,7 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
         (name @ "migrate", _) => (name, migrate(settings)),
         (name @ "relocate", flags) => (name, super::relocate::run(settings, flags)),
         (name @ "upgrade", flags) => (name, super::upgrade::run(matches, flags)),
+        (name @ "allow-settings", flags) => (name, super::allow_settings::run(settings, flags)),
         _ => return None,
     };
     Some(match outcome {

@@ -1,6 +1,7 @@
 //! The runtime: sockets, disk, timers and cores around the engine. The only code that knows io_uring.
 
 mod allocator;
+mod allow_settings;
 mod backend;
 mod background;
 mod bootstrap;
@@ -55,6 +56,7 @@ mod web;
 mod write_meter;
 mod writing;
 
+pub(crate) use allow_settings::allow_settings;
 pub use copy::{copy_to_cluster, copy_to_directory};
 pub use error::StartError;
 pub use migrate::migrate;

@@ -1,11 +1,13 @@
 //! The metadata's record of how the stored data is protected and how long it is kept. A start that would weaken it is
 //! refused, unless the change is deliberate.
 
+mod allowance;
 mod guards;
 mod profile;
 #[cfg(test)]
 mod tests;
 
+pub use self::allowance::Allowance;
 pub use self::profile::{Difference, Profile, Trust};
 
 use self::guards::{GUARDS, items, text};
@@ -79,6 +81,7 @@ impl Record {
         // The copy has none of the source's restore points.
         record.values.remove("storageUrl");
         record.values.remove("backupRetentionSeconds");
+        record.values.remove(allowance::ALLOWED_AT);
         if record.cluster && !is_cluster {
             // A cluster does not record which values were flags, so no file may weaken any.
             record.flags = record.values.keys().cloned().collect();
@@ -173,8 +176,10 @@ impl Record {
             );
         }
         let changes = Vec::from_iter(mistaken.into_iter().map(change)).join("; ");
+        let command = Allowance::needed(&old, &new).command();
         Err(format!(
-            "these settings would open or delete stored data: {changes}. {remedy}"
+            "these settings would open or delete stored data: {changes}. {remedy}. To start with this configuration as it \
+             is, as after a rollback, run this with the broker's flags and variables: {command}"
         ))
     }
 

@@ -66,7 +66,10 @@ fn pairs(text: &str) -> Values {
         .collect()
 }
 
-/// A key is its own fingerprint here.
+fn fingerprints(keys: &str) -> String {
+    Vec::from_iter(items(keys).iter().map(|key| format!("fingerprint:{key}"))).join(",")
+}
+
 fn profile(settings: &Settings) -> Profile {
     let is_named = |name: &&str| {
         settings
@@ -77,8 +80,8 @@ fn profile(settings: &Settings) -> Profile {
     };
     let trust = Trust {
         providers: ["token", "openid"].into_iter().filter(is_named).collect(),
-        secret_keys: Vec::from_iter(settings.token_secret_key.expose().map(str::to_owned)),
-        public_keys: Vec::from_iter(settings.token_public_key.expose().map(str::to_owned)),
+        secret_keys: Vec::from_iter(settings.token_secret_key.expose().map(fingerprints)),
+        public_keys: Vec::from_iter(settings.token_public_key.expose().map(fingerprints)),
     };
     Profile::new(settings, &trust)
 }
@@ -107,6 +110,14 @@ impl Site {
         let changed = Record::admit(self.stored.as_deref(), &self.overrides, &settings, &profile)?;
         self.stored = changed.or(self.stored.take());
         Ok(profile)
+    }
+
+    /// Runs the command that the refusal of a start names.
+    fn allow(&mut self, flags: &str) {
+        let refusal = self.start(flags).expect_err(flags);
+        let (_, arguments) = refusal.split_once("vela allow-settings ").unwrap();
+        let allowance = Allowance::parse(arguments.split(' ')).unwrap();
+        self.stored = Some(allowance.apply(self.stored.as_deref(), 0).unwrap());
     }
 
     fn has_members(&mut self, members: &[&Profile]) {
@@ -171,7 +182,7 @@ fn a_cluster_takes_each_weaker_value_only_with_a_higher_revision() {
         site.start(&strict).unwrap();
         let refusal = site.start(&weak).expect_err(name);
         assert!(
-            refusal.contains(name) && refusal.ends_with("revision 1"),
+            refusal.contains(name) && refusal.contains("revision 1."),
             "{refusal}"
         );
         // Brokers with either configuration may restart while the change is rolled out.
@@ -185,7 +196,7 @@ fn a_cluster_takes_each_weaker_value_only_with_a_higher_revision() {
         assert!(
             site.start(&confirmed)
                 .expect_err(name)
-                .ends_with("revision 2")
+                .contains("revision 2.")
         );
     }
 }
@@ -333,8 +344,74 @@ fn a_stored_record_is_read_with_unknown_fields_and_an_unreadable_one_is_refused(
     let mut site = Site::with(CLUSTER);
     let stored = r#"{"cluster":true,"flags":[],"revision":4,"values":{"authenticationEnabled":"true","x":"1"},"y":1}"#;
     site.stored = Some(stored.into());
-    assert!(site.start("").unwrap_err().ends_with("revision 5"));
+    assert!(site.start("").unwrap_err().contains("revision 5."));
     site.stored = Some("{".into());
     assert!(site.start("").unwrap_err().contains("cannot be read"));
     site.start("settingsRevision=1").unwrap();
+}
+
+#[test]
+fn the_command_of_a_refusal_lets_any_two_settings_go_back() {
+    let cases = (CASES.iter()).filter(|it| definition(it.0).unwrap().is_cluster_wide());
+    for (a, b) in cases
+        .clone()
+        .flat_map(|a| cases.clone().map(move |b| (a, b)))
+    {
+        let mut site = Site::with(&format!("{CLUSTER} {} {}", a.3, b.3));
+        site.start(&format!("{}={} {}={}", a.0, a.1, b.0, b.1))
+            .unwrap();
+        let weak = format!("{}={} {}={}", a.0, a.2, b.0, b.2);
+        if a == b || site.start(&weak).is_err() {
+            site.allow(&weak);
+            site.start(&weak).unwrap();
+        }
+    }
+}
+
+#[test]
+fn an_allowance_admits_no_other_forgotten_flag() {
+    for kind in ["", CLUSTER] {
+        let mut site = Site::with(kind);
+        site.start(&format!("{TOKENS} {KEEP}")).unwrap();
+        site.allow(TOKENS);
+        assert!(
+            site.start("")
+                .unwrap_err()
+                .contains("authenticationEnabled")
+        );
+        site.start(TOKENS).unwrap();
+    }
+}
+
+#[test]
+fn an_allowance_ends_with_the_next_start_of_a_single_broker_and_with_time_in_a_cluster() {
+    let [mut single, cluster] = ["", CLUSTER].map(|kind| {
+        let mut site = Site::with(kind);
+        site.start(KEEP).unwrap();
+        site.allow("");
+        site.start(KEEP).unwrap();
+        site
+    });
+    assert!(single.start("").is_err());
+    let holds = |minutes: u64| Allowance::holds(cluster.stored.as_ref().unwrap(), minutes * 60_000);
+    assert!(holds(14) && !holds(15));
+}
+
+#[test]
+fn an_allowance_takes_only_valid_values_and_repeats_no_key() {
+    for wrong in [
+        "authenticationEnabled=ture",
+        "tickUs=0",
+        "s3cret",
+        "tokenSecretKey=s3cret",
+    ] {
+        assert!(!Allowance::parse([wrong]).err().unwrap().contains("s3cret"));
+    }
+    let command = Allowance::parse(["anonymousUserRole=a'$(b)"])
+        .unwrap()
+        .command();
+    assert_eq!(
+        command,
+        r"vela allow-settings anonymousUserRole='a'\''$(b)'"
+    );
 }

@@ -1,0 +1,35 @@
+//! Stores what `vela allow-settings` has allowed.
+
+use std::error::Error;
+use std::path::Path;
+
+use vela_config::Settings;
+use vela_config::record::{self, Allowance};
+use vela_store::meta::Meta;
+
+use super::migrate::of_command;
+use super::repair::wall_ms;
+use super::reshard::{open_directory, open_metadata};
+
+/// Changes the record of the cluster or the data directory that a broker with these settings would use.
+pub(crate) fn allow_settings(
+    settings: &Settings,
+    allowance: &Allowance,
+) -> Result<(), Box<dyn Error>> {
+    if settings.is_cluster() {
+        return Ok(vela_node::allow(
+            &of_command(settings),
+            allowance,
+            wall_ms(),
+        )?);
+    }
+    if let Some(mistake) = settings.cluster_mistake() {
+        tracing::warn!("{mistake}");
+    }
+    let data = open_directory(Path::new(&settings.data_dir), 1)?;
+    let mut meta = open_metadata(&data)?;
+    let stored = meta.get(record::KEY)?.map(|it| it.value);
+    let record = allowance.apply(stored.as_deref(), wall_ms())?;
+    meta.put(record::KEY, record.into(), None)?;
+    Ok(())
+}
