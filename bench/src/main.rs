@@ -6,6 +6,8 @@
 //! [`consumers`], [`verify`]). A run in which anything is missing, repeated, altered or out of order is invalid, and says so with its exit
 //! code. What is no load, the sink and idle connections, is one thread on epoll ([`net`]); what brokers are
 //! measured against ([`floor`]) is one on io_uring.
+//!
+//! This crate is internal: any release may change its API.
 
 mod answers;
 mod args;

@@ -1,7 +1,8 @@
 //! Vela: a message broker that speaks the Apache Pulsar binary protocol, thread-per-core on io_uring.
 //!
-//! A program that embeds the broker configures and starts it as `main.rs` does: with [`cli`], [`config`], [`logging`],
-//! [`authentication::bootstrap`] and [`runtime::run`]. These calls keep working in later releases.
+//! This crate is stable in part: the calls that start a broker keep working in later releases. A program that embeds the
+//! broker makes them as `main.rs` does: with [`cli`], [`config`], [`logging`], [`authentication::bootstrap`] and
+//! [`runtime::run`].
 //!
 //! Everything else is internal and may change in any release. It comes from the crates in the folders beside `src`.
 
@@ -12,13 +13,20 @@ pub mod cli;
 pub mod logging;
 pub mod runtime;
 
-pub use vela_base::histogram;
 pub use vela_config as config;
+pub use vela_security::authentication;
+
+#[doc(hidden)]
+pub use vela_base::histogram;
+#[doc(hidden)]
 pub use vela_engine as engine;
+#[doc(hidden)]
 pub use vela_http as admin;
-pub use vela_security::{authentication, tls};
+#[doc(hidden)]
+pub use vela_security::tls;
 
 /// Stored state: the log of each shard, the metadata store and the lock of the data directory.
+#[doc(hidden)]
 pub mod store {
     pub use vela_log as log;
     pub use vela_log::{block, memory, wal};

@@ -5,6 +5,8 @@
 //! returns exactly the permits the broker charged for each command, whatever became of the messages in it.
 //!
 //! [`core`] is the whole client without any IO; everything beside it is a thin rim of tokio around it.
+//!
+//! This crate is stable: a program that is written against a release works with later ones.
 
 pub mod admission;
 pub mod auth;

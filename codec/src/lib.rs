@@ -6,6 +6,8 @@
 //! second, in place ([`hot`]). Both refuse the same frames.
 //!
 //! Protocol: <https://pulsar.apache.org/docs/next/developing-binary-protocol/>.
+//!
+//! This crate is stable: a program that is written against a release works with later ones.
 
 pub mod batch;
 pub mod checksum;

@@ -7,6 +7,8 @@
 //! * [`PeriodBucket`] paces deliveries; its clock counts milliseconds.
 //! * [`MemoryLimit`] is what a sender reserves of before it queues, first come, first served.
 //! * [`FrameBudget`] and [`Budget`] admit the memory of frames that are still incomplete.
+//!
+//! This crate is stable: a program that is written against a release works with later ones.
 
 pub mod account;
 pub mod bucket;

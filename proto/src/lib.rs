@@ -3,6 +3,8 @@
 //! Enum fields are `i32`, so a value that a newer peer invented is kept instead of failing the message; the generated
 //! accessor of an optional enum answers its default then. `prost` does not check that required fields are present:
 //! `vela_codec::decode_command` does, with the tables of [`tables`].
+//!
+//! This crate is stable: a program that is written against a release works with later ones.
 
 mod exact;
 pub mod tables;

@@ -1,5 +1,7 @@
 //! Carries out what `vela-bucket` decides: one thread makes all requests of a broker to its bucket, and the commands
 //! `vela restore` and `vela check --storage-url` make theirs.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,5 +1,7 @@
 //! Building blocks of the broker's crates, free of IO: the format of stored data, invariant macros, a histogram, a
 //! compact collection, and the interface of the rate limiters that cores share.
+//!
+//! This crate is internal: any release may change its API.
 
 pub mod format;
 pub mod histogram;

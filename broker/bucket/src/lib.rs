@@ -8,6 +8,8 @@
 //!
 //! This crate has no IO and no clock. Each procedure is an `async` function over a [`Bucket`] and a [`Source`], so the
 //! broker, the offline commands and the simulator run the same code.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 

@@ -3,6 +3,8 @@
 //! A [`Node`] is one broker's part in it. The crate has no IO, clock or thread. Its procedures are `async` functions
 //! over a [`Bucket`](vela_objects::Bucket), an [`Etcd`] and a [`Host`], so the broker and the simulator run the same code.
 //! [`format`] has what is stored where.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 

@@ -2,6 +2,8 @@
 //! the metadata store, and hands the results back to the engine.
 //!
 //! It has no IO, clock or thread, so the runtime and the simulator both run it.
+//!
+//! This crate is internal: any release may change its API.
 
 mod logs;
 pub mod metadata;

@@ -3,6 +3,8 @@
 //! One [`Engine`] per core. It takes events and the time, changes its state, and leaves effects for its
 //! driver: the runtime carries them out on sockets and disks, the simulator on simulated ones. It never waits, locks,
 //! reads a clock or draws a random number.
+//!
+//! This crate is internal: any release may change its API.
 
 pub mod admin;
 pub mod authentication;

@@ -3,6 +3,8 @@
 //!
 //! It runs on its own thread, so that no request takes time from a core, and reaches the rest of the broker only
 //! through the [`Broker`] trait.
+//!
+//! This crate is internal: any release may change its API.
 
 mod admission;
 mod answer;

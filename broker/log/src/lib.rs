@@ -3,6 +3,8 @@
 //! This crate has no IO and no clock. A shard returns the writes and reads that it needs as values, and receives their
 //! outcomes as arguments. The same methods change the state live and during recovery, so replaying the log reproduces
 //! the broker's state.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(
     test,

@@ -1,4 +1,6 @@
 //! What connections to the bucket, to etcd and to other brokers share.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 

@@ -2,6 +2,8 @@
 //!
 //! One thread runs the node itself, so the journal and the lease wait for no computing. One reads the shards' files, and
 //! one uploads, sorts and merges.
+//!
+//! This crate is internal: any release may change its API.
 
 pub mod copy;
 mod etcd;

@@ -1,6 +1,8 @@
 //! The object layer of backups and clusters: the [`Bucket`] trait, checksums, retries and the read cache.
 //!
 //! This crate has no IO and no clock. `vela-s3` and the simulator implement the trait.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 

@@ -2,6 +2,8 @@
 //!
 //! Every answer rests on a commit that the primary's synchronous standby has confirmed. That includes reads and conflicts,
 //! so a standby, or a primary that has been replaced, gives none.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

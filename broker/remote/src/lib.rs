@@ -1,6 +1,8 @@
 //! Connections to other clusters: their admin API, and the thread that carries out geo-replication.
 //!
 //! Errors are texts for the operator. They end up in logs and statistics, so none of them quotes credentials.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 

@@ -2,6 +2,8 @@
 //! entries to other clusters, be they Vela or Apache Pulsar.
 //!
 //! [`Pump`] has no IO. It takes bytes, answers and the time, and [`Pump::poll`] says what its driver is to do.
+//!
+//! This crate is internal: any release may change its API.
 
 mod context;
 mod flight;

@@ -1,4 +1,6 @@
 //! The client of S3, Google Cloud Storage, Azure Blob Storage and `file://` buckets.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

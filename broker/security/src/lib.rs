@@ -1,4 +1,6 @@
 //! Connection security: authentication providers, TLS, and the bound on connections that have not authenticated.
+//!
+//! This crate is internal: any release may change its API.
 
 pub mod authentication;
 pub mod handshakes;

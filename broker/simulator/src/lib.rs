@@ -4,6 +4,8 @@
 //! [`World::steps`] lists the possible steps and [`World::apply`] performs one. [`World::run_until_idle`] performs all
 //! of them, for tests that do not care about the order. Nothing here is random or reads a clock, so repeating the calls
 //! repeats a run exactly.
+//!
+//! This crate is internal: any release may change its API.
 
 #![allow(dead_code, unreachable_pub, missing_docs)]
 #![allow(

@@ -63,8 +63,11 @@ pub use migrate::migrate;
 pub use repair::{Examined, Progress, examine};
 pub use reshard::reshard;
 pub use start::run;
+#[doc(hidden)]
 pub use vela_security::handshakes::Handshaker;
+#[doc(hidden)]
 pub use vela_security::unauthenticated::UnauthenticatedCounts;
+#[doc(hidden)]
 pub use vela_system::RateTable;
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! Stored state: the write-ahead log of each shard, the metadata store and the lock of the data directory.
+//!
+//! This crate is internal: any release may change its API.
 
 #![cfg_attr(
     test,

@@ -1,5 +1,7 @@
 //! Services for the broker's threads that depend on the operating system: memory, CPU and descriptor limits, thread
 //! priorities, rate-limited warnings, and the table of shared rate limiters.
+//!
+//! This crate is internal: any release may change its API.
 
 pub mod capacity;
 mod descriptors;

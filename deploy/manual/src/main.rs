@@ -1,6 +1,8 @@
 //! Writes the manual pages of the broker, and its completions for bash, zsh and fish:   vela-manual DIRECTORY
 //!
 //! It is a program of its own so that the broker need not carry what makes them.
+//!
+//! This crate is internal: any release may change its API.
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,6 +1,8 @@
 //! The bodies of the fuzz targets. Each `run` takes arbitrary bytes and panics if the code under test misbehaves.
 //!
 //! `scripts/fuzz` runs them under libFuzzer, and `broker/tests/integration/hostile.rs` replays `tests/fuzz/corpus` through them.
+//!
+//! This crate is internal: any release may change its API.
 
 #![allow(
     clippy::unwrap_used,

@@ -50,6 +50,9 @@ macro_rules! settings {
         $name:literal $(in $low:literal..=$high:literal)? $(as $unit:literal)? $(aka $alias:literal)? $(, $dynamic:ident)?;
     )+) => {
         /// The value of every setting, as plain data.
+        ///
+        /// Build it from its default: `Settings { data_dir, ..Settings::default() }`. Each new setting adds a field, so a
+        /// literal or a pattern without `..` does not compile with later releases.
         #[derive(Clone, PartialEq)]
         pub struct Settings {
             $( $(#[doc = $doc])+ pub $field: $type, )+
