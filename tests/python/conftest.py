@@ -21,6 +21,9 @@ from harness.minio import Bucket
 from harness.polling import eventually
 from rawpulsar import RawConnection
 from rawpulsar.connection import ConnectionClosed
+from vocabulary import RELEASED_FORMAT
+from vocabulary.reader import Reader
+from vocabulary.stores import create_directory, read_directory, read_segments
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILDS = [ROOT / "target/x86_64-unknown-linux-gnu" / profile / "vela" for profile in ("ci", "release", "quick", "debug")]
@@ -141,7 +144,10 @@ def load_namespace_bundles(running):
 
 @pytest.fixture(scope="session")
 def broker(pytestconfig, request):
-    """The broker under test: the one named by --broker, the first of --cluster, or a Vela started for the whole session."""
+    """The broker under test: the one named by --broker, the first of --cluster, or a Vela started for the whole session.
+
+    That Vela has a directory of the released format, and must write nothing that the release does not know. A test that needs a
+    later format takes its broker from `make_broker`."""
     url, admin = pytestconfig.getoption("--broker"), pytestconfig.getoption("--admin")
     if url:
         if not admin:
@@ -158,13 +164,26 @@ def broker(pytestconfig, request):
         else:
             yield brokers[0]
         return
-    process = request.getfixturevalue("make_broker")().start()
-    yield process
+    process = request.getfixturevalue("make_broker")()
+    create_directory(process.data, RELEASED_FORMAT, shards=int(pytestconfig.getoption("--cores")))
+    reader = Reader(RELEASED_FORMAT)
+    pytestconfig.read_new_records = lambda: read_segments(reader, process.data)
+    yield process.start()
     ended = None if process.running else process.process.returncode
     assert ended is None, f"the broker ended by itself with {ended}\n{process.log()}"
     # Each worker of pytest-xdist has its own broker, and only one of them gets the test that checks this.
     eventually(lambda: process.metric("vela_retained_bytes") == 0, "no inbound frame is kept alive", pause=0.1)
     assert process.stop() == 0, f"an orderly stop must end with 0\n{process.log()}"
+    read_directory(reader, process.data)
+    reader.assert_all_known()
+
+
+@pytest.fixture(autouse=True)
+def _read_new_records(pytestconfig):
+    """Reads the log of the session's broker after each test, before its segments are deleted."""
+    yield
+    if read := getattr(pytestconfig, "read_new_records", None):
+        read()
 
 
 @pytest.fixture

@@ -138,8 +138,12 @@ class JobQueue:
         for number in range(ROUNDS):
             fault = faults[number] if number < len(faults) else self._dice.choice(faults)
             print(f"round {number}: {fault.__name__} at {self._owner().url}")
-            with self._busy(sorts=number == 0):
+            with self.busy(sorts=number == 0):
                 fault()
+        self.check()
+
+    def check(self) -> None:
+        """Each subscription must get all that it is owed. No round may follow."""
         last_ms = now_ms() + DELAY_MS
         for subscription in self._subscriptions:
             self._drain(subscription, last_ms)
@@ -147,7 +151,7 @@ class JobQueue:
         print(f"{len(self._jobs)} jobs, of which {cancelled} were cancelled")
 
     @contextmanager
-    def _busy(self, sorts: bool) -> Iterator[None]:
+    def busy(self, sorts: bool) -> Iterator[None]:
         """A round. Sends, deliveries and acknowledgments are in flight when the block begins."""
         broker, dice = self._owner(), self._dice
         with ExitStack() as stack:

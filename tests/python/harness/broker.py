@@ -56,7 +56,7 @@ class BrokerProcess(Broker):
 
     def __init__(self, binary: str | Path, data_dir: Path, log_path: Path, cores: int = 1, port: int = 0, web_port: int = 0,
                  arguments: Sequence[str] = ()) -> None:
-        self.log_path = log_path
+        self.data, self.log_path = data_dir, log_path
         self.process: subprocess.Popen[bytes] | None = None
         self.command = [
             str(binary), "broker", "--bind", "127.0.0.1", "--port", str(port), "--web-port", str(web_port),
@@ -67,6 +67,11 @@ class BrokerProcess(Broker):
         """Starts the broker and returns when it has said on standard output that it accepts connections."""
         self.launch()
         return self.await_ready()
+
+    def use(self, binary: Path) -> Self:
+        """Later starts run another build."""
+        self.command[self.command.index("broker") - 1] = str(binary)
+        return self
 
     def launch(self) -> None:
         with open(self.log_path, "ab") as log:

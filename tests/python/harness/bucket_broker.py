@@ -23,7 +23,6 @@ class BucketBroker(BrokerProcess):
     def __init__(self, binary: Path, data: Path, log_path: Path, port: int, arguments: Sequence[str], cores: int = 1,
                  own_ports: tuple[int, int] = (0, 0)) -> None:
         super().__init__(binary, data, log_path, cores, *own_ports, arguments)
-        self.data = data
         self.command = ["env", "-i", *(f"{name}={value}" for name, value in environment(port).items()), *self.command]
 
     def figure(self, name: str) -> float:

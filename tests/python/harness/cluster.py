@@ -1,13 +1,15 @@
 """Brokers of one cluster on loopback, with an etcd of their own and a bucket in MinIO."""
 
+import functools
 import http.client
+import itertools
 import json
 import os
 import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -171,6 +173,20 @@ class Cluster:
     def move(self, topic: str, to: ClusterBroker) -> None:
         """Moves the shard of a topic, which need not exist."""
         to.call("POST", f"{SHARDS}/{self.shard(topic)}/broker/{to.name}")
+
+    def spread(self) -> None:
+        """Gives each running broker its share of the shards, in a cluster whose balancer is off."""
+        def is_placed(shard: int, broker: ClusterBroker) -> bool:
+            if broker.call("GET", SHARDS)["shards"][shard]["broker"] == broker.name:
+                return True
+            # A move is refused while the shard is being taken over.
+            with suppress(OSError):
+                broker.call("POST", f"{SHARDS}/{shard}/broker/{broker.name}")
+            return False
+
+        for shard, broker in zip(range(len(self.placement()["shards"])), itertools.cycle(self.running())):
+            eventually(functools.partial(is_placed, shard, broker), f"{broker} has shard {shard}", pause=0.05)
+        self.settle()
 
     def disorder(self) -> str | None:
         """What is not yet as in a cluster at rest, where all running brokers agree, and each has shards that are loaded."""
