@@ -1,6 +1,6 @@
 """Makes a bucket, and a data directory with offloaded files, that later versions must open whole.
 
-    target/tools/venv/bin/python tests/python/stored_bucket.py path/to/vela tests/data/bucket-5
+    target/tools/venv/bin/python tests/python/stored_bucket.py path/to/vela tests/data/bucket-10
 
 continues the directory of format 4 with a `file://` bucket. It writes `data.tar.gz` with the folders `data` and `bucket`, as
 a broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -17,7 +17,7 @@ import pulsar
 from harness.broker import BrokerProcess
 from harness.polling import eventually
 from rawpulsar import RawConnection
-from stored_directory import CLEANING, FILLING, connect, fill, publish
+from stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
 from stored_jobs import reject, store_jobs
 from stored_scalable import store_scalable
 from stored_topics import UNLOADING, catalogs, store
@@ -58,7 +58,7 @@ def fill_segment(broker: BrokerProcess) -> dict[str, list[str]]:
 
 
 def write(binary: Path, target: Path) -> None:
-    """Two generations of writers, so that the last point has objects of both."""
+    """Three generations of writers, the first from before `vela upgrade`, so that the last point has objects of each."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         with tarfile.open(BEFORE / "data.tar.gz") as archive:
@@ -68,6 +68,7 @@ def write(binary: Path, target: Path) -> None:
                  "--segment-size-mb", "8", *CLEANING, *UNLOADING]
         broker = BrokerProcess(binary, folder / "data", folder / "broker.log", arguments=flags).start()
         left |= store_jobs(broker, lambda: catalogs(folder / "data")) | fill_segment(broker)
+        broker.http(UPGRADE, "POST")
         left |= store(broker, "stored", lambda: catalogs(folder / "data")) | transact(broker, "checkpointed")
         broker.stop()
         left |= fill(broker.start(), "third") | transact(broker, "logged") | reject(broker, "logged")

@@ -1,6 +1,6 @@
 """Makes the bucket and the etcd keys of a cluster that later versions must open whole.
 
-    target/tools/venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-7
+    target/tools/venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-10
 
 migrates the directory of format 4 and continues it. It writes `data.tar.gz` with the folders `bucket` and `rows` and `etcd.json`, as a
 broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -17,7 +17,7 @@ from harness.bucket_broker import environment
 from harness.cluster import PREFIX, Cluster, cluster_with_minio
 from harness.minio import Bucket
 from harness.polling import eventually
-from stored_directory import CLEANING, FILLING, connect, fill, publish
+from stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
 from stored_jobs import reject, store_jobs
 from stored_regions import store_regions
 from stored_scalable import store_scalable
@@ -88,6 +88,7 @@ def write(binary: Path, target: Path) -> None:
         publish(client, topic, [text + FILLING * 100_000 for text in left[topic]])
         client.close()
         eventually(lambda: any(".index" in each for each in set(cluster.objects("shards")) - before), "they are sorted")
+        broker.http(UPGRADE, "POST")
         left |= fill(broker, "third") | store(broker, "stored", lambda: catalogs(cluster))
         left |= store_jobs(broker, lambda: catalogs(cluster))
         stored = store(broker, "loaded", lambda: catalogs(cluster))

@@ -1,6 +1,6 @@
 """Makes a data directory that later versions must open whole, and says what is in it.
 
-    target/tools/venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-9
+    target/tools/venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-10
 
 writes `data.tar.gz`, what a broker left behind that was killed, and `expected.json`, what its clients had been promised."""
 
@@ -21,6 +21,7 @@ from stored_scalable import store_scalable
 from stored_topics import UNLOADING, catalogs, load_again, riddle, store
 
 NAMESPACE = "/admin/v2/namespaces/public/default"
+UPGRADE = "/admin/v2/brokers/storage-format/upgrade"
 EACH = 120
 MOVED = "vela_segment_cleaning_moved_bytes_total"
 #: Long messages are filled up with this, which `expected.json` leaves out.

@@ -11,7 +11,7 @@ from harness.polling import LIMIT_SECONDS, eventually
 from test_authentication import accepts, status
 from test_cluster_stored import migrate, refusal
 from test_data_directories import STORED, unpack
-from test_settings import KEEP
+from test_settings import KEEP, allowance
 from tokens import SecretKey, bearer
 
 pytestmark = pytest.mark.restart
@@ -46,6 +46,21 @@ def test_a_weaker_broker_is_refused_and_another_difference_is_named(empty, tmp_p
     assert first.metric("vela_settings_findings") == 1
     second.stop()
     eventually(lambda: first.metric("vela_settings_findings") == 0)
+
+
+def test_a_rollback_of_settings_goes_on_after_the_command_that_its_refusal_names(empty, tmp_path):
+    old, new = SecretKey(tmp_path), SecretKey(tmp_path)
+    before, after = ([*key.arguments, *KEEP, f"--default-retention-time-in-minutes={time}"] for key, time in [(old, 60), (new, 120)])
+    leader = empty.add(*after).start()
+    empty.run("allow-settings", *allowance(refusal(empty, *before)))
+    # A new member has the leader compare the settings, which must not undo the command.
+    other = empty.add(*after, "--broker-deduplication-enabled").start()
+    eventually(lambda: differences(other, new.token("a")))
+    assert 'defaultRetentionTimeInMinutes was "60" and would be "0"' in refusal(empty, *old.arguments)
+    for broker in other, leader:
+        broker.stop()
+        broker.command += before
+        assert accepts(broker.start(), old.token("a"))
 
 
 @pytest.mark.long

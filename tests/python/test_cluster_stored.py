@@ -23,6 +23,7 @@ CLUSTER_4 = STORED[0].with_name("cluster-4")
 CLUSTER_5 = STORED[0].with_name("cluster-5")
 CLUSTER_6 = STORED[0].with_name("cluster-6")
 CLUSTER_7 = STORED[0].with_name("cluster-7")
+CLUSTER_10 = STORED[0].with_name("cluster-10")
 
 
 @pytest.fixture(scope="module")
@@ -124,7 +125,7 @@ def test_the_first_format_is_upgraded_and_then_restored_from_the_bucket(empty):
     load(empty, CLUSTER_1)
     broker = empty.start(1).brokers[0]
     eventually(lambda: empty.objects("points"), "the cluster has a restore point", 120)
-    assert "the cluster was upgraded to format 7" in broker.log(1000)
+    assert "the cluster was upgraded to format 9" in broker.log(1000)
     empty.destroy()
     empty.run("restore")
     assert_whole(empty.start(1).brokers[0], CLUSTER_1)
@@ -149,7 +150,7 @@ def rows(minio):
 
 
 @pytest.mark.parametrize("etcd", ["kept", pytest.param("lost", marks=pytest.mark.long)])
-@pytest.mark.parametrize("made", [CLUSTER_3, CLUSTER_4, pytest.param(CLUSTER_5, marks=pytest.mark.long), CLUSTER_6, CLUSTER_7],
+@pytest.mark.parametrize("made", [CLUSTER_3, CLUSTER_4, pytest.param(CLUSTER_5, marks=pytest.mark.long), CLUSTER_6, CLUSTER_7, CLUSTER_10],
                          ids=lambda path: path.name)
 def test_each_later_format_of_a_cluster_has_everything(empty, rows, made, etcd):
     for name in rows.objects():
@@ -161,9 +162,9 @@ def test_each_later_format_of_a_cluster_has_everything(empty, rows, made, etcd):
         empty.destroy()
         empty.run("restore")
     broker = empty.start(1).brokers[0]
-    if made in (CLUSTER_6, CLUSTER_7):
+    if made in (CLUSTER_6, CLUSTER_7, CLUSTER_10):
         assert_regions(broker)
-    if made == CLUSTER_7:
+    if made in (CLUSTER_7, CLUSTER_10):
         assert_scalable(broker)
     assert_whole(broker, made)
     assert max(rows.objects("fast/journal/00000002")) > max(stored), "the detour is fenced"

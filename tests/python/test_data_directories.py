@@ -20,7 +20,12 @@ from stored_topics import catalogs
 
 pytestmark = pytest.mark.restart
 
-STORED = sorted((Path(__file__).parents[1] / "data").glob("format-*"))
+
+def number(stored):
+    return int(stored.name.split("-")[1])
+
+
+STORED = sorted((Path(__file__).parents[1] / "data").glob("format-*"), key=number)
 SMALL = ["--segment-size-mb", "8"]
 
 
@@ -67,7 +72,7 @@ def test_everything_that_was_not_acknowledged_is_there(make_broker, stored, how)
     if how == "resharded":
         run(broker, "reshard", data, "--shards", "3", *SMALL)
     broker.start()
-    assert "version=9" in (data / "format").read_text()
+    assert f"version={max(9, number(stored))}" in (data / "format").read_text()
     assert_whole(broker, stored)
 
 
@@ -143,6 +148,7 @@ def test_the_directory_of_format_8_has_a_schedule_and_a_bookmark(make_broker):
 @pytest.mark.parametrize("how", ["as found", "restored", "copied"])
 @pytest.mark.parametrize(("name", "version"), [
     ("bucket-1", 5), ("bucket-2", 6), pytest.param("bucket-3", 7, marks=pytest.mark.long), ("bucket-4", 8), ("bucket-5", 9),
+    ("bucket-10", 10),
 ])
 def test_each_format_of_a_bucket_has_everything(make_broker, tmp_path, name, version, how):
     stored, bucket = STORED[0].with_name(name), ["--storage-url", (tmp_path / "bucket").as_uri()]
@@ -158,6 +164,7 @@ def test_each_format_of_a_bucket_has_everything(make_broker, tmp_path, name, ver
     if how == "copied":
         run(broker, "reshard", data, "--shards", "3", *SMALL)
     broker.start()
+    assert broker.metric("vela_storage_format") == max(9, version)
     if version >= 9:
         assert_scalable(broker)
     assert_whole(broker, stored)

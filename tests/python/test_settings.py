@@ -1,5 +1,6 @@
 """A forgotten or mistaken setting of a single broker opens nothing, deletes nothing, and does not go unnoticed."""
 
+import shlex
 import shutil
 
 import pytest
@@ -38,6 +39,21 @@ def reasons(broker):
     found = [each["reason"] for each in WebPort(broker).admin("GET", "brokers/why")["findings"]]
     assert broker.metric("vela_settings_findings") == len(found)
     return found
+
+
+def allowance(refusal):
+    """The arguments of the command that a refused start has printed."""
+    return shlex.split(refusal.rsplit("vela allow-settings", 1)[1])
+
+
+def test_the_command_of_a_refusal_lets_the_earlier_settings_start_once(restart, data, vela_binary):
+    for _ in range(2):
+        restart(*KEEP)
+        assert "is in use" in offline(vela_binary, "allow-settings", data, "defaultRetentionSizeInMB=0").stderr
+        with pytest.raises(RuntimeError, match="would open or delete") as refused:
+            restart()
+        assert offline(vela_binary, "allow-settings", data, *allowance(str(refused.value))).returncode == 0
+        restart()
 
 
 def test_a_restored_broker_without_its_key_is_refused_and_can_make_a_new_one(restart, data, tmp_path, vela_binary):

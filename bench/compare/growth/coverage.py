@@ -58,7 +58,7 @@ KEEP_NOTHING = {
         policies("POST", "TOPIC/subscription/{subscription}", "replicatedSubscriptionStatus"),
     "it replaces one value of the broker or the connection": [
         "POST clusters/{cluster}/migrate",
-        "AUTH_RESPONSE", *under("POST brokers/", "configuration/{name}/{value} shards/{shard}/core/{core}"),
+        "AUTH_RESPONSE", *under("POST brokers/", "configuration/{name}/{value} shards/{shard}/core/{core} storage-format/upgrade"),
     ],
     "it replaces a few numbers or known names in a document that a row fills": [
         *(route for parent in ("NAMESPACE", "TOPIC") for route in policies("POST", parent, """
@@ -89,7 +89,7 @@ KEEP_NOTHING = {
             namespaces/{tenant} NAMESPACE {domain}/{tenant}/{namespace} {domain}/{tenant}/{namespace}/partitioned"""),
         *under("GET brokers/", """
             health ready configuration configuration/values configuration/runtime {cluster} {cluster}/{broker}/ownedNamespaces
-            internal-configuration backlog-quota-check leaderBroker version shards why access"""),
+            internal-configuration backlog-quota-check leaderBroker version shards storage-format why access"""),
         *under("GET broker-stats/", "topics overview metrics load-report"),
         *under("GET clusters/{cluster}/", """
             migrate peers failureDomains failureDomains/{domain} namespaceIsolationPolicies namespaceIsolationPolicies/{policy}

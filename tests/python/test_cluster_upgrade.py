@@ -1,0 +1,46 @@
+"""`vela upgrade` in a cluster, and the format of its copies."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio
+from harness.minio import Bucket
+from harness.polling import eventually
+from test_cluster_stored import migrate
+from test_data_directories import SMALL, assert_whole, unpack
+from test_upgrade import FORMAT_9, NEWEST, assert_shows, stored_format, vela
+
+pytestmark = pytest.mark.restart
+
+
+@pytest.fixture
+def empty(vela_binary, tmp_path):
+    with cluster_with_minio(vela_binary, tmp_path, [*SUITE_FLAGS, "--shards=2"]) as cluster:
+        yield cluster
+
+
+def test_a_new_cluster_has_the_newest_format(empty):
+    assert_shows(empty.add().start(), NEWEST)
+
+
+def test_any_broker_upgrades_the_cluster_and_restores_have_the_format_of_their_point(empty, make_broker, tmp_path):
+    migrate(empty, unpack(make_broker(), FORMAT_9), "--shards=2")
+    leader, other = empty.add().start(), empty.add().start()
+    assert_shows(leader, 9)
+    earlier = f"--at={datetime.now(UTC).isoformat()}"
+    vela(other, "upgrade")
+    eventually(lambda: leader.metric("vela_storage_format") == NEWEST)
+    assert_shows(leader, NEWEST)
+    empty.destroy()
+    for flags, expected in ([earlier], 9), ([], NEWEST):
+        data = make_broker().data
+        empty.run("restore", f"--data-dir={data}", *SMALL, *flags, etcd=False)
+        assert stored_format(data) == expected
+    with Cluster(empty.binary, tmp_path, Bucket(empty.bucket.port)) as copy:
+        empty.run("restore", f"--to={copy.url}", f"--metadata-store-url={copy.etcd.url}", earlier, etcd=False)
+        assert_shows(copy.add().start(), 9)
+    empty.run("restore", "--force")
+    broker = empty.start(1).brokers[0]
+    assert_shows(broker, NEWEST)
+    assert_whole(broker, FORMAT_9)
