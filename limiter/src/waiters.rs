@@ -5,6 +5,7 @@
 use crate::bucket::{Pace, PublishRate};
 use crate::shared::SharedRate;
 use std::collections::BTreeMap;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 /// Pairs one hold of a connection with its one release. Not copied: it exists at most twice, as the order to hold
@@ -113,6 +114,10 @@ pub struct RateLimiter<P, C> {
     /// The connection that used up the balance after several were released together.
     spender: Option<C>,
 }
+
+// The bounds of the released API. The automatic impls would ask more of `C`, because of `spender`.
+impl<P: Unpin, C> Unpin for RateLimiter<P, C> {}
+impl<P: UnwindSafe, C: RefUnwindSafe> UnwindSafe for RateLimiter<P, C> {}
 
 impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
     /// Nobody waits for `pace`.
