@@ -41,8 +41,8 @@ DEFAULT = [
     Step("compile", "builds the tests that are written in Rust",
          f"cargo-nextest nextest list {WORKSPACE} --cargo-profile ci --list-type binaries-only -T json >{COMPILED}/binaries.json; "
          f"cargo metadata --locked --no-deps --format-version 1 >{COMPILED}/cargo.json", Kind.COMPILES, "compile"),
-    Step("clippy", "the lints of the Rust code",
-         f"cargo clippy {WORKSPACE} --profile ci --all-targets --features vela-fuzz/programs -- -D warnings",
+    Step("clippy", "the lints of the Rust code; whether the programs of earlier releases compile",
+         f"cargo clippy {WORKSPACE} --profile ci --all-targets --features vela-fuzz/programs,vela-released/programs -- -D warnings",
          Kind.COMPILES, "clippy", AFTER_SETUP),
     Step("compile-loom", "builds the limiter for loom", f"{LOOM} --no-run", Kind.COMPILES, "loom", AFTER_SETUP),
     Step("examples", "the examples in the crates' documentation", f"cargo test {WORKSPACE} --profile ci --doc", Kind.COMPILES),
@@ -83,7 +83,8 @@ DEFAULT = [
     Step("compare", "what scripts/compare decides and calculates",
          pytest("bench/tests/test_compare*.py"), needs="compare", after=AFTER_SETUP),
     Step("dependencies", "licenses, bans and sources of the crates", "scripts/check-dependencies", needs="dependencies", after=AFTER_SETUP),
-    Step("runner", "the code of scripts/test, and the isolation of tests", pytest("tests/runner"), needs="compare"),
+    Step("runner", "the code of scripts/test, the isolation of tests, the checksums of the released programs",
+         pytest("tests/runner"), needs="compare"),
 ]
 
 BY_NAME = [

@@ -16,7 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["security", "backup"],
     &["http", "node"],
     &["broker"],
-    &["manual", "fuzz"],
+    &["manual", "fuzz", "released"],
 ];
 
 /// The folders of the workspace's crates.

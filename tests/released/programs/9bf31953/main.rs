@@ -1,0 +1,112 @@
+//! The `vela` command.
+
+use std::path::Path;
+use std::process::ExitCode;
+use vela_broker::{authentication, cli, config, logging, runtime};
+
+fn main() -> ExitCode {
+    // It parses its arguments itself, for the sake of Pulsar's two-letter flags.
+    let mut arguments = std::env::args_os().skip(1);
+    if arguments.next().is_some_and(|first| first == "tokens") {
+        return authentication::cli::run(arguments);
+    }
+    let matches = cli::command().get_matches();
+    if matches.subcommand_name() == Some("tokens") {
+        eprintln!("vela tokens: it takes no settings of the broker");
+        return ExitCode::from(2);
+    }
+    match matches.subcommand_matches("why") {
+        Some(_) if matches.args_present() => {
+            eprintln!("vela why: it takes no settings; name the broker with --admin-url");
+            ExitCode::from(2)
+        }
+        Some(why) => cli::why::run(why),
+        None => run_with_settings(&matches),
+    }
+}
+
+fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
+    // A name that is not UTF-8 is none of ours.
+    let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let unknown = cli::unknown_variables(variables);
+    let texts = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let read = cli::conf(matches, texts.collect()).and_then(|conf| {
+        let invocation = cli::interpret(matches, &|name| std::env::var(name).ok(), &conf);
+        Ok((invocation.map_err(|error| error.to_string())?, conf))
+    });
+    let (invocation, conf) = match read {
+        Ok(read) => read,
+        Err(error) => {
+            eprintln!("vela: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    match invocation {
+        cli::Invocation::Config(effective, json) => {
+            let text = if json {
+                cli::json(&effective)
+            } else {
+                cli::table(&effective)
+            };
+            println!("{}", text.trim_end());
+            for line in unknown {
+                eprintln!("vela: {line}");
+            }
+            if let Some(unserved) = conf.unserved() {
+                eprintln!("vela: {unserved}");
+            }
+            ExitCode::SUCCESS
+        }
+        cli::Invocation::Reshard(effective) => reshard(&effective.settings),
+        cli::Invocation::Broker(effective) => {
+            logging::start(&effective.settings);
+            logging::abort_on_panic();
+            for line in unknown {
+                tracing::warn!("{line}");
+            }
+            match conf.unserved() {
+                Some(unserved) if unserved.wanted.is_empty() => tracing::info!("{unserved}"),
+                Some(unserved) => tracing::warn!("{unserved}"),
+                None => {}
+            }
+            // Pulsar's standalone.conf names one that few machines have.
+            let status = effective.settings.status_file_path.as_deref();
+            if let Some(file) = status.filter(|file| !Path::new(file).exists()) {
+                tracing::warn!(
+                    "statusFilePath {file} does not exist: GET /status.html answers 404 until it does"
+                );
+            }
+            match run_broker(effective) {
+                Ok(true) => ExitCode::SUCCESS,
+                Ok(false) => ExitCode::FAILURE,
+                Err(error) => {
+                    eprintln!("vela cannot start: {error}");
+                    ExitCode::FAILURE
+                }
+            }
+        }
+    }
+}
+
+fn reshard(settings: &config::Settings) -> ExitCode {
+    logging::start(settings);
+    logging::abort_on_panic();
+    match runtime::reshard(settings) {
+        Ok(done) => {
+            println!("{done}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("vela reshard: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// True: the broker ended cleanly.
+fn run_broker(mut effective: config::Effective) -> Result<bool, runtime::StartError> {
+    authentication::bootstrap::apply(&mut effective)
+        .map_err(runtime::StartError::Authentication)?;
+    runtime::run(&effective.settings)
+}
