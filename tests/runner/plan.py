@@ -213,6 +213,10 @@ LONG = {
         Step("ecosystem", "Flink, Spring and the Rust crate `pulsar`", f"tests/ecosystem/run {REPORT}", needs="ecosystem",
              only_here=("tests/ecosystem/test_ecosystem.py",)),
     ],
+    "api": [
+        Step("semver", "cargo-semver-checks on the stable crates, against each release since 0.2.0", "tests/released/semver",
+             Kind.COMPILES, "semver", AFTER_SETUP),
+    ],
     "package": [
         Step("debian", "the Debian package in a new Debian 12; needs root", pytest("--timeout 1800 tests/deploy/debian_root.py"),
              needs="deploy package", only_here=("tests/deploy/debian_root.py",)),
