@@ -10,6 +10,8 @@ from feature_load import FLAGS, FeatureLoad
 from feature_tour import tour
 from harness.bucket_broker import environment
 from harness.regions import Regions
+from numbered import offline
+from test_settings import KEEP
 from way_back import assert_refused, can_go_back, old_binary, upgrade
 
 pytestmark = [pytest.mark.restart, pytest.mark.long, pytest.mark.timeout(900)]
@@ -92,3 +94,17 @@ def test_a_backup_serves_both_versions_until_the_broker_is_upgraded(regions, vel
             check_and_restore(new)
             assert not can_go_back(broker.use(new).start())
         load.check()
+
+
+def test_the_last_release_starts_with_the_earlier_settings_that_this_build_has_allowed(make_broker, vela_binary):
+    broker = make_broker(cores=1).use(old_binary())
+    earlier = list(broker.command)
+    stop(broker.start())
+    broker.command += KEEP
+    stop(broker.use(vela_binary).start())
+    broker.command = earlier
+    with pytest.raises(RuntimeError, match="would open or delete"):
+        broker.start()
+    values = "defaultRetentionTimeInMinutes=0", "defaultRetentionSizeInMB=0"
+    assert offline(vela_binary, "allow-settings", broker.data, *values).returncode == 0
+    stop(broker.start())

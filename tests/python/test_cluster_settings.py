@@ -56,11 +56,12 @@ def test_a_rollback_of_settings_goes_on_after_the_command_that_its_refusal_names
     # A new member has the leader compare the settings, which must not undo the command.
     other = empty.add(*after, "--broker-deduplication-enabled").start()
     eventually(lambda: differences(other, new.token("a")))
-    assert 'defaultRetentionTimeInMinutes was "60" and would be "0"' in refusal(empty, *old.arguments)
+    assert 'defaultRetentionTimeInMinutes was "120" and would be "0"' in refusal(empty, *old.arguments)
     for broker in other, leader:
         broker.stop()
         broker.command += before
         assert accepts(broker.start(), old.token("a"))
+    assert "a guarded setting is changed" in other.log()
 
 
 @pytest.mark.long

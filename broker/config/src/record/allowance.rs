@@ -1,19 +1,24 @@
-//! `vela allow-settings`: weakens the record, so that a configuration that cannot be edited may start, as after a rollback.
+//! `vela allow-settings`: lets a weaker configuration start that cannot be edited, as after a rollback.
 
-use super::guards::{GUARDS, Guard, items, list};
+use serde::{Deserialize, Serialize};
+
+use super::guards::{GUARDS, Guard, items, list, text};
 use super::profile::BESIDE_PLAIN_PORT;
 use super::{Record, Values};
 use crate::{Settings, definition};
 
-/// The name under which a cluster's record keeps the time of its last allowance, milliseconds since 1970.
-pub(super) const ALLOWED_AT: &str = "allowedAt";
-
 /// Values of guarded settings that an operator has confirmed.
-#[derive(Clone, Default)]
-pub struct Allowance(Vec<(&'static Guard, String)>);
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Allowance {
+    values: Values,
+    /// When it was stored, milliseconds since 1970.
+    at: u64,
+    /// Only in the stored form: the record's own values of these settings.
+    recorded: Values,
+}
 
 impl Allowance {
-    /// For so long the leader does not make the record stricter. Kubernetes tries a refused pod every 5 minutes.
+    /// For so long the leader of a cluster keeps it. Kubernetes tries a refused pod every 5 minutes.
     pub const MINUTES: u64 = 15;
 
     /// Reads arguments of the form `NAME=VALUE`.
@@ -21,77 +26,76 @@ impl Allowance {
     /// # Errors
     /// A text for the operator.
     pub fn parse<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
-        let parse = |argument: &str| {
-            let form = "write each setting as NAME=VALUE, as the refused start has printed it";
+        let form = "write each setting as NAME=VALUE, as the refused start has printed it";
+        let mut allowance = Self::default();
+        for argument in arguments {
             let (name, text) = argument.split_once('=').ok_or(form)?;
-            let guard = GUARDS.iter().find(|it| it.name == name);
-            let guard = guard.ok_or_else(|| format!("{name:?} is no guarded setting: {form}"))?;
-            Ok((guard, recorded_value(name, text)?))
-        };
-        let values: Result<_, String> = arguments.into_iter().map(parse).collect();
-        values.map(Self)
-    }
-
-    /// What a record with the `old` values has to allow for the `new` ones.
-    pub(super) fn needed(old: &Values, new: &Values) -> Self {
-        let (mut allowance, mut old) = (Self::default(), old.clone());
-        // An allowed value may give effect to another setting, or take it.
-        while let Some(guard) = GUARDS.iter().find(|it| it.is_weakened(&old, new))
-            && let Some(value) = new.get(guard.name)
-        {
-            allowance.0.push((guard, value.clone()));
-            allowance.weaken(&mut old);
-        }
-        allowance
-    }
-
-    /// The command for a shell.
-    pub(super) fn command(&self) -> String {
-        let argument = |(guard, value): &(&Guard, String)| {
-            let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.,:/".contains(it);
-            match value.chars().all(is_plain) {
-                true => format!(" {}={value}", guard.name),
-                false => format!(" {}='{}'", guard.name, value.replace('\'', r"'\''")),
+            if GUARDS.iter().all(|it| it.name != name) {
+                return Err(format!("{name:?} is no guarded setting: {form}"));
             }
-        };
-        let arguments = String::from_iter(self.0.iter().map(argument));
-        format!("vela allow-settings{arguments}")
-    }
-
-    fn weaken(&self, values: &mut Values) {
-        for (guard, value) in &self.0 {
-            if let Some(recorded) = values.get_mut(guard.name) {
-                *recorded = guard.weakest(recorded, value);
-            }
+            let value = recorded_value(name, text)?;
+            allowance.values.insert(name.to_owned(), value);
         }
+        Ok(allowance)
     }
 
-    /// The `stored` record with these values allowed.
+    /// The `stored` record with this allowance in the place of any other.
     ///
     /// # Errors
     /// A text for the operator.
-    pub fn apply(&self, stored: Option<&[u8]>, wall_ms: u64) -> Result<Vec<u8>, String> {
+    pub fn apply(&self, stored: Option<&[u8]>, at: u64) -> Result<Vec<u8>, String> {
         let stored = stored.ok_or(
             "there is no record of settings here: give the broker's --data-dir, or its --storage-url, \
              --metadata-store-url and --cluster-name",
         )?;
-        let mut record: Record = serde_json::from_slice(stored)
+        let mut record = Record::decode(stored)
             .map_err(|error| format!("the record of the settings cannot be read: {error}"))?;
-        self.weaken(&mut record.values);
-        if record.cluster {
-            record.values.insert(ALLOWED_AT.into(), wall_ms.to_string());
-        }
+        record.allowance = Some(Self { at, ..self.clone() });
         Ok(record.encode())
     }
 
-    /// Whether the leader has to leave the `stored` record as it is.
-    #[must_use]
-    pub fn holds(stored: &[u8], wall_ms: u64) -> bool {
-        let record = serde_json::from_slice::<Record>(stored).ok();
-        let at = record.and_then(|it| it.values.get(ALLOWED_AT)?.parse().ok());
-        // The time is that of another machine.
-        at.is_some_and(|at| wall_ms.abs_diff(at) < Self::MINUTES * 60_000)
+    /// Whether a setting may go from the `old` values to the `new` ones.
+    pub(super) fn admits(&self, guard: &Guard, old: &Values, new: &Values) -> bool {
+        self.values.get(guard.name).is_some_and(|allowed| {
+            let weakest = guard.weakest(text(old, guard.name), allowed);
+            !guard.is_weaker(&weakest, text(new, guard.name))
+        })
     }
+
+    /// The time is that of another machine, and may be ahead.
+    pub(super) fn holds(&self, wall_ms: u64) -> bool {
+        wall_ms.abs_diff(self.at) < Self::MINUTES * 60_000
+    }
+
+    /// The stored form. Versions of format 9 drop it unread, so the record's `values` are weakened for them.
+    pub(super) fn fold_into(&self, values: &mut Values) -> Self {
+        let mut stored = self.clone();
+        for guard in GUARDS {
+            if let Some((own, allowed)) =
+                values.get_mut(guard.name).zip(self.values.get(guard.name))
+            {
+                stored.recorded.insert(guard.name.to_owned(), own.clone());
+                *own = guard.weakest(own, allowed);
+            }
+        }
+        stored
+    }
+
+    /// Undoes [`Self::fold_into`].
+    pub(super) fn unfold_from(&mut self, values: &mut Values) {
+        values.append(&mut self.recorded);
+    }
+}
+
+/// The shell command that allows the `new` values of these settings.
+pub(super) fn command<'a>(guards: impl Iterator<Item = &'a Guard>, new: &Values) -> String {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.,:/".contains(it);
+    let argument = |Guard { name, .. }: &Guard| match text(new, name) {
+        value if value.chars().all(is_plain) => format!(" {name}={value}"),
+        value => format!(" {name}='{}'", value.replace('\'', r"'\''")),
+    };
+    let arguments = String::from_iter(guards.map(argument));
+    format!("vela allow-settings{arguments}")
 }
 
 /// A value as a [`Profile`](super::Profile) has it.

@@ -100,7 +100,7 @@ impl Guard {
         both.is_some_and(|(old, new)| self.is_weaker(old, new)) && (self.matters)(old, new)
     }
 
-    fn is_weaker(&self, old: &str, new: &str) -> bool {
+    pub(super) fn is_weaker(&self, old: &str, new: &str) -> bool {
         let is_lower = |is_finite: fn(&f64) -> bool| {
             let limit = |text: &str| text.parse().ok().filter(is_finite).unwrap_or(f64::INFINITY);
             limit(new) < limit(old)

@@ -14,6 +14,7 @@ use self::guards::{GUARDS, items, text};
 use self::profile::{BESIDE_PLAIN_PORT, has_forgotten_port};
 use crate::{Definition, Settings, Source, definition};
 use serde::Deserialize;
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The key of the [`Record`] in the metadata store.
@@ -36,6 +37,7 @@ pub struct Record {
     values: Values,
     /// The settings that a single broker had from a flag or a variable.
     flags: BTreeSet<String>,
+    allowance: Option<Allowance>,
 }
 
 impl Definition {
@@ -75,13 +77,13 @@ impl Record {
     #[must_use]
     pub fn for_copy(stored: &[u8], is_cluster: bool) -> Vec<u8> {
         // A start refuses a record that it cannot read.
-        let Ok(mut record) = serde_json::from_slice::<Self>(stored) else {
+        let Ok(mut record) = Self::decode(stored) else {
             return stored.to_vec();
         };
         // The copy has none of the source's restore points.
         record.values.remove("storageUrl");
         record.values.remove("backupRetentionSeconds");
-        record.values.remove(allowance::ALLOWED_AT);
+        record.allowance = None;
         if record.cluster && !is_cluster {
             // A cluster does not record which values were flags, so no file may weaken any.
             record.flags = record.values.keys().cloned().collect();
@@ -93,14 +95,31 @@ impl Record {
     /// The stored form, which is JSON. Equal records have equal bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Self {
-            revision,
-            cluster,
-            values,
-            flags,
-        } = self;
-        let json = serde_json::json!({ "cluster": cluster, "flags": flags, "revision": revision, "values": values });
+        let mut values = self.values.clone();
+        let allowance = self.allowance.as_ref().map(|it| it.fold_into(&mut values));
+        let mut json = json!({ "cluster": self.cluster, "flags": self.flags, "revision": self.revision, "values": values });
+        if let Some((json, allowance)) = json.as_object_mut().zip(allowance) {
+            json.insert("allowance".into(), json!(allowance));
+        }
         json.to_string().into()
+    }
+
+    fn decode(stored: &[u8]) -> serde_json::Result<Self> {
+        let mut record: Self = serde_json::from_slice(stored)?;
+        if let Some(allowance) = &mut record.allowance {
+            allowance.unfold_from(&mut record.values);
+        }
+        Ok(record)
+    }
+
+    /// This record with the allowance of the `stored` one, unless that has run out.
+    #[must_use]
+    pub fn with_allowance_of(self, stored: Option<&[u8]>, wall_ms: u64) -> Self {
+        let allowance = stored.and_then(|it| Self::decode(it).ok()?.allowance);
+        Self {
+            allowance: allowance.filter(|it| it.holds(wall_ms)),
+            ..self
+        }
     }
 
     /// Decides on the start of a broker, given the `stored` record and the dynamic `overrides`. Returns the record to
@@ -114,7 +133,7 @@ impl Record {
         settings: &Settings,
         profile: &Profile,
     ) -> Result<Option<Vec<u8>>, String> {
-        let mut record: Self = match stored.map(serde_json::from_slice) {
+        let mut record: Self = match stored.map(Self::decode) {
             Some(Ok(record)) => record,
             Some(Err(error)) if profile.revision == 0 => {
                 return Err(format!(
@@ -147,12 +166,13 @@ impl Record {
             format!("{name} was {old:?} and would be {new:?}")
         };
         let weakened = GUARDS.iter().filter(|it| it.is_weakened(&old, &new));
-        let (deliberate, mistaken): (Vec<_>, Vec<_>) =
-            weakened.map(|guard| guard.name).partition(|name| {
-                profile.revision > self.revision || self.is_stated(name, settings, profile)
-            });
+        let (deliberate, mistaken): (Vec<_>, Vec<_>) = weakened.clone().partition(|guard| {
+            profile.revision > self.revision
+                || self.is_stated(guard.name, settings, profile)
+                || self.allowance.iter().any(|it| it.admits(guard, &old, &new))
+        });
         if mistaken.is_empty() {
-            for setting in deliberate {
+            for setting in deliberate.iter().map(|it| it.name) {
                 let (before, value) = (old.get(setting), new.get(setting));
                 tracing::info!(setting, value, before, "a guarded setting is changed");
             }
@@ -169,17 +189,17 @@ impl Record {
                  add --settings-revision {next}"
             ),
         };
-        if mistaken.contains(&"authenticationEnabled") && !settings.is_cluster() {
+        if mistaken.iter().any(|it| it.name == "authenticationEnabled") && !settings.is_cluster() {
             remedy.push_str(
                 ". If the folder `auth` is missing, as after a restore, put it back, or make a new key with \
                  --authentication-enabled --authentication-bootstrap",
             );
         }
-        let changes = Vec::from_iter(mistaken.into_iter().map(change)).join("; ");
-        let command = Allowance::needed(&old, &new).command();
+        let changes = Vec::from_iter(mistaken.iter().map(|it| change(it.name))).join("; ");
+        let command = allowance::command(weakened, &new);
         Err(format!(
             "these settings would open or delete stored data: {changes}. {remedy}. To start with this configuration as it \
-             is, as after a rollback, run this with the broker's flags and variables: {command}"
+             is, as after a rollback, run this with the broker's variables, followed by its flags: {command}"
         ))
     }
 
@@ -230,6 +250,7 @@ impl Record {
     /// Takes the values of a single broker. Those of the backup outlast a start without one.
     fn replace(&mut self, settings: &Settings, profile: &Profile) {
         self.revision = self.revision.max(profile.revision);
+        self.allowance = None;
         let key = text(&profile.values, "tokenSecretKey");
         if settings.sources.of("tokenSecretKey") == Source::Default && !key.is_empty() {
             self.values.insert(BOOTSTRAP_KEY.to_owned(), key.to_owned());

@@ -383,18 +383,48 @@ fn an_allowance_admits_no_other_forgotten_flag() {
     }
 }
 
+fn allowing_no_retention(kind: &str) -> Site {
+    let mut site = Site::with(kind);
+    site.start(KEEP).unwrap();
+    site.allow("");
+    site
+}
+
 #[test]
-fn an_allowance_ends_with_the_next_start_of_a_single_broker_and_with_time_in_a_cluster() {
-    let [mut single, cluster] = ["", CLUSTER].map(|kind| {
-        let mut site = Site::with(kind);
-        site.start(KEEP).unwrap();
-        site.allow("");
-        site.start(KEEP).unwrap();
-        site
-    });
-    assert!(single.start("").is_err());
-    let holds = |minutes: u64| Allowance::holds(cluster.stored.as_ref().unwrap(), minutes * 60_000);
-    assert!(holds(14) && !holds(15));
+fn an_allowance_ends_with_the_next_start_of_a_single_broker_and_with_a_copy() {
+    let [mut single, mut copy] = ["", CLUSTER].map(allowing_no_retention);
+    single.start(KEEP).unwrap();
+    copy.stored = copy.stored.map(|it| Record::for_copy(&it, true));
+    assert!(single.start("").is_err() && copy.start("").is_err());
+}
+
+#[test]
+fn the_leader_keeps_an_allowance_for_its_time_and_tightens_all_other_settings() {
+    for (minutes, is_allowed) in [(14, true), (15, false)] {
+        let mut site = allowing_no_retention(CLUSTER);
+        let member = site.start(&format!("{KEEP} {TOKENS}")).unwrap();
+        let record = Record::of_members([&member]);
+        let record = record.with_allowance_of(site.stored.as_deref(), minutes * 60_000);
+        site.stored = Some(record.encode());
+        assert!(site.start(KEEP).is_err());
+        assert_eq!(site.start(TOKENS).is_ok(), is_allowed);
+    }
+}
+
+#[test]
+fn an_allowance_replaces_the_one_before_and_a_refusal_names_the_value_in_force() {
+    let mut site = allowing_no_retention("");
+    let other = Allowance::parse(["defaultRetentionTimeInMinutes=5"]).unwrap();
+    site.stored = other.apply(site.stored.as_deref(), 0).ok();
+    assert!(site.start("").unwrap_err().contains(r#"Minutes was "-1""#));
+}
+
+#[test]
+fn a_version_that_ignores_an_allowance_finds_its_values_in_the_record() {
+    let mut site = allowing_no_retention(CLUSTER);
+    let stored = String::from_utf8(site.stored.take().unwrap()).unwrap();
+    site.stored = Some(stored.replace("allowance", "unknown").into());
+    site.start("").unwrap();
 }
 
 #[test]
@@ -407,9 +437,8 @@ fn an_allowance_takes_only_valid_values_and_repeats_no_key() {
     ] {
         assert!(!Allowance::parse([wrong]).err().unwrap().contains("s3cret"));
     }
-    let command = Allowance::parse(["anonymousUserRole=a'$(b)"])
-        .unwrap()
-        .command();
+    let guard = GUARDS.iter().filter(|it| it.name == "anonymousUserRole");
+    let command = allowance::command(guard, &pairs("anonymousUserRole=a'$(b)"));
     assert_eq!(
         command,
         r"vela allow-settings anonymousUserRole='a'\''$(b)'"

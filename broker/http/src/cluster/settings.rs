@@ -7,7 +7,7 @@ use crate::ApiState;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-use vela_config::record::{self, Allowance, Profile, Record};
+use vela_config::record::{self, Profile, Record};
 
 /// The call for a peer's [`Profile`].
 pub(super) const PROFILE: &str = "settings";
@@ -78,9 +78,10 @@ async fn compare(api: &ApiState, peers: &Peers) -> Result<(), String> {
     *api.diagnostics.differences.lock().await = Profile::differences(&members);
     // A broker that is silent, or too old for the call, may have weaker settings, with which it must be able to restart.
     all_answered?;
-    let record = Record::of_members(members.iter().map(|(_, profile)| profile)).encode();
-    let stays = |stored: &[u8]| stored == record || Allowance::holds(stored, crate::wall_ms());
-    if stored.as_ref().is_some_and(|it| stays(&it.value)) {
+    let record = Record::of_members(members.iter().map(|(_, profile)| profile))
+        .with_allowance_of(stored.as_ref().map(|it| &*it.value), crate::wall_ms())
+        .encode();
+    if stored.as_ref().is_some_and(|it| it.value == record) {
         return Ok(());
     }
     let version = stored.map_or(0, |it| it.version);
