@@ -4,6 +4,8 @@ from datetime import UTC, datetime
 
 import pytest
 
+from harness.bucket_proxy import Proxy
+from harness.children import spawn
 from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio
 from harness.minio import Bucket
 from harness.polling import eventually
@@ -38,7 +40,16 @@ def test_any_broker_upgrades_the_cluster_and_restores_have_the_format_of_their_p
         empty.run("restore", f"--data-dir={data}", *SMALL, *flags, etcd=False)
         assert stored_format(data) == expected
     with Cluster(empty.binary, tmp_path, Bucket(empty.bucket.port)) as copy:
-        empty.run("restore", f"--to={copy.url}", f"--metadata-store-url={copy.etcd.url}", earlier, etcd=False)
+        to = [f"--to={copy.url}", f"--metadata-store-url={copy.etcd.url}", "--shards=2"]
+        # A first run without the time is interrupted.
+        with Proxy(empty.bucket.port) as proxy:
+            proxy.delay = 0.05
+            slow = f"--s3-managed-ledger-offload-service-endpoint=http://127.0.0.1:{proxy.port}"
+            first = spawn(empty.command("restore", *to, slow, etcd=False))
+            eventually(lambda: copy.objects("cluster"), "the copy has begun")
+            first.kill()
+            assert first.wait() != 0
+        assert "has format 9" in empty.run("restore", *to, earlier, etcd=False)
         assert_shows(copy.add().start(), 9)
     empty.run("restore", "--force")
     broker = empty.start(1).brokers[0]

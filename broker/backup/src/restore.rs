@@ -7,6 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use vela_base::format::Format;
 use vela_bucket::format::{Binding, CHECKPOINT, File, Metadata};
 use vela_bucket::{Error, Restore, choose, take_over};
 use vela_config::Settings;
@@ -53,6 +54,8 @@ pub struct Restored {
     pub offloaded: u64,
     /// A shard could not be read when the point was made, and is older than the others.
     pub is_partial: bool,
+    /// The format of the directory.
+    pub format: Format,
 }
 
 /// The times of all restore points, oldest first, in milliseconds since 1970.
@@ -103,12 +106,8 @@ pub fn restore(
     })?;
     let restored = complete(fetch(&point, &vacancy.staging(), mode, progress))?;
     let shards = point.restore.catalog.shards.len() as u32;
-    let format = match mode {
-        Mode::TakeOver { .. } => point.restore.backup_format,
-        Mode::Copy | Mode::Salvage => point.restore.point.format(),
-    };
     vacancy
-        .fill(format, shards, binding.as_ref())
+        .fill(restored.format, shards, binding.as_ref())
         .map_err(local)?;
     Ok(restored)
 }
@@ -163,6 +162,10 @@ async fn fetch(
         fetched: checkpoints + bytes,
         offloaded,
         is_partial: restore.point.is_partial,
+        format: match mode {
+            Mode::TakeOver { .. } => restore.backup_format,
+            Mode::Copy | Mode::Salvage => restore.point.format(),
+        },
     })
 }
 

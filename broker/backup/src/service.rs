@@ -300,7 +300,7 @@ async fn become_writer(
     config: Config,
     mut first: Option<&Sender<Result<(), Error>>>,
 ) -> Result<(Fence, Catalog), Error> {
-    let writer = writer(&broker.dir)?;
+    let (is_start, writer) = (first.is_some(), writer(&broker.dir)?);
     loop {
         let attempt = async {
             let applicant = Applicant {
@@ -320,9 +320,11 @@ async fn become_writer(
         match outcome {
             Ok(_) | Err(Error::Refused(_)) => return outcome,
             Err(_) if broker.has_stopped() => return outcome,
-            Err(error) => broker
+            // A start logs the failure itself.
+            Err(error) if is_start => broker
                 .report
                 .change(|it| it.failure = Some(error.to_string())),
+            Err(error) => broker.report(|it| it.failure = Some(error.to_string())),
         }
         broker.wait(config.interval_ms).await;
     }

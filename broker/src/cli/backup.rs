@@ -68,6 +68,7 @@ pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, B
         size(restored.fetched),
         size(restored.offloaded)
     ))?;
+    say(&restored.format.describe())?;
     if restored.is_partial {
         say("A shard was out of service at that time, and is as of its last backup before.")?;
     }

@@ -65,6 +65,10 @@ pub(super) fn run(outer: &ArgMatches, flags: &ArgMatches) -> Result<bool, Box<dy
             return Ok(false);
         }
     }
-    say(&sentence(&connection.post(&format!("{PATH}/upgrade"))?)?)?;
+    let after = sentence(&connection.post(&format!("{PATH}/upgrade"))?)?;
+    say(&match is_final {
+        true => format!("The format is raised. {after}"),
+        false => after,
+    })?;
     Ok(true)
 }

@@ -126,6 +126,7 @@ fn report(
     vec![
         format!("{target} is restored as of {time}: {entries} entries in {shards}, {copied} copied by this run."),
         rest,
+        source.format().describe(),
         start.into(),
         "Give it the source's clusterName, keys and other settings, which are no part of a restore point.".into(),
         "If the source still replicates, start the copy with --replication-enabled=false, or it sends to the same targets.".into(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use vela_base::format::Format;
-use vela_store::lock::{DataDir, FormatFile};
+use vela_store::lock::{DataDir, DataDirError, FormatFile};
 
 use super::hosts::Host;
 
@@ -36,7 +36,11 @@ impl vela_http::Directory for DirectoryFormat {
     }
 
     fn upgrade(&self) -> Result<(), String> {
-        if self.file.upgrade().map_err(|error| error.to_string())? {
+        let text = |error| match error {
+            DataDirError::Io { path, error } => format!("{}: {error}", path.display()),
+            other => other.to_string(),
+        };
+        if self.file.upgrade().map_err(text)? {
             self.tell_cores();
             tracing::info!(
                 "the data directory was upgraded to format {}, so earlier versions can no longer open it",

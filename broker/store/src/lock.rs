@@ -198,7 +198,7 @@ impl DataDir {
             path: path.to_path_buf(),
             shards,
             version,
-            format: FormatFile::new(path, Format::of_single_broker(version), shards).into(),
+            format: FormatFile::new(path, format::of_directory(path)?, shards).into(),
             _lock: Some(lock),
         })
     }
@@ -242,7 +242,7 @@ impl DataDir {
         };
         let data = Self {
             path: path.to_path_buf(),
-            format: FormatFile::new(path, format::salvage(path)?, shards).into(),
+            format: FormatFile::new(path, format::of_directory(path)?, shards).into(),
             shards,
             version,
             _lock,
@@ -259,9 +259,8 @@ impl DataDir {
             if from > 0 {
                 tracing::info!("the data directory was upgraded from format {from} to {to}");
             }
-        } else if let Err(error) = format::write_copy(&self.path, to, self.shards) {
-            // Only a running broker can make room.
-            tracing::warn!("the copy of the format stays as it is until the next start: {error}");
+        } else {
+            format::write_copy(&self.path, to, self.shards);
         }
         Ok(())
     }

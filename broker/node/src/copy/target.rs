@@ -92,8 +92,8 @@ pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord,
         found_or_read(&etcd, &buckets.storage, &buckets.journal, &founding).await
     };
     let mut record = run(open)?;
-    // The source may have been upgraded since an interrupted run.
-    record.format = record.format.max(format.in_cluster());
+    // An interrupted run may have copied a source of another format.
+    record.format = format.in_cluster();
     Ok(record)
 }
 

@@ -12,7 +12,7 @@ use crate::file::{shard_dir, write_atomically};
 use crate::regular;
 
 pub(super) const FORMAT: &str = "format";
-/// Has the same text, and is read only if `format` is damaged.
+/// Has the same text.
 const COPY: &str = "format.copy";
 /// From this format on the file ends with a checksum.
 const CHECKSUM_SINCE: u32 = 3;
@@ -67,22 +67,22 @@ fn text(format: Format, shards: u32) -> String {
 }
 
 pub(crate) fn write(dir: &Path, format: Format, shards: u32) -> Result<(), DataDirError> {
-    // First, so that the copy is never behind.
-    write_copy(dir, format, shards)?;
     let written = write_atomically(dir, FORMAT, &[text(format, shards).as_bytes()]);
-    written.map_err(io_at(&dir.join(FORMAT)))
+    written.map_err(io_at(&dir.join(FORMAT)))?;
+    write_copy(dir, format, shards);
+    Ok(())
 }
 
-/// Replaces a copy that is lost, damaged, or left by an interrupted upgrade.
-pub(super) fn write_copy(dir: &Path, format: Format, shards: u32) -> Result<(), DataDirError> {
+/// Replaces a copy that is lost, damaged or behind. A failure stops nothing, since only a running broker can make room.
+pub(super) fn write_copy(dir: &Path, format: Format, shards: u32) {
     let (file, text) = (dir.join(COPY), text(format, shards));
-    let outcome = match (format.allows(Feature::FormatCopies), regular::read(&file)) {
-        (true, Ok(found)) if found == text.as_bytes() => Ok(()),
-        (true, _) => write_atomically(dir, COPY, &[text.as_bytes()]),
-        (false, Err(e)) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        (false, _) => std::fs::remove_file(&file),
-    };
-    outcome.map_err(io_at(&file))
+    if format.allows(Feature::FormatCopies)
+        && !regular::read(&file).is_ok_and(|found| found == text.as_bytes())
+        && let Err(error) = write_atomically(dir, COPY, &[text.as_bytes()])
+    {
+        let file = file.display();
+        tracing::warn!("{file} is not written until the next start: {error}");
+    }
 }
 
 /// The version and the shards of a directory; `None` for one without logs that has no file `format` yet.
@@ -96,19 +96,22 @@ pub(super) fn read(dir: &Path) -> Result<Option<(u32, u32)>, DataDirError> {
     }
 }
 
-/// The format of a directory whose file `format` may be damaged.
-pub(crate) fn salvage(dir: &Path) -> Result<Format, DataDirError> {
-    let found = match read_file(dir, FORMAT) {
-        Ok(None) | Err(DataDirError::Format { .. }) => read_file(dir, COPY),
-        found => found,
+/// The higher format of the two files, either of which may be damaged. A repair by an earlier version lowers only one.
+pub(crate) fn of_directory(dir: &Path) -> Result<Format, DataDirError> {
+    use DataDirError::{Format as Damaged, Io};
+    let own = match read_file(dir, FORMAT) {
+        Err(Damaged { .. }) => None,
+        found => found?,
     };
-    match found {
-        Ok(Some((version, _))) => Ok(Format::of_single_broker(version)),
-        Ok(None) => Ok(Format::AUTOMATIC),
+    let copy = match read_file(dir, COPY) {
+        // The next start replaces it, or says why it cannot.
+        Err(Damaged { .. } | Io { .. }) if own.is_some() => None,
         // Too high a format costs the way back. Too low a one may cost data.
-        Err(DataDirError::Format { .. }) => Ok(Format::NEWEST),
-        Err(error) => Err(error),
-    }
+        Err(Damaged { .. }) => return Ok(Format::NEWEST),
+        found => found?,
+    };
+    let (version, _) = own.max(copy).unwrap_or_default();
+    Ok(Format::of_single_broker(version))
 }
 
 fn read_file(dir: &Path, name: &str) -> Result<Option<(u32, u32)>, DataDirError> {
@@ -187,7 +190,7 @@ mod tests {
     fn a_damaged_copy_of_a_lost_file_counts_as_the_newest_format() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(COPY), "?").unwrap();
-        assert_eq!(salvage(dir.path()).unwrap(), Format::NEWEST);
+        assert_eq!(of_directory(dir.path()).unwrap(), Format::NEWEST);
     }
 
     #[test]
@@ -202,12 +205,16 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_upgrade_leaves_the_way_back_and_can_be_repeated() {
+    fn a_start_undoes_the_lower_format_that_an_earlier_repair_has_written() {
         let dir = directory(Format::AUTOMATIC);
-        write_copy(dir.path(), Format::NEWEST, 1).unwrap();
         let file = start(dir.path()).format_file();
-        assert!(file.get() == Format::AUTOMATIC && !dir.path().join(COPY).exists());
+        assert!(!dir.path().join(COPY).exists());
         assert!(file.upgrade().unwrap() && !file.upgrade().unwrap());
-        assert_eq!(start(dir.path()).format(), Format::NEWEST);
+        write(dir.path(), Format::AUTOMATIC, 1).unwrap();
+        start(dir.path());
+        assert_eq!(
+            read(dir.path()).unwrap(),
+            Some((Format::NEWEST.number(), 1))
+        );
     }
 }

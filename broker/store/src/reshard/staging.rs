@@ -9,6 +9,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use vela_base::format::Feature;
+
 use super::ReshardError;
 use crate::file::{random_nonce, shard_dir, write_atomically};
 use crate::lock::{DataDir, format};
@@ -44,7 +46,12 @@ pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
     if shards_in(&dir.join(COPYING))? != Some(shards) {
         discard(data)?;
         fs::create_dir(&dir)?;
-        write_atomically(&dir, COPYING, &[shards.to_string().as_bytes()])?;
+        // Versions of format 9 complete a switch before they look at the format, unless they cannot read this.
+        let text = match data.format().allows(Feature::FormatCopies) {
+            true => format!("{shards} in format {}", data.format()),
+            false => shards.to_string(),
+        };
+        write_atomically(&dir, COPYING, &[text.as_bytes()])?;
         sync(data.path())?;
     }
     Ok(dir)
@@ -98,7 +105,7 @@ pub(crate) fn finish(data: &Path) -> io::Result<()> {
     let Some(shards) = shards_in(&dir.join(COMMITTED))? else {
         return Ok(());
     };
-    let format = format::salvage(data).map_err(io::Error::other)?;
+    let format = format::of_directory(data).map_err(io::Error::other)?;
     sync(&dir)?;
     for shard in 0..shards {
         let (new, place) = (shard_dir(&dir, shard), shard_dir(data, shard));
@@ -124,8 +131,9 @@ pub(crate) fn finish(data: &Path) -> io::Result<()> {
 fn shards_in(file: &Path) -> io::Result<Option<u32>> {
     let parse = |text: Vec<u8>| {
         let shards = String::from_utf8_lossy(&text)
-            .parse()
-            .ok()
+            .split(' ')
+            .next()
+            .and_then(|it| it.parse().ok())
             .filter(|shards| *shards > 0);
         shards.ok_or_else(|| {
             io::Error::other(format!("{} holds no number of shards", file.display()))
