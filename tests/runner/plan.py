@@ -105,6 +105,8 @@ def faults(rounds: int, tests: str, workers: int = 0) -> str:
 
 #: The release that introduced cluster format 1.
 OLD_BUILD = "tests/runner/old-build 652b71df00bcbd618ce96e5fb2ebc0e60ab040ab"
+#: The release to which an upgrade can be taken back.
+RELEASED_BUILD = "tests/runner/old-build e3657dfb33381b815a04d4a438a336a882238120"
 FRESH_SEED = "$((RANDOM << 30 | RANDOM << 15 | RANDOM))"
 LONG = {
     "disk": [
@@ -162,6 +164,13 @@ LONG = {
              given(faults(50, "test_cluster_disasters.py"), VELA_OLD_BIN=f"$({OLD_BUILD})"), Kind.TIMED, "cluster",
              ("setup", "binary", "old-build"), only_here=("tests/python/test_cluster_disasters.py::test_a_rolling_upgrade",)),
         Step("lost-objects", "200 lost or damaged objects", faults(200, "test_cluster_lost_objects.py", 3), Kind.TIMED, "cluster"),
+    ],
+    "upgrade": [
+        Step("released-build", "builds the last release", RELEASED_BUILD, Kind.COMPILES),
+        Step("way-back", "to this build, back and forward again, then `vela upgrade`: a broker, a backup, a cluster under load",
+             given(pytest("-raP tests/python/test_{bucket,cluster}_way_back.py"), VELA_OLD_BIN=f"$({RELEASED_BUILD})"),
+             Kind.TIMED, "cluster", ("setup", "binary", "released-build"),
+             only_here=("tests/python/test_bucket_way_back.py", "tests/python/test_cluster_way_back.py")),
     ],
     "seeds": [
         Step("loom-whole", "`loom`, with a third preemption in its largest model", LOOM, after=("setup", "compile-loom")),
