@@ -414,8 +414,8 @@ mod tests {
         drop(DataDir::open(dir.path(), Some(2), 1).unwrap());
         let file = dir.path().join(FORMAT);
         let refusal = || DataDir::open(dir.path(), None, 1).unwrap_err();
-        fs::write(&file, "version=10\nshards=2\n").unwrap();
-        assert!(matches!(refusal(), DataDirError::Version { found: 10, .. }));
+        fs::write(&file, "version=99\nshards=2\n").unwrap();
+        assert!(matches!(refusal(), DataDirError::Version { found: 99, .. }));
         for damaged in [
             &b"version=1\n"[..],
             b"\xff\xfe",
