@@ -113,6 +113,12 @@ impl Format {
         }
     }
 
+    /// Whether this version or an earlier one stores this number in a backup.
+    pub fn is_known_in_backup(stored: u32) -> bool {
+        (1..=AUTOMATIC_IN_BACKUP).contains(&stored)
+            || (Self::AUTOMATIC.0 + 1..=Self::NEWEST.0).contains(&stored)
+    }
+
     /// Whether a version that lacks the newest format still opens the data.
     pub fn can_go_back(self) -> bool {
         self < Self::NEWEST
@@ -183,6 +189,15 @@ mod tests {
             assert_eq!(Format::of_single_broker(format.in_backup()), format);
             assert_eq!(Format::of_cluster(format.in_cluster()), format);
         }
+    }
+
+    #[test]
+    fn a_number_that_no_version_stores_in_a_backup_is_unknown() {
+        let unknown = (0..=Format::NEWEST.0 + 1).filter(|it| !Format::is_known_in_backup(*it));
+        assert_eq!(
+            Vec::from_iter(unknown),
+            [0, 6, 7, 8, 9, Format::NEWEST.0 + 1]
+        );
     }
 
     #[test]

@@ -109,11 +109,8 @@ pub async fn claim(
             directory.bind(binding).await?;
         }
         let format = directory.format().max(earlier);
-        if create(client, next, &applicant.writer, format).await? {
-            // A late request of an earlier attempt may have created it, before `vela upgrade`.
-            let created = client.writer(next).await?;
-            let created = created.ok_or_else(|| Error::Absent(writer_name(next)))?;
-            break (next, created.format());
+        if let Some(format) = create(client, next, &applicant.writer, format).await? {
+            break (next, format);
         }
     };
     directory
@@ -274,13 +271,13 @@ fn or_nothing(catalog: Result<Catalog, Error>) -> Result<Catalog, Error> {
     }
 }
 
-/// Creates the object of a generation. False if another process has it.
+/// Creates the object of a generation, and returns its format. `None` if another process has it.
 pub(crate) async fn create(
     client: &Client<impl Bucket>,
     generation: u64,
     writer: &Writer,
     format: Format,
-) -> Result<bool, Error> {
+) -> Result<Option<Format>, Error> {
     let writer = Writer {
         format: format.in_backup(),
         started_ms: client.0.wall_ms(),
@@ -288,12 +285,12 @@ pub(crate) async fn create(
     };
     let name = writer_name(generation);
     match client.put_sealed(&name, &writer, true).await {
-        // The first attempt may have succeeded without an answer.
+        // An earlier attempt may have succeeded without an answer, even before `vela upgrade`.
         Err(Error::Exists(_)) => match client.writer(generation).await? {
-            Some(found) => Ok(found.token == writer.token),
+            Some(found) => Ok((found.token == writer.token).then(|| found.format())),
             None => Err(Error::Failed(format!("{name} is being created"))),
         },
-        other => other.map(|()| true),
+        other => other.map(|()| Some(format)),
     }
 }
 

@@ -11,12 +11,11 @@ pub(crate) fn writer_name(generation: u64) -> String {
     format!("{WRITERS}/{generation:08}")
 }
 
-fn check_known(format: Format) -> Result<(), Error> {
-    match format <= Format::NEWEST {
+fn check_known(stored: u32) -> Result<(), Error> {
+    match Format::is_known_in_backup(stored) {
         true => Ok(()),
         false => Err(Error::Refused(format!(
-            "the bucket has format {format}, this build reads formats 1 to {}: use the build that wrote it",
-            Format::NEWEST
+            "the bucket has format {stored}, which is not among those that this build reads: use the build that wrote it"
         ))),
     }
 }
@@ -42,7 +41,7 @@ pub(crate) trait Records {
 impl<B: Bucket> Records for Client<B> {
     async fn point(&self, id: PointId) -> Result<Point, Error> {
         let point: Point = self.get_sealed(&id.to_string()).await?;
-        check_known(point.format()).map(|()| point)
+        check_known(point.format().in_backup()).map(|()| point)
     }
 
     async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error> {
@@ -53,7 +52,7 @@ impl<B: Bucket> Records for Client<B> {
 
     async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error> {
         match self.get_sealed::<Writer>(&writer_name(generation)).await {
-            Ok(writer) => check_known(writer.format()).map(|()| Some(writer)),
+            Ok(writer) => check_known(writer.format).map(|()| Some(writer)),
             Err(Error::Absent(_)) => Ok(None),
             Err(error) => Err(error),
         }

@@ -213,7 +213,8 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
             ..Writer::default()
         };
         for generation in generations {
-            if !create(self.to, generation, &writer, self.directory.format()).await? {
+            let created = create(self.to, generation, &writer, self.directory.format()).await?;
+            if created.is_none() {
                 let url = &self.applicant.url;
                 return Err(Error::Local(format!(
                     "another process has just written to {url}"

@@ -133,7 +133,8 @@ pub async fn take_over(
         ..writer.clone()
     };
     let format = planned.backup_format.max(last.format());
-    if !create(client, generation + 1, &writer, format).await? {
+    let created = create(client, generation + 1, &writer, format).await?;
+    if created.is_none() {
         let text = "another process has just begun to write to this prefix. Stop it first";
         return Err(Error::Refused(text.into()));
     }
