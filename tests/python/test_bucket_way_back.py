@@ -108,3 +108,14 @@ def test_the_last_release_starts_with_the_earlier_settings_that_this_build_has_a
     values = "defaultRetentionTimeInMinutes=0", "defaultRetentionSizeInMB=0"
     assert offline(vela_binary, "allow-settings", broker.data, *values).returncode == 0
     stop(broker.start())
+
+
+def test_the_last_release_leaves_the_interrupted_reshard_of_an_upgraded_directory_alone(make_broker):
+    broker = make_broker(cores=1)
+    stop(broker.start())
+    (broker.data / "reshard").mkdir()
+    (broker.data / "reshard/committed").write_text("2 in format 10")
+    before = sorted(broker.data.rglob("*")), (broker.data / "format").read_text()
+    with pytest.raises(RuntimeError, match="ended with 1 before it was ready"):
+        broker.use(old_binary()).start()
+    assert (sorted(broker.data.rglob("*")), (broker.data / "format").read_text()) == before

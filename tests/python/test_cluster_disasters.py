@@ -87,8 +87,7 @@ def destroy_and_restore(cluster):
 
 def restart_as(cluster, broker, binary):
     assert broker.stop() == 0
-    broker.command[broker.command.index("broker") - 1] = str(binary)
-    broker.start()
+    broker.use(binary).start()
     cluster.settle()
 
 

@@ -28,6 +28,8 @@ use crate::tasks::within;
 const PATIENCE_LEASES: u64 = 2;
 /// `vela upgrade` is answered within this time, milliseconds.
 const REQUEST_MS: u64 = 20_000;
+const HALF_DONE: &str =
+    "earlier versions are shut out, and the leader does the rest when it can store restore points";
 
 /// The record that this broker is to store now, if any.
 ///
@@ -141,14 +143,12 @@ pub(crate) async fn on_request<H: Host>(node: Rc<Node<H>>, reply: Reply<()>) {
         node.until(|it| it.cluster.0.earlier_format == 0).await;
         Ok(())
     };
-    let late = || {
-        match (is_raised(), node.etcd_error()) {
-        (true, _) => "earlier versions are shut out, and the leader does the rest when it can store restore points".to_owned(),
+    let late = || match (is_raised(), node.etcd_error()) {
+        (true, _) => HALF_DONE.to_owned(),
         (false, error) => format!(
             "etcd has not confirmed it ({}). It may still take effect",
             error.as_deref().unwrap_or("no answer")
         ),
-    }
     };
     let outcome = within(node.clock(), REQUEST_MS, upgrade).await;
     // The reply fails only if nobody waits for it any more.
@@ -238,5 +238,20 @@ pub(crate) async fn until_detours<H: Host>(node: &Node<H>) {
             ),
         }
         node.sleep(4 * RETRY_MS).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_waits_for_a_running_repair() {
+        let mut replica = Replica::default();
+        replica.cluster.0.format = Format::AUTOMATIC.in_cluster();
+        assert!(raised(&replica).is_some());
+        replica.repair = Some(Default::default());
+        assert!(raised(&replica).is_none());
+        assert_eq!(obstacle(&replica).unwrap(), "`vela repair` is running");
     }
 }
