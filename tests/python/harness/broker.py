@@ -81,13 +81,14 @@ class BrokerProcess(Broker):
         output = self.child.stdout
         assert output is not None
         deadline = time.monotonic() + START_LIMIT_SECONDS
-        line = b""
+        line, readable = b"", select.poll()
+        readable.register(output, select.POLLIN)
         while not line.endswith(b"\n"):
             left = deadline - time.monotonic()
             if left <= 0:
                 self.kill()
                 raise RuntimeError(f"the broker was not ready within {START_LIMIT_SECONDS} s\n{self.log()}")
-            if not select.select([output], [], [], left)[0]:
+            if not readable.poll(left * 1000):
                 continue
             byte = os.read(output.fileno(), 1)
             if not byte:
