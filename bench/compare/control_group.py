@@ -1,5 +1,6 @@
 """A memory control group for a broker."""
 
+import itertools
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Self
 from harness.polling import eventually
 
 GROUPS = Path("/sys/fs/cgroup")
+_NUMBERS = itertools.count()
 
 
 def own_group(memberships: str) -> tuple[Path, str, str] | None:
@@ -32,7 +34,7 @@ class ControlGroup:
         if not own or not (own[0] / "cgroup.procs").exists():
             return None
         parent, limit, swap = own
-        folder = parent / f"vela-compare-{os.getpid()}"
+        folder = parent / f"vela-compare-{os.getpid()}-{next(_NUMBERS)}"
         try:
             folder.mkdir()
         except OSError:

@@ -23,14 +23,31 @@ TURN_MS_MAX = 10
 WATCH_SECONDS = 0.02
 
 
+class MemoryWatch(threading.Thread):
+    """Samples the private memory of a process until it ends."""
+
+    def __init__(self, child: subprocess.Popen[bytes], kill_above_mib: float) -> None:
+        super().__init__(daemon=True)
+        self.child, self.peak_mib, self._kill_above_mib = child, 0.0, kill_above_mib
+        self.start()
+
+    def run(self) -> None:
+        # Each of these errors means that the process has ended.
+        with suppress(Unable, FileNotFoundError, ProcessLookupError):
+            while self.child.returncode is None:
+                self.peak_mib = max(self.peak_mib, proc_figure(self.child.pid, "status", "RssAnon") / 1024)
+                if self.peak_mib > self._kill_above_mib:
+                    self.child.kill()
+                time.sleep(WATCH_SECONDS)
+
+
 class LimitedBroker(BrokerProcess):
     """`peak_mib` is the highest sample of its private memory since its last start. `enforcement` says what limits it."""
 
     def __init__(self, vela: Path, folder: Path, flags: Sequence[str], limit_mib: int, group: ControlGroup | None) -> None:
         super().__init__(vela, folder / "data", folder / "log", arguments=[*SETTINGS, *flags])
-        self.peak_mib = 0.0
         self._kill_above_mib = float("inf") if group else limit_mib
-        self._watcher: threading.Thread | None = None
+        self._watch: MemoryWatch | None = None
         if group:
             self.command[:0] = group.launcher()
             self.enforcement = f"a control group of {limit_mib} MiB"
@@ -38,25 +55,18 @@ class LimitedBroker(BrokerProcess):
             self.command.append(f"--memory-limit={limit_mib}M")
             self.enforcement = f"no control group: --memory-limit, and kill -9 above {limit_mib} MiB of RssAnon"
 
+    @property
+    def peak_mib(self) -> float:
+        return self._watch.peak_mib if self._watch else 0
+
     def launch(self) -> None:
         super().launch()
-        self.peak_mib = 0
-        self._watcher = threading.Thread(target=self._watch, args=[self.child], daemon=True)
-        self._watcher.start()
+        self._watch = MemoryWatch(self.child, self._kill_above_mib)
 
     def kill(self) -> None:
         super().kill()
-        if self._watcher:
-            self._watcher.join()
-
-    def _watch(self, child: subprocess.Popen[bytes]) -> None:
-        # Each of these errors means that the process has ended.
-        with suppress(Unable, FileNotFoundError, ProcessLookupError):
-            while child.returncode is None:
-                self.peak_mib = max(self.peak_mib, proc_figure(child.pid, "status", "RssAnon") / 1024)
-                if self.peak_mib > self._kill_above_mib:
-                    child.kill()
-                time.sleep(WATCH_SECONDS)
+        if self._watch:
+            self._watch.join()
 
     def require_alive(self) -> None:
         require(self.running, f"the broker ended with {self.child.returncode} at {self.peak_mib:.0f} MiB")

@@ -16,8 +16,8 @@ FAILED, INVALID, INTERRUPTED = 1, 3, 130
 COMMANDS = {"ruler": ruler.main, "peers": peers.main, "ticks": ticks.main}
 
 
-class Interrupted(BaseException):
-    """Ctrl-C or SIGTERM. Not an Exception: nothing but the end may catch it."""
+class Interrupted(KeyboardInterrupt):
+    """Ctrl-C or SIGTERM. Nothing but the end may catch it, and asyncio lets only this kind through."""
 
 
 def on_signals():

@@ -2,6 +2,7 @@
 
     scripts/compare overload [NAME ...] [--seconds N] [--rounds N] [--samples]
     scripts/compare overload growth [--help]      repeats each command and route that creates something, in 128 MiB
+    scripts/compare overload mixed [--help]       whole installations, drawn from seeds, in 128 and 512 MiB
 
 Without names: all of them. VELA_BIN names the broker's binary (default: the ci build, which is too little optimised for figures of latency).
 
@@ -58,6 +59,7 @@ from ..control_group import ControlGroup
 from ..disk_alone import synced_writes_ms
 from ..growth import check as growth
 from ..idle_load import idle_load
+from ..mixed import check as mixed
 from ..options import ROOT
 from ..processes import Unable, allow_open_files, cpu_seconds
 
@@ -687,8 +689,9 @@ def by_turns(facts, windows, taken, notes):
 
 
 def main(arguments):
-    if arguments[:1] == ["growth"]:
-        return growth.main(["--vela", BINARY] * os.path.isfile(BINARY) + arguments[1:])
+    checks = {"growth": growth, "mixed": mixed}
+    if arguments and arguments[0] in checks:
+        return checks[arguments[0]].main(["--vela", BINARY] * os.path.isfile(BINARY) + arguments[1:])
     parser = Parser("overload", __doc__)
     scenarios = {
         "overload": lambda d, o: overload(d, o, "enabled", 256 * MIB, 128, 4, o.seconds, "--memory-fairness", "off"),

@@ -1,0 +1,1 @@
+"""`scripts/overload mixed`: whole installations, drawn from seeds, against brokers with a memory limit."""

@@ -1,0 +1,124 @@
+"""Tests of what `scripts/overload mixed` draws, reads and judges."""
+
+import os
+import subprocess
+import sys
+from dataclasses import fields
+
+import pytest
+
+from compare.case import MIB
+from compare.mixed import rules
+from compare.mixed.draw import FEATURES, LARGEST_MESSAGE, SIZES, Application, draw
+from compare.mixed.link import IDS, Commands, acknowledgment
+from compare.mixed.rules import Life, Sample, Use
+from compare.options import ROOT
+from rawpulsar.frames import base_command, command_frame, frame
+
+DRAWS = [draw(seed) for seed in range(500)]
+APPLICATIONS = [each for it in DRAWS for each in it.applications]
+
+
+def sample(refusals=0, cache=0, deliveries=0, topics=0, turn=0.001, full=0, use=None):
+    return Sample(f"""# HELP vela_memory_used_bytes Memory
+vela_memory_refusals_total{{kind="topics"}} {refusals}
+vela_memory_refusals_total{{kind="web"}} 0
+vela_buffer_memory_bytes{{holder="cache"}} {cache * MIB}
+vela_memory_used_bytes{{kind="deliveries"}} {deliveries * MIB}
+vela_memory_used_bytes{{kind="topics"}} {topics * MIB}
+vela_core_longest_turn_cpu_seconds{{core="0"}} 0.015
+vela_core_longest_turn_cpu_seconds{{core="1"}} {turn}
+vela_shard_disk_full{{shard="0"}} {full}
+""", "now", use or Use())
+
+
+def test_a_seed_draws_the_same_in_another_process():
+    shown = subprocess.check_output([sys.executable, ROOT / "scripts/overload", "mixed", "--show", "--first=0", "--count=20"],
+                                    env={**os.environ, "PYTHONHASHSEED": "7"}, text=True)
+    assert shown == "".join(f"{it}\n" for it in DRAWS[:20])
+
+
+def test_each_seed_has_half_of_the_features_and_several_large_sizes():
+    for it in DRAWS:
+        assert len(it.features) * 2 == len(FEATURES)
+        assert len({each.name for each in it.applications} & set(SIZES)) >= 3
+        assert "tls" in it.features or not any(each.tls for each in it.applications)
+
+
+def test_a_hundred_seeds_vary_every_dimension():
+    assert len({(it.limit_mib, it.brokers, it.cores) for it in DRAWS[:100]}) == 8
+    for field in fields(Application):
+        assert len({getattr(each, field.name) for it in DRAWS[:100] for each in it.applications}) > 1, field.name
+
+
+def test_no_application_waits_for_what_its_own_policies_forbid():
+    for it in APPLICATIONS:
+        assert it.entries > 0 and 0 < it.size <= LARGEST_MESSAGE
+        assert not it.holding_quota or (it.subscriptions and not it.absent and not it.delay_seconds)
+        assert not (it.subscriptions and (it.ttl_seconds or it.evicting_quota))
+        assert not (it.readers and it.retention_mib)
+
+
+def test_a_history_that_is_not_trimmed_breaks_the_rule_of_the_disk():
+    histories = [it for it in APPLICATIONS if it.retention_mib]
+    assert all(it.published_bytes / it.width > rules.kept_bytes(it) for it in histories)
+    assert any(it.idle_readers and not it.subscriptions and not it.absent for it in histories)
+
+
+@pytest.mark.parametrize("step", [1, 2, 7, 13, 113, 1000])
+def test_a_command_counts_with_the_last_byte_of_its_frame(step):
+    stream, commands = frame(b"first", bytes(100)) + frame(b"second") + frame(b"third", bytes(50))[:-1], Commands()
+    assert [each for at in range(0, len(stream), step) for each in commands.feed(stream[at : at + step])] == [b"first", b"second"]
+    assert commands.feed(b"\0") == [b"third"]
+
+
+def test_a_receipt_and_its_message_have_the_same_position():
+    position = {"ledgerId": 10, "entryId": 70_000}
+    receipt = IDS.match(base_command("SEND_RECEIPT", {"producer_id": 300, "sequence_id": 0, "message_id": position}))
+    message = IDS.match(base_command("MESSAGE", {"consumer_id": 300, "message_id": {**position, "partition": 3}}))
+    assert receipt.groups() == message.groups()
+    assert acknowledgment(message[1], [message[2]]) == command_frame("ACK", consumer_id=300, ack_type="Individual", message_id=[position])
+
+
+def test_memory_fails_above_the_limit_and_after_a_kill_below_it():
+    lives = Life("check", 128, 0), Life("check", 129), Life("check", 60, -9), Life("check", 60, 1)
+    assert [rules.memory([Life("broker", 50), life], 128).holds for life in lives] == [True, False, False, True]
+    assert [life.has_failed for life in lives] == [False, False, False, True]
+
+
+def test_the_disk_fails_beyond_a_bound_and_if_it_was_ever_full():
+    assert rules.disk({"topic": (5, 5)}, [sample()]).holds
+    assert rules.disk({"topic": (6, 5), "files": (1, 5)}, [sample()]).holds is False
+    assert rules.disk({"topic": (5, 5)}, [sample(full=1), sample()]).holds is False
+
+
+def test_the_rules_of_time_follow_the_scale():
+    assert [rules.quiet(9, 1.1, [], scale).holds for scale in (1, 2)] == [False, True]
+    assert [rules.turns([sample(turn=0.021), sample()], scale).holds for scale in (1, 2)] == [False, True]
+    assert rules.turns([sample(turn=0.015)], 1).holds
+
+
+def test_a_quiet_tenant_that_is_refused_fails_at_any_scale():
+    assert rules.quiet(0, 0, ["refused"], 100).holds is False
+
+
+@pytest.mark.parametrize(("held", "holds"), [
+    ({"cache": 8}, True), ({"cache": 20}, False), ({"cache": 10, "topics": 10}, False),
+    ({"deliveries": 40}, True), ({"deliveries": 40, "use": Use(scheduled_bytes=50 * MIB)}, False),
+    ({"topics": 30, "use": Use(topics=8000, subscriptions=8000)}, True), ({"topics": 30}, False),
+])
+def test_a_refusal_is_right_only_without_dispensable_memory(held, holds):
+    assert rules.refusals([[sample(0, **held), sample(5, **held)]], 5, 128).holds is holds
+
+
+def test_memory_that_is_held_only_before_or_after_a_refusal_does_not_count():
+    assert rules.refusals([[sample(0, cache=40), sample(5), sample(5, cache=40), sample(5, cache=40)]], 0, 128).holds
+
+
+def test_clients_that_give_up_without_a_counted_refusal_fail():
+    assert rules.refusals([[sample(), sample()]], 1, 128).holds is False
+
+
+def test_a_missing_metric_is_an_error():
+    with pytest.raises(KeyError):
+        rules.turns([Sample("", "now", Use())], 1)
