@@ -61,7 +61,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     max_message_publish_buffer_size_in_mb: BufferSize = BufferSize::Auto,
     "maxMessagePublishBufferSizeInMB" as "MiB", dynamic;
 
-    /// What that limit does to inbound frames: nothing and uncounted (disabled), nothing (tracking), applies while bufferMemory is 85 % used (auto), applies (enabled).
+    /// When inbound frames above that limit stop all reading: always (enabled), once they take 1.5 times the limit and bufferMemory is 85 % used (auto), or never (tracking). These three count frames, and bound those that are unfinished or wait for a rate. disabled does neither, and so gives up memoryLimit.
     in_progress_request_frame_memory_limit_enabled: Mode = Mode::Auto,
     "inProgressRequestFrameMemoryLimitEnabled", dynamic;
 
