@@ -50,12 +50,17 @@ class Probe(threading.Thread):
         self.join()
 
 
+def report(state: str, value: object) -> None:
+    """In one write, so that a kill cannot cut the line."""
+    os.write(sys.stdout.fileno(), f"{state} {value}\n".encode())
+
+
 def take(link: Pipeline, count: int, began: float) -> list[bytes]:
     while True:
         try:
             return link.take(count)
         except TimeoutError:
-            print("waiting", time.monotonic() - began, flush=True)
+            report("waiting", time.monotonic() - began)
 
 
 def main(url: str, *topics: str) -> None:
@@ -70,7 +75,7 @@ def main(url: str, *topics: str) -> None:
         sender.queue(sends)
         take(sender, len(topics), began)
         receiver.queue(b"".join(map(ack, take(receiver, len(topics), began))))
-        print("served", time.monotonic() - began, flush=True)
+        report("served", time.monotonic() - began)
         time.sleep(PAUSE_SECONDS)
 
 
@@ -78,4 +83,4 @@ if __name__ == "__main__":
     try:
         main(*sys.argv[1:])
     except (OSError, Unable) as error:
-        print("failed", error)
+        report("failed", error)
