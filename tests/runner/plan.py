@@ -76,6 +76,9 @@ DEFAULT = [
                TEST_ENV_VELA_IO_URING="off"), Kind.TIMED, "conformance", AFTER_COMPILE),
     Step("faults", "vela-bench notices each fault between it and the broker",
          pytest("bench/tests/test_faults.py"), Kind.TIMED, "faults"),
+    Step("mixed", "memory, disk and progress in three drawn installations, with a kill, a start and a check",
+         'tests/isolation/run scripts/overload mixed --seed 15 49 459 --time-scale 25 --patience 120 --logs "$REPORTS"',
+         Kind.TIMED, "compare"),
     Step("etcd", "the client of etcd against real members",
          nextest("package(vela-node)", "--run-ignored only"), Kind.TIMED, "servers", AFTER_COMPILE),
     Step("postgres", "the journal's table against real servers: fail-overs, TLS, privileges",
@@ -107,6 +110,7 @@ def faults(rounds: int, tests: str, workers: int = 0) -> str:
 OLD_BUILD = "tests/runner/old-build 652b71df00bcbd618ce96e5fb2ebc0e60ab040ab"
 #: The release to which an upgrade can be taken back.
 RELEASED_BUILD = "tests/runner/old-build e3657dfb33381b815a04d4a438a336a882238120"
+QUICK_BUILD = '"$PWD/target/x86_64-unknown-linux-gnu/quick/vela"'
 FRESH_SEED = "$((RANDOM << 30 | RANDOM << 15 | RANDOM))"
 LONG = {
     "disk": [
@@ -199,8 +203,14 @@ LONG = {
         Step("quick-build", "builds the broker as scripts/run does", "cargo build --profile quick --locked -p vela-broker", Kind.COMPILES,
              "binary", AFTER_SETUP),
         Step("growth", "each command and route that creates something, repeated against a broker with 128 MiB",
-             'tests/isolation/run scripts/overload growth --vela "$PWD/target/x86_64-unknown-linux-gnu/quick/vela"',
-             Kind.TIMED, "compare", ("setup", "quick-build")),
+             f"tests/isolation/run scripts/overload growth --vela {QUICK_BUILD}",
+             Kind.TIMED, "compare", ("setup", "quick-build"), "memory"),
+        Step("mixed-seeds", "100 installations from fresh seeds, in 128 and 512 MiB",
+             f'tests/isolation/run scripts/overload mixed --vela {QUICK_BUILD} --count 100 --logs "$REPORTS"',
+             Kind.TIMED, "compare servers", ("setup", "quick-build"), "memory"),
+        Step("limiter-modes", "floods against slow storage and rates, with the memory limiter enabled, disabled and in mode auto",
+             f"VELA_BIN={QUICK_BUILD} tests/isolation/run scripts/overload overload overload-default disabled auto",
+             Kind.TIMED, "compare", ("setup", "quick-build"), "memory"),
     ],
     "three-brokers": [
         Step("python-cluster", "a part of `conformance` against a cluster",
