@@ -55,6 +55,7 @@ pub fn check_with(
     for shard in 0..point.restore.catalog.shards.len() as u32 {
         let cx = Context {
             now_ms: checked.wall_ms,
+            memory: crate::command_memory(settings),
             shard_of: &|_| shard,
             progress: &|work, done, all| progress(&format!("shard {shard}, {work}"), done, all),
         };

@@ -28,3 +28,12 @@ pub use self::stored::{StoredPoint, offloaded, offloaded_or_lost};
 
 /// Receives a description of the work, the bytes done and the total bytes.
 pub type Progress<'a> = &'a dyn Fn(&str, u64, u64);
+
+/// The bytes of memory that a command may take: `memoryLimit`, or else what the machine has, if that is known.
+pub fn command_memory(settings: &vela_config::Settings) -> u64 {
+    let limits = [
+        settings.memory_limit.saturating_mul(1 << 20),
+        vela_system::capacity::memory(),
+    ];
+    limits.into_iter().find(|it| *it > 0).unwrap_or(u64::MAX)
+}

@@ -8,6 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::sync::mpsc;
 use vela_bucket::format::{Binding, File, Metadata, Run};
 use vela_bucket::{Client, Error, Witness, own_catalog};
+use vela_config::Settings;
 use vela_log::sorted::FileId;
 use vela_log::stored::Salvaged;
 use vela_log::wal::WalError;
@@ -15,8 +16,8 @@ use vela_objects::salvage::{Part, Reader};
 use vela_s3::{Objects, local, run};
 use vela_store::file::Offloaded;
 
-/// Bytes of memory for what a command has read of the bucket.
-const CACHE_BYTES: usize = 64 << 20;
+/// Bytes of memory for what a command has read of the bucket, at most.
+const CACHE_BYTES: u64 = 64 << 20;
 
 type Call = Box<dyn for<'a> FnOnce(&'a mut Session) -> LocalBoxFuture<'a, ()> + Send>;
 
@@ -83,13 +84,18 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    pub(crate) fn start(client: Client<Objects>, binding: Binding) -> Result<Self, Error> {
+    pub(crate) fn start(
+        client: Client<Objects>,
+        binding: Binding,
+        settings: &Settings,
+    ) -> Result<Self, Error> {
+        let cache = CACHE_BYTES.min(crate::command_memory(settings) / 8);
         let (calls, mut queue) = mpsc::unbounded_channel::<Call>();
         let serve = async move || {
             let mut session = Session {
                 client,
                 trust: Trust::Never("the bucket is not known to be the right one".into()),
-                reader: Reader::new(CACHE_BYTES),
+                reader: Reader::new(cache as usize),
                 open: Default::default(),
                 confirmed: BTreeSet::new(),
             };

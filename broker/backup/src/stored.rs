@@ -110,7 +110,7 @@ fn reach(
         tracing::warn!("the bucket counts as lost: {url} does not exist");
         return Ok(Arc::new(LostBucket));
     }
-    let remote = Remote::start(client, binding.clone())?;
+    let remote = Remote::start(client, binding.clone(), &settings)?;
     remote.call(async move |session| {
         let empty = || {
             local(format!(
@@ -173,7 +173,11 @@ impl StoredPoint {
         settings: &Settings,
         find: impl AsyncFnOnce(&Client<Objects>) -> Result<Restore, Error> + Send + 'static,
     ) -> Result<Self, Error> {
-        let remote = Arc::new(Remote::start(connect(settings)?, Binding::default())?);
+        let remote = Arc::new(Remote::start(
+            connect(settings)?,
+            Binding::default(),
+            settings,
+        )?);
         let restore = remote.call(async move |session| {
             let restore = find(&session.client).await?;
             let expired = "the restore point has expired meanwhile".into();

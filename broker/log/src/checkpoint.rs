@@ -66,13 +66,22 @@ pub fn encode_as<'a>(
 /// # Errors
 /// [`Malformed`] if the bytes are damaged or of another version.
 pub fn decode(bytes: &[u8]) -> Result<(u64, ShardState), Malformed> {
-    decode_into(bytes, ShardState::default())
+    decode_into(bytes, ShardState::default(), ShardState::add)
 }
 
-/// [`decode`] into an empty state, which may pack its topics.
+/// The block number that a checkpoint covers. Only one topic is in memory at a time.
+///
+/// # Errors
+/// As [`decode`].
+pub fn verify(bytes: &[u8]) -> Result<u64, Malformed> {
+    decode_into(bytes, ShardState::default(), |_, _| {}).map(|(seq, _)| seq)
+}
+
+/// [`decode`] into an empty state. `add` gets each topic.
 pub(crate) fn decode_into(
     bytes: &[u8],
     mut shard: ShardState,
+    add: fn(&mut ShardState, TopicState),
 ) -> Result<(u64, ShardState), Malformed> {
     let (content, stored) = bytes.split_last_chunk::<4>().ok_or(Malformed::Short)?;
     let mut r = Reader::new(content);
@@ -102,8 +111,7 @@ pub(crate) fn decode_into(
         if !known.insert(id) {
             return Err(numbers);
         }
-        shard.pack_excess();
-        shard.topics.insert(id, topic);
+        add(&mut shard, topic);
     }
     if known.max() >= Some(shard.next_topic) {
         return Err(numbers);

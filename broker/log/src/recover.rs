@@ -67,7 +67,8 @@ pub fn recover_packing(
         ..ShardState::default()
     };
     let (mut last_seq, mut state) = match checkpoint {
-        Some(bytes) => checkpoint::decode_into(bytes, empty).map_err(RecoverError::Checkpoint)?,
+        Some(bytes) => checkpoint::decode_into(bytes, empty, ShardState::add)
+            .map_err(RecoverError::Checkpoint)?,
         None => (0, empty),
     };
     for block in blocks {
@@ -140,10 +141,8 @@ pub fn replay_damaged(
 /// is too high would make later messages duplicates.
 fn keep_position(state: &mut ShardState, piece: &Piece, seq: u64) -> Option<(TopicId, Position)> {
     let (topic, at) = entry_of(&piece.body)?;
-    state.unpack(topic);
     let known = state
-        .topics
-        .get(&topic)
+        .topic_mut(topic)
         .filter(|it| it.ledgers.next_position() == Some(at))?;
     let record = Record::decode(&piece.body).ok()?;
     let zeros = vec![0; record.payload().len()];

@@ -4,12 +4,16 @@
 //! before it, and an acknowledgment implies its cursor. The implied state is added, with empty entries, so that all
 //! intact records still apply.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use super::catalog::{Catalog, Outlines};
+use super::idle::TopicIds;
 use super::idle::parts::Parts;
 use super::record::{CursorId, Record, TopicId};
-use super::sorted::{Change, Tables};
+use super::sorted::{Change, Disk, Tables};
+use super::wal::WalError;
 use super::{AckState, CursorState, Damage, Position, ShardState, TopicState};
 
 /// Names of subscriptions that a repair makes begin with this.
@@ -32,7 +36,10 @@ pub enum Assumed {
 /// A replay that tolerates missing records.
 #[derive(Debug, Default)]
 pub struct Salvage {
+    /// It has no catalogs.
     state: ShardState,
+    /// The topics that are in catalogs. One is [loaded](Self::load) before anything changes it.
+    stored: Outlines,
     /// The time that replaces lost timestamps, in milliseconds since 1970.
     now_ms: u64,
     /// Numbers that were assigned in records which are lost. Any other number without a topic or cursor was deleted.
@@ -43,7 +50,7 @@ pub struct Salvage {
     /// Copies of entries that the state does not have.
     orphans: LastEntries,
     /// Topics that took entries after records of unknown content were lost; `None` until any were.
-    written_since_loss: Option<BTreeSet<TopicId>>,
+    written_since_loss: Option<TopicIds>,
     /// Stored topics whose state is lost, each with its name if that is known.
     lost_states: BTreeMap<TopicId, Option<String>>,
     /// Topics that are rebuilt from their records and entries, and have not been [recalled](Self::recall).
@@ -53,7 +60,8 @@ pub struct Salvage {
 
 impl Salvage {
     /// Begins with the state of a checkpoint, or an empty one.
-    pub fn new(state: ShardState, last_entries: LastEntries, now_ms: u64) -> Self {
+    pub fn new(mut state: ShardState, last_entries: LastEntries, now_ms: u64) -> Self {
+        state.idle.verify_packing();
         Self {
             state,
             last_entries,
@@ -68,9 +76,56 @@ impl Salvage {
         self.state.idle.parts = Parts::default();
     }
 
+    fn has(&self, id: TopicId) -> bool {
+        self.state.has_topic(id) || self.stored.ids().contains(id)
+    }
+
+    /// The state of a topic, or the outline of a stored one.
+    fn outline(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
+        self.state
+            .topic(id)
+            .or_else(|| self.stored.get(id).map(Cow::Owned))
+    }
+
+    /// Takes those of these topics out of their catalogs that are stored.
+    pub(crate) async fn load(
+        &mut self,
+        ids: impl IntoIterator<Item = TopicId>,
+        disk: &impl Disk,
+    ) -> Result<(), WalError> {
+        let stored = ids.into_iter().filter(|id| self.stored.ids().contains(*id));
+        let ids = TopicIds::from_iter(stored);
+        if !ids.is_empty() {
+            let add = async |state| {
+                self.state.add(state);
+                Ok(())
+            };
+            self.stored.read(&ids, disk, add).await?;
+            self.stored.remove_all(&ids);
+        }
+        Ok(())
+    }
+
+    /// Loads the stored topics that [`Self::imply_rest`] and [`Self::finish`] will change.
+    pub(crate) async fn load_for_end(&mut self, disk: &impl Disk) -> Result<(), WalError> {
+        let mut ids = TopicIds::new();
+        for (&(id, ledger), &entry) in &self.last_entries {
+            let is_behind = |it: TopicState| it.ledgers.end() < Position::new(ledger, entry);
+            ids.extend(self.stored.get(id).is_some_and(is_behind).then_some(id));
+        }
+        if let Some(written) = &self.written_since_loss {
+            let note = async |state: TopicState| {
+                ids.extend(state.cursors.is_empty().then_some(state.id));
+                Ok(())
+            };
+            self.stored.read(written, disk, note).await?;
+        }
+        self.load(ids, disk).await
+    }
+
     /// Whether an entry at this position would be the next one of its topic, or a copy of one that it has.
-    pub fn expects(&self, topic: TopicId, at: Position) -> bool {
-        let ledgers = self.state.topics.get(&topic).map(|topic| &topic.ledgers);
+    pub fn expects(&mut self, topic: TopicId, at: Position) -> bool {
+        let ledgers = self.state.topic_mut(topic).map(|topic| &topic.ledgers);
         ledgers.is_some_and(|ledgers| ledgers.next_position() == Some(at) || ledgers.contains(at))
     }
 
@@ -131,6 +186,11 @@ impl Salvage {
                 *last = at.entry.max(*last);
                 Ok(())
             }
+            (Ok(()), Record::TopicLoaded { .. }) if !self.state.has_topic(id) => Ok(()),
+            (Ok(()), Record::TopicLoaded { .. } | Record::TopicDeleted { .. }) => {
+                self.stored.remove(id);
+                Ok(())
+            }
             (outcome, _) => outcome,
         }
     }
@@ -146,15 +206,26 @@ impl Salvage {
         }
     }
 
-    /// A catalog has this state at this point of the log.
-    pub(crate) fn restore(&mut self, topic: TopicState) {
-        self.settle(topic.id);
-        self.state.topics.insert(topic.id, topic);
+    /// A catalog has the states of its live topics at this point of the log. Returns whether it is damaged.
+    pub(crate) async fn add_catalog(
+        &mut self,
+        catalog: &Catalog,
+        disk: &impl Disk,
+    ) -> Result<bool, WalError> {
+        let (scan, intact) = self.stored.add(catalog, disk).await?;
+        for id in intact {
+            self.settle(id);
+            self.state.forget(id);
+        }
+        for lost in scan.lost {
+            self.lose_state(lost.id, lost.name);
+        }
+        Ok(scan.is_damaged)
     }
 
     /// A catalog has lost the state of a topic. That costs nothing if the replay has brought the topic this far.
-    pub(crate) fn lose_state(&mut self, id: TopicId, name: Option<String>) {
-        if !self.state.topics.contains_key(&id) {
+    fn lose_state(&mut self, id: TopicId, name: Option<String>) {
+        if !self.has(id) {
             let name = name.or_else(|| self.lost_states.remove(&id).flatten());
             self.settle(id);
             self.lost_states.insert(id, name);
@@ -168,10 +239,7 @@ impl Salvage {
 
     /// The number of stored topics of which nothing is left.
     pub(crate) fn vanished(&self) -> usize {
-        self.lost_states
-            .keys()
-            .filter(|id| !self.state.topics.contains_key(id))
-            .count()
+        self.lost_states.keys().filter(|id| !self.has(**id)).count()
     }
 
     pub(crate) fn tables(&self) -> &Tables {
@@ -183,12 +251,8 @@ impl Salvage {
     pub(crate) fn recall(&mut self, earlier: TopicState) {
         let id = earlier.id;
         self.imply_topic(id, false);
-        let Some(topic) = self
-            .state
-            .topics
-            .get_mut(&id)
-            .filter(|_| self.implied.remove(&id))
-        else {
+        let is_implied = self.implied.remove(&id);
+        let Some(topic) = is_implied.then(|| self.state.topic_mut(id)).flatten() else {
             return;
         };
         topic.name = earlier.name;
@@ -203,6 +267,7 @@ impl Salvage {
             topic.cursors.insert(number, cursor);
         }
         topic.next_cursor = topic.next_cursor.max(earlier.next_cursor);
+        self.state.weigh(id);
     }
 
     /// A sort implies the entries that it has sorted. After a loss, a table replaces all that have entries of its
@@ -222,8 +287,13 @@ impl Salvage {
                 |id: &u64| change.removed.contains(id) || covered.iter().any(|it| it.id == *id);
             change.removed = ids.filter(goes).collect();
         }
-        let change = &change.encode();
-        self.state.apply(Record::Tables { change }, seq, offset)
+        self.state.tables.apply(&change)?;
+        for &(id, through) in &change.sorted {
+            if let Some(topic) = self.state.topic_mut(id) {
+                topic.ledgers.sort_through(through, change.sort());
+            }
+        }
+        Ok(())
     }
 
     /// Whether records are known to be missing so far.
@@ -238,7 +308,7 @@ impl Salvage {
     /// # Errors
     /// If they contradict the state.
     pub fn imply_rest(&mut self, seq: u64) -> Result<(), Damage> {
-        let mut topics: BTreeSet<_> = self.last_entries.keys().map(|(id, _)| *id).collect();
+        let mut topics: TopicIds = self.last_entries.keys().map(|(id, _)| *id).collect();
         topics
             .extend((self.lost_states.iter()).filter_map(|(id, name)| name.as_ref().and(Some(id))));
         topics.into_iter().try_for_each(|id| {
@@ -256,15 +326,13 @@ impl Salvage {
 
     fn imply_topic(&mut self, id: TopicId, created: bool) {
         self.imply_numbers(id.saturating_add(TopicId::from(!created)));
-        if created || self.state.topics.contains_key(&id) {
+        if created || self.has(id) {
             return;
         }
         let lost = self.lost_states.get(&id);
         if lost.is_some() || take(&mut self.unseen_topics, id) {
             let name = lost.and_then(Option::as_deref).unwrap_or_default();
-            self.state
-                .topics
-                .insert(id, TopicState::new(id, name, self.now_ms));
+            self.state.add(TopicState::new(id, name, self.now_ms));
             self.implied.insert(id);
             self.assumed.push(Assumed::Topic(id));
         }
@@ -280,7 +348,7 @@ impl Salvage {
             | Record::CursorReset { cursor, .. } => (cursor, false),
             _ => return,
         };
-        let Some(topic) = self.state.topics.get_mut(&record.topic()) else {
+        let Some(topic) = self.state.topic_mut(record.topic()) else {
             return;
         };
         let end = id.saturating_add(CursorId::from(!created));
@@ -304,7 +372,7 @@ impl Salvage {
         seq: u64,
         offset: u32,
     ) -> Result<(), Damage> {
-        let Some(topic) = self.state.topics.get_mut(&id) else {
+        let Some(topic) = self.state.topic_mut(id) else {
             return Ok(());
         };
         let from = topic.ledgers.end().ledger.min(ledger);
@@ -323,7 +391,7 @@ impl Salvage {
     /// Makes `next` the position of the topic's next entry, if the topic has not reached it yet.
     fn reach(&mut self, id: TopicId, next: Position, seq: u64, offset: u32) -> Result<(), Damage> {
         self.fill_before(id, next.ledger, seq, offset)?;
-        match self.state.topics.get_mut(&id) {
+        match self.state.topic_mut(id) {
             Some(topic) => fill(topic, next, self.now_ms, seq, offset),
             None => Ok(()),
         }
@@ -335,44 +403,72 @@ impl Salvage {
         std::mem::take(&mut self.orphans)
     }
 
-    /// The state, in which topics of [`Assumed::Topic`] may have no name yet, and what was assumed for it.
-    pub fn finish(mut self) -> (ShardState, Vec<Assumed>) {
+    /// The state, in which topics of [`Assumed::Topic`] may have no name yet, the stored topics, and what was assumed.
+    pub(crate) fn finish(mut self) -> (ShardState, Outlines, Vec<Assumed>) {
         if self.written_since_loss.is_none() && self.lost_states.is_empty() {
-            return (self.state, self.assumed);
+            return (self.state, self.stored, self.assumed);
         }
-        let mut written = self.written_since_loss.unwrap_or_default();
-        written.extend(self.assumed.iter().filter_map(|it| {
-            match it {
-                Assumed::Topic(id) => self
-                    .state
-                    .topics
-                    .get(id)
-                    .filter(|it| it.ledgers.entries() > 0)
-                    .and(Some(id)),
-                Assumed::Cursor(..) | Assumed::Hold(..) => None,
-            }
+        let mut written = self.written_since_loss.take().unwrap_or_default();
+        written.extend(self.assumed.iter().filter_map(|it| match it {
+            Assumed::Topic(id) => (self.state.topic(*id)?.ledgers.entries() > 0).then_some(*id),
+            Assumed::Cursor(..) | Assumed::Hold(..) => None,
         }));
-        // A name that is used again implies a deletion whose record is lost.
-        let topics = &mut self.state.topics;
-        keep_newest(topics, |topic| &topic.name);
-        for topic in topics.values_mut() {
-            // A state from a catalog names the sorts that have its entries.
-            for ledger in topic.ledgers.ledgers() {
-                self.state.tables.imply_sort(ledger.sorts.1);
-            }
-            keep_newest(&mut topic.cursors, |cursor| &cursor.name);
+        self.last_entries.clear();
+        self.keep_newest_topics();
+        // A state from a catalog names the sorts that have its entries.
+        let topics = (self.state.ids() | self.stored.ids()).into_iter();
+        let sorts = topics.filter_map(|id| {
+            self.outline(id)?
+                .ledgers
+                .ledgers()
+                .map(|it| it.sorts.1)
+                .max()
+        });
+        let last_sort = sorts.max().unwrap_or(0);
+        self.state.tables.imply_sort(last_sort);
+        for id in self.state.ids() {
+            let Some(topic) = self.state.topic_mut(id) else {
+                continue;
+            };
+            keep_newest_cursors(&mut topic.cursors);
+            let skipped = self
+                .unseen_cursors
+                .get(&id)
+                .is_some_and(|it| !it.is_empty());
             // Compacted views have no subscriptions, and topics without a name get a namespace that keeps everything.
-            let served = topic.is_served();
-            let unseen = self.unseen_cursors.get(&topic.id);
-            let skipped = unseen.is_some_and(|unseen| !unseen.is_empty());
-            if served && (skipped || topic.cursors.is_empty() && written.contains(&topic.id)) {
-                let id = topic.next_cursor;
-                topic.next_cursor = id.saturating_add(1);
+            if topic.is_served() && (skipped || topic.cursors.is_empty() && written.contains(id)) {
+                let cursor = topic.next_cursor;
+                topic.next_cursor = cursor.saturating_add(1);
                 self.assumed
-                    .push(Assumed::Hold(topic.id, add_cursor(topic, id)));
+                    .push(Assumed::Hold(id, add_cursor(topic, cursor)));
             }
         }
-        (self.state, self.assumed)
+        (self.state, self.stored, self.assumed)
+    }
+
+    /// A name that is used again implies a deletion whose record is lost. Hashes spare holding all names at once.
+    fn keep_newest_topics(&mut self) {
+        let name = |id| Some(self.outline(id)?.name.clone()).filter(|it| !it.is_empty());
+        let hash = |id| Some((crc32c::crc32c(name(id)?.as_bytes()), id));
+        let mut hashes = Vec::from_iter(
+            (self.state.ids() | self.stored.ids())
+                .into_iter()
+                .filter_map(hash),
+        );
+        hashes.sort_unstable();
+        let mut older = Vec::new();
+        for alike in hashes.chunk_by(|a, b| a.0 == b.0).filter(|it| it.len() > 1) {
+            let mut newest = BTreeMap::new();
+            older.extend(
+                alike
+                    .iter()
+                    .filter_map(|(_, id)| newest.insert(name(*id), *id)),
+            );
+        }
+        for id in older {
+            self.state.forget(id);
+            self.stored.remove(id);
+        }
     }
 }
 
@@ -419,11 +515,8 @@ fn take(ranges: &mut Vec<Range<u32>>, id: u32) -> bool {
     true
 }
 
-/// Of the items with one name, keeps that with the highest number.
-fn keep_newest<T>(items: &mut BTreeMap<u32, T>, name: impl Fn(&T) -> &String) {
-    let newest: BTreeMap<_, _> = items
-        .iter()
-        .map(|(id, item)| (name(item).clone(), *id))
-        .collect();
-    items.retain(|id, item| name(item).is_empty() || newest.get(name(item)) == Some(id));
+/// Of the cursors with one name, keeps that with the highest number.
+fn keep_newest_cursors(cursors: &mut BTreeMap<CursorId, CursorState>) {
+    let newest = BTreeMap::from_iter(cursors.iter().map(|(id, it)| (it.name.clone(), *id)));
+    cursors.retain(|id, it| it.name.is_empty() || newest.get(&it.name) == Some(id));
 }

@@ -495,13 +495,7 @@ impl ShardState {
                     return Err(damage);
                 }
                 self.next_topic = topic.checked_add(1).ok_or(damage)?;
-                self.pack_excess();
-                let state = TopicState::new(topic, name, created_ms);
-                let before = self.topics.insert(topic, state);
-                invariant!(
-                    before.is_none(),
-                    "topic {topic} was there before: {before:?}"
-                );
+                self.add(TopicState::new(topic, name, created_ms));
             }
             Record::Tables { change } => {
                 let change = Change::decode(change)?;
@@ -520,11 +514,12 @@ impl ShardState {
             ref other => {
                 if let Some(state) = self.topics.get_mut(&topic) {
                     state.apply(other, seq, offset)?;
-                } else if let Some(state) = self.unpack(topic) {
+                } else if let Some(state) = self.topic_mut(topic) {
                     state.apply(other, seq, offset)?;
                 } else if self.has_topic(topic) {
                     return Err(Damage::Stored { topic });
                 }
+                self.weigh_record(other);
             }
         }
         Ok(())

@@ -13,7 +13,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::backup;
 use super::why::printable;
-use crate::runtime::repair::{Examined, examine_with};
+use crate::runtime::repair::{Examined, examine_with, fit_allocator};
 use vela_config::Settings;
 use vela_store::lock::DataDirError;
 
@@ -88,6 +88,7 @@ fn check(
     outer: &ArgMatches,
     flags: &ArgMatches,
 ) -> Result<bool, Box<dyn Error>> {
+    fit_allocator(settings);
     let names = |setting| flags.contains_id(setting) || outer.contains_id(setting);
     if !names("storageUrl") && !flags.contains_id("at") && !means_cluster(settings, names) {
         return check_directory(settings);
@@ -154,6 +155,7 @@ fn repair(
     outer: &ArgMatches,
     flags: &ArgMatches,
 ) -> Result<bool, Box<dyn Error>> {
+    fit_allocator(settings);
     let names = |setting| flags.contains_id(setting) || outer.contains_id(setting);
     if means_cluster(settings, names) {
         return cluster::repair(settings, flags);

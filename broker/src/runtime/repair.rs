@@ -3,6 +3,7 @@
 mod metadata;
 mod scalable;
 
+use std::borrow::Cow;
 use std::error::Error;
 use std::fs;
 use std::io;
@@ -15,6 +16,7 @@ use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
 use vela_engine::unclaimed_views;
 use vela_log::TopicState;
+use vela_log::summary::COMPACTION_CURSOR;
 use vela_store::file::{keep, shard_dir};
 use vela_store::lock::DataDir;
 use vela_store::repair::{self, Checked, Context, Lost, Report};
@@ -39,6 +41,8 @@ pub struct Examined {
     is_bucket_lost: bool,
     topics: usize,
     entries: u64,
+    /// The limit of memory, bytes.
+    memory: u64,
 }
 
 /// Reads everything in the data directory of a stopped broker. `to_repair`: the caller may continue with
@@ -67,6 +71,7 @@ pub(crate) fn examine_with(
     }
     let (data, format) = DataDir::inspect(path, to_repair)?;
     let bucket = vela_backup::offloaded_or_lost(settings, &data, is_bucket_lost)?;
+    let memory = vela_backup::command_memory(settings);
     let mut examined = Examined {
         metadata: Metadata::inspect(path, &settings.cluster_name)?,
         format,
@@ -75,18 +80,27 @@ pub(crate) fn examine_with(
         is_bucket_lost: bucket.as_ref().is_some_and(|it| it.is_lost()),
         topics: 0,
         entries: 0,
+        memory,
         data,
     };
     let shards = examined.data.shards();
+    let check = |shard| {
+        with_context(shard, shards, memory, progress, |cx| {
+            repair::check_with(path, shard, bucket.clone(), cx)
+        })
+    };
+    let mut without_keys = Vec::new();
     for shard in 0..shards {
         if !examined.metadata.has_had_logs() && !shard_dir(path, shard).exists() {
             continue;
         }
-        let mut checked = with_context(shard, shards, progress, |cx| {
-            repair::check_with(path, shard, bucket.clone(), cx)
-        })?;
+        let mut checked = check(shard)?;
         checked.set_format(examined.data.format());
         examined.metadata.learn(&checked);
+        match examined.metadata.is_incomplete() {
+            true => examined.metadata.learn_keys(&checked)?,
+            false => without_keys.push(shard),
+        }
         let served = |name: &String| !name.starts_with(COMPANION_PREFIX);
         examined.topics += checked.topics().filter(|topic| served(&topic.name)).count();
         examined.entries += checked.report.entries;
@@ -106,12 +120,27 @@ pub(crate) fn examine_with(
             examined.damaged.push((shard, checked));
         }
     }
+    // Only a later shard may have shown that the store is older than the logs.
+    if examined.metadata.is_incomplete() {
+        for shard in without_keys {
+            examined.metadata.learn_keys(&check(shard)?)?;
+        }
+    }
     Ok(examined)
 }
 
+/// Has a command give freed memory back as a broker with these settings does.
+pub(crate) fn fit_allocator(settings: &Settings) {
+    super::allocator::tune(vela_backup::command_memory(settings));
+}
+
 /// What becomes of the compacted views that a loss has cut off from their topics, a sentence each.
-pub(crate) fn orphaned_views<'a>(topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
-    let views = unclaimed_views(topics).into_iter().map(|topic| {
+pub(crate) fn orphaned_views<'a>(topics: impl Iterator<Item = Cow<'a, TopicState>>) -> Vec<String> {
+    let concerned = Vec::from_iter(topics.map(Cow::into_owned).filter_map(|mut topic| {
+        topic.cursors.retain(|_, it| it.name == COMPACTION_CURSOR);
+        (topic.name.starts_with(COMPANION_PREFIX) || !topic.cursors.is_empty()).then_some(topic)
+    }));
+    let views = unclaimed_views(concerned.iter()).into_iter().map(|topic| {
         format!(
             "a compacted view of {topic} is not attached to its topic, and the next start deletes it: keys whose \
              messages were trimmed are lost, unless the topic has another view"
@@ -128,12 +157,14 @@ pub(super) fn wall_ms() -> u64 {
 fn with_context<T>(
     shard: u32,
     shards: u32,
+    memory: u64,
     progress: Progress<'_>,
     work: impl FnOnce(&Context<'_>) -> T,
 ) -> T {
     let name = format!("shard {shard}");
     work(&Context {
         now_ms: wall_ms(),
+        memory,
         shard_of: &|topic| shard_of_stored(topic, shards),
         progress: &|work, done, all| progress(&format!("{name}, {work}"), done, all),
     })
@@ -195,7 +226,7 @@ impl Examined {
         let epoch = self.metadata.repair(shards, &aside)?;
         for (shard, checked) in self.damaged {
             let aside = shard_dir(&aside, shard);
-            with_context(shard, shards, progress, |cx| {
+            with_context(shard, shards, self.memory, progress, |cx| {
                 checked.repair(epoch, &aside, cx)
             })?;
         }

@@ -8,15 +8,21 @@ use vela_objects::{Bucket, Client, Clock, Error};
 
 use crate::files::Files;
 
-/// Bytes of the cache through which a shard is read.
-const CACHE_BYTES: usize = 64 << 20;
+/// Bytes of the cache through which a shard is read, at most.
+const CACHE_BYTES: u64 = 64 << 20;
 
 /// Replaces no object and deletes none. A repair that was paused may choose the same names as the one after it.
 pub(super) struct CreateOnly<B>(Rc<Client<B>>);
 
-/// Files of which nothing is cached yet.
-pub(super) fn files<B: Bucket + 'static>(storage: &Rc<Client<B>>) -> Rc<Files<CreateOnly<B>>> {
-    Files::new(CreateOnly(Rc::clone(storage)), CACHE_BYTES)
+/// Files of which nothing is cached yet, for a command with so many bytes of memory.
+pub(super) fn files<B: Bucket + 'static>(
+    storage: &Rc<Client<B>>,
+    memory: u64,
+) -> Rc<Files<CreateOnly<B>>> {
+    Files::new(
+        CreateOnly(Rc::clone(storage)),
+        CACHE_BYTES.min(memory / 8) as usize,
+    )
 }
 
 impl<B: Clock> Clock for CreateOnly<B> {

@@ -46,6 +46,7 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
     ) -> T {
         let cx = Context {
             now_ms: self.storage.0.wall_ms(),
+            memory: self.command.memory(),
             shard_of: &|topic| self.command.shard_of(topic, self.shards),
             progress: &|work, done, all| {
                 self.command
@@ -61,7 +62,8 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
             let checked = self.with_context(shard, async |cx| repair::check(stored, cx).await);
             checked.await.map_err(local)
         };
-        let mut stored = ClusterShard::of_log(files(self.storage), &present.log).await?;
+        let mut stored =
+            ClusterShard::of_log(files(self.storage, self.command.memory()), &present.log).await?;
         let mut checked = check(&stored).await?;
         if !checked.report.lost.is_empty() && stored.add_retired().await? {
             drop(checked);

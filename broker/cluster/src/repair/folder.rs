@@ -132,7 +132,7 @@ impl<B: Bucket + 'static> Folder<B> {
         }
         let stored = StoredCheckpoint::decode(bytes::Bytes::from(content)).ok();
         let base = stored.and_then(|StoredCheckpoint { segments, data }| {
-            let (upto, _) = checkpoint::decode(&data).ok()?;
+            let upto = checkpoint::verify(&data).ok()?;
             Some((Checkpoint { upto, data }, segments))
         });
         let undecoded = base

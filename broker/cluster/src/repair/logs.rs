@@ -20,7 +20,7 @@ use crate::reader::{Found, Reader};
 use crate::replica::Replica;
 use crate::{BrokerId, strays};
 
-/// Bytes of memory for reading a journal ahead.
+/// Bytes of memory for reading a journal ahead, at most.
 const JOURNAL_BYTES: u64 = 64 << 20;
 
 /// A shard as of now.
@@ -82,6 +82,7 @@ pub(super) struct Logs<'a, B, E> {
     revisions: BTreeMap<String, u64>,
     journal: Option<Journal>,
     is_journal_lost: bool,
+    journal_bytes: u64,
 }
 
 impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
@@ -92,12 +93,14 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
             revisions: BTreeMap::new(),
             journal: None,
             is_journal_lost: false,
+            journal_bytes: JOURNAL_BYTES,
         };
         logs.refresh().await.map(|()| logs)
     }
 
     pub(super) fn for_command(mut self, command: &dyn Command) -> Self {
         self.is_journal_lost = command.is_journal_lost();
+        self.journal_bytes = JOURNAL_BYTES.min(command.memory() / 4);
         self
     }
 
@@ -176,7 +179,7 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
             .access
             .buckets(&self.replica.cluster.0)
             .of(record.in_storage);
-        let mut reader = Reader::new(broker, &record, JOURNAL_BYTES)
+        let mut reader = Reader::new(broker, &record, self.journal_bytes)
             .with_waiver("--journal-is-lost", self.is_journal_lost);
         match fences {
             true => reader.fence(bucket).await?,

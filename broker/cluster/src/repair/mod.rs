@@ -59,6 +59,11 @@ pub trait Command {
         false
     }
 
+    /// The limit of its memory, bytes.
+    fn memory(&self) -> u64 {
+        u64::MAX
+    }
+
     /// A new random number.
     fn random(&self) -> u64;
 }

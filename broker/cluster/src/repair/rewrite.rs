@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_log::LedgerIds;
 use vela_log::block::Block;
+use vela_log::idle::Packing;
 use vela_log::repair::Target;
 use vela_objects::{Bucket, Error};
 
@@ -97,7 +98,7 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
     log: &Log,
 ) -> Result<Manifest, Error> {
     let (files, mut manifest) = (
-        files(examiner.storage),
+        files(examiner.storage, examiner.command.memory()),
         beginning(&examined, log, examiner.shards),
     );
     let (shard, epoch, first_seq) = (manifest.shard, manifest.epoch, manifest.last + 1);
@@ -124,8 +125,8 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
     let repaired = repair.await.map_err(local)?;
     new.flush().await?;
 
-    manifest.last_table = manifest.last_table.max(repaired.state.tables.last_id());
-    drop((stored, repaired.state));
+    manifest.last_table = manifest.last_table.max(repaired.tables.last_id());
+    drop(stored);
     let kept = repaired.kept.iter().map(|it| SegmentRef {
         first: it.first_seq,
         last: it.last_seq,
@@ -140,6 +141,6 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
             .put_checkpoint(shard, (epoch, first_seq), checkpoint)
             .await?,
     );
-    files.recover(&manifest).await.map_err(local)?;
+    files.load(&manifest, Packing::ALL).await.map_err(local)?;
     Ok(manifest)
 }

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -192,10 +193,15 @@ impl<B: Bucket + 'static> ClusterShard<B> {
     }
 
     /// The segments before the checkpoint that are absent although these topics have entries in them, a sentence each.
-    pub fn absent<'a>(&self, topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
-        let ledgers = topics.flat_map(|topic| topic.ledgers.unsorted());
-        let extents = ledgers.flat_map(|ledger| ledger.extents.iter());
-        let needed = extents.filter_map(|extent| self.segment_with(extent.seq));
+    pub fn absent(
+        &self,
+        topics: impl Iterator<Item = impl Deref<Target = TopicState>>,
+    ) -> Vec<String> {
+        let blocks = topics.flat_map(|topic| {
+            let extents = topic.ledgers.unsorted().flat_map(|it| it.extents.iter());
+            Vec::from_iter(extents.map(|extent| extent.seq))
+        });
+        let needed = blocks.filter_map(|seq| self.segment_with(seq));
         let covered = needed.filter(|it| it.last <= self.inventory.dropped_upto);
         let absent = covered.map(File::from).filter(|it| !self.folder.has(*it));
         let sentence = |it: File| Error::Absent(it.name(self.folder.shard, 0)).to_string();

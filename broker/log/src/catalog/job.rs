@@ -45,15 +45,15 @@ pub struct Written {
 
 /// The topics of the new catalog, each with its state.
 #[derive(Default)]
-struct Gathered<'a> {
-    topics: Vec<(&'a IdleTopic, Vec<u8>)>,
+struct Gathered {
+    topics: Vec<(IdleTopic, Vec<u8>)>,
     bytes: usize,
 }
 
-impl<'a> Gathered<'a> {
-    fn push(&mut self, topic: &'a IdleTopic, state: Vec<u8>) {
+impl Gathered {
+    fn push(&mut self, topic: &IdleTopic, state: Vec<u8>) {
         self.bytes += FRAME_LEN + state.len();
-        self.topics.push((topic, state));
+        self.topics.push((topic.clone(), state));
     }
 
     fn has_room(&self, topics: usize, bytes: usize) -> bool {
@@ -118,11 +118,11 @@ impl CatalogJob {
     }
 
     /// Adds all live topics of a catalog, or none.
-    async fn gather<'a>(
-        &'a self,
+    async fn gather(
+        &self,
         catalog: &Catalog,
         disk: &impl Disk,
-        gathered: &mut Gathered<'a>,
+        gathered: &mut Gathered,
     ) -> Result<(), WalError> {
         let (mut states, mut found) = (States::new(catalog, disk), Vec::new());
         for id in &catalog.live {
@@ -149,39 +149,67 @@ pub async fn store_all<'a>(
     topics: impl Iterator<Item = &'a TopicState>,
     tables: &mut Tables,
     disk: &impl Disk,
-    mut output: Output,
+    output: Output,
 ) -> Result<(), WalError> {
-    let sorted = topics.filter(|it| it.ledgers.extents() == 0);
-    let packed = Vec::from_iter(sorted.filter_map(|it| IdleTopic::pack(it, 0)));
-    let mut rest = packed
-        .iter()
-        .filter_map(|it| Some((it, it.encoded_state()?)))
-        .peekable();
-    while rest.peek().is_some() {
-        let mut gathered = Gathered::default();
-        while let Some((topic, state)) =
-            rest.next_if(|(_, state)| gathered.has_room(1, state.len()))
-        {
-            gathered.push(topic, state);
-        }
-        let change = write(gathered, disk, output).await?.change;
-        tables
-            .change_catalogs(&change)
-            .map_err(|it| WalError::Unavailable(it.to_string()))?;
-        output.table += 1;
+    let mut storer = Storer::new(tables, disk, output);
+    for topic in topics {
+        storer.offer(topic).await?;
     }
-    Ok(())
+    storer.flush().await
+}
+
+/// [`store_all`] for topics that come one at a time. It keeps those of one catalog in memory.
+pub(crate) struct Storer<'a, D> {
+    tables: &'a mut Tables,
+    disk: &'a D,
+    output: Output,
+    gathered: Gathered,
+}
+
+impl<'a, D: Disk> Storer<'a, D> {
+    pub(crate) fn new(tables: &'a mut Tables, disk: &'a D, output: Output) -> Self {
+        Self {
+            tables,
+            disk,
+            output,
+            gathered: Gathered::default(),
+        }
+    }
+
+    /// Takes a topic if it can be stored.
+    pub(crate) async fn offer(&mut self, topic: &TopicState) -> Result<(), WalError> {
+        if topic.ledgers.extents() == 0
+            && let Some(packed) = IdleTopic::pack(topic, 0)
+            && let Some(state) = packed.encoded_state()
+        {
+            if !self.gathered.has_room(1, state.len()) {
+                self.flush().await?;
+            }
+            self.gathered.push(&packed, state);
+        }
+        Ok(())
+    }
+
+    /// Writes the topics that it has taken.
+    pub(crate) async fn flush(&mut self) -> Result<(), WalError> {
+        let written = write(std::mem::take(&mut self.gathered), self.disk, self.output).await?;
+        self.output.table += 1;
+        let changed = self.tables.change_catalogs(&written.change);
+        changed
+            .map(drop)
+            .map_err(|it| WalError::Unavailable(it.to_string()))
+    }
 }
 
 async fn write(
-    mut gathered: Gathered<'_>,
+    mut gathered: Gathered,
     disk: &impl Disk,
     output: Output,
 ) -> Result<Written, WalError> {
     if gathered.topics.is_empty() {
         return Ok(Written::default());
     }
-    gathered.topics.sort_unstable_by_key(|(topic, _)| *topic);
+    gathered.topics.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     let mut states = Vec::with_capacity(padded(SEED_LEN + gathered.bytes));
     states.extend(output.salt.to_le_bytes());
     let salt = salt_of(output.salt, disk.shard(), FileId::catalog(output.table));

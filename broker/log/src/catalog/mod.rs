@@ -12,11 +12,14 @@
 //! The log says which topics of a catalog are *live*. One that is loaded or deleted is not, and no topic is live in two.
 
 mod job;
+mod outlines;
 mod read;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::job::Storer;
 pub use self::job::{CatalogJob, TOPICS_MAX, Written, store_all};
+pub(crate) use self::outlines::Outlines;
 pub(crate) use self::read::states_in;
 pub use self::read::{Load, Loaded, Lost, Scan};
 use crate::Malformed;

@@ -207,12 +207,10 @@ pub struct Lost {
     pub file: FileId,
 }
 
-/// The live topics of a catalog.
+/// What is wrong with a catalog.
 #[derive(Debug, Default)]
 pub struct Scan {
-    /// Those that are intact.
-    pub states: Vec<TopicState>,
-    /// The others.
+    /// The live topics that are not intact.
     pub lost: Vec<Lost>,
     /// Some part of the file is damaged, even if nothing is lost.
     pub is_damaged: bool,
@@ -258,11 +256,21 @@ impl Catalog {
     /// # Errors
     /// Those of the disk that are no damage.
     pub async fn scan(&self, disk: &impl Disk) -> Result<Scan, WalError> {
+        self.scan_with(disk, |_, _| {}).await
+    }
+
+    /// [`Self::scan`] that calls `visit` with each intact live topic, and the offset of its frame.
+    pub(crate) async fn scan_with(
+        &self,
+        disk: &impl Disk,
+        mut visit: impl FnMut(TopicState, u32),
+    ) -> Result<Scan, WalError> {
         let (mut states, mut scan, mut missing) =
             (States::new(self, disk), Scan::default(), self.live.clone());
-        let found = |state: TopicState, _| {
-            scan.states
-                .extend(missing.remove(state.id).then_some(state))
+        let found = |state: TopicState, place: Place| {
+            if missing.remove(state.id) {
+                visit(state, place.offset);
+            }
         };
         states.search(found).await?;
         states.copy(1).await?;

@@ -119,7 +119,7 @@ impl Encoder {
     }
 
     /// Adds a copy of a topic.
-    pub(super) fn add(&mut self, topic: &TopicState) {
+    pub(crate) fn add(&mut self, topic: &TopicState) {
         self.begin_topic(topic);
         put_ledgers(&mut self.tail, topic);
         end_topic(self, topic, self.version);

@@ -10,6 +10,7 @@ mod start;
 #[cfg(test)]
 mod tests;
 mod topic;
+pub mod weight;
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ use roaring::RoaringBitmap;
 pub use self::by_id::Snapshot;
 pub use self::start::Packing;
 pub use self::topic::IdleTopic;
-pub(crate) use self::topic::{Place, decode_state};
+pub(crate) use self::topic::{Place, decode_state, encode_state};
 use crate::catalog::{Catalog, CatalogChange, CatalogJob, Load, Written};
 use crate::sorted::Tables;
 use crate::{Position, TopicId};
@@ -32,6 +33,7 @@ struct Sums {
     topics: usize,
     record_bytes: usize,
     state_bytes: usize,
+    storable_bytes: usize,
     packed_name_bytes: usize,
     subscriptions: usize,
     extents: usize,
@@ -46,6 +48,9 @@ impl Sums {
         self.state_bytes = by(self.state_bytes, topic.packed_bytes().unwrap_or(0));
         let name = topic.packed().map_or(0, |_| topic.name().len());
         self.packed_name_bytes = by(self.packed_name_bytes, name);
+        if facts.extents == 0 {
+            self.storable_bytes = by(self.storable_bytes, topic.state_bytes());
+        }
         self.subscriptions = by(self.subscriptions, facts.subscriptions);
         self.extents = by(self.extents, facts.extents);
         self.sorted_bytes = by(self.sorted_bytes, facts.sorted_bytes as usize);
@@ -109,6 +114,11 @@ impl IdleTopics {
     /// The number of packed topics that a catalog can take.
     pub fn storable(&self) -> usize {
         self.storable.len() as usize
+    }
+
+    /// Their part of [`Self::state_bytes`].
+    pub fn storable_bytes(&self) -> usize {
+        self.sums.storable_bytes
     }
 
     /// The packed topics that have extents in the log. No other idle topic has any.

@@ -1,21 +1,27 @@
 //! Idle topics in recovery: packing while the log is replayed, and reading the catalogs afterwards.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use vela_base::invariant::invariant;
+
 use super::parts::Parts;
-use super::{IdleTopic, IdleTopics, TopicIds, decode_state};
+use super::weight::{growth, loaded_bytes, unpacked_bytes};
+use super::{IdleTopic, IdleTopics, TopicIds, decode_state, encode_state};
 use crate::catalog::{CatalogChange, Lost};
 use crate::sorted::Disk;
 use crate::wal::WalError;
-use crate::{Damage, Malformed, ShardState, TopicId, TopicState};
+use crate::{Damage, Malformed, Record, ShardState, TopicId, TopicState};
 
-/// Topics that a start leaves unpacked in all shards together. The others are packed.
-const UNPACKED_MAX: usize = 4096;
-/// Bytes of the memory limit for each topic that a replay has unpacked, which takes about an eighth of them.
-const MEMORY_PER_TOPIC: u64 = 12 << 10;
+/// Bytes of the topics that a start leaves unpacked in all shards together. A core loads those of a shard in one turn.
+const UNPACKED_MAX: usize = 16 << 20;
+/// Shards that are replayed at the same time, about.
+const REPLAYS: usize = 8;
 
-/// How many topics of a shard a start leaves unpacked.
+/// How much of a shard's topics a start leaves unpacked, by their [weight](super::weight) in bytes.
 #[derive(Copy, Clone, Debug)]
 pub struct Packing {
-    /// At its end.
+    /// At its end, as loaded topics.
     pub keep: usize,
     /// While it replays, if records keep coming for topics that it has packed.
     pub most: usize,
@@ -27,14 +33,16 @@ impl Packing {
         keep: usize::MAX,
         most: usize::MAX,
     };
+    /// Each topic is packed when a record of another one comes.
+    pub const ALL: Self = Self { keep: 0, most: 0 };
 
     /// For one of so many shards in a broker with this limit of memory, bytes.
     pub fn within(memory_limit: u64, shards: u32) -> Self {
         let shards = shards.max(1) as usize;
-        let most = usize::try_from(memory_limit / MEMORY_PER_TOPIC).unwrap_or(usize::MAX);
+        let limit = usize::try_from(memory_limit).unwrap_or(usize::MAX);
         Self {
-            keep: UNPACKED_MAX.min(most) / shards,
-            most: most / shards,
+            keep: UNPACKED_MAX.min(limit / 16) / shards,
+            most: limit / 5 / shards.min(REPLAYS),
         }
     }
 }
@@ -42,27 +50,62 @@ impl Packing {
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
     packing: Packing,
-    /// The number of unpacked topics that is allowed at present.
+    /// The weight of each unpacked topic. One that could not be packed has none.
+    weights: BTreeMap<TopicId, usize>,
+    /// Their sum, and what is allowed of it at present.
+    bytes: usize,
     limit: usize,
     /// Topics are packed in the order of their ids, round and round. This one is next.
     next: TopicId,
-    /// Those that could not be packed, and are not tried again before the end.
-    refused: TopicIds,
+    /// See [`IdleTopics::verify_packing`].
+    verifies: bool,
+}
+
+impl Progress {
+    fn remove(&mut self, id: TopicId) {
+        self.bytes -= self.weights.remove(&id).unwrap_or(0);
+    }
+
+    /// Takes the next topic to pack, if the unpacked ones weigh too much.
+    fn take_excess(&mut self, in_use: TopicId) -> Option<TopicId> {
+        if self.bytes <= self.limit {
+            return None;
+        }
+        let mut round = self.weights.range(self.next..).chain(&self.weights);
+        let id = *round.find(|(id, _)| **id != in_use)?.0;
+        self.next = id.saturating_add(1);
+        self.remove(id);
+        Some(id)
+    }
 }
 
 impl IdleTopics {
     pub(crate) fn for_start(packing: Packing) -> Self {
         let start = (packing.keep < usize::MAX).then(|| Progress {
             packing,
+            weights: BTreeMap::new(),
+            bytes: 0,
             limit: packing.keep,
             next: 0,
-            refused: TopicIds::new(),
+            verifies: false,
         });
         Self {
             start,
             ..Self::default()
         }
     }
+
+    /// From now on a replay packs a state only if it can be decoded. One with implied entries may be invalid until a
+    /// repair has counted its bytes.
+    pub(crate) fn verify_packing(&mut self) {
+        self.start.iter_mut().for_each(|it| it.verifies = true);
+    }
+}
+
+fn is_decodable(state: &TopicState) -> bool {
+    let mut encoded = Vec::new();
+    encode_state(&mut encoded, state);
+    decode_state(&encoded).is_ok()
 }
 
 impl ShardState {
@@ -112,12 +155,7 @@ impl ShardState {
     /// # Errors
     /// Those of the disk. `Corrupt` if a catalog has lost even the name of a topic: a client could create it anew.
     pub async fn read_directories(&mut self, disk: &impl Disk) -> Result<(), WalError> {
-        if let Some(start) = &mut self.idle.start {
-            (start.limit, start.refused) = (start.packing.keep, TopicIds::new());
-        }
-        self.pack_excess();
-        self.idle.start = None;
-        self.idle.parts = Parts::default();
+        self.end_replay();
         let mut stored = Vec::new();
         for catalog in self
             .tables
@@ -150,10 +188,8 @@ impl ShardState {
     pub async fn load_all(&mut self, disk: &impl Disk) -> Result<Vec<Lost>, WalError> {
         let mut lost = Vec::new();
         for catalog in self.tables.catalog_list() {
-            let scan = catalog.scan(disk).await?;
-            self.topics
-                .extend(scan.states.into_iter().map(|it| (it.id, it)));
-            lost.extend(scan.lost);
+            let found = |state: TopicState, _| _ = self.topics.insert(state.id, state);
+            lost.extend(catalog.scan_with(disk, found).await?.lost);
         }
         let idle = std::mem::take(&mut self.idle);
         let packed = idle.ids_from(0).filter_map(IdleTopic::state);
@@ -162,44 +198,119 @@ impl ShardState {
         Ok(lost)
     }
 
-    /// Packs the topics that a start has too many. It is called before one is added.
-    pub(crate) fn pack_excess(&mut self) {
-        let Some(mut start) = self.idle.start.take() else {
-            return;
-        };
-        while self.topics.len() > start.limit + start.refused.len() as usize
-            && let Some((&id, state)) = self.topics.range(start.next..).chain(&self.topics).next()
-        {
-            start.next = id.saturating_add(1);
-            let state = Some(state).filter(|_| !start.refused.contains(id));
-            // Packing a large topic saves nothing until it is stored, and the engine decides about that.
-            let packed = state.and_then(|it| IdleTopic::pack(it, 0));
-            if let Some(topic) = packed.filter(|it| !it.shares_state()) {
-                self.topics.remove(&id);
-                self.idle.insert(topic);
-            } else {
-                start.refused.insert(id);
+    /// Packs all topics but the newest that fit into [`Packing::keep`].
+    pub(crate) fn end_replay(&mut self) {
+        if let Some(mut room) = self.idle.start.as_ref().map(|it| it.packing.keep) {
+            let weights = self.topics.values().map(|it| (it.id, loaded_bytes(it)));
+            for (id, bytes) in Vec::from_iter(weights.rev()) {
+                match room.checked_sub(bytes) {
+                    Some(left) => room = left,
+                    None => self.pack(id),
+                }
             }
         }
-        self.idle.start = Some(start);
+        (self.idle.start, self.idle.parts) = (None, Parts::default());
     }
 
-    /// Puts a topic into [`Self::topics`] if it is packed, because a record changes it.
-    pub(crate) fn unpack(&mut self, id: TopicId) -> Option<&mut TopicState> {
-        let state = self.idle.get(id)?.state()?;
-        self.idle.remove(id);
-        if let Some(start) = &mut self.idle.start {
-            start.limit += usize::from(start.limit < start.packing.most);
+    /// Packs a topic if it can. Packing a large one saves nothing until it is stored, and the engine decides about that.
+    fn pack(&mut self, id: TopicId) {
+        let verifies = self.idle.start.as_ref().is_some_and(|it| it.verifies);
+        let state = self
+            .topics
+            .get(&id)
+            .filter(|it| !verifies || is_decodable(it));
+        let packed = state.and_then(|it| IdleTopic::pack(it, 0));
+        if let Some(topic) = packed.filter(|it| !it.shares_state()) {
+            self.topics.remove(&id);
+            self.idle.insert(topic);
         }
-        self.pack_excess();
-        Some(self.topics.entry(id).or_insert(state))
+    }
+
+    fn pack_excess(&mut self, in_use: TopicId) {
+        while let Some(id) = self
+            .idle
+            .start
+            .as_mut()
+            .and_then(|it| it.take_excess(in_use))
+        {
+            self.pack(id);
+        }
+    }
+
+    /// Counts an unpacked topic with its present weight, and packs others to make room.
+    pub(crate) fn weigh(&mut self, id: TopicId) {
+        if let Some((start, state)) = self.idle.start.as_mut().zip(self.topics.get(&id)) {
+            let bytes = unpacked_bytes(state);
+            start.bytes = start.bytes + bytes - start.weights.insert(id, bytes).unwrap_or(0);
+            self.pack_excess(id);
+        }
+    }
+
+    /// [`Self::weigh`] after a record, in a time that does not grow with the topic.
+    pub(crate) fn weigh_record(&mut self, record: &Record<'_>) {
+        let (id, bytes) = (record.topic(), growth(record));
+        let may_end_transaction = matches!(record, Record::Transaction { .. });
+        let Some(start) = self
+            .idle
+            .start
+            .as_mut()
+            .filter(|_| bytes > 0 || may_end_transaction)
+        else {
+            return;
+        };
+        if let Some(weight) = start.weights.get_mut(&id) {
+            *weight += bytes;
+            start.bytes += bytes;
+            self.pack_excess(id);
+        } else if may_end_transaction {
+            self.weigh(id);
+        }
+    }
+
+    /// Adds a topic that does not exist in any form.
+    pub(crate) fn add(&mut self, state: TopicState) {
+        let id = state.id;
+        let before = self.topics.insert(id, state);
+        invariant!(before.is_none(), "topic {id} was there before: {before:?}");
+        self.weigh(id);
+    }
+
+    /// The state of a topic that is not stored.
+    pub(crate) fn topic(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
+        let unpacked = self.topics.get(&id).map(Cow::Borrowed);
+        unpacked.or_else(|| self.idle.get(id)?.state().map(Cow::Owned))
+    }
+
+    /// The same to be changed: a packed topic is put into [`Self::topics`].
+    pub(crate) fn topic_mut(&mut self, id: TopicId) -> Option<&mut TopicState> {
+        if !self.topics.contains_key(&id) {
+            let state = self.idle.get(id)?.state()?;
+            self.idle.remove(id);
+            if let Some(start) = &mut self.idle.start {
+                let room = start.packing.most.saturating_sub(start.limit);
+                start.limit += room.min(unpacked_bytes(&state));
+            }
+            self.add(state);
+        }
+        self.topics.get_mut(&id)
+    }
+
+    /// The topics that are not stored.
+    pub(crate) fn ids(&self) -> TopicIds {
+        self.idle.packed_ids() | TopicIds::from_iter(self.topics.keys())
+    }
+
+    fn drop_state(&mut self, id: TopicId) {
+        if self.topics.remove(&id).is_none() {
+            self.idle.remove(id);
+        } else if let Some(start) = &mut self.idle.start {
+            start.remove(id);
+        }
     }
 
     /// Removes a topic in whatever form it has.
     pub(crate) fn forget(&mut self, id: TopicId) {
-        if self.topics.remove(&id).is_none() {
-            self.idle.remove(id);
-        }
+        self.drop_state(id);
         self.tables.supersede(id);
     }
 
@@ -212,9 +323,7 @@ impl ShardState {
         }
         self.tables.change_catalogs(&change)?;
         for id in live.into_iter().flatten() {
-            if self.topics.remove(&id).is_none() {
-                self.idle.remove(id);
-            }
+            self.drop_state(id);
         }
         Ok(())
     }
@@ -229,8 +338,7 @@ impl ShardState {
             return Err(Malformed::Inconsistent("a loaded topic").into());
         }
         self.forget(id);
-        self.pack_excess();
-        self.topics.insert(id, state);
+        self.add(state);
         Ok(())
     }
 }

@@ -37,7 +37,7 @@ proptest! {
             checkpoint::encode_as(format, seq, it.next_topic, &it.tables, it.topics.values())
         });
         let blocks = run.blocks.values().cloned().map(Ok);
-        let (mut state, _) = recover_packing(checkpoint.as_deref(), blocks, Packing { keep, most: 1 }).unwrap();
+        let (mut state, _) = recover_packing(checkpoint.as_deref(), blocks, Packing { keep: keep * 6000, most: 6000 }).unwrap();
         prop_assert!(state.topics.len() <= 2);
         complete(state.read_directories(&Files::default())).unwrap();
         prop_assert!(state.topics.len() <= keep);
@@ -71,9 +71,7 @@ proptest! {
 
 #[test]
 fn a_start_passes_over_topics_that_cannot_be_packed() {
-    let mut state = recover_packing(None, [], Packing { keep: 0, most: 0 })
-        .unwrap()
-        .0;
+    let mut state = recover_packing(None, [], Packing::ALL).unwrap().0;
     for (topic, name) in (0..).zip(["compacted/1/t", &name(1), &name(2)]) {
         state
             .apply(
@@ -104,5 +102,39 @@ fn a_start_passes_over_topics_that_cannot_be_packed() {
     assert_eq!(
         state.idle.get(2).unwrap().state().unwrap().properties["k"],
         [0; 1000]
+    );
+}
+
+#[test]
+fn a_replay_packs_topics_that_grow_after_all_were_created() {
+    let packing = Packing {
+        keep: 400_000,
+        most: 500_000,
+    };
+    let mut state = recover_packing(None, [], packing).unwrap().0;
+    (0..100).for_each(|id| state.add(TopicState::new(id, &name(id), 0)));
+    state.next_topic = 100;
+    for (cursor, topic) in (0..30).flat_map(|it| (0..100).map(move |id| (it, id))) {
+        let record = Record::CursorCreated {
+            topic,
+            cursor,
+            name: &cursor.to_string(),
+            mark_delete: Position::EARLIEST,
+            properties: Vec::new().into(),
+        };
+        state.apply(record, 1, 0).unwrap();
+        assert!(
+            state
+                .topics
+                .values()
+                .map(weight::unpacked_bytes)
+                .sum::<usize>()
+                <= packing.most
+        );
+    }
+    complete(state.read_directories(&Files::default())).unwrap();
+    assert_eq!(
+        (state.topics.len(), state.idle.subscriptions()),
+        (8, 92 * 30)
     );
 }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use vela_base::invariant::broken;
 
 use super::large::{BITMAPS_MAX, Content, LARGE_BYTES, bitmap_bytes};
+use super::weight::{SUBSCRIPTION_BYTES, TOPIC_BYTES};
 use crate::block::u32_at;
 use crate::checkpoint::{VERSION, decode_unnamed, encode_unnamed};
 use crate::fields::{Reader, put_u32, put_varint, take_varint};
@@ -236,6 +237,13 @@ impl IdleTopic {
         self.0.len() + self.0.large().map_or(0, estimate)
     }
 
+    /// An estimate of [`loaded_bytes`](super::weight::loaded_bytes) that needs no state.
+    pub fn loaded_bytes(&self) -> usize {
+        let stored = |place: Place| (place.len as usize).saturating_sub(self.large_bytes());
+        let encoded = self.place().map_or(self.weight(), stored).min(STATE_MAX);
+        TOPIC_BYTES + SUBSCRIPTION_BYTES * self.facts().subscriptions + 2 * encoded
+    }
+
     /// Bytes of memory without a packed state, about. They depend on the name alone.
     pub fn record_bytes(&self) -> usize {
         RECORD_BYTES + split_key(&self.0).0.len()
@@ -312,6 +320,16 @@ fn estimate(state: &TopicState) -> usize {
         + 84 * state.ledgers.ledgers().len()
         + 20 * state.ledgers.extents()
         + 48 * state.sequences.len()
+}
+
+/// Appends what [`decode_state`] reads.
+pub(crate) fn encode_state(out: &mut Vec<u8>, state: &TopicState) {
+    put_u32(out, state.id);
+    put_short(out, state.name.as_bytes());
+    out.push(state.packed_version() as u8);
+    let mut plain = Vec::with_capacity(512);
+    encode_unnamed(&mut plain, state);
+    squeeze(&plain, out);
 }
 
 /// Reads an [`IdleTopic::encoded_state`].

@@ -1,4 +1,4 @@
-//! The catalogs in a check. Each is read when the checkpoint or a record names it, so a replay has all topics at hand and
+//! The catalogs in a check. Each is read when the checkpoint or a record names it, so a replay knows all topics and
 //! does not depend on the records that load them.
 
 use std::collections::BTreeMap;
@@ -50,24 +50,20 @@ impl Catalogs {
             .change_catalogs(&CatalogChange { removed, added })
             .map_err(io::Error::other)?;
         reader.stored.learn_sizes(&alone);
-        let (file, mut scan) = (
-            catalog.file(),
-            catalog.scan(reader).await.map_err(io::Error::other)?,
-        );
+        let file = catalog.file();
+        let is_damaged = salvage
+            .add_catalog(catalog, reader)
+            .await
+            .map_err(io::Error::other)?;
         let what = match reader.size(file).await? {
             None => Some("is missing"),
             Some(size) if size < catalog.bytes() => Some("is cut short"),
-            Some(_) => scan.is_damaged.then_some("does not match its checksums"),
+            Some(_) => is_damaged.then_some("does not match its checksums"),
         };
         let mut damage =
             Vec::from_iter(what.map(|what| format!("{} {what}", reader.stored.name(file))));
         damage.extend(reader.verify(file).await?);
         self.0.insert(catalog.id, damage);
-        scan.states.sort_unstable_by_key(|it| it.id);
-        scan.states.into_iter().for_each(|it| salvage.restore(it));
-        scan.lost
-            .into_iter()
-            .for_each(|it| salvage.lose_state(it.id, it.name));
         Ok(())
     }
 }

@@ -11,23 +11,28 @@
 //! and dispatch skips it.
 
 mod catalogs;
+mod found;
 mod reader;
 mod rebuild;
 mod replay;
 mod rescue;
 mod search;
 mod tables;
+mod topics;
 mod verify;
 mod walk;
 
-use std::collections::BTreeSet;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use self::reader::{Reader, Salts};
 pub use self::rescue::{Repaired, Target};
 use self::search::{Run, Search};
 use self::tables::Findings;
+use self::topics::Topics;
 use self::verify::Verified;
+use crate::catalog::Outlines;
 use crate::salvage::Assumed;
 use crate::sorted::FileId;
 use crate::stored::StoredShard;
@@ -84,6 +89,8 @@ impl Report {
 pub struct Context<'a> {
     /// The wall clock, milliseconds since 1970.
     pub now_ms: u64,
+    /// The limit of the command's memory, bytes.
+    pub memory: u64,
     /// Maps a topic's name to its shard.
     pub shard_of: &'a dyn Fn(&str) -> u32,
     /// Receives a description of the work, the bytes done and the total bytes.
@@ -100,7 +107,7 @@ pub struct Checked {
     /// A repair then writes catalogs too, so that the next start takes no more memory than the last.
     has_catalogs: bool,
     next_seq: u64,
-    state: ShardState,
+    topics: Topics,
     verified: Verified,
     findings: Findings,
     salts: Salts,
@@ -124,23 +131,24 @@ pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Ch
     let (salvage, has_catalogs) = replay::replay(reader, cx, &mut report).await?;
     let has_lost = salvage.has_lost();
     report.may_lose_more = has_lost;
-    let (mut state, assumed) = salvage.finish();
+    let (mut state, outlines, assumed) = salvage.finish();
     stored.learn_sizes(&state.tables);
     report
         .changes
-        .extend(adopt_all(&mut state, assumed, shard, cx));
-    let mut verified = verify::verify(reader, &state, cx, &mut report).await?;
+        .extend(adopt_all(&mut state, &outlines, assumed, shard, cx));
+    let topics = Topics::new(state, outlines);
+    let mut verified = verify::verify(reader, &topics, cx, &mut report).await?;
     let last = verified.segments.last().map_or(0, |span| span.last_seq);
     if last.max(inventory.dropped_upto) < proven {
         report.damage.push(format!(
             "{name} lacks the end of its log, which reached block {proven}"
         ));
     }
-    let mut findings = tables::check(reader, &state, &mut verified, cx, &mut report).await?;
+    let mut findings = tables::check(reader, &topics, &mut verified, cx, &mut report).await?;
     let is_index = |file: &FileId| matches!(file.as_part(), Some((_, 0)));
     let are_gaps_explained = !has_lost && findings.bad.keys().any(is_index);
     findings.contradict |= !findings.gaps.is_empty() && !are_gaps_explained;
-    let missing = verified.found.missing(&state);
+    let missing = verified.found.missing();
     if findings.contradict || (report.is_sound() && !missing.is_empty()) {
         (report.damage).push(format!(
             "{name} does not have all entries where its log says"
@@ -148,21 +156,17 @@ pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Ch
     }
     let search = Search {
         reader,
-        state: &state,
         missing: &missing,
     };
     search.run(&mut verified.found, cx, drop).await?;
     report.entries = verified.found.entries;
-    for (topic, first, last) in verified.found.missing(&state) {
-        let topic = state.topics.get(&topic);
-        (report.lost).extend(topic.map(|topic| describe(topic, first, last)));
-    }
+    report.lost = describe_all(&verified.found.missing(), &topics, reader).await?;
     Ok(Checked {
         report,
         format: Format::default(),
         has_catalogs,
         next_seq: last.max(proven) + 1,
-        state,
+        topics,
         verified,
         findings,
         salts: reader.salts.take(),
@@ -176,22 +180,47 @@ impl Checked {
         self.next_seq
     }
 
-    /// The shard's topics as they are after a repair.
-    pub fn topics(&self) -> impl Iterator<Item = &TopicState> {
-        self.state.topics.values()
+    /// The shard's topics as they are after a repair. Of a stored topic this has only the name, the ledgers, and what
+    /// ties it to a compacted view.
+    pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
+        self.topics.outlines()
+    }
+
+    /// Calls `visit` with the whole state of each topic, in any order.
+    ///
+    /// # Errors
+    /// If a catalog cannot be read again.
+    pub async fn read_topics(
+        &self,
+        stored: &impl StoredShard,
+        mut visit: impl FnMut(TopicState),
+    ) -> io::Result<()> {
+        let visit = async |topic| {
+            visit(topic);
+            Ok(())
+        };
+        let reader = &Reader::new(stored, Salts::default());
+        self.topics.read(&self.topics.ids(), reader, visit).await
     }
 }
 
 /// [`adopt`] for all that a replay has assumed.
 fn adopt_all(
     state: &mut ShardState,
+    stored: &Outlines,
     assumed: Vec<Assumed>,
     shard: u32,
     cx: &Context<'_>,
 ) -> Vec<String> {
-    let names = state.topics.values().map(|topic| &topic.name);
-    let found = names.filter(|name| name.contains(LOST_AND_FOUND));
-    let taken: BTreeSet<_> = found.cloned().collect();
+    if assumed.is_empty() {
+        return Vec::new();
+    }
+    let names = stored
+        .ids()
+        .iter()
+        .filter_map(|id| Some(stored.get(id)?.name));
+    let names = names.chain(state.names().map(str::to_owned));
+    let taken = BTreeSet::from_iter(names.filter(|name| name.contains(LOST_AND_FOUND)));
     let free_name = |id: TopicId| {
         (0..u32::MAX)
             .map(|number| format!("persistent://{LOST_AND_FOUND}/topic-{id}-{number}"))
@@ -208,16 +237,16 @@ fn adopt(
     free_name: impl Fn(TopicId) -> Option<String>,
 ) -> Option<String> {
     let (id, subscription, why) = match assumed {
-        Assumed::Topic(id) if !state.topics.get(&id)?.name.is_empty() => {
+        Assumed::Topic(id) if !state.topic(id)?.name.is_empty() => {
             return Some(format!(
                 "{}: it is rebuilt from its entries. Acknowledged and aborted messages may be delivered, and \
                  subscriptions, properties and the state of deduplication may be lost",
-                state.topics.get(&id)?.name.escape_debug()
+                state.topic(id)?.name.escape_debug()
             ));
         }
         Assumed::Topic(id) => {
             let name = free_name(id)?;
-            state.topics.get_mut(&id)?.name.clone_from(&name);
+            state.topic_mut(id)?.name.clone_from(&name);
             return Some(format!(
                 "the name of a topic is lost: its entries go to {name}"
             ));
@@ -229,7 +258,7 @@ fn adopt(
             "keeps the entries, in case a subscription was lost",
         ),
     };
-    let topic = state.topics.get(&id)?;
+    let topic = state.topic(id)?;
     topic
         .cursors
         .values()
@@ -238,6 +267,26 @@ fn adopt(
     Some(format!(
         "{topic}: the new subscription {subscription} {why}"
     ))
+}
+
+/// [`describe`] for runs that are in order.
+async fn describe_all(
+    runs: &[Run],
+    topics: &Topics,
+    reader: &Reader<'_, impl StoredShard>,
+) -> io::Result<Vec<Lost>> {
+    let (ids, mut lost) = (runs.iter().map(|run| run.0).collect(), BTreeMap::new());
+    let visit = async |topic: TopicState| {
+        let own = runs
+            .iter()
+            .skip(runs.partition_point(|run| run.0 < topic.id));
+        for &(id, first, last) in own.take_while(|run| run.0 == topic.id) {
+            lost.insert((id, first), describe(&topic, first, last));
+        }
+        Ok(())
+    };
+    topics.read(&ids, reader, visit).await?;
+    Ok(lost.into_values().collect())
 }
 
 fn describe(topic: &TopicState, first: Position, last: Position) -> Lost {

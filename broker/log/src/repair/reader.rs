@@ -10,11 +10,14 @@ use super::Context;
 use super::verify::intact_entry;
 use crate::Position;
 use crate::block::salvage::{Piece, pieces};
-use crate::block::{FRAME_LEN, HEADER_LEN, u32_at};
+use crate::block::{FRAME_LEN, HEADER_LEN, PAGE, u32_at};
 use crate::sorted::{DATA_HEADER_LEN, DataHeader, Disk, FileId, REMOVED, Row};
 use crate::stored::rows::whole_piece;
 use crate::stored::{Intact, StoredShard};
 use crate::wal::WalError;
+
+/// A search reads one part in so many of the command's memory at a time.
+const WINDOW_PARTS: u64 = 128;
 
 /// The salt of each table's data files, as far as a row or a header has told it.
 pub(super) type Salts = FxHashMap<u64, u32>;
@@ -141,7 +144,7 @@ impl<'a, S: StoredShard> Reader<'a, S> {
         })
     }
 
-    /// Calls `visit` with a row for each intact entry of each data file. One file is in memory at a time.
+    /// Calls `visit` with a row for each intact entry of each data file.
     pub(super) async fn each_entry(
         &self,
         cx: &Context<'_>,
@@ -158,20 +161,60 @@ impl<'a, S: StoredShard> Reader<'a, S> {
         for (file, table, size) in files {
             (cx.progress)("searching sorted files", done, all);
             done += size;
-            // A row has 32 bits for an offset.
-            let raw = self
-                .bytes(file, 0, size.min(u32::MAX.into()) as usize)
-                .await?;
+            let header = self.bytes(file, 0, DATA_HEADER_LEN).await?;
             let known = self.salts.borrow().get(&table).copied();
             // The damage of the header may have spared its salt.
-            let salt = known.unwrap_or_else(|| u32_at(&raw, 8));
-            let base = (file, DATA_HEADER_LEN as i64 - HEADER_LEN as i64);
-            for record in records(raw.get(DATA_HEADER_LEN..).unwrap_or_default(), salt) {
-                row_of(&record, base, salt).map(&mut visit);
+            let salt = known.unwrap_or_else(|| u32_at(&header, 8));
+            // A row has 32 bits for an offset.
+            let size = size.min(u32::MAX.into());
+            self.search_file((file, size), salt, cx, &mut visit).await?;
+        }
+        Ok(())
+    }
+
+    /// Goes through a data file in windows. Each begins after the last intact entry, and grows until it has one.
+    async fn search_file(
+        &self,
+        (file, size): (FileId, u64),
+        salt: u32,
+        cx: &Context<'_>,
+        visit: &mut impl FnMut(Row),
+    ) -> io::Result<()> {
+        let least = (cx.memory / WINDOW_PARTS).max(PAGE as u64);
+        let (mut at, mut window) = (DATA_HEADER_LEN as u64, least);
+        while at < size {
+            let is_last = window >= size - at;
+            let mut raw = self.bytes(file, at, window.min(size - at) as usize).await?;
+            let zeros = raw.iter().take_while(|byte| **byte == 0).count();
+            if !is_last && window == least {
+                raw.truncate(whole_frames(&raw));
+            }
+            // A frame may begin with zeros.
+            let mut next = at + zeros.saturating_sub(FRAME_LEN) as u64;
+            let base = (file, at.cast_signed() - HEADER_LEN as i64);
+            for row in records(&raw, salt)
+                .iter()
+                .filter_map(|it| row_of(it, base, salt))
+            {
+                next = u64::from(row.offset) + u64::from(row.len);
+                visit(row);
+            }
+            match () {
+                () if is_last => break,
+                () if next > at => (at, window) = (next, least),
+                () => window *= 2,
             }
         }
         Ok(())
     }
+}
+
+/// The length of the records that end within `bytes`. One that is cut off would be searched as damage, which is slow.
+fn whole_frames(bytes: &[u8]) -> usize {
+    let next = |at: &usize| {
+        Some(at + FRAME_LEN + u32_at(bytes, *at) as usize).filter(|end| *end <= bytes.len())
+    };
+    std::iter::successors(Some(0), next).last().unwrap_or(0)
 }
 
 impl<S: StoredShard> Disk for Reader<'_, S> {

@@ -8,31 +8,36 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use rustc_hash::FxHashMap;
-
 use super::reader::Reader;
 use super::search::Copies;
 use super::tables::{Findings, is_dead};
+use super::topics::Topics;
 use super::verify::Verified;
 use super::{Context, Target};
+use crate::Position;
 use crate::block::salt_of;
 use crate::sorted::{Change, Disk, FileId, Output, Row, StoredEntry, Table, TableWriter, Tables};
 use crate::stored::StoredShard;
 use crate::stored::rows::{MergedRows, numbers, sorted_part};
 use crate::wal::WalError;
-use crate::{Position, ShardState, TopicId};
 
 /// A new data file ends at this size, bytes.
 const FILE_BYTES: u64 = 64 << 20;
 
-/// For each ledger, the bytes of its sorted entries that are not trimmed.
-pub(super) type SortedBytes = FxHashMap<(TopicId, i64), u64>;
+/// For each ledger by its [rank](super::found::Found::rank), the bytes of its sorted entries that are not trimmed.
+pub(super) type SortedBytes = Vec<u64>;
+
+fn bytes_of<'a>(bytes: &'a mut [u64], verified: &Verified, row: &Row) -> io::Result<&'a mut u64> {
+    let rank = verified.found.rank(row.topic, row.ledger);
+    let unknown = || io::Error::other(format!("the check has not seen ledger {}", row.ledger));
+    rank.and_then(|it| bytes.get_mut(it)).ok_or_else(unknown)
+}
 
 /// The rebuilding of one shard's tables.
 pub(super) struct Rebuild<'a, S, D> {
     pub(super) reader: &'a Reader<'a, S>,
     pub(super) to: &'a Target<'a, D>,
-    pub(super) state: &'a ShardState,
+    pub(super) topics: &'a Topics,
     pub(super) verified: &'a Verified,
     pub(super) findings: &'a Findings,
     pub(super) copies: &'a mut Copies,
@@ -43,7 +48,7 @@ pub(super) struct Rebuild<'a, S, D> {
 impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
     /// Writes the new tables. Returns all tables as they are afterwards.
     pub(super) async fn run(mut self, cx: &Context<'_>) -> io::Result<(Tables, SortedBytes)> {
-        let (old, mut new) = (self.state.tables.all(), self.state.tables.clone());
+        let (old, mut new) = (self.topics.tables().all(), self.topics.tables().clone());
         let ids = self.reader.list().await?.into_iter().chain(new.files());
         let last_id = ids.filter_map(|file| Some(file.as_part()?.0)).max();
         let (mut id, mut joined) = (last_id.unwrap_or(0), self.joined());
@@ -80,9 +85,9 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
     /// The adjacent tables that become one, which also takes the entries without a row, and its sorts. These entries
     /// were in the tables with a damaged index; if records are lost, they may belong anywhere.
     fn joined(&self) -> Option<(Range<usize>, (u64, u64))> {
-        let (tables, findings) = (self.state.tables.all(), self.findings);
+        let (tables, findings) = (self.topics.tables().all(), self.findings);
         if findings.contradict {
-            return Some((0..tables.len(), (0, self.state.tables.next_sort() - 1)));
+            return Some((0..tables.len(), (0, self.topics.tables().next_sort() - 1)));
         }
         let is_bad = |table: &Arc<Table>| findings.bad.contains_key(&FileId::index(table.id));
         let first = tables.iter().position(is_bad)?;
@@ -99,8 +104,8 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
 
     /// Bytes of the trimmed entries of a row's ledger.
     fn trimmed_bytes(&self, row: &Row) -> u64 {
-        let topic = self.state.topics.get(&row.topic);
-        let ledger = topic.and_then(|topic| topic.ledgers.ledger(row.ledger));
+        let ledgers = self.topics.ledgers(row.topic);
+        let ledger = ledgers.as_ref().and_then(|it| it.ledger(row.ledger));
         ledger.map_or(0, |ledger| ledger.trimmed.bytes)
     }
 
@@ -112,20 +117,18 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
         if !tables.iter().all(is_sound) {
             return Ok(false);
         }
-        let (mut rows, mut counted) = (MergedRows::new(tables), SortedBytes::default());
+        let (mut rows, mut counted) = (MergedRows::new(tables), self.bytes.clone());
         while let Some(row) = rows.next(self.reader).await.map_err(io::Error::other)? {
-            if is_dead(self.state, &row) {
+            if is_dead(self.topics, &row) {
                 continue;
             }
-            let key = (row.topic, row.ledger);
-            let earlier = || self.bytes.get(&key).copied().unwrap_or(0);
-            let bytes = counted.entry(key).or_insert_with(earlier);
+            let bytes = bytes_of(&mut counted, self.verified, &row)?;
             if row.before != self.trimmed_bytes(&row) + *bytes {
                 return Ok(false);
             }
             *bytes += u64::from(row.bytes);
         }
-        self.bytes.extend(counted);
+        self.bytes = counted;
         Ok(true)
     }
 
@@ -167,8 +170,8 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
                 }
                 (false, None) => break,
             };
-            let topic = self.state.topics.get(&row.topic);
-            let mut wanted = topic.map_or(0..0, |topic| sorted_part(&row, &topic.ledgers));
+            let ledgers = self.topics.ledgers(row.topic);
+            let mut wanted = ledgers.map_or(0..0, |it| sorted_part(&row, &it));
             if (end.0, end.1.ledger) == (row.topic, row.ledger) {
                 wanted.start = wanted.start.max(end.1.entry);
             }
@@ -193,7 +196,7 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
     ) -> io::Result<()> {
         let (piece, trimmed) = (self.reader.piece(row).await?, self.trimmed_bytes(row));
         let stays = piece.is_whole && wanted == numbers(row) && self.is_sound(row.file);
-        let bytes = self.bytes.entry((row.topic, row.ledger)).or_default();
+        let bytes = bytes_of(&mut self.bytes, self.verified, row)?;
         if let Some(file_bytes) = file_bytes.filter(|_| stays) {
             let row = Row {
                 before: trimmed + *bytes,

@@ -8,10 +8,14 @@ use super::walk::Walk;
 use super::{Context, Report};
 use crate::block::salvage::{Condition, Piece};
 use crate::catalog::CatalogChange;
+use crate::idle::Packing;
 use crate::record::entry_of;
+use crate::recover::recover_packing;
 use crate::salvage::{LastEntries, Salvage};
+use crate::sorted::{Change, Disk};
 use crate::stored::StoredShard;
-use crate::{Damage, Record, ShardState, checkpoint};
+use crate::wal::WalError;
+use crate::{Damage, Record};
 
 /// Returns also whether the shard has catalogs.
 pub(super) async fn replay(
@@ -57,10 +61,13 @@ async fn once(
     cx: &Context<'_>,
 ) -> io::Result<Replay> {
     let (stored, inventory) = (reader.stored, reader.stored.inventory());
-    let (mut last, mut state) = match stored.checkpoint().await.map_err(io::Error::other)? {
-        Some(checkpoint) => checkpoint::decode(&checkpoint.data).map_err(io::Error::other)?,
-        None => (0, ShardState::default()),
+    let checkpoint = stored.checkpoint().await.map_err(io::Error::other)?;
+    let packing = Packing {
+        keep: 0,
+        most: usize::try_from(cx.memory / 8).unwrap_or(usize::MAX),
     };
+    let recovered = recover_packing(checkpoint.map(|it| it.data).as_deref(), [], packing);
+    let (mut state, mut last) = recovered.map_err(io::Error::other)?;
     let named = state.tables.catalog_list().to_vec();
     state.tables.drop_catalogs();
     let mut replay = Replay {
@@ -83,15 +90,7 @@ async fn once(
         }
         last = seq;
         for piece in &block.pieces {
-            match catalog_change(piece) {
-                Some(change) => {
-                    replay
-                        .catalogs
-                        .change(reader, change, &mut replay.salvage)
-                        .await?
-                }
-                None => replay.apply(piece, seq),
-            }
+            replay.take(reader, piece, seq).await?;
         }
     }
     if last < inventory.proven {
@@ -109,18 +108,14 @@ async fn once(
             "no log is left: its topics and an unknown number of entries are lost, except what sorted files have".to_owned(),
         );
     }
+    replay
+        .salvage
+        .load_for_end(reader)
+        .await
+        .map_err(io::Error::other)?;
     replay.salvage.imply_rest(last).map_err(io::Error::other)?;
     replay.note_unknown();
     Ok(replay)
-}
-
-fn catalog_change(piece: &Piece) -> Option<CatalogChange> {
-    match (piece.condition, Record::decode(&piece.body).ok()?) {
-        (Condition::Intact | Condition::Corrected, Record::Catalogs { change }) => {
-            CatalogChange::decode(change).ok()
-        }
-        _ => None,
-    }
 }
 
 struct Replay {
@@ -132,8 +127,52 @@ struct Replay {
 }
 
 impl Replay {
-    fn apply(&mut self, piece: &Piece, seq: u64) {
+    async fn take(
+        &mut self,
+        reader: &Reader<'_, impl StoredShard>,
+        piece: &Piece,
+        seq: u64,
+    ) -> io::Result<()> {
         let record = Record::decode(&piece.body).map_err(Damage::Malformed);
+        let trusted = record
+            .as_ref()
+            .ok()
+            .filter(|_| piece.condition != Condition::Damaged);
+        if let Some(Record::Catalogs { change }) = trusted
+            && let Ok(change) = CatalogChange::decode(change)
+        {
+            return self
+                .catalogs
+                .change(reader, change, &mut self.salvage)
+                .await;
+        }
+        self.load_for(piece, trusted, reader)
+            .await
+            .map_err(io::Error::other)?;
+        self.apply(piece, record, seq);
+        Ok(())
+    }
+
+    /// Loads the topics that a record changes. One is still stored only if the record that has loaded it is lost.
+    async fn load_for(
+        &mut self,
+        piece: &Piece,
+        record: Option<&Record<'_>>,
+        disk: &impl Disk,
+    ) -> Result<(), WalError> {
+        let topic = match record {
+            Some(Record::Tables { change }) => {
+                let sorted = Change::decode(change).into_iter().flat_map(|it| it.sorted);
+                return self.salvage.load(sorted.map(|(id, _)| id), disk).await;
+            }
+            Some(Record::TopicLoaded { .. } | Record::TopicDeleted { .. }) => None,
+            Some(record) => Some(record.topic()),
+            None => entry_of(&piece.body).map(|(id, _)| id),
+        };
+        self.salvage.load(topic, disk).await
+    }
+
+    fn apply(&mut self, piece: &Piece, record: Result<Record<'_>, Damage>, seq: u64) {
         let record = match (piece.condition, entry_of(&piece.body)) {
             (Condition::Intact, _) => record,
             // A correction can be wrong, so the bytes of a message are never guessed: it only keeps its position.

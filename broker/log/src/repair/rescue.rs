@@ -5,21 +5,24 @@ use std::io;
 use rustc_hash::FxHashMap;
 use vela_base::invariant::invariant;
 
+use super::found::Found;
 use super::reader::Reader;
 use super::rebuild::{Rebuild, SortedBytes};
 use super::search::{Copies, Run, Search};
-use super::verify::{Found, Verified, intact_entry, is_live};
+use super::topics::Topics;
+use super::verify::{Verified, intact_entry, is_live};
 use super::walk::Walk;
 use super::{Checked, Context};
 use crate::block::{BLOCK_LEN_MAX, Block};
-use crate::sorted::{Disk, FileId, Output};
+use crate::catalog::Storer;
+use crate::checkpoint::Encoder;
+use crate::idle::TopicIds;
+use crate::sorted::{Disk, FileId, Output, Tables};
 use crate::state::{BOOKMARKS, REPAIRED};
 use crate::stored::rows::numbers;
 use crate::stored::{Span, StoredShard};
 use crate::wal::Checkpoint;
-use crate::{
-    Feature, Position, Record, ShardConfig, ShardLog, ShardState, TopicId, catalog, checkpoint,
-};
+use crate::{Feature, Format, Position, Record, ShardConfig, ShardLog, TopicId, TopicState};
 
 /// Where a repair writes its tables, and with which numbers it continues the shard.
 pub struct Target<'a, D> {
@@ -38,9 +41,9 @@ pub struct Target<'a, D> {
 /// What a layout has to store, after the new blocks and tables, to make a repair count.
 #[derive(Debug)]
 pub struct Repaired {
-    /// The shard's topics and tables.
-    pub state: ShardState,
-    /// That state as of the last new block, or of the number before [`Target::first_seq`] if there is none.
+    /// The shard's tables and catalogs.
+    pub tables: Tables,
+    /// Its state as of the last new block, or of the number before [`Target::first_seq`] if there is none.
     pub checkpoint: Checkpoint,
     /// The old segments that stay, each up to its last block.
     pub kept: Vec<Span>,
@@ -69,52 +72,48 @@ impl Checked {
                 "the repair would use a block number again",
             ));
         }
-        let (reader, state, missing) =
-            (&Reader::new(stored, self.salts), &self.state, &self.missing);
-        let search = Search {
-            reader,
-            state,
-            missing,
-        };
-        let mut copies = search.copies(cx).await?;
-        replace_guessed(&mut self.verified, state, &copies);
+        let (reader, missing) = (&Reader::new(stored, self.salts), &self.missing);
+        let mut copies = Search { reader, missing }.copies(&self.topics, cx).await?;
+        replace_guessed(&mut self.verified, &self.topics, &copies);
         let (verified, found) = (&self.verified, &self.verified.found);
         let is_damaged = |span: &Span| verified.damaged.contains(&span.id);
         let (damaged, kept): (Vec<_>, _) = verified.segments.iter().copied().partition(is_damaged);
-        let mut copier = Copier::new(append, self.state, stored.inventory().shard, &to);
+        let mut copier = Copier::new(append, self.topics, stored.inventory().shard, &to);
         copier.copy_live(stored, &damaged, cx).await?;
-        copier
+        let with_losses = copier
             .replace_missing(missing, found, &mut copies, reader)
             .await?;
         let upto = copier.log.cut();
         copier.write().await?;
-        let mut state = copier.state;
-        check_extents(&state, &kept, to.first_seq)?;
+        let topics = &copier.topics;
+        check_extents(topics, &kept, to.first_seq)?;
         let rebuild = Rebuild {
             reader,
             to: &to,
-            state: &state,
+            topics,
             verified,
             findings: &self.findings,
             copies: &mut copies,
-            bytes: SortedBytes::default(),
+            bytes: vec![0; found.ledgers()],
         };
-        let (tables, sorted) = rebuild.run(cx).await?;
-        state.tables = tables;
-        recount(&mut state, &sorted, found);
-        drop_bookmarks(&mut state);
+        let (mut tables, sorted) = rebuild.run(cx).await?;
+        let mended = Mended {
+            reader,
+            topics,
+            found,
+            sorted,
+            with_losses,
+        };
         let mut replaced = reader.list().await?;
         if self.has_catalogs {
             self.format = self.format.max(Feature::Catalogs.format());
-            store_idle(&mut state, &replaced, &to).await?;
+            mended.store_idle(&mut tables, &replaced, &to).await?;
         }
-        let (tables, topics) = (&state.tables, state.topics.values());
-        let data =
-            checkpoint::encode_as(self.format, upto, state.next_topic, tables, topics).into();
-        replaced.retain(|file| !state.tables.needs(*file));
+        let data = mended.checkpoint(self.format, upto, &tables).await?.into();
+        replaced.retain(|file| !tables.needs(*file));
         replaced.extend(verified.damaged.iter().copied().map(FileId::segment));
         Ok(Repaired {
-            state,
+            tables,
             checkpoint: Checkpoint { upto, data },
             kept,
             replaced,
@@ -122,30 +121,77 @@ impl Checked {
     }
 }
 
-/// Moves the topics that can be stored into new catalogs, with numbers above those of the files that are `listed`.
-async fn store_idle(
-    state: &mut ShardState,
-    listed: &[FileId],
-    to: &Target<'_, impl Disk>,
-) -> io::Result<()> {
-    let files = listed.iter().copied().chain(state.tables.files());
-    let free = files.filter_map(|file| Some(file.as_part()?.0 + 1));
-    let output = Output {
-        table: free.fold(to.first_table, u64::max),
-        salt: to.nonce as u32,
-        ..Output::default()
-    };
-    let stored = catalog::store_all(state.topics.values(), &mut state.tables, to.tables, output);
-    stored.await.map_err(io::Error::other)?;
-    state.topics.retain(|id, _| !state.tables.is_stored(*id));
-    Ok(())
+/// The topics as a repair leaves them. Each is mended on its way into a catalog or the checkpoint.
+struct Mended<'a, S> {
+    reader: &'a Reader<'a, S>,
+    topics: &'a Topics,
+    found: &'a Found,
+    sorted: SortedBytes,
+    /// Those that have lost an entry.
+    with_losses: TopicIds,
+}
+
+impl<S: StoredShard> Mended<'_, S> {
+    fn mend(&self, mut topic: TopicState) -> TopicState {
+        topic.ledgers.recount(|ledger| {
+            let rank = self.found.rank(topic.id, ledger);
+            let in_tables = rank.and_then(|it| self.sorted.get(it)).copied();
+            (
+                in_tables.unwrap_or(0),
+                self.found.log_bytes(topic.id, ledger),
+            )
+        });
+        topic
+            .properties
+            .retain(|key, _| !key.starts_with(BOOKMARKS));
+        if self.with_losses.contains(topic.id) {
+            topic.set_property(REPAIRED, b"1");
+        }
+        topic
+    }
+
+    /// Writes the topics that can be stored into new catalogs, with numbers above those of the files that are `listed`.
+    async fn store_idle(
+        &self,
+        tables: &mut Tables,
+        listed: &[FileId],
+        to: &Target<'_, impl Disk>,
+    ) -> io::Result<()> {
+        let files = listed.iter().copied().chain(tables.files());
+        let free = files.filter_map(|file| Some(file.as_part()?.0 + 1));
+        let output = Output {
+            table: free.fold(to.first_table, u64::max),
+            salt: to.nonce as u32,
+            ..Output::default()
+        };
+        let mut storer = Storer::new(tables, to.tables, output);
+        let offer = async |topic| storer.offer(&self.mend(topic)).await;
+        self.topics
+            .read(&self.topics.ids(), self.reader, offer)
+            .await?;
+        storer.flush().await.map_err(io::Error::other)
+    }
+
+    /// The checkpoint with all topics that `tables` do not store.
+    async fn checkpoint(&self, format: Format, upto: u64, tables: &Tables) -> io::Result<Vec<u8>> {
+        let mut encoder = Encoder::with_format(format, upto, self.topics.next_topic(), tables, 0);
+        let catalogs = tables.catalog_list().iter();
+        let rest = catalogs.fold(self.topics.ids(), |ids, it| ids - &it.live);
+        let add = async |topic| {
+            encoder.add(&self.mend(topic));
+            encoder.write(&mut { usize::MAX });
+            Ok(())
+        };
+        self.topics.read(&rest, self.reader, add).await?;
+        Ok(encoder.finish())
+    }
 }
 
 /// A replay gives an entry whose record is lost no bytes, and a place beside a later record. If such an entry has a
 /// copy, the segment of that place is replaced too, so that all extents have their true sizes afterwards.
-fn replace_guessed(verified: &mut Verified, state: &ShardState, copies: &Copies) {
+fn replace_guessed(verified: &mut Verified, topics: &Topics, copies: &Copies) {
     for row in &copies.rows {
-        let ledgers = state.topics.get(&row.topic).map(|topic| &topic.ledgers);
+        let ledgers = topics.unsorted(row.topic);
         let locate = |entry| ledgers?.locate(Position::new(row.ledger, entry));
         for place in numbers(row).filter_map(locate) {
             let span = span_of(&verified.segments, place.seq);
@@ -160,8 +206,8 @@ fn span_of(segments: &[Span], seq: u64) -> Option<&Span> {
 }
 
 /// A further disk failure must not leave the index pointing into a file that is removed.
-fn check_extents(state: &ShardState, kept: &[Span], first_seq: u64) -> io::Result<()> {
-    for topic in state.topics.values() {
+fn check_extents(topics: &Topics, kept: &[Span], first_seq: u64) -> io::Result<()> {
+    for topic in topics.outlines() {
         let mut extents = topic.ledgers.ledgers().flat_map(|it| it.extents.iter());
         if !extents.all(|extent| extent.seq >= first_seq || span_of(kept, extent.seq).is_some()) {
             let text = format!("entries of {} could be read once and not again", topic.name);
@@ -171,34 +217,17 @@ fn check_extents(state: &ShardState, kept: &[Span], first_seq: u64) -> io::Resul
     Ok(())
 }
 
-fn drop_bookmarks(state: &mut ShardState) {
-    for topic in state.topics.values_mut() {
-        topic
-            .properties
-            .retain(|key, _| !key.starts_with(BOOKMARKS));
-    }
-}
-
-fn recount(state: &mut ShardState, sorted: &SortedBytes, found: &Found) {
-    for (&id, topic) in &mut state.topics {
-        topic.ledgers.recount(|ledger| {
-            let in_tables = sorted.get(&(id, ledger)).copied().unwrap_or(0);
-            (in_tables, found.log_bytes(id, ledger))
-        });
-    }
-}
-
 /// Appends copies of entries to the log, and points the index at them.
 struct Copier<A> {
     log: ShardLog,
     append: A,
-    state: ShardState,
+    topics: Topics,
     /// For each topic, the block and the position of the entry that was copied last.
     last: FxHashMap<TopicId, (u64, Position)>,
 }
 
 impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
-    fn new(append: A, state: ShardState, shard: u32, to: &Target<'_, impl Disk>) -> Self {
+    fn new(append: A, topics: Topics, shard: u32, to: &Target<'_, impl Disk>) -> Self {
         let config = ShardConfig {
             max_entry: BLOCK_LEN_MAX,
             cache_bytes: 0,
@@ -208,7 +237,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
         Self {
             log: ShardLog::new(shard, to.epoch, to.first_seq, config).with_nonce(to.nonce),
             append,
-            state,
+            topics,
             last: FxHashMap::default(),
         }
     }
@@ -225,8 +254,10 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
         }
         let record = Record::Moved { topic, at, data };
         let to = self.log.append(&record).map_err(io::Error::other)?;
-        self.state
-            .apply(record, to.seq, to.offset)
+        let unknown = || io::Error::other(format!("topic {topic} has no entries in the log"));
+        let ledgers = self.topics.unsorted_mut(topic).ok_or_else(unknown)?;
+        ledgers
+            .relocate(at, data.len() as u32, to.seq, to.offset)
             .map_err(io::Error::other)?;
         self.last.insert(topic, (to.seq, at));
         self.write().await
@@ -242,7 +273,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
         let mut walk = Walk::new(stored, spans, "copying", 0);
         while let Some((_, block)) = walk.next(cx).await? {
             for (topic, at, data) in block.pieces.iter().filter_map(intact_entry) {
-                if is_live(&self.state, topic, at, *block.seqs.end()) {
+                if is_live(&self.topics, topic, at, *block.seqs.end()) {
                     self.copy(topic, at, data).await?;
                 }
             }
@@ -250,7 +281,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
         Ok(())
     }
 
-    /// Appends a copy of each missing entry that is not sorted: an empty one if it is lost. Marks the topics that have
+    /// Appends a copy of each missing entry that is not sorted: an empty one if it is lost. Returns the topics that have
     /// lost any entry.
     async fn replace_missing(
         &mut self,
@@ -258,22 +289,24 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
         found: &Found,
         copies: &mut Copies,
         reader: &Reader<'_, impl StoredShard>,
-    ) -> io::Result<()> {
+    ) -> io::Result<TopicIds> {
+        let mut with_losses = TopicIds::new();
         for &(id, first, last) in missing {
             for at in (first.entry..=last.entry).map(|entry| Position::new(first.ledger, entry)) {
-                let Some(topic) = self.state.topics.get_mut(&id) else {
-                    break;
-                };
                 if !found.has(id, at) {
-                    topic.set_property(REPAIRED, b"1");
+                    with_losses.insert(id);
                 }
-                if topic.ledgers.sorted_ledger(at).is_none() {
+                if self
+                    .topics
+                    .unsorted(id)
+                    .is_some_and(|it| it.sorted_ledger(at).is_none())
+                {
                     let data = copies.get(reader, found, (id, at)).await?;
                     self.copy(id, at, &data).await?;
                 }
             }
         }
-        Ok(())
+        Ok(with_losses)
     }
 
     /// Writes the blocks that are sealed.

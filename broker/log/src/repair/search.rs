@@ -5,12 +5,13 @@ use std::io;
 use bytes::Bytes;
 
 use super::Context;
+use super::found::Found;
 use super::reader::{Reader, Remains, row_of};
-use super::verify::Found;
+use super::topics::Topics;
 use super::walk::Walk;
 use crate::sorted::Row;
 use crate::stored::StoredShard;
-use crate::{Position, ShardState, TopicId};
+use crate::{Position, TopicId};
 
 /// Adjacent entries that were found are read together, up to about so many bytes.
 const RUN_BYTES: u32 = 128 << 10;
@@ -21,7 +22,6 @@ pub(super) type Run = (TopicId, Position, Position);
 /// What a search goes through, and what it wants.
 pub(super) struct Search<'a, S> {
     pub(super) reader: &'a Reader<'a, S>,
-    pub(super) state: &'a ShardState,
     /// In order.
     pub(super) missing: &'a [Run],
 }
@@ -44,7 +44,7 @@ impl<S: StoredShard> Search<'_, S> {
             // An empty entry is what an earlier repair has put in the place of a lost one.
             if row.bytes > 0
                 && missing.get(next).is_some_and(is_missing)
-                && found.add(self.state, topic, at, row.bytes as usize)
+                && found.add(topic, at, row.bytes as usize)
             {
                 visit(row);
             }
@@ -63,9 +63,9 @@ impl<S: StoredShard> Search<'_, S> {
     }
 
     /// Where the missing entries are.
-    pub(super) async fn copies(&self, cx: &Context<'_>) -> io::Result<Copies> {
+    pub(super) async fn copies(&self, topics: &Topics, cx: &Context<'_>) -> io::Result<Copies> {
         let mut rows: Vec<Row> = Vec::new();
-        self.run(&mut Found::default(), cx, |row| {
+        self.run(&mut Found::new(topics), cx, |row| {
             let adjoins = |run: &&mut Row| {
                 (run.file, run.salt, run.topic, run.end())
                     == (row.file, row.salt, row.topic, row.start())

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
-use rustc_hash::FxHashMap;
-
 use super::reader::Reader;
+use super::topics::Topics;
 use super::verify::{NAMED_MAX, Verified};
 use super::{Context, Report};
+use crate::idle::TopicIds;
 use crate::sorted::{FileId, Row, Rows, Table, verify_schedule};
 use crate::stored::StoredShard;
 use crate::stored::rows::{numbers, sorted_part};
 use crate::wal::WalError;
-use crate::{Position, ShardState, TopicId, TopicState};
+use crate::{Ledgers, Position, TopicId};
 
 /// What is wrong with the tables of a shard.
 #[derive(Debug, Default)]
@@ -31,29 +31,30 @@ pub(super) struct Findings {
 }
 
 /// Whether all entries of a row are trimmed or deleted.
-pub(super) fn is_dead(state: &ShardState, row: &Row) -> bool {
-    let Some(topic) = state.topics.get(&row.topic) else {
-        return row.topic < state.next_topic;
+pub(super) fn is_dead(topics: &Topics, row: &Row) -> bool {
+    let Some(ledgers) = topics.ledgers(row.topic) else {
+        return row.topic < topics.next_topic();
     };
-    let oldest = topic.ledgers.ledgers().next();
+    let oldest = ledgers.ledgers().next();
     oldest.is_some_and(|ledger| row.end() <= ledger.first())
 }
 
 pub(super) async fn check(
     reader: &Reader<'_, impl StoredShard>,
-    state: &ShardState,
+    topics: &Topics,
     verified: &mut Verified,
     cx: &Context<'_>,
     report: &mut Report,
 ) -> io::Result<Findings> {
-    let tables = state.tables.all();
+    let (tables, ids) = (topics.tables().all(), topics.ids());
     let mut pass = Pass {
         reader,
-        state,
+        topics,
         verified,
         report,
         findings: Findings::default(),
-        ends: FxHashMap::default(),
+        ends: vec![(Position::EARLIEST, 0); ids.len() as usize],
+        ids,
     };
     let (mut done, all) = (0, tables.iter().map(|table| table.live()).sum());
     for table in tables {
@@ -68,7 +69,7 @@ pub(super) async fn check(
         loop {
             match rows.next(reader).await {
                 Ok(None) => break,
-                Ok(Some(row)) if is_dead(state, &row) => {}
+                Ok(Some(row)) if is_dead(topics, &row) => {}
                 Ok(Some(row)) => {
                     done += row.stored_bytes();
                     (cx.progress)("reading tables", done.min(all), all);
@@ -84,8 +85,8 @@ pub(super) async fn check(
             }
         }
     }
-    let files: BTreeSet<_> = state
-        .tables
+    let files: BTreeSet<_> = topics
+        .tables()
         .files()
         .filter(|it| it.as_part().is_some())
         .collect();
@@ -95,8 +96,8 @@ pub(super) async fn check(
             pass.report.damage.push(line);
         }
     }
-    for topic in state.topics.values() {
-        pass.skip_to(topic, Position::LATEST, cx.now_ms);
+    for topic in topics.outlines() {
+        pass.skip_to(topic.id, &topic.ledgers, Position::LATEST, cx.now_ms);
     }
     let mut findings = pass.findings;
     findings.gaps.sort_by_key(|gap| (gap.topic, gap.start()));
@@ -105,15 +106,21 @@ pub(super) async fn check(
 
 struct Pass<'a, S> {
     reader: &'a Reader<'a, S>,
-    state: &'a ShardState,
+    topics: &'a Topics,
     verified: &'a mut Verified,
     report: &'a mut Report,
     findings: Findings,
-    /// For each topic, the end of its last row so far and that row's time.
-    ends: FxHashMap<TopicId, (Position, u64)>,
+    ids: TopicIds,
+    /// For each of those, the end of its last row so far and that row's time.
+    ends: Vec<(Position, u64)>,
 }
 
 impl<S: StoredShard> Pass<'_, S> {
+    fn end_of(&mut self, topic: TopicId) -> Option<&mut (Position, u64)> {
+        self.ends
+            .get_mut(self.ids.rank(topic).checked_sub(1)? as usize)
+    }
+
     /// Notes damage at a place of a file.
     fn name(&mut self, file: FileId, offset: u64, what: &str) {
         let named = self.findings.bad.entry(file).or_default();
@@ -160,13 +167,13 @@ impl<S: StoredShard> Pass<'_, S> {
     }
 
     async fn check_row(&mut self, table: &Table, row: &Row) -> io::Result<()> {
-        let topic = self.state.topics.get(&row.topic);
-        let ledger = topic.and_then(|topic| topic.ledgers.ledger(row.ledger));
-        let (Some(topic), Some(ledger)) = (topic, ledger) else {
+        let ledgers = self.topics.ledgers(row.topic);
+        let ledger = ledgers.as_ref().and_then(|it| it.ledger(row.ledger));
+        let (Some(ledgers), Some(ledger)) = (&ledgers, ledger) else {
             self.findings.contradict = true;
             return Ok(());
         };
-        let end = self.ends.get(&row.topic).map(|(end, _)| *end);
+        let end = self.end_of(row.topic).map(|(end, _)| *end);
         let follows = end.is_none_or(|end| end <= row.start());
         let is_searched = ledger.sorts.0 <= table.sorts.1 && table.sorts.0 <= ledger.sorts.1;
         self.findings.contradict |= !follows
@@ -176,8 +183,10 @@ impl<S: StoredShard> Pass<'_, S> {
         if !follows {
             return Ok(());
         }
-        self.skip_to(topic, row.start(), row.stored_ms);
-        self.ends.insert(row.topic, (row.end(), row.stored_ms));
+        self.skip_to(row.topic, ledgers, row.start(), row.stored_ms);
+        if let Some(end) = self.end_of(row.topic) {
+            *end = (row.end(), row.stored_ms);
+        }
         self.reader.learn_salt(row.file, row.salt);
         let piece = self.reader.piece(row).await?;
         match piece.is_whole {
@@ -192,30 +201,28 @@ impl<S: StoredShard> Pass<'_, S> {
             }
             true => {}
         }
-        for entry in sorted_part(row, &topic.ledgers) {
+        for entry in sorted_part(row, ledgers) {
             let at = Position::new(row.ledger, entry);
             if let Some(data) = piece.get(at) {
-                self.verified
-                    .found
-                    .add(self.state, row.topic, at, data.len());
+                self.verified.found.add(row.topic, at, data.len());
             }
         }
         Ok(())
     }
 
     /// Notes the sorted entries between the topic's last row and `next` as a gap. They were stored by `stored_ms`.
-    fn skip_to(&mut self, topic: &TopicState, next: Position, stored_ms: u64) {
-        let last = self.ends.get(&topic.id).copied();
+    fn skip_to(&mut self, topic: TopicId, ledgers: &Ledgers, next: Position, stored_ms: u64) {
+        let last = self.end_of(topic).copied();
         let (end, last_ms) = last.unwrap_or((Position::EARLIEST, 0));
         if end == next {
             return;
         }
-        let ledgers = topic.ledgers.ledgers().skip_while(|it| it.id < end.ledger);
+        let ledgers = ledgers.ledgers().skip_while(|it| it.id < end.ledger);
         for ledger in ledgers.take_while(|it| it.id <= next.ledger) {
             let from = end.max(ledger.first());
             let to = next.min(Position::new(ledger.id, ledger.sorted.entries));
             self.findings.gaps.extend((from < to).then(|| Row {
-                topic: topic.id,
+                topic,
                 ledger: ledger.id,
                 first: from.entry as u32,
                 count: (to.entry - from.entry) as u32,

@@ -3,112 +3,21 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use rustc_hash::FxHashMap;
-
+use super::found::Found;
 use super::reader::Reader;
-use super::search::Run;
+use super::topics::Topics;
 use super::walk::Walk;
 use super::{Context, Report};
 use crate::block::salvage::{Condition, Piece};
 use crate::record::{entry_data, entry_head, entry_of};
 use crate::stored::{Framing, Span, StoredShard};
-use crate::{Position, ShardState, TopicId};
+use crate::{Position, TopicId};
 
 /// Damaged places that are named for one file, at most.
 pub(super) const NAMED_MAX: usize = 10;
 
-/// The intact entries of one ledger.
-#[derive(Debug, Default)]
-struct IntactEntries {
-    /// The first entry that is not trimmed.
-    first: i64,
-    /// One bit for each entry from that one on.
-    bits: Vec<u64>,
-    /// Bytes of those that are not sorted.
-    log_bytes: u64,
-}
-
-impl IntactEntries {
-    fn has(&self, entry: i64) -> bool {
-        let bit = entry.abs_diff(self.first);
-        let word = self.bits.get(bit as usize / 64);
-        entry >= self.first && word.is_some_and(|word| word >> (bit % 64) & 1 == 1)
-    }
-}
-
-/// The entries that were found intact.
-#[derive(Debug, Default)]
-pub(super) struct Found {
-    ledgers: FxHashMap<(TopicId, i64), IntactEntries>,
-    /// Their number, without the empty ones that stand for lost entries.
-    pub(super) entries: u64,
-}
-
-impl Found {
-    /// False if the entry was found before, or the state does not have it.
-    pub(super) fn add(
-        &mut self,
-        state: &ShardState,
-        topic: TopicId,
-        at: Position,
-        len: usize,
-    ) -> bool {
-        let ledgers = state.topics.get(&topic).map(|topic| &topic.ledgers);
-        let ledgers = ledgers.filter(|ledgers| ledgers.contains(at));
-        let Some(ledger) = ledgers.and_then(|ledgers| ledgers.ledger(at.ledger)) else {
-            return false;
-        };
-        let first = ledger.trimmed.entries;
-        let found = self.ledgers.entry((topic, at.ledger));
-        let found = found.or_insert_with(|| IntactEntries {
-            first,
-            bits: vec![0; ledger.entries.abs_diff(first).div_ceil(64) as usize],
-            log_bytes: 0,
-        });
-        let (is_new, bit) = (!found.has(at.entry), at.entry.abs_diff(first));
-        if let Some(word) = found.bits.get_mut(bit as usize / 64).filter(|_| is_new) {
-            *word |= 1 << (bit % 64);
-            found.log_bytes += len as u64 * u64::from(at.entry >= ledger.sorted.entries);
-            self.entries += u64::from(len > 0);
-        }
-        is_new
-    }
-
-    pub(super) fn has(&self, topic: TopicId, at: Position) -> bool {
-        let found = self.ledgers.get(&(topic, at.ledger));
-        found.is_some_and(|found| found.has(at.entry))
-    }
-
-    /// Bytes of a ledger's entries that are not sorted.
-    pub(super) fn log_bytes(&self, topic: TopicId, ledger: i64) -> u64 {
-        let found = self.ledgers.get(&(topic, ledger));
-        found.map_or(0, |found| found.log_bytes)
-    }
-
-    /// The entries that were not found, in order.
-    pub(super) fn missing(&self, state: &ShardState) -> Vec<Run> {
-        let mut runs: Vec<Run> = Vec::new();
-        for topic in state.topics.values() {
-            for ledger in topic.ledgers.ledgers() {
-                let found = self.ledgers.get(&(topic.id, ledger.id));
-                let entries = ledger.trimmed.entries..ledger.entries;
-                for entry in entries.filter(|n| !found.is_some_and(|found| found.has(*n))) {
-                    let at = Position::new(ledger.id, entry);
-                    match runs.last_mut() {
-                        Some((of, _, last)) if (*of, *last) == (topic.id, at.before()) => {
-                            *last = at
-                        }
-                        _ => runs.push((topic.id, at, at)),
-                    }
-                }
-            }
-        }
-        runs
-    }
-}
-
 /// The outcome of the pass.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Verified {
     /// The later passes add to these.
     pub(super) found: Found,
@@ -126,24 +35,22 @@ pub(super) fn intact_entry(piece: &Piece) -> Option<(TopicId, Position, &[u8])> 
 }
 
 /// Whether the index has this entry in block `seq`.
-pub(super) fn is_live(state: &ShardState, topic: TopicId, at: Position, seq: u64) -> bool {
-    let place = state
-        .topics
-        .get(&topic)
-        .and_then(|topic| topic.ledgers.locate(at));
+pub(super) fn is_live(topics: &Topics, topic: TopicId, at: Position, seq: u64) -> bool {
+    let place = topics.unsorted(topic).and_then(|it| it.locate(at));
     place.is_some_and(|place| place.seq == seq)
 }
 
 pub(super) async fn verify(
     reader: &Reader<'_, impl StoredShard>,
-    state: &ShardState,
+    topics: &Topics,
     cx: &Context<'_>,
     report: &mut Report,
 ) -> io::Result<Verified> {
     let inventory = reader.stored.inventory();
     let mut verified = Verified {
         damaged: inventory.bad_segments.iter().copied().collect(),
-        ..Verified::default()
+        found: Found::new(topics),
+        segments: Vec::new(),
     };
     let mut named = 0;
     let mut walk = Walk::new(reader.stored, &inventory.spans, "reading", 0);
@@ -161,8 +68,8 @@ pub(super) async fn verify(
             ..span
         });
         for (topic, at, data) in block.pieces.iter().filter_map(intact_entry) {
-            if is_live(state, topic, at, seq) {
-                verified.found.add(state, topic, at, data.len());
+            if is_live(topics, topic, at, seq) {
+                verified.found.add(topic, at, data.len());
                 // The record of the entry's sort is lost.
                 if let Framing::Padded {
                     is_offloaded: true, ..

@@ -37,11 +37,15 @@ pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, Recove
     }
     let cx = Context {
         now_ms: 0,
+        memory: 0,
         shard_of: &|_| inventory.shard,
         progress: &|_, _, _| {},
     };
     let checked = check(stored, &cx).await;
     let checked = checked.map_err(|error| WalError::Unavailable(error.to_string()))?;
+    let mut topics = Vec::new();
+    let read = checked.read_topics(stored, |it| topics.push(it)).await;
+    topics.sort_by_key(|it| it.id);
     let promises = [
         (
             spans.is_sorted_by(|a, b| a.id < b.id && a.last_seq < b.first_seq),
@@ -54,7 +58,7 @@ pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, Recove
         (inventory.proven == last, "the last block is proven"),
         (checked.report.is_sound(), "a check finds nothing"),
         (
-            checked.topics().eq(state.topics.values()),
+            read.is_ok() && topics.iter().eq(state.topics.values()),
             "a check and a recovery agree",
         ),
     ];

@@ -17,7 +17,10 @@ fn config() -> WorldConfig {
     let mut config = super::merging::config();
     config.settings.unload_at_once(true);
     config.settings.broker_delete_inactive_topics_enabled = false;
-    config.packing = Packing { keep: 0, most: 1 };
+    config.packing = Packing {
+        keep: 0,
+        most: 10_000,
+    };
     config
 }
 

@@ -90,6 +90,10 @@ impl<P: Fn(&str, u64, u64)> Command for Terminal<'_, P> {
         self.is_journal_lost
     }
 
+    fn memory(&self) -> u64 {
+        vela_backup::command_memory(self.settings)
+    }
+
     fn random(&self) -> u64 {
         random_nonce()
     }

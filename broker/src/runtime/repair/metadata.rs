@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use vela_engine::metadata::grace::{GRACE, GRACE_OVER};
 use vela_engine::metadata::scalable::record_key;
 use vela_engine::metadata::{NAMESPACE, PARTITIONED, PartitionedTopic, TENANT};
 use vela_engine::name::TopicName;
-use vela_log::LedgerIds;
+use vela_log::{LedgerIds, TopicState};
 use vela_store::file::keep;
 use vela_store::lock::AUTH_FOLDER;
 use vela_store::meta::{self, Contents, Inspection, MetaError, Versioned};
@@ -68,26 +69,29 @@ impl Metadata {
         self.epoch = self.epoch.max(shard.epoch());
         for topic in shard.topics() {
             self.ledger = self.ledger.max(topic.ledgers.end().ledger);
-            // The others are compacted views.
-            let Some(name) = TopicName::parse(&topic.name)
-                .ok()
-                .filter(|_| topic.is_served())
-            else {
-                continue;
+            self.namespaces
+                .extend(served_name(&topic).map(|it| it.namespace().to_owned()));
+        }
+    }
+
+    /// Notes the partitioned and scalable topics of a shard. Only an incomplete store is worth the memory.
+    pub(super) fn learn_keys(&mut self, shard: &Checked) -> io::Result<()> {
+        shard.read_topics(|topic| {
+            let Some(name) = served_name(&topic) else {
+                return;
             };
-            self.namespaces.insert(name.namespace().to_owned());
             let has_record = self.has(&record_key(&name));
-            self.scalable.learn(&name, topic, has_record);
+            self.scalable.learn(&name, &topic, has_record);
             if let Ok(index) = u32::try_from(name.partition()) {
                 let key = format!("{PARTITIONED}{}", name.base().replacen("://", "/", 1));
                 let count = self.partitions.entry(key).or_default();
                 *count = (index + 1).max(*count);
             }
-        }
+        })
     }
 
     /// Whether the store lacks changes that the logs rely on.
-    fn is_incomplete(&self) -> bool {
+    pub(super) fn is_incomplete(&self) -> bool {
         let contents = self.found.contents.as_ref();
         contents.is_none_or(|contents| contents.epoch < self.epoch)
     }
@@ -191,6 +195,13 @@ impl Metadata {
         let floor = floor.saturating_add(LEDGERS_SKIPPED);
         add(contents, LEDGER_FLOOR.to_owned(), floor.to_string());
     }
+}
+
+/// `None` for a compacted view.
+fn served_name(topic: &TopicState) -> Option<TopicName> {
+    TopicName::parse(&topic.name)
+        .ok()
+        .filter(|_| topic.is_served())
 }
 
 /// The keys of a namespace that a repair makes, and of its tenant.

@@ -156,7 +156,7 @@ impl StoredFiles {
             let raw = read_small(&path)?.unwrap_or_default();
             match checkpoints::decode(raw.into(), self.inventory.shard) {
                 Some(_) if newest.is_some() => {}
-                Some(checkpoint) if vela_log::checkpoint::decode(&checkpoint.data).is_ok() => {
+                Some(checkpoint) if vela_log::checkpoint::verify(&checkpoint.data).is_ok() => {
                     self.inventory.proven = checkpoint.upto;
                     self.checkpoint = Some(CheckpointAt::Disk(path.clone()));
                     newest = Some((path, checkpoint.upto));

@@ -59,7 +59,7 @@ impl<'a> RestoredShard<'a> {
             let damaged = || io::Error::other("the checkpoint is damaged");
             let raw = fs::read(self.path(file))?.into();
             let checkpoint = checkpoints::decode(raw, self.number).ok_or_else(damaged)?;
-            let packed = recover_packing(Some(&checkpoint.data), [], Packing { keep: 0, most: 0 });
+            let packed = recover_packing(Some(&checkpoint.data), [], Packing::ALL);
             blocks.extend(packed.map_err(|_| damaged())?.0.unsorted_blocks());
             upto = checkpoint.upto;
         }

@@ -148,7 +148,7 @@ fn replaced_paths(dir: &Path, repaired: &Repaired) -> io::Result<Vec<PathBuf>> {
     let mut stubs = stub::list(dir)?;
     stubs.retain(|file| match file.as_segment() {
         Some(id) => repaired.kept.binary_search_by_key(&id, |it| it.id).is_err(),
-        None => !repaired.state.tables.needs(*file),
+        None => !repaired.tables.needs(*file),
     });
     let files: BTreeSet<_> = repaired.replaced.iter().chain(&stubs).collect();
     let files = files.into_iter().map(|file| dir.join(file.to_string()));

@@ -186,7 +186,7 @@ impl StoredFiles {
             }
             let read = bucket.read(file, 0..file.bytes())?;
             let found = checkpoints::decode(read.bytes, number);
-            let is_intact = found.is_some_and(|it| vela_log::checkpoint::decode(&it.data).is_ok());
+            let is_intact = found.is_some_and(|it| vela_log::checkpoint::verify(&it.data).is_ok());
             files.checkpoint = is_intact.then(|| CheckpointAt::Bucket(file.clone()));
             let damage = read
                 .damage

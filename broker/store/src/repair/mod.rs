@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -57,9 +58,17 @@ impl Checked {
         self.files.inventory().epoch
     }
 
-    /// The shard's topics as they are after a repair.
-    pub fn topics(&self) -> impl Iterator<Item = &TopicState> {
+    /// [`repair::Checked::topics`].
+    pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.checked.topics()
+    }
+
+    /// [`repair::Checked::read_topics`].
+    ///
+    /// # Errors
+    /// As that.
+    pub fn read_topics(&self, visit: impl FnMut(TopicState)) -> io::Result<()> {
+        complete(self.checked.read_topics(&self.files, visit))
     }
 
     /// Has a repair write this format, which is that of the directory.

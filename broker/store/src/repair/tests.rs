@@ -20,6 +20,8 @@ use vela_log::{Position, Record};
 
 const CX: Context<'static> = Context {
     now_ms: 99,
+    // Every topic is packed between its records, and searches take the smallest steps.
+    memory: 0,
     shard_of: &|_| 0,
     progress: &|_, _, _| {},
 };

@@ -1,0 +1,141 @@
+//! What a check keeps in memory of the stored topics.
+//!
+//! The *outline* of a topic is its name, its ledgers, and what ties it to a compacted view. The rest of its state is read
+//! from the catalog again when it is needed.
+
+use vela_base::invariant::broken;
+
+use super::read::States;
+use super::{Catalog, Scan};
+use crate::idle::{TopicIds, decode_state, encode_state};
+use crate::sorted::Disk;
+use crate::summary::COMPACTION_CURSOR;
+use crate::wal::WalError;
+use crate::{TopicId, TopicState};
+
+#[derive(Debug)]
+struct Slot {
+    id: TopicId,
+    /// The offset of the state among those of the catalog.
+    frame: u32,
+    /// The range of the outline in [`Part::encoded`].
+    start: u32,
+    end: u32,
+}
+
+/// The outlines from one catalog.
+#[derive(Debug)]
+struct Part {
+    /// Its live topics are those whose outlines count.
+    catalog: Catalog,
+    /// In the order of their ids.
+    slots: Vec<Slot>,
+    encoded: Vec<u8>,
+}
+
+impl Part {
+    fn slot(&self, id: TopicId) -> Option<&Slot> {
+        self.slots
+            .get(self.slots.binary_search_by_key(&id, |it| it.id).ok()?)
+    }
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Outlines {
+    parts: Vec<Part>,
+    ids: TopicIds,
+}
+
+fn outline_of(mut state: TopicState) -> TopicState {
+    let mut outline = TopicState::new(state.id, &state.name, 0);
+    state.cursors.retain(|_, it| it.name == COMPACTION_CURSOR);
+    if !state.cursors.is_empty() {
+        (outline.cursors, outline.next_cursor) = (state.cursors, state.next_cursor);
+        outline.properties = state.properties;
+    }
+    outline.ledgers = state.ledgers;
+    outline
+}
+
+impl Outlines {
+    /// Scans a catalog, and returns also its intact live topics. They replace those of earlier catalogs.
+    pub(crate) async fn add(
+        &mut self,
+        catalog: &Catalog,
+        disk: &impl Disk,
+    ) -> Result<(Scan, TopicIds), WalError> {
+        let (mut slots, mut encoded) =
+            (Vec::with_capacity(catalog.live.len() as usize), Vec::new());
+        let visit = |state: TopicState, frame| {
+            let (id, start) = (state.id, encoded.len() as u32);
+            encode_state(&mut encoded, &outline_of(state));
+            let end = encoded.len() as u32;
+            slots.push(Slot {
+                id,
+                frame,
+                start,
+                end,
+            });
+        };
+        let scan = catalog.scan_with(disk, visit).await?;
+        slots.sort_unstable_by_key(|it| it.id);
+        encoded.shrink_to_fit();
+        let intact = TopicIds::from_iter(slots.iter().map(|it| it.id));
+        self.remove_all(&intact);
+        self.ids |= &intact;
+        let catalog = Catalog {
+            live: intact.clone(),
+            ..*catalog
+        };
+        self.parts.push(Part {
+            catalog,
+            slots,
+            encoded,
+        });
+        Ok((scan, intact))
+    }
+
+    pub(crate) fn ids(&self) -> &TopicIds {
+        &self.ids
+    }
+
+    pub(crate) fn remove(&mut self, id: TopicId) {
+        if self.ids.remove(id) {
+            self.parts
+                .retain_mut(|it| !it.catalog.live.remove(id) || !it.catalog.live.is_empty());
+        }
+    }
+
+    pub(crate) fn remove_all(&mut self, ids: &TopicIds) {
+        (ids & &self.ids).into_iter().for_each(|id| self.remove(id));
+    }
+
+    /// The outline of a topic.
+    pub(crate) fn get(&self, id: TopicId) -> Option<TopicState> {
+        let part = self.parts.iter().find(|it| it.catalog.live.contains(id))?;
+        let slot = part.slot(id)?;
+        decode_state(part.encoded.get(slot.start as usize..slot.end as usize)?)
+            .inspect_err(|error| broken!("the outline of topic {id} cannot be decoded: {error}"))
+            .ok()
+    }
+
+    /// Calls `visit` with the whole state of each of these topics that it has, catalog by catalog.
+    pub(crate) async fn read(
+        &self,
+        ids: &TopicIds,
+        disk: &impl Disk,
+        mut visit: impl AsyncFnMut(TopicState) -> Result<(), WalError>,
+    ) -> Result<(), WalError> {
+        for part in &self.parts {
+            let mut states = States::new(&part.catalog, disk);
+            for id in ids & &part.catalog.live {
+                let frame = part.slot(id).ok_or_else(|| states.loss())?.frame;
+                let state = states.at(frame as usize).await?;
+                let state = state.and_then(|it| decode_state(&it).ok());
+                visit(state.ok_or_else(|| states.loss())?).await?;
+            }
+        }
+        Ok(())
+    }
+}
