@@ -122,6 +122,8 @@ impl Shard {
         (cx.common.namespaces).count_tallies(cx.engine, totals.tallies(), true);
         totals.charge_to(&cx.engine.account);
         self.idle.charge_to(&cx.engine.account);
+        let packed = self.commits.idle().state_bytes();
+        self.merger.note_packed_bytes(packed, cx.engine, cx.now);
         if !self.commits.idle().is_empty() {
             self.unused.review_at = Some(0);
         }

@@ -1,11 +1,15 @@
-//! Loading an idle topic at its first use. A packed one is there at once. For a stored one, whatever names it waits in
-//! order until its state is read.
+//! Loading an idle topic at its first use. Whatever names it waits in order until it is loaded.
+//!
+//! A light topic is read at once if it is stored, and unpacked at once: the counts of commands and reads bound that work.
+//! *Heavy* topics take turns for both steps by their weight, and need room in the account.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use vela_base::invariant::subtract;
-use vela_limiter::{Account, Charge, Kind, Owner};
+use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
+use vela_log::idle::IdleTopic;
 use vela_log::idle::large::LOAD_COPIES;
+use vela_log::idle::weight::SUBSCRIPTION_BYTES;
 use vela_log::wal::WalError;
 use vela_log::{REMEDY, TopicId};
 use vela_proto::ServerError;
@@ -13,6 +17,7 @@ use vela_proto::ServerError;
 use super::{Shard, ShardContext};
 use crate::admin::{Answer, Request, Responder, TopicRequest};
 use crate::compaction::delete_companion;
+use crate::cost;
 use crate::keys::TopicKey;
 use crate::message::{ClientRef, ToShard};
 use crate::name::TopicName;
@@ -20,27 +25,38 @@ use crate::timers::Check;
 use crate::topic::lifetime::idle::Due;
 use crate::topic::{compaction, residence, segment};
 
-/// Openings and requests that may wait for stored topics in one shard. Further ones are told to try again.
+/// Openings and requests that may wait for idle topics in one shard. Further ones are told to try again.
 const MAX_WAITERS: usize = 16_384;
+/// Bytes of a loaded topic from which it is heavy.
+const HEAVY_BYTES: usize = 16 << 10;
+/// The heavy topics that are being read may weigh one part in so many of the account's working size.
+const READ_PARTS: u64 = 16;
 /// Between two lines in the broker's log about topics that cannot be read, milliseconds.
 const REPORT_MS: u64 = 10_000;
 
 /// What needs an idle topic.
 pub(super) enum Waiter {
     /// The opening of a suspended client.
-    Opening(ClientRef),
+    Opening {
+        client: ClientRef,
+        consumes: bool,
+    },
     Request(Box<(Responder, TopicName, TopicRequest)>),
     Check(Check, Due),
     /// Its replicators, which go to work when it is loaded.
     Replicators,
 }
 
-/// Those that wait, by the topic that is being read.
+/// Those that wait, by the topic that is being loaded.
 #[derive(Default)]
 pub(super) struct Loading {
     waiters: BTreeMap<TopicId, Vec<Waiter>>,
-    /// The memory for reading the large ones.
+    /// The heavy topics among those that wait for their read, and for their unpacking.
+    to_read: VecDeque<TopicId>,
+    to_unpack: VecDeque<TopicId>,
+    /// The memory of heavy and large topics from their read to their unpacking, and its sum.
     charges: BTreeMap<TopicId, Charge>,
+    charged: u64,
     len: usize,
     silent_until: u64,
 }
@@ -48,6 +64,26 @@ pub(super) struct Loading {
 impl Loading {
     pub(super) fn len(&self) -> usize {
         self.len
+    }
+
+    /// Whether [`unpack_heavy`] has anything to do.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !self.to_unpack.is_empty()
+    }
+
+    fn push(&mut self, id: TopicId, waiter: Waiter) {
+        self.waiters.entry(id).or_default().push(waiter);
+        self.len += 1;
+    }
+
+    /// Takes the waiters of a topic, and ends its charge. A drain may have sent them away.
+    fn take(&mut self, id: TopicId) -> Vec<Waiter> {
+        let bytes = self.charges.remove(&id).map_or(0, |it| it.bytes());
+        subtract!(self.charged, bytes, "bytes of topics that are read");
+        let waiters = self.waiters.remove(&id).unwrap_or_default();
+        subtract!(self.len, waiters.len(), "requests that wait for topics");
+        waiters
     }
 }
 
@@ -58,26 +94,147 @@ pub(super) fn load_for(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId
         let why = "the broker is short of memory for its subscriptions (memoryLimit); try again";
         return refuse(shard, cx, waiter, why, false);
     }
-    if !shard
-        .commits
-        .idle()
-        .get(id)
-        .is_some_and(|it| it.is_stored())
-    {
-        unpack(shard, cx, id);
-        return resume(shard, cx, id, waiter);
-    }
     if shard.loading.len >= MAX_WAITERS {
         let why = format!("{MAX_WAITERS} requests wait for topics of its shard; try again");
         return refuse(shard, cx, waiter, &why, false);
     }
-    if !reserve(shard, &cx.engine.account, id, growth) {
-        let why = "the broker is short of memory for its acknowledgments (memoryLimit); try again";
-        return refuse(shard, cx, waiter, why, false);
+    let is_first = !shard.loading.waiters.contains_key(&id);
+    shard.loading.push(id, waiter);
+    if is_first {
+        advance(shard, cx, id);
     }
-    shard.loading.waiters.entry(id).or_default().push(waiter);
-    shard.loading.len += 1;
+}
+
+/// The weight of an idle topic if it is heavy, in bytes.
+fn heavy_bytes(shard: &Shard, id: TopicId) -> Option<usize> {
+    let bytes = shard.commits.idle().get(id)?.loaded_bytes();
+    (bytes >= HEAVY_BYTES).then_some(bytes)
+}
+
+fn is_stored(shard: &Shard, id: TopicId) -> bool {
+    shard
+        .commits
+        .idle()
+        .get(id)
+        .is_some_and(IdleTopic::is_stored)
+}
+
+/// Takes the next step for a topic that has waiters, or queues the topic for it.
+fn advance(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
+    match (is_stored(shard, id), heavy_bytes(shard, id)) {
+        (true, None) => read(shard, cx, id),
+        (true, Some(_)) => shard.loading.to_read.push_back(id),
+        (false, None) => finish(shard, cx, id),
+        (false, Some(_)) => shard.loading.to_unpack.push_back(id),
+    }
+    read_heavy(shard, cx);
+}
+
+/// Begins the reads of heavy topics that the shard's share allows.
+fn read_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>) {
+    let shards = u64::from(cx.engine.routing.shards().max(1));
+    let share = cx.engine.account.working_size() / READ_PARTS / shards;
+    while shard.loading.charged <= share
+        && let Some(id) = shard.loading.to_read.pop_front()
+    {
+        read(shard, cx, id);
+    }
+}
+
+/// Unpacks heavy topics. Each subscription takes one from `budget`, and so does whatever weighs as much.
+#[cold]
+pub(super) fn unpack_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
+    while *budget > 0
+        && !shard.unused.is_making_room(cx.engine)
+        && let Some(id) = shard.loading.to_unpack.pop_front()
+    {
+        *budget = budget.saturating_sub(heavy_bytes(shard, id).unwrap_or(0) / SUBSCRIPTION_BYTES);
+        // A catalog may have taken the topic while it waited.
+        match is_stored(shard, id) {
+            true => read(shard, cx, id),
+            false => finish(shard, cx, id),
+        }
+    }
+    read_heavy(shard, cx);
+}
+
+/// Requests the read of a stored topic. Its weight if it is heavy, its large bitmaps and a segment's growth are charged.
+fn read(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
+    let waiters = take_admitted(shard, cx, id);
+    let large = shard
+        .commits
+        .idle()
+        .get(id)
+        .map_or(0, IdleTopic::large_bytes);
+    let extra = growth_at_load(shard, cx, id) + LOAD_COPIES * large as u64;
+    if waiters.is_empty() || (extra > 0 && !fits(&cx.engine.account, extra)) {
+        let why = "the broker is short of memory for its acknowledgments (memoryLimit); try again";
+        return waiters
+            .into_iter()
+            .for_each(|it| refuse(shard, cx, it, why, false));
+    }
+    if let bytes @ 1.. = extra + heavy_bytes(shard, id).unwrap_or(0) as u64 {
+        let charge = cx
+            .engine
+            .account
+            .charge(Kind::IdleTopics, Owner::BROKER, bytes);
+        shard.loading.charges.insert(id, charge);
+        shard.loading.charged += bytes;
+    }
+    waiters
+        .into_iter()
+        .for_each(|it| shard.loading.push(id, it));
     shard.commits.request_load(id);
+}
+
+/// Unpacks a topic that is not stored, and continues with its waiters.
+fn finish(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
+    for waiter in take_admitted(shard, cx, id) {
+        unpack(shard, cx, id);
+        resume(shard, cx, id, waiter);
+    }
+}
+
+/// Takes the waiters of a topic, and refuses those for which it cannot be loaded now.
+fn take_admitted(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> Vec<Waiter> {
+    let mut admitted = Vec::new();
+    for waiter in shard.loading.take(id) {
+        let record = shard.commits.idle().get(id);
+        let refusal = record.and_then(|it| admit(&cx.engine.account, it, &waiter).err());
+        match (refusal, waiter) {
+            (None, waiter) => admitted.push(waiter),
+            (Some(cause), Waiter::Opening { client, .. }) => {
+                if let Some((opening, _)) = shard.clients.take_opening(client) {
+                    shard
+                        .clients
+                        .refuse(cx.engine, client, &opening, cost::refusal(cause));
+                }
+            }
+            (Some(cause), waiter) => refuse(shard, cx, waiter, &cause.to_string(), false),
+        }
+    }
+    admitted
+}
+
+/// A client keeps its topic loaded, so that counts as growth of its tenant. Consumers may take a part of the reserve,
+/// because they free memory. After any other waiter the topic can leave again.
+fn admit(account: &Account, record: &IdleTopic, waiter: &Waiter) -> Result<(), OutOfMemory> {
+    let bytes = record.loaded_bytes() as u64;
+    let is_light = bytes < HEAVY_BYTES as u64;
+    let is_exempt = match waiter {
+        Waiter::Opening {
+            consumes: false, ..
+        } => false,
+        Waiter::Opening { .. } if is_light => fits(account, bytes),
+        Waiter::Opening { .. } => account.needed() <= account.full_mark() + account.headroom() / 4,
+        Waiter::Request(_) | Waiter::Check(..) | Waiter::Replicators => {
+            is_light || fits(account, bytes)
+        }
+    };
+    match is_exempt {
+        true => Ok(()),
+        false => account.admit(Kind::Topics, cost::owner_of(record.name()), bytes),
+    }
 }
 
 fn growth_at_load(shard: &Shard, cx: &ShardContext<'_>, id: TopicId) -> u64 {
@@ -92,21 +249,6 @@ fn growth_at_load(shard: &Shard, cx: &ShardContext<'_>, id: TopicId) -> u64 {
 fn fits(account: &Account, bytes: u64) -> bool {
     let needed = account.needed();
     needed <= account.full_mark() || needed + bytes <= account.limit() - account.headroom() / 4
-}
-
-/// Charges the load of a large topic, and what a segment will grow by.
-fn reserve(shard: &mut Shard, account: &Account, id: TopicId, growth: u64) -> bool {
-    let record = shard.commits.idle().get(id);
-    let bytes = growth + LOAD_COPIES * record.map_or(0, |it| it.large_bytes()) as u64;
-    if bytes == 0 || shard.loading.charges.contains_key(&id) {
-        return true;
-    }
-    let fits = fits(account, bytes);
-    if fits {
-        let charge = account.charge(Kind::IdleTopics, Owner::BROKER, bytes);
-        shard.loading.charges.insert(id, charge);
-    }
-    fits
 }
 
 /// Makes a topic of a packed state. One with an impossible name stays as it is: no client can name it.
@@ -139,7 +281,7 @@ fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Wai
             "the broker's own log names the cause",
             true,
         ),
-        Waiter::Opening(client) => {
+        Waiter::Opening { client, .. } => {
             // Its client may have closed it.
             if let Some((opening, _)) = shard.clients.take_opening(client) {
                 shard.open(cx, client, opening);
@@ -164,7 +306,7 @@ fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Wai
 fn refuse(shard: &mut Shard, cx: &mut ShardContext<'_>, waiter: Waiter, why: &str, lasts: bool) {
     let text = |name: &TopicName| format!("Topic {name} cannot be loaded: {why}");
     match waiter {
-        Waiter::Opening(client) => {
+        Waiter::Opening { client, .. } => {
             // After ServiceNotReady clients would close the connection again and again, with all topics on it.
             let error = if lasts {
                 ServerError::PersistenceError
@@ -197,21 +339,11 @@ pub(super) fn topic_read(
     id: TopicId,
     result: Result<(), WalError>,
 ) {
-    shard.loading.charges.remove(&id);
-    // A drain has sent them away.
-    let waiters = shard.loading.waiters.remove(&id).unwrap_or_default();
-    subtract!(
-        shard.loading.len,
-        waiters.len(),
-        "requests that wait for topics"
-    );
     let Err(error) = result else {
-        for waiter in waiters {
-            unpack(shard, cx, id);
-            resume(shard, cx, id, waiter);
-        }
-        return;
+        return advance(shard, cx, id);
     };
+    let waiters = shard.loading.take(id);
+    read_heavy(shard, cx);
     let is_damaged = matches!(error, WalError::Corrupt { .. });
     cx.engine.counters.log_read_errors += u64::from(!matches!(error, WalError::Bucket(_)));
     if shard.loading.silent_until <= cx.now.ms {

@@ -177,7 +177,9 @@ impl Shard {
 
     /// Whether it needs another turn without any event.
     pub(crate) fn has_work(&self) -> bool {
-        self.has_dirty_topics() || (self.sweep.has_stale_topics() && self.leaving_for.is_none())
+        self.has_dirty_topics()
+            || self.loading.has_work()
+            || (self.sweep.has_stale_topics() && self.leaving_for.is_none())
     }
 
     /// When its next timer is due, monotonic milliseconds. Timers rest while it drains.

@@ -103,9 +103,10 @@ impl Shard {
             (Some(text), _) => Err((ServerError::ServiceNotReady, text)),
             (None, Some(key)) => Ok(key),
             (None, None) if let Some(id) = self.idle_id(name) => {
+                let consumes = matches!(opening, Opening::Consumer(_));
                 self.clients
                     .suspend(client, Some((opening, Awaited::Topic)));
-                return loading::load_for(self, cx, id, Waiter::Opening(client));
+                return loading::load_for(self, cx, id, Waiter::Opening { client, consumes });
             }
             (None, None) if !create => Err(missing.unwrap_or_else(|| {
                 (

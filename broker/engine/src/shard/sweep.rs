@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Shard, ShardContext, idle};
+use super::{Shard, ShardContext, idle, loading};
 use crate::context::Context;
 use crate::keys::{Key, TopicKey};
 use crate::name::{Domain, SEGMENT_SCHEME};
@@ -11,6 +11,8 @@ use crate::topic::lifetime::{self, Fate};
 
 /// Ranges of names that may wait for their policies in one shard. Beyond that, all its topics get theirs anew.
 const MAX_STALE_RANGES: usize = 1024;
+/// Subscriptions that cost a check as much time as a topic.
+const SUBSCRIPTIONS_PER_UNIT: usize = 8;
 
 /// The milliseconds between two passes of each check that some setting or policy needs.
 #[derive(Clone, Default, Eq, PartialEq, Debug)]
@@ -170,7 +172,7 @@ impl Shard {
         }
     }
 
-    /// Begins or continues the pass of a check. Each topic takes one from `budget`.
+    /// Begins or continues the pass of a check. Each topic takes one from `budget`, or more by its subscriptions.
     pub(super) fn sweep(&mut self, cx: &mut ShardContext<'_>, check: Check, budget: &mut usize) {
         let mut pass = self.take_pass(check).unwrap_or_default();
         let began_ms = *pass.began_ms.get_or_insert(cx.now.ms);
@@ -181,7 +183,8 @@ impl Shard {
             {
                 return self.plan_pass(check, cx.now.ms + pause, pass);
             }
-            (pass.slot, *budget) = (key.slot.slot() + 1, *budget - 1);
+            let units = 1 + self.topics[key].subscription_count() / SUBSCRIPTIONS_PER_UNIT;
+            (pass.slot, *budget) = (key.slot.slot() + 1, budget.saturating_sub(units));
             self.check_topic(cx, key, check);
         }
         if check == Check::BacklogQuota {
@@ -236,8 +239,11 @@ impl Shard {
         }
     }
 
-    /// Applies changed policies. Each topic and each subscription takes one from `budget`.
+    /// Loads the heavy topics that wait, and applies changed policies. Each topic and each subscription takes one from `budget`.
     pub(crate) fn apply_policies(&mut self, cx: &mut ShardContext<'_>, budget: &mut usize) {
+        if self.loading.has_work() {
+            loading::unpack_heavy(self, cx, budget);
+        }
         while *budget > 0
             && !self.is_draining()
             && let Some((end, range)) = self.sweep.stale.pop_first()

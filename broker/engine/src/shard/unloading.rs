@@ -1,15 +1,18 @@
 //! Which topics leave memory, and when: those without clients, the longest unused first.
 //!
-//! A shard keeps a number of them that follows from the memory. Beyond that a topic goes after [`UNUSED_MS`], and beyond
+//! A shard keeps as many as fit into its share of the memory. Beyond that a topic goes after [`UNUSED_MS`], and beyond
 //! twice that at once. While memory is tight only a few stay, and none with large bitmaps. A turn unloads more topics than
 //! clients can open in one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use vela_base::invariant::subtract;
 use vela_limiter::Level;
+use vela_log::TopicState;
 use vela_log::idle::large::{LARGE_BYTES, LOAD_COPIES, bitmap_bytes};
+use vela_log::idle::weight::{TOPIC_BYTES, loaded_bytes};
 
+use super::idle::STEP_LOADS;
 use super::{Shard, ShardContext};
 use crate::context::Context;
 use crate::keys::TopicKey;
@@ -18,11 +21,11 @@ use crate::topic::replication::reading::REPEAT_MS;
 use crate::topic::residence::{self, Checked};
 use crate::topic::{Topic, compaction};
 
-/// Topics without clients that a broker keeps loaded however short memory is.
-const ALWAYS_KEPT: usize = 512;
-/// Bytes of the account's working size for each further one.
-const BYTES_PER_KEPT: u64 = 24 << 10;
-/// How long a topic beyond that number stays after its last use, milliseconds.
+/// Bytes of topics without clients that a broker keeps loaded however short memory is.
+const ALWAYS_KEPT: usize = 2 << 20;
+/// They may take one part in so many of the account's working size while memory is roomy.
+const KEPT_PARTS: u64 = 8;
+/// How long a topic beyond that stays after its last use, milliseconds.
 const UNUSED_MS: u64 = 60_000;
 /// Between two looks at the memory, and at a topic that was busy, milliseconds.
 const REVIEW_MS: u64 = 1000;
@@ -36,8 +39,12 @@ pub(super) const UNIT_BYTES: usize = 1024;
 /// The persistent topics of a shard that had no clients when they were last seen.
 #[derive(Default)]
 pub(super) struct Unused {
-    /// By their last use, or by when they are looked at again; monotonic milliseconds.
-    queue: BTreeSet<(u64, TopicKey)>,
+    /// Their weights in bytes, by their last use or by when they are looked at again; monotonic milliseconds.
+    queue: BTreeMap<(u64, TopicKey), usize>,
+    /// The sum of those weights.
+    bytes: usize,
+    /// The last turn has left topics that were due.
+    is_behind: bool,
     /// Those of them that have large bitmaps.
     large: BTreeSet<(u64, TopicKey)>,
     /// When the queue is looked at next.
@@ -47,33 +54,71 @@ pub(super) struct Unused {
 impl Unused {
     /// Gives a topic its place in the queue, or none.
     pub(super) fn place(&mut self, topic: &mut Topic, at: Option<u64>) {
+        self.place_with(topic, at, loaded_bytes);
+    }
+
+    fn place_with(&mut self, topic: &mut Topic, at: Option<u64>, weigh: fn(&TopicState) -> usize) {
         let at = at.filter(|_| topic.is_persistent());
         if let Some(before) = std::mem::replace(&mut topic.residence.queued_at, at) {
-            self.queue.remove(&(before, topic.key));
+            let bytes = self.queue.remove(&(before, topic.key)).unwrap_or(0);
+            subtract!(self.bytes, bytes, "bytes of unused topics");
             self.large.remove(&(before, topic.key));
         }
         if let Some(at) = at {
-            self.queue.insert((at, topic.key));
+            let bytes = weigh(&topic.state);
+            self.queue.insert((at, topic.key), bytes);
+            self.bytes += bytes;
             if bitmap_bytes(&topic.state) >= LARGE_BYTES {
                 self.large.insert((at, topic.key));
             }
+        }
+        // A client that comes may need the memory of the others.
+        if !self.queue.is_empty() {
             self.review_at = Some(0);
         }
     }
 
-    /// Whether topics pile up because they are busy.
+    /// Whether topics pile up because they are busy. A few heavy ones may be busy for good.
     pub(super) fn is_crowded(&self, cx: &Context) -> bool {
-        self.queue.len() > kept(cx).saturating_mul(2).saturating_add(least(cx))
+        self.queue.len() > STEP_LOADS
+            && self.bytes > kept(cx).saturating_mul(2).saturating_add(least(cx))
+    }
+
+    /// Whether the next turn frees memory that is needed.
+    pub(super) fn is_making_room(&self, cx: &Context) -> bool {
+        self.is_behind && cx.account.level() > Level::Roomy
+    }
+
+    /// The next topic to unload.
+    fn due(&self, cx: &Context, now_ms: u64) -> Option<TopicKey> {
+        let (kept, is_roomy) = (kept(cx), cx.account.level() == Level::Roomy);
+        let is_short = cx.account.needed() >= cx.account.tight_mark();
+        // One topic may outweigh its shard's share, and is not to be loaded anew for each request.
+        let is_last = self.queue.len() == 1 && kept > 0;
+        let stays_ms = match () {
+            () if is_roomy && (is_last || self.bytes / 2 < kept) => UNUSED_MS,
+            () if is_last && !is_short => REVIEW_MS,
+            () => 0,
+        };
+        let first = self.queue.keys().next();
+        let first = first.filter(|(at, _)| self.bytes > kept && at + stays_ms <= now_ms);
+        // Storing and loading large bitmaps is dear, so a client that comes right back still finds them.
+        let stays_ms = if is_short { REVIEW_MS } else { UNUSED_MS };
+        let large = self
+            .large
+            .first()
+            .filter(|(at, _)| !is_roomy && at + stays_ms <= now_ms);
+        first.or(large).map(|(_, key)| *key)
     }
 }
 
 fn least(cx: &Context) -> usize {
-    ALWAYS_KEPT.div_ceil(cx.routing.shards().max(1) as usize)
+    ALWAYS_KEPT / cx.routing.shards().max(1) as usize
 }
 
-/// The unused topics that a shard keeps at present.
+/// The bytes of unused topics that a shard keeps at present.
 fn kept(cx: &Context) -> usize {
-    let roomy = cx.account.working_size() / BYTES_PER_KEPT / u64::from(cx.routing.shards().max(1));
+    let roomy = cx.account.working_size() / KEPT_PARTS / u64::from(cx.routing.shards().max(1));
     match cx.account.level() {
         _ if cx.settings.unload_topics_at_once => 0,
         Level::Roomy => usize::try_from(roomy).unwrap_or(usize::MAX).max(least(cx)),
@@ -102,45 +147,28 @@ pub(crate) fn unload_unused(shard: &mut Shard, cx: &mut ShardContext<'_>, budget
 fn review(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
     let now = cx.now.ms;
     shard.idle.attached.get_or_insert(residence::seconds(now));
-    for key in std::mem::take(&mut shard.clients.left) {
+    // Weighing a topic visits all its subscriptions, whose consumers may have left together.
+    for key in BTreeSet::from_iter(std::mem::take(&mut shard.clients.left)) {
         note_use(shard, key, now);
     }
-    let (kept, is_roomy) = (kept(cx.engine), cx.engine.account.level() == Level::Roomy);
     let is_able = !shard.is_draining() && !shard.commits.is_stuck();
-    while is_able
-        && shard.unused.queue.len() > kept
-        && let Some(&(at, key)) = shard.unused.queue.first()
-    {
-        let may_wait = is_roomy && shard.unused.queue.len() / 2 < kept;
-        if at + u64::from(may_wait) * UNUSED_MS > now {
-            break;
-        }
+    while is_able && let Some(key) = shard.unused.due(cx.engine, now) {
         if *budget == 0 {
-            shard.unused.review_at = Some(now);
+            (shard.unused.review_at, shard.unused.is_behind) = (Some(now), true);
             return;
         }
         *budget = budget.saturating_sub(1 + shard.topics[key].subscription_count());
         unload(shard, cx, key, budget);
     }
-    // Storing and loading these is dear, so a client that comes right back still finds them.
-    let is_full = cx.engine.account.level() == Level::Full;
-    let stays_ms = if is_full { REVIEW_MS } else { UNUSED_MS };
-    while is_able
-        && !is_roomy
-        && *budget > 0
-        && let Some(&(at, key)) = shard.unused.large.first()
-        && at + stays_ms <= now
-    {
-        *budget = budget.saturating_sub(1 + shard.topics[key].subscription_count());
-        unload(shard, cx, key, budget);
-    }
+    shard.unused.is_behind = false;
     // Nothing announces that memory has become tight. All shards of a core look in the same turn.
-    let has_more =
-        shard.unused.queue.len() > kept.min(least(cx.engine)) || !shard.unused.large.is_empty();
+    let has_more = shard.unused.bytes > kept(cx.engine).min(least(cx.engine))
+        || !shard.unused.large.is_empty();
     let first = shard
         .unused
         .queue
-        .first()
+        .keys()
+        .next()
         .map(|(at, _)| *at)
         .filter(|at| *at > now);
     let next = (now + 1)
@@ -171,9 +199,9 @@ fn unload(shard: &mut Shard, cx: &mut ShardContext<'_>, key: TopicKey, budget: &
         LOAD_COPIES * bitmap_bytes(&topic.state) as u64 <= context.engine.account.headroom();
     if !can_return || !context.commits.pack(&mut topic.state, since) {
         *budget = 0;
-        return shard
-            .unused
-            .place(&mut shard.topics[key], Some(now.ms + TOO_LARGE_MS));
+        // With its whole weight it would drive out all others.
+        let later = Some(now.ms + TOO_LARGE_MS);
+        return (shard.unused).place_with(&mut shard.topics[key], later, |_| TOPIC_BYTES);
     }
     topic.leave_core(&mut context);
     let topic = &mut shard.topics[key];
@@ -193,6 +221,7 @@ fn unload(shard: &mut Shard, cx: &mut ShardContext<'_>, key: TopicKey, budget: &
     shard.topics.remove(key);
     let weight = shard.commits.idle().get(id).map_or(0, |it| it.weight());
     *budget = budget.saturating_sub(weight / UNIT_BYTES);
+    shard.merger.note_packed_bytes(weight, cx.engine, now);
     super::replication::plan(shard, now.ms + REPEAT_MS);
     if shard.commits.idle().len() == 1 {
         shard.schedule(cx);

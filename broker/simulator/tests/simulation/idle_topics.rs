@@ -1,10 +1,13 @@
 //! Topics without clients leave memory. Clients, lists and policies find them as if they had stayed.
 
 mod policies;
+mod weights;
 
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{Answer, MetricValues, Request, TopicRequest};
 use vela_engine::name::TopicName;
+use vela_log::TopicState;
+use vela_log::idle::weight::loaded_bytes;
 use vela_proto::{ServerError, base_command::Type};
 use vela_simulator::client::{Client, say};
 use vela_simulator::scenario::NAMESPACE;
@@ -106,7 +109,7 @@ fn a_topic_that_is_unloaded_or_loaded_during_a_scrape_counts_once() {
     create(&mut world, 2000);
     world.account().set_other(30 << 20);
     let (loaded, all) = scrape_with(&mut world, |world| world.pass(2000, 10));
-    assert!((513..2000).contains(&loaded), "{loaded}");
+    assert!((700..2000).contains(&loaded), "{loaded}");
     assert_eq!(all.topics, 2000);
     let (_, all) = scrape_with(&mut world, |world| drop(world.stats(&name(0))));
     assert_eq!((all.topics, loads(&world)), (2000, 1));
@@ -120,13 +123,14 @@ fn the_memory_decides_how_many_unused_topics_stay_loaded() {
     world.pass(MINUTE - 2000, 1000);
     assert_eq!(scrape(&mut world).0, 2500);
     world.pass(4000, 100);
-    assert_eq!(scrape(&mut world).0, 2048);
+    let weight = loaded_bytes(&TopicState::new(0, &name(1000), 0)) as u64;
+    assert_eq!(scrape(&mut world).0, (6 << 20) / weight);
     world.account().set_other(40 << 20);
     world.pass(2000, 10);
     let (loaded, all) = scrape(&mut world);
     assert_eq!(
         (loaded, all.topics, world.totals().topics),
-        (512, 2500, 2500)
+        ((2 << 20) / weight, 2500, 2500)
     );
 }
 

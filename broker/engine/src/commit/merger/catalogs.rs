@@ -17,6 +17,10 @@ use crate::time::Now;
 
 /// So many times the topics of the smallest catalog do not wait for the periodic check.
 const BURST_FACTOR: usize = 8;
+/// Neither do the states of packed topics that take one part in so many of the account's working size.
+const BURST_PARTS: u64 = 32;
+/// Bytes of that for one shard, at most.
+const BURST_BYTES: u64 = 4 << 20;
 /// Topics that may be stored before a checkpoint is requested at once: a start replays their records.
 const REPLAYED_MAX: u64 = 32_768;
 /// Until a job takes in a catalog again that could not be read, milliseconds.
@@ -26,7 +30,11 @@ const UNREAD_MS: u64 = 60_000;
 pub(super) struct Catalogs {
     /// Topics packed since a survey last looked whether they are worth a sort.
     packed: usize,
-    /// The next survey does.
+    /// Their bytes.
+    packed_bytes: usize,
+    /// Bytes of packed topics that are worth a catalog, however few they are.
+    enough_bytes: usize,
+    /// The next survey looks.
     pub(super) may_hurry: bool,
     /// The blocks up to this one are sorted whatever their age: a topic with extents cannot be stored.
     pub(super) sort_through: u64,
@@ -47,6 +55,18 @@ impl Merger {
         }
     }
 
+    /// Topics of so many bytes were packed, or have come with the shard.
+    pub(crate) fn note_packed_bytes(&mut self, bytes: usize, cx: &Context, now: Now) {
+        let share = cx.account.working_size() / BURST_PARTS / u64::from(cx.routing.shards().max(1));
+        let burst = share.min(BURST_BYTES) as usize;
+        self.catalogs.enough_bytes = burst / 2;
+        self.catalogs.packed_bytes += bytes;
+        if self.catalogs.packed_bytes > burst {
+            self.catalogs.may_hurry = true;
+            self.survey_soon(now);
+        }
+    }
+
     /// After a survey: has the extents of packed topics sorted if they are many, and drops the catalogs without a live topic.
     pub(super) fn tend_catalogs(
         &mut self,
@@ -55,9 +75,10 @@ impl Merger {
         settings: &Settings,
     ) {
         if std::mem::take(&mut self.catalogs.may_hurry) {
-            self.catalogs.packed = 0;
+            (self.catalogs.packed, self.catalogs.packed_bytes) = (0, 0);
             if commits.log.format().allows(Feature::Catalogs)
                 && (commits.idle().packed() >= settings.catalog_topics_min
+                    || commits.idle().state_bytes() > self.catalogs.enough_bytes
                     || !commits.idle().large().is_empty())
             {
                 self.catalogs.sort_through = survey.newest_packed.min(commits.log.committed());
@@ -84,6 +105,7 @@ impl Merger {
         let all = commits.log.tables().catalog_list().iter();
         let readable = all.filter(|it| !self.stuck.contains_key(&it.file()));
         let is_due = commits.idle().storable() >= cx.settings.catalog_topics_min.max(1)
+            || commits.idle().storable_bytes() > self.catalogs.enough_bytes
             || commits.idle().has_large_storable()
             || readable
                 .clone()
