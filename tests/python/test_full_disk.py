@@ -5,6 +5,7 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
+from pathlib import Path
 
 import pulsar
 import pytest
@@ -74,6 +75,20 @@ def test_a_send_times_out_and_a_lower_retention_frees_the_disk(broker, client):
     assert call(broker, "GET", "brokers/health") == 200
     retain(broker, 0)
     eventually(lambda: result_of_send(producer, 1) == pulsar.Result.Ok, "publishing goes on")
+
+
+def test_a_reader_that_fills_the_disk_is_named_and_overtaken(broker: BrokerProcess, client: pulsar.Client, vela_binary: Path) -> None:
+    def why(*flags: str) -> str:
+        return subprocess.check_output([vela_binary, "why", "--admin-url", broker.admin, *flags], text=True)
+
+    assert "No topic stores" in why("--disk")
+    reader = client.create_reader(TOPIC, pulsar.MessageId.earliest, receiver_queue_size=2, subscription_role_prefix="forgotten")
+    producer = client.create_producer(TOPIC, send_timeout_millis=1000)
+    while not broker.metric("vela_shard_disk_full"):
+        result_of_send(producer, 1_000_000)
+    assert 'MiB because reader "forgotten' in why()
+    eventually(lambda: result_of_send(producer, 1) == pulsar.Result.Ok, "publishing goes on")
+    assert [len(reader.read_next(10_000).data()) for _ in range(3)] == [1_000_000, 1_000_000, 1]
 
 
 @pytest.mark.long

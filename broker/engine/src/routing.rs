@@ -23,6 +23,8 @@ pub struct RoutingTable {
     assigned: Box<[AtomicU64]>,
     /// For each shard, whether damage keeps every broker of the cluster from serving it.
     stuck: Box<[AtomicBool]>,
+    /// For each shard, whether it refuses publishes for lack of room on the disk.
+    short_of_room: Box<[AtomicBool]>,
     cores: CoreId,
     /// Shards that have left a core since the start.
     departures: AtomicU64,
@@ -55,6 +57,7 @@ impl RoutingTable {
             arriving: (0..shards).map(|_| AtomicBool::new(false)).collect(),
             assigned: (0..shards).map(|_| AtomicU64::new(NOBODY)).collect(),
             stuck: (0..shards).map(|_| AtomicBool::new(false)).collect(),
+            short_of_room: (0..shards).map(|_| AtomicBool::new(false)).collect(),
             cores,
             departures: AtomicU64::new(0),
             arrivals: AtomicU64::new(0),
@@ -97,6 +100,15 @@ impl RoutingTable {
     pub fn stuck_refusal(&self, shard: ShardId) -> Option<String> {
         self.is_stuck(shard)
             .then(|| format!("Shard {shard} {STUCK}"))
+    }
+
+    pub(crate) fn set_short_of_room(&self, shard: ShardId, is_short: bool) {
+        set(&self.short_of_room, shard, is_short);
+    }
+
+    /// Whether any shard is short of room. They all share one disk.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        (0..self.shards()).any(|shard| is_set(&self.short_of_room, shard))
     }
 
     /// Whether a shard is here, and has been attached since it was admitted.

@@ -24,6 +24,9 @@ struct Why {
     /// Also show what this broker uses its memory for
     #[arg(long)]
     memory: bool,
+    /// Also show the largest topics, and what keeps their messages
+    #[arg(long)]
+    disk: bool,
     /// Print the broker's answer as JSON
     #[arg(long)]
     json: bool,
@@ -65,7 +68,8 @@ impl Why {
         let query = names
             .into_iter()
             .filter_map(|(key, name)| Some((key, name.as_deref()?)))
-            .chain(self.memory.then_some(("memory", "true")));
+            .chain(self.memory.then_some(("memory", "true")))
+            .chain(self.disk.then_some(("disk", "true")));
         let answer = self.connection.get("/admin/v2/brokers/why", query)?;
         let findings = answer.get("findings").and_then(Value::as_array);
         let findings = findings
@@ -81,6 +85,12 @@ impl Why {
             lines.push(format!(
                 "{omitted} more are not shown: name a topic, a subscription or a client."
             ));
+        }
+        match answer.get("keepers").and_then(Value::as_array) {
+            Some(keepers) if keepers.is_empty() => {
+                lines.push("No topic stores 1 MiB or more.".into())
+            }
+            keepers => lines.extend(keepers.into_iter().flatten().filter_map(line)),
         }
         let brokers = answer.get("brokers").and_then(Value::as_array);
         if let Some(brokers) = brokers.filter(|_| names.iter().all(|(_, name)| name.is_none())) {

@@ -31,6 +31,9 @@ pub struct Filter {
     pub producer: Option<String>,
     /// Consumers of this name.
     pub consumer: Option<String>,
+    /// In the place of waits, a [`Cause::Kept`] for each large topic.
+    #[serde(skip)]
+    pub keepers: bool,
 }
 
 impl Filter {
@@ -343,6 +346,37 @@ pub enum Cause {
     Replicator(ReplicatorCause),
     /// What only a scalable topic waits for.
     Scalable(ScalableCause),
+    /// The topic stores about so many bytes, and this keeps most of them.
+    Kept(Keeper, u64),
+}
+
+/// What keeps entries from being deleted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Keeper {
+    /// The backlog of a durable subscription. An idle topic does not know its name.
+    Subscription(Option<String>),
+    /// The backlog of this subscription, which has delayed messages.
+    Delayed(String),
+    /// The backlog for another cluster. An idle topic does not know its name.
+    Replicator(Option<String>),
+    /// The reader with this subscription.
+    Reader(String),
+    /// An open transaction.
+    Transaction(Holder),
+    /// The entries are not compacted yet.
+    Compaction,
+    /// The compacted view.
+    View,
+    /// The retention policy.
+    Retention,
+    /// The grace period after an upgrade.
+    Grace,
+    /// The wait of a topic without subscriptions for its first one.
+    FirstSubscriber,
+    /// The last ledger of a terminated topic or a sealed segment.
+    Termination,
+    /// Nothing needs the entries, but their ledger is open or has others that are needed.
+    Ledger,
 }
 
 /// Why a scalable topic or one of its segments waits.

@@ -5,6 +5,7 @@
 pub(crate) mod catch_up;
 mod checkpoint;
 mod diagnosis;
+pub(crate) mod full_disk;
 mod health;
 mod idle;
 mod merger;
@@ -220,6 +221,7 @@ pub(crate) struct CommitLog {
     pub(crate) checkpoint: Checkpoint,
     /// The room on the disk.
     pub(crate) space: Space,
+    pub(crate) disk: full_disk::FullDisk,
     pub(crate) index: IndexLoad,
     pub(crate) offload: Offload,
     schedules: schedules::Schedules,
@@ -265,6 +267,7 @@ impl CommitLog {
             readers: BTreeSet::new(),
             readers_expected_until: 0,
             space: Space::Ok,
+            disk: full_disk::FullDisk::default(),
             index: IndexLoad::new(0),
             offload: Offload::default(),
             schedules: schedules::Schedules::default(),

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use vela_log::sorted::{Acknowledged, Floors};
 use vela_log::{Position, ShardLog, TopicId, TopicState};
 
+use super::CommitLog;
+
 /// Cursors in one snapshot. Further topics keep their entries until their ledgers go.
 const CURSORS_MAX: usize = 4096;
 /// A topic is purged if its acknowledged entries have this fraction of a segment.
@@ -27,6 +29,24 @@ pub(crate) struct Purge {
     paused_until: u64,
 }
 
+impl CommitLog {
+    /// Whether a topic may be worth a purge: it has delayed entries, or its slowest cursor has acknowledged much beyond
+    /// one that waits. A backlog that is consumed in order goes with its ledgers, without a copy.
+    pub(crate) fn may_purge(&self, state: &TopicState, now_ms: u64) -> bool {
+        let has_holes = || {
+            let cursors = state.cursors.values().map(|it| &it.acks);
+            let slowest = cursors.min_by_key(|it| it.mark_delete());
+            let size = state.ledgers.bytes() / state.ledgers.entries().max(1);
+            slowest
+                .is_some_and(|it| it.acked().len() * size >= self.log.segment_bytes() / WORTH_SHARE)
+        };
+        // A format without schedules has no removed entries either.
+        let scheduled = self.log.scheduled();
+        (self.disk.is_full() || !self.purge.is_paused(now_ms))
+            && scheduled.is_some_and(|it| it.contains(state.id) || has_holes())
+    }
+}
+
 impl Purge {
     /// Forgets the last snapshot.
     pub(super) fn clear(&mut self) {
@@ -34,7 +54,7 @@ impl Purge {
         (self.cursors, self.memory) = (0, 0);
     }
 
-    /// Adds a topic with delayed entries to the snapshot, if that is worth it. Up to `through` only its cursors need
+    /// Adds a topic to the snapshot, if that is worth it. Up to `through` only its cursors need
     /// entries. Returns the bytes of the sorted ones that they have acknowledged, about.
     pub(super) fn add(
         &mut self,
@@ -84,7 +104,7 @@ impl Purge {
         self.paused_until = now_ms + PAUSE_MS;
     }
 
-    pub(crate) fn is_paused(&self, now_ms: u64) -> bool {
+    pub(super) fn is_paused(&self, now_ms: u64) -> bool {
         now_ms < self.paused_until
     }
 }

@@ -341,12 +341,32 @@ impl Shard {
         }
     }
 
+    /// Adds the keepers of its loaded and idle topics to a page, in the order of their names.
+    fn find_keepers(&self, from: &str, diagnosis: &mut Diagnosis<'_>) -> Option<PageStart> {
+        let mut loaded = self.topics.names_from(from).peekable();
+        let mut idle = self.commits.idle().names_from(from).peekable();
+        loop {
+            let next = loaded.peek().map(|&(name, _)| &**name).into_iter();
+            let name = next.chain(idle.peek().map(|&it| it.name())).min()?;
+            if diagnosis.is_full() {
+                return page_start(name, None);
+            }
+            match idle.next_if(|it| it.name() == name) {
+                Some(topic) => diagnosis.idle_keeper(topic),
+                None => diagnosis.keeper(&self.topics[loaded.next()?.1], &self.commits),
+            }
+        }
+    }
+
     /// Adds what waits in its topics from `from` on to a page. Returns where the next page begins, if this one is full.
     pub(crate) fn diagnose(
         &self,
         from: Option<&PageStart>,
         diagnosis: &mut Diagnosis<'_>,
     ) -> Option<PageStart> {
+        if diagnosis.query.filter.keepers {
+            return self.find_keepers(from.map_or("", |it| &it.topic), diagnosis);
+        }
         // The names of a topic's partitions begin with its own. Those of its segments are sorted after them.
         let wanted = diagnosis.query.filter.topic.as_ref();
         let segments = wanted.filter(|it| it.as_str() == it.base());

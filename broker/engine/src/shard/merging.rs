@@ -125,7 +125,8 @@ impl Shard {
         let holds = |id: &TopicId| {
             // Without the topic in memory, its retention is not known.
             self.topics.logged().get(id).is_some_and(|key| {
-                let through = retention::purgeable(&self.topics[*key], cx.engine, cx.now);
+                let through =
+                    retention::purgeable(&self.topics[*key], &self.commits, cx.engine, cx.now);
                 self.commits.purge.holds(*id, through)
             })
         };
@@ -224,13 +225,8 @@ impl Shard {
         if survey.trims() {
             retention::trim_consumed(topic, &mut self.commits, cx.engine, consumed);
         }
-        let has_delays = self
-            .commits
-            .log
-            .scheduled()
-            .is_some_and(|it| it.contains(id));
-        if has_delays && !self.commits.purge.is_paused(cx.now.ms) {
-            let through = retention::purgeable(topic, cx.engine, cx.now);
+        if self.commits.may_purge(&topic.state, cx.now.ms) {
+            let through = retention::purgeable(topic, &self.commits, cx.engine, cx.now);
             survey.allow_purge(&topic.state, through, &mut self.commits);
         }
         offload::check(topic, &mut self.commits, cx.engine, cx.now);

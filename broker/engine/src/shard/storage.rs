@@ -477,7 +477,17 @@ impl Shard {
     /// The room on the disk for the log has changed.
     pub(crate) fn set_space(&mut self, cx: &mut ShardContext<'_>, space: Space) {
         self.commits.space = space;
+        if self.note_full_disk(cx) {
+            self.schedule(cx);
+        }
         self.merger.space_changed();
         self.merge(cx);
+    }
+
+    /// Tells the other shards whether this one is short of room, and asks them. True if the disk has become full.
+    pub(super) fn note_full_disk(&mut self, cx: &ShardContext<'_>) -> bool {
+        let (routing, commits) = (&cx.engine.routing, &mut self.commits);
+        routing.set_short_of_room(commits.number, commits.is_short_of_room());
+        commits.disk.note(routing.is_disk_full(), cx.now.ms)
     }
 }

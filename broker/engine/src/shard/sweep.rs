@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Shard, ShardContext, idle, loading};
+use crate::commit::full_disk::PATIENCE_MS;
 use crate::context::Context;
 use crate::keys::{Key, TopicKey};
 use crate::name::{Domain, SEGMENT_SCHEME};
@@ -115,6 +116,7 @@ impl Sweep {
 impl Shard {
     /// Plans the checks and the merger, after settings or policies have changed. An empty shard has no timers.
     pub(crate) fn schedule(&mut self, cx: &mut ShardContext<'_>) {
+        self.note_full_disk(cx);
         for check in Check::ALL {
             let pass = self.take_pass(check);
             let at = self.next_pass_at(cx, check);
@@ -130,9 +132,12 @@ impl Shard {
     }
 
     fn next_pass_at(&self, cx: &ShardContext<'_>, check: Check) -> Option<u64> {
-        let interval = cx.common.intervals.by_check.get(&check)?;
+        let mut interval = *cx.common.intervals.by_check.get(&check)?;
+        if check == Check::Retention && self.commits.disk.is_full() {
+            interval = interval.min(PATIENCE_MS);
+        }
         let has_topics = !self.topics.is_empty() || !self.commits.idle().is_empty();
-        has_topics.then(|| cx.now.ms.saturating_add(*interval))
+        has_topics.then(|| cx.now.ms.saturating_add(interval))
     }
 
     pub(super) fn restart_pass(
@@ -175,6 +180,9 @@ impl Shard {
     /// Begins or continues the pass of a check. Each topic takes one from `budget`, or more by its subscriptions.
     pub(super) fn sweep(&mut self, cx: &mut ShardContext<'_>, check: Check, budget: &mut usize) {
         let mut pass = self.take_pass(check).unwrap_or_default();
+        if check == Check::Retention && self.note_full_disk(cx) {
+            idle::plan(self, check, Some(cx.now.ms));
+        }
         let began_ms = *pass.began_ms.get_or_insert(cx.now.ms);
         let visits = check != Check::BacklogQuota || cx.common.intervals.has_quotas;
         while visits && let Some(key) = self.topics.next_from_slot(pass.slot) {
@@ -191,6 +199,10 @@ impl Shard {
             cx.common
                 .quota_checks
                 .record(cx.now.ms.saturating_sub(began_ms));
+        }
+        if check == Check::Retention && self.commits.disk.is_full() {
+            // A shard that writes nothing would not look for entries to purge.
+            self.merger.plan_check(&cx.engine.settings, cx.now);
         }
         if let Some(at) = self.next_pass_at(cx, check) {
             self.plan_pass(check, at.max(cx.now.ms + 1), Pass::default());

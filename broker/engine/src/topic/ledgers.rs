@@ -5,7 +5,7 @@ use vela_log::{Position, Read, ReadHint, Record, RollPolicy};
 use vela_proto::ServerError;
 
 use super::Topic;
-use super::lifetime::retention;
+use super::lifetime::{readers, retention};
 use crate::commit::CommitLog;
 use crate::context::Context;
 use crate::message::Refusal;
@@ -78,7 +78,10 @@ impl Topic {
     /// Deletes the ledgers that neither a subscription nor retention keeps.
     pub(super) fn trim(&mut self, commits: &mut CommitLog, now: Now) {
         if let Some(last) = retention::last_expendable(self, commits, now) {
-            self.delete_ledgers(commits, last);
+            if !retention::is_subscribed(self) {
+                readers::report_overtaken(self, last);
+            }
+            self.delete_ledgers(commits, last.ledger);
         }
     }
 

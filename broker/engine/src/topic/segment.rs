@@ -11,7 +11,7 @@ use vela_proto::ServerError;
 
 use super::clients::OpenError;
 use super::footprint::Size;
-use super::lifetime::{inactive, retention};
+use super::lifetime::{inactive, readers, retention};
 use super::produce::terminate;
 use super::{Topic, TopicContext, transactions};
 use crate::admin::{Responder, SegmentUsage};
@@ -248,14 +248,15 @@ pub(super) fn write_mark(
     cx.timers.set(at, topic.timer(TopicTimer::Mark(key)));
 }
 
+/// The milliseconds since a segment was sealed, if it was.
+fn sealed_for(cx: &Context, name: &TopicName, now: Now) -> Option<u64> {
+    let (_, segment) = cx.metadata.segment(name)?;
+    Some(now.wall_ms.saturating_sub(segment.sealed?.ms))
+}
+
 /// Whether time or a policy keeps the entries of a sealed segment.
 fn is_retained(cx: &Context, name: &TopicName, is_subscribed: bool, now: Now) -> bool {
-    let sealed = cx
-        .metadata
-        .segment(name)
-        .and_then(|(_, segment)| segment.sealed);
-    sealed.is_none_or(|sealed| {
-        let age_ms = now.wall_ms.saturating_sub(sealed.ms);
+    sealed_for(cx, name, now).is_none_or(|age_ms| {
         retention::applied(cx, name).keeps(age_ms, 0)
             || (!is_subscribed && age_ms < retention::UNCLAIMED_MS)
     })
@@ -269,10 +270,15 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsag
             (sum.0 + own.0, sum.1 + own.1)
         });
     let is_subscribed = !topic.state.cursors.is_empty();
+    let age_ms = sealed_for(cx.engine, name, cx.now).unwrap_or(0);
     let is_needed = !topic.terminated
         || transactions::is_in_use(topic)
         || topic.view().is_some_and(|view| view.entries > 0)
-        || (topic.subs.iter()).any(|(key, _)| !terminate::is_finished(topic, key))
+        || (topic.subs.iter()).any(|(key, sub)| {
+            !terminate::is_finished(topic, key)
+                && (sub.cursor.is_some()
+                    || readers::keeps_segment(topic, sub, cx.commits, age_ms, cx.now))
+        })
         || (topic.state.ledgers.entries() > 0
             && is_retained(cx.engine, name, is_subscribed, cx.now));
     let minutes = inactive::expiration_minutes(cx.engine, name);

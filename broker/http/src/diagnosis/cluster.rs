@@ -1,6 +1,6 @@
 //! The diagnosis of a cluster: those of its brokers joined, with findings about the journal, etcd, brokers and shards.
 
-use super::{FINDINGS, Question, Report, WHY, journal, own_report, sentences};
+use super::{FINDINGS, Question, Report, WHY, journal, keepers, own_report, sentences};
 use crate::cluster::peers::Peers;
 use crate::cluster::{Cluster, own_name, placement};
 use crate::response::ApiError;
@@ -307,11 +307,15 @@ pub(super) async fn report(
     let complete = before.shards == map.shards && reports.iter().all(|report| report.complete);
     let journals = reports.iter().filter_map(|it| it.json.get("journal"));
     let journals: Vec<Value> = journals.cloned().collect();
+    let largest = keepers::join(reports.iter().map(|it| &it.json));
     let mut json = join(
         found,
         reports.into_iter().map(|it| it.json).collect(),
         FINDINGS,
     );
+    if let Some(largest) = largest {
+        set(&mut json, keepers::FIELD, largest);
+    }
     if question.tenant.is_none() {
         set(&mut json, "brokers", placement::brokers_json(&map));
         set(&mut json, "journals", journals);

@@ -6,6 +6,7 @@ mod bucket;
 mod cluster;
 pub(crate) mod events;
 mod journal;
+mod keepers;
 mod overview;
 mod replication;
 mod rows;
@@ -122,6 +123,9 @@ pub(crate) struct Question {
     /// The tenant whose admin asks; `None` for a super user.
     tenant: Option<String>,
     only_waiting: bool,
+    /// Whether the largest topics are listed even if the disk has room.
+    #[serde(default)]
+    disk: bool,
 }
 
 /// The diagnosis of one broker.
@@ -140,6 +144,7 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
         filter: filter(params)?,
         tenant: tenant.map(str::to_owned),
         only_waiting: params.flag("onlyWaiting"),
+        disk: params.flag("disk"),
     };
     let mut report = match &api.peers {
         Some(peers) => cluster::report(api, peers, &question).await?,
@@ -186,7 +191,7 @@ pub(crate) async fn own_report(api: &ApiState, question: Question) -> Result<Rep
     let permit =
         tokio::time::timeout(api.cores.timeout, api.diagnostics.running.take(api.owner())).await;
     let _permit = permit.map_err(|_| busy())?;
-    let query = collect_held(api, question.filter).await?;
+    let query = collect_held(api, question.filter.clone()).await?;
     let scan = api.cores.scan();
     let report = diagnose(api, &query, question.tenant.as_deref()).await?;
     let (matches, complete) = (
@@ -194,9 +199,13 @@ pub(crate) async fn own_report(api: &ApiState, question: Question) -> Result<Rep
         scan.is_complete(),
     );
     let sample = question.tenant.is_none().then(|| api.broker.sample());
-    let json = report
+    let mut json = report
         .finish(api, sample.as_ref(), question.only_waiting, FINDINGS)
         .await;
+    if question.disk || sample.as_ref().is_some_and(keepers::is_disk_full) {
+        let found = keepers::find(api, &question).await?;
+        cluster::set(&mut json, keepers::FIELD, found);
+    }
     Ok(Report {
         matches,
         complete,
@@ -227,6 +236,7 @@ fn filter(params: &Params) -> Result<Filter, ApiError> {
         subscription: name("subscription"),
         producer: name("producer"),
         consumer: name("consumer"),
+        keepers: false,
     };
     if filter.producer.is_some() && (filter.consumer.is_some() || filter.subscription.is_some()) {
         return Err(response::failed(

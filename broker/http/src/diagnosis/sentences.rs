@@ -2,7 +2,7 @@
 //!
 //! Names come from clients and end up in terminals, so they are quoted and their control characters escaped.
 
-use super::{bucket, replication, scalable, transactions};
+use super::{bucket, keepers, replication, scalable, transactions};
 use crate::messages::time;
 use crate::params::encode;
 use serde_json::{Value, json};
@@ -73,7 +73,7 @@ pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
     })
 }
 
-fn topic_name(subject: &Subject) -> Option<String> {
+pub(super) fn topic_name(subject: &Subject) -> Option<String> {
     subject
         .topic
         .as_ref()
@@ -143,10 +143,11 @@ pub(super) fn reason(cause: &Cause) -> &'static str {
         Cause::Bucket(cause) => bucket::reason(cause),
         Cause::Replicator(cause) => replication::reason(cause),
         Cause::Scalable(cause) => scalable::reason(cause),
+        Cause::Kept(keeper, _) => keepers::reason(keeper),
     }
 }
 
-fn subject_text(subject: &Subject, segment: Option<u64>, cause: &Cause) -> String {
+pub(super) fn subject_text(subject: &Subject, segment: Option<u64>, cause: &Cause) -> String {
     let topic = topic_name(subject).map(|name| match segment {
         Some(id) => format!("{} (segment {id})", quoted(&name)),
         None => quoted(&name),
@@ -241,6 +242,7 @@ pub(super) fn cause(wait: &Wait) -> String {
         Cause::Bucket(cause) => bucket::cause(cause),
         Cause::Replicator(cause) => replication::cause(cause, wait.usage),
         Cause::Scalable(cause) => scalable::cause(cause),
+        Cause::Kept(keeper, _) => keepers::cause(keeper),
     }
 }
 
@@ -366,6 +368,7 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::DamagedShard(_) => "stop the broker, and run `vela check` and `vela repair`",
         Cause::Bucket(ref cause) => bucket::remedy(cause),
         Cause::Replicator(ref cause) => replication::remedy(cause),
+        Cause::Kept(ref keeper, _) => keepers::remedy(keeper),
     }
 }
 

@@ -47,6 +47,7 @@ mod idle_topics;
 mod inactive;
 mod inactive_empty;
 mod keep_alive;
+mod keepers;
 mod key_shared;
 mod lapses;
 mod last_message;

@@ -253,6 +253,19 @@ fn a_sealed_segment_is_needed_by_a_backlog_a_reader_and_a_retention_and_by_nothi
     assert!(is_needed(&mut world));
 }
 
+#[test]
+fn a_reader_keeps_a_sealed_segment_no_longer_than_the_retention() {
+    let mut world = unloading_world();
+    let mut client = Client::producing(&mut world, 0, PARENT);
+    client.subscribe_with(&mut world, say::reader(PARENT, "r", 2, 101));
+    client.publish(&mut world, 1, 0, "m");
+    split(&mut world);
+    world.pass(31 * MINUTE, MINUTE);
+    assert!(usage(&mut world).is_needed);
+    super::retention::retain(&mut world, "persistent://public/default/t", (30, -1));
+    assert!(!usage(&mut world).is_needed);
+}
+
 /// A world whose topics leave memory with their last client.
 fn unloading_world() -> World {
     let mut config = WorldConfig::sized(2, 1);

@@ -319,10 +319,8 @@ impl Merger {
             8 * indexes
         };
         let least = u64::from(!is_short) * cost.min(live / 20);
-        // Entries that could be purged may also be needed again.
-        let may_revive = tables.iter().any(|it| !it.schedule.topics().is_empty());
-        let has_changed = gap.abs_diff(self.explained) > least;
-        if seeks_waste && has_changed && (gap > self.explained || may_revive) {
+        // The gap also shrinks: entries that could be purged may be needed again.
+        if seeks_waste && gap.abs_diff(self.explained) > least {
             self.counting = Some(gap);
             let tables = tables.to_vec();
             return begin(

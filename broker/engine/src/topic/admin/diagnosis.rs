@@ -6,6 +6,7 @@ use vela_config::QuotaPolicy;
 use vela_limiter::TokenBucket;
 use vela_log::idle::IdleTopic;
 
+use super::keepers;
 use crate::admin::QuotaKind;
 use crate::admin::diagnosis::{
     Cause, Finding, Origin, Query, ReplicatorCause, STOPPED_MS, ScalableCause, Severity, Subject,
@@ -20,6 +21,7 @@ use crate::name::TopicName;
 use crate::subscription::Subscription;
 use crate::time::Now;
 use crate::topic::lifetime::quota;
+use crate::topic::lifetime::retention::WORTH_FREEING;
 use crate::topic::produce::Producer;
 use crate::topic::transactions::report;
 use crate::topic::{Topic, migration};
@@ -162,6 +164,37 @@ impl<'a> Diagnosis<'a> {
                 ..Subject::default()
             },
         );
+    }
+
+    /// Finds what keeps the entries of a topic.
+    pub(crate) fn keeper(&mut self, topic: &Topic, commits: &CommitLog) {
+        self.examined += 1 + topic.subs.len();
+        if let Some(cause) = keepers::of(topic, commits, self.cx, self.now) {
+            self.add_keeper(topic.name.clone(), cause);
+        }
+    }
+
+    /// The same for a topic that is not loaded.
+    pub(crate) fn idle_keeper(&mut self, topic: &IdleTopic) {
+        self.examined += 1;
+        let summary = topic.summary();
+        if summary.bytes >= WORTH_FREEING
+            && let Ok(name) = TopicName::parse(topic.name())
+        {
+            let cause = keepers::of_idle(&name, &summary, self.cx);
+            self.add_keeper(name, cause);
+        }
+    }
+
+    fn add_keeper(&mut self, name: TopicName, cause: Cause) {
+        let wanted = self.query.filter.topic.as_ref();
+        if wanted.is_none_or(|it| [name.as_str(), name.base()].contains(&it.as_str())) {
+            let subject = Subject {
+                topic: Some(name),
+                ..Subject::default()
+            };
+            self.add(subject, Wait::new(cause, Severity::Waiting, 0));
+        }
     }
 
     /// The clients of this core that were refused lately and would be refused again. Their topics may live anywhere.

@@ -1,6 +1,7 @@
 //! Requests of the admin API about one topic. Its shard creates and deletes it.
 
 pub(crate) mod diagnosis;
+mod keepers;
 pub(crate) mod metrics;
 pub(crate) mod properties;
 pub(super) mod stats;

@@ -7,7 +7,7 @@ use vela_config::{OffloadPolicy, QuotaPolicy, ReplicationStart};
 use vela_log::summary::Summary;
 use vela_log::wal::LedgerMark;
 
-use super::retention::{self, UNCLAIMED_MS, WORTH_FREEING};
+use super::retention::{self, WORTH_FREEING};
 use super::{inactive, offload};
 use crate::admin::QuotaKind;
 use crate::commit::{CommitLog, Offload};
@@ -177,9 +177,9 @@ impl Rules {
         if !retention_needs_it && !offloads {
             policy.age_ms = u64::MAX;
         }
-        let frees_room = commits.is_short_of_room()
+        let frees_room = commits.disk.is_full()
             && it.backlog == 0
-            && (it.cursors > 0 || it.bytes >= WORTH_FREEING);
+            && ((it.cursors > 0 && commits.is_short_of_room()) || it.bytes >= WORTH_FREEING);
         let age_ms = now.wall_ms.saturating_sub(it.newest_opened_ms);
         let is_due = policy.is_reached(
             it.ledgers as usize,
@@ -192,12 +192,13 @@ impl Rules {
 
     /// Whether [`retention::last_expendable`] would find the oldest ledger.
     fn trims(&self, it: &Summary, commits: &CommitLog, now: Now) -> bool {
-        let urgent = commits.is_short_of_room() && it.bytes >= WORTH_FREEING;
+        let urgent = commits.disk.is_full() && it.bytes >= WORTH_FREEING;
         let newer =
             it.bytes.saturating_sub(it.oldest_bytes) + u64::from(urgent) * it.oldest_bytes / 2;
         let age_ms = now.wall_ms.saturating_sub(it.oldest_closed_ms);
-        let awaits_readers = age_ms < UNCLAIMED_MS || now.ms < commits.readers_expected_until;
-        let unclaimed = it.cursors == 0 && awaits_readers && !urgent;
+        let unclaimed = it.cursors == 0
+            && !urgent
+            && retention::awaits_subscriber(self.retention, (age_ms, newer), commits, now);
         it.is_oldest_passed && !unclaimed && !self.retention.keeps(age_ms, newer)
     }
 

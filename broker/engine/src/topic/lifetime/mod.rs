@@ -6,6 +6,7 @@ pub(crate) mod idle;
 pub(super) mod inactive;
 pub(crate) mod offload;
 pub(super) mod quota;
+pub(super) mod readers;
 pub(crate) mod retention;
 
 use super::{Topic, TopicContext, compaction};

@@ -73,6 +73,13 @@ pub(crate) fn configure(topic: &mut Topic, cx: &Context) {
     }
 }
 
+/// The limit of a quota that evicts, in bytes or seconds.
+pub(super) fn evicts_at(topic: &Topic, kind: QuotaKind) -> Option<u64> {
+    let quotas = &topic.quota.as_ref()?.quotas;
+    let evicts = quotas.get(kind)?.policy == QuotaPolicy::Evict;
+    quotas.limit(kind).filter(|_| evicts)
+}
+
 /// The durable subscription that is furthest behind, and its mark-delete position, if it has a backlog.
 pub(crate) fn slowest_subscription(topic: &Topic) -> Option<(&Subscription, Position)> {
     let durable = topic

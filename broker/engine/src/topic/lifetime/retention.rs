@@ -3,8 +3,9 @@
 //! A busy topic is trimmed when a cursor leaves a ledger and when a ledger is opened. A periodic check finds what has
 //! become due by time alone, and closes the ledgers of topics that get no more entries.
 
-use vela_log::{LedgerInfo, Position, Record};
+use vela_log::{LedgerInfo, Ledgers, Position, Record};
 
+use super::readers;
 use crate::commit::CommitLog;
 use crate::context::Context;
 use crate::metadata::Retention;
@@ -16,8 +17,8 @@ use crate::topic::{Topic, TopicContext};
 /// How long a closed ledger stays in a topic without subscriptions, milliseconds: a first subscriber finds what was
 /// just published, even after a restart. Pulsar's default managedLedgerMinLedgerRolloverTimeMinutes.
 pub(crate) const UNCLAIMED_MS: u64 = 10 * 60_000;
-/// On a full disk that wait is skipped for a topic of at least this size, bytes.
-pub(super) const WORTH_FREEING: u64 = 1 << 20;
+/// On a full disk a topic of at least this size waits neither for that nor for readers, bytes.
+pub(crate) const WORTH_FREEING: u64 = 1 << 20;
 
 /// The topic's own retention, else its namespace's, else the broker's.
 pub(crate) fn applied(cx: &Context, name: &TopicName) -> Retention {
@@ -44,44 +45,57 @@ pub(crate) fn configure(topic: &mut Topic, cx: &Context) {
 
 /// Whether a topic has a durable subscription. Replicators do not count: they keep entries, but must not make any go
 /// sooner than it would without them.
-fn is_subscribed(topic: &Topic) -> bool {
+pub(crate) fn is_subscribed(topic: &Topic) -> bool {
     topic.state.cursors.len() > topic.replicators.len()
 }
 
-/// The newest ledger that can be deleted with all before it. Nothing is deleted until the policies were applied.
-pub(crate) fn last_expendable(topic: &Topic, commits: &CommitLog, now: Now) -> Option<i64> {
+/// Whether a closed ledger of a topic without subscriptions waits for a first one. A retention's size ends that.
+pub(super) fn awaits_subscriber(
+    retention: Retention,
+    (age_ms, newer): (u64, u64),
+    commits: &CommitLog,
+    now: Now,
+) -> bool {
+    let is_beyond_size = retention.keeps(0, 0) && !retention.keeps(0, newer);
+    !is_beyond_size && (age_ms < UNCLAIMED_MS || now.ms < commits.readers_expected_until)
+}
+
+/// The end of the newest ledger that can go with all before it. Nothing is deleted until the policies were applied.
+pub(crate) fn last_expendable(topic: &Topic, commits: &CommitLog, now: Now) -> Option<Position> {
     let ledgers = &topic.state.ledgers;
     let retention = topic.retention.filter(|_| ledgers.ledgers().len() > 1)?;
-    let passed = ledgers.trimmable(passed(topic));
+    let passed = ledgers.trimmable(passed(topic, commits, now));
     let (mut newer, urgent) = (ledgers.bytes(), must_free_room(topic, commits));
     let is_expendable = |ledger: &&LedgerInfo| {
         newer -= ledger.kept_bytes();
         // On a full disk no newer ledger can grow to the size limit, so one that is mostly beyond the limit is deleted.
         let newer = newer + if urgent { ledger.kept_bytes() / 2 } else { 0 };
         let age_ms = now.wall_ms.saturating_sub(ledger.closed_ms);
-        let awaits_readers = age_ms < UNCLAIMED_MS || now.ms < commits.readers_expected_until;
-        let unclaimed = !is_subscribed(topic) && awaits_readers && !urgent;
+        let unclaimed = !is_subscribed(topic)
+            && !urgent
+            && awaits_subscriber(retention, (age_ms, newer), commits, now);
         Some(ledger.id) <= passed && !unclaimed && !retention.keeps(age_ms, newer)
     };
     ledgers
         .ledgers()
         .take_while(is_expendable)
         .last()
-        .map(|ledger| ledger.id)
+        .map(LedgerInfo::last)
 }
 
 /// The position up to which no subscription needs the entries.
-fn passed(topic: &Topic) -> Position {
-    // Readers do not keep what every durable subscription has passed: they continue after it, as in Apache Pulsar. On
-    // a topic that only readers use, they keep what they have not read.
-    let slowest = if !is_subscribed(topic) {
-        let readers = topic.subs.values().map(|sub| sub.mark_delete(&topic.state));
-        readers.fold(Position::LATEST, Position::min)
-    } else {
-        topic.state.slowest()
-    };
+fn passed(topic: &Topic, commits: &CommitLog, now: Now) -> Position {
     // An entry that waits for its receipt, or for the end of a transaction, stays.
-    slowest.min(topic.readable())
+    let passed = topic.state.slowest().min(topic.readable());
+    // Readers do not keep what every durable subscription has passed: they continue after it, as in Apache Pulsar.
+    match is_subscribed(topic) {
+        true => passed,
+        false => passed.min(readers::passed(
+            topic,
+            commits.disk.overtakes_readers(),
+            now,
+        )),
+    }
 }
 
 /// The position up to which every subscription has consumed the entries, if no retention keeps them and the topic has a
@@ -89,42 +103,48 @@ fn passed(topic: &Topic) -> Position {
 pub(crate) fn consumed(topic: &Topic, cx: &Context) -> Position {
     match topic.retention.is_none_or(|it| it.keeps(0, 0)) {
         true => Position::EARLIEST,
-        false => left_to_cursors(topic, cx).min(topic.state.slowest()),
+        false => readers::of(topic)
+            .map(|reader| reader.own.mark_delete())
+            .fold(
+                left_to_cursors(topic, cx).min(topic.state.slowest()),
+                Position::min,
+            ),
     }
 }
 
 /// The position up to which a merge may remove the entries that all durable subscriptions have acknowledged.
-pub(crate) fn purgeable(topic: &Topic, cx: &Context, now: Now) -> Position {
+pub(crate) fn purgeable(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> Position {
     let (retention, ledgers) = (applied(cx, &topic.name), &topic.state.ledgers);
     // A change of the retention, or a seek, may still be on its way.
     if topic.retention != Some(retention) || topic.subs.values().any(|sub| sub.resetting) {
         return Position::EARLIEST;
     }
-    let through = left_to_cursors(topic, cx);
-    if !retention.keeps(0, 0) {
-        return through;
+    let read = readers::passed(topic, commits.disk.purges_unread(now.ms), now);
+    let through = left_to_cursors(topic, cx).min(read);
+    match retention.keeps(0, 0) {
+        true => through.min(last_beyond(ledgers, retention, now)),
+        false => through,
     }
+}
+
+/// The end of the closed ledgers that a retention does not keep.
+pub(super) fn last_beyond(ledgers: &Ledgers, retention: Retention, now: Now) -> Position {
     let mut newer = ledgers.bytes();
     let expired = ledgers.ledgers().take_while(|ledger| {
         newer -= ledger.kept_bytes();
         ledger.closed_ms > 0
             && !retention.keeps(now.wall_ms.saturating_sub(ledger.closed_ms), newer)
     });
-    expired
-        .last()
-        .map_or(Position::EARLIEST, |it| through.min(it.last()))
+    expired.last().map_or(Position::EARLIEST, LedgerInfo::last)
 }
 
-/// The position up to which nothing but durable subscriptions and the retention keeps entries.
+/// The position up to which nothing but subscriptions and the retention keeps entries.
 fn left_to_cursors(topic: &Topic, cx: &Context) -> Position {
     let in_grace = topic.in_grace && cx.metadata.in_grace();
     if in_grace || topic.deleting || !is_subscribed(topic) || topic.compaction.is_some() {
         return Position::EARLIEST;
     }
-    let readers = topic.subs.values().filter(|sub| sub.cursor.is_none());
-    readers
-        .map(|sub| sub.own.mark_delete())
-        .fold(topic.readable(), Position::min)
+    topic.readable()
 }
 
 /// Deletes [`consumed`] entries before their ledger is closed, so that they need not be sorted.
@@ -145,7 +165,7 @@ pub(crate) fn trim_consumed(
 
 /// Whether the disk is full and this topic is large enough to matter.
 fn must_free_room(topic: &Topic, commits: &CommitLog) -> bool {
-    commits.is_short_of_room() && topic.state.ledgers.bytes() >= WORTH_FREEING
+    commits.disk.is_full() && topic.state.ledgers.bytes() >= WORTH_FREEING
 }
 
 /// Whether the newest ledger is due to be closed. That of a terminated topic never is.
@@ -159,10 +179,12 @@ fn is_due_to_roll(topic: &Topic, cx: &Context, wall_ms: u64) -> bool {
 }
 
 /// Whether the newest ledger may be closed, and has only entries that no subscription needs.
-fn is_consumed(topic: &Topic, commits: &CommitLog) -> bool {
-    let done = |ledger: &LedgerInfo| ledger.entries > 0 && ledger.last() <= passed(topic);
+fn is_consumed(topic: &Topic, commits: &CommitLog, now: Now) -> bool {
+    let done =
+        |ledger: &LedgerInfo| ledger.entries > 0 && ledger.last() <= passed(topic, commits, now);
     topic.state.terminated.is_none()
-        && (is_subscribed(topic) || must_free_room(topic, commits))
+        // In a shard that still takes publishes, a small topic would get a new ledger at every check.
+        && ((is_subscribed(topic) && commits.is_short_of_room()) || must_free_room(topic, commits))
         && topic.state.ledgers.current().is_some_and(done)
 }
 
@@ -174,7 +196,7 @@ pub(crate) fn roll_and_trim(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let first = topic.state.ledgers.first();
     // While publishes are refused no ledger fills up, so a consumed one would keep its room for hours.
     if is_due_to_roll(topic, cx.engine, cx.now.wall_ms)
-        || (cx.commits.is_short_of_room() && is_consumed(topic, cx.commits))
+        || (cx.commits.disk.is_full() && is_consumed(topic, cx.commits, cx.now))
     {
         // Without a ledger id the next check closes it.
         let _ = topic.roll(cx.commits, cx.now);
@@ -203,7 +225,7 @@ pub(crate) fn warn_of_grace_end(topic: &Topic, cx: &TopicContext<'_>) {
         1 => return,
         _ => wall_ms.saturating_sub(oldest.closed_ms),
     };
-    if oldest.last() <= passed(topic)
+    if oldest.last() <= passed(topic, cx.commits, cx.now)
         && !retention.keeps(age_ms, ledgers.bytes() - oldest.kept_bytes())
     {
         tracing::info!(

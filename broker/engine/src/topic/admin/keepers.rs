@@ -1,0 +1,131 @@
+//! What keeps most of a topic's entries from being deleted.
+
+use vela_log::Position;
+use vela_log::summary::{Summary, backlog_size};
+
+use crate::admin::diagnosis::{Cause, Keeper};
+use crate::commit::CommitLog;
+use crate::context::Context;
+use crate::name::TopicName;
+use crate::subscription::Subscription;
+use crate::time::Now;
+use crate::topic::Topic;
+use crate::topic::lifetime::readers;
+use crate::topic::lifetime::retention::{self, WORTH_FREEING};
+use crate::topic::transactions::report;
+
+/// The keeper of a loaded topic, unless that is small.
+pub(super) fn of(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> Option<Cause> {
+    let (state, ledgers) = (&topic.state, &topic.state.ledgers);
+    let view = topic.view().map_or(0, |view| view.bytes);
+    if ledgers.bytes() + view < WORTH_FREEING {
+        return None;
+    }
+    let durable = topic.subs.values().filter(|sub| sub.cursor.is_some());
+    let slowest = durable.min_by_key(|sub| sub.mark_delete(state));
+    let purged = slowest.map_or(0, |sub| purged_bytes(topic, sub, commits, cx, now));
+    let bytes = ledgers.bytes().saturating_sub(purged);
+    let is_most = |part: u64| part > bytes / 2;
+    let after = |at| ledgers.bytes_between(at, Position::LATEST);
+    let holds_most =
+        |sub: &&Subscription| is_most(after(sub.mark_delete(state)).saturating_sub(purged));
+    let holder = slowest.filter(holds_most);
+    let reader = readers::of(topic)
+        .min_by_key(|it| it.mark_delete(state))
+        .filter(holds_most);
+    let is_retained = retention::applied(cx, &topic.name).keeps(0, 0);
+    // Beside durable subscriptions, a reader keeps only what they have acknowledged out of order.
+    let reader_counts = match holder {
+        Some(sub) => !is_most(backlog_size(sub.acks(state), ledgers, topic.confirmed)),
+        None => !retention::is_subscribed(topic),
+    };
+    let keeper = if view > bytes {
+        Keeper::View
+    } else if is_most(after(topic.readable()))
+        && let Some(Cause::OpenTransaction(txn)) = report::topic_wait(topic, now).map(|it| it.cause)
+    {
+        Keeper::Transaction(txn)
+    } else if let Some(sub) = reader.filter(|_| reader_counts && !is_retained).or(holder) {
+        of_subscription(sub)
+    } else {
+        let open = ledgers.current().map_or(0, |it| it.kept_bytes());
+        of_unneeded(Unneeded {
+            is_retained,
+            in_grace: topic.in_grace && cx.metadata.in_grace(),
+            is_unclaimed: !retention::is_subscribed(topic) && !is_most(open),
+            is_terminated: topic.terminated,
+        })
+    };
+    (bytes + view >= WORTH_FREEING).then_some(Cause::Kept(keeper, bytes + view))
+}
+
+/// The keeper of an idle topic that is not small, from its summary.
+pub(super) fn of_idle(name: &TopicName, it: &Summary, cx: &Context) -> Cause {
+    let is_most = |part: u64| part > it.bytes / 2;
+    let keeper = match is_most(it.held_bytes) {
+        _ if is_most(it.uncompacted_bytes) => Keeper::Compaction,
+        true if it.is_behind => Keeper::Replicator(None),
+        true => Keeper::Subscription(None),
+        false => of_unneeded(Unneeded {
+            is_retained: retention::applied(cx, name).keeps(0, 0),
+            in_grace: cx.metadata.in_grace(),
+            is_unclaimed: it.cursors == 0 && !is_most(it.newest_bytes),
+            is_terminated: it.is_terminated,
+        }),
+    };
+    Cause::Kept(keeper, it.bytes)
+}
+
+/// Bytes that the ledgers count although merges remove them, about.
+fn purged_bytes(
+    topic: &Topic,
+    slowest: &Subscription,
+    commits: &CommitLog,
+    cx: &Context,
+    now: Now,
+) -> u64 {
+    let (ledgers, acks) = (&topic.state.ledgers, slowest.acks(&topic.state));
+    let sorted = ledgers
+        .last_sorted()
+        .filter(|_| commits.may_purge(&topic.state, now.ms));
+    sorted.map_or(0, |last| {
+        let through = last.min(retention::purgeable(topic, commits, cx, now));
+        let cursors = topic.state.cursors.values().map(|it| &it.acks);
+        let largest = cursors
+            .max_by_key(|it| it.backlog(ledgers, through))
+            .unwrap_or(acks);
+        let all = ledgers.bytes_between(acks.mark_delete(), through);
+        all.saturating_sub(backlog_size(largest, ledgers, through))
+    })
+}
+
+fn of_subscription(sub: &Subscription) -> Keeper {
+    let name = sub.name.clone();
+    match sub.replicates_to() {
+        Some(cluster) => Keeper::Replicator(Some(cluster.to_owned())),
+        None if sub.cursor.is_none() => Keeper::Reader(name),
+        None if sub.is_compaction() => Keeper::Compaction,
+        None if sub.delayed.next_time().is_some() => Keeper::Delayed(name),
+        None => Keeper::Subscription(Some(name)),
+    }
+}
+
+/// Why entries that no client needs may stay.
+#[derive(Copy, Clone)]
+struct Unneeded {
+    is_retained: bool,
+    in_grace: bool,
+    /// Most are in closed ledgers, and there is no durable subscription.
+    is_unclaimed: bool,
+    is_terminated: bool,
+}
+
+fn of_unneeded(it: Unneeded) -> Keeper {
+    match () {
+        () if it.is_retained => Keeper::Retention,
+        () if it.in_grace => Keeper::Grace,
+        () if it.is_unclaimed => Keeper::FirstSubscriber,
+        () if it.is_terminated => Keeper::Termination,
+        () => Keeper::Ledger,
+    }
+}

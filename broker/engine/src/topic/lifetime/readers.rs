@@ -1,0 +1,80 @@
+//! What readers keep. Unlike a durable subscription, a reader is owed nothing: its unread entries stay only within the
+//! topic's retention, TTL and evicting quotas, and while the disk has room.
+//!
+//! Nothing is done to a reader that is overtaken. It keeps its permits, and dispatch finds the first entry that is left.
+
+use vela_log::Position;
+
+use super::quota;
+use super::retention::{WORTH_FREEING, last_beyond};
+use crate::admin::QuotaKind;
+use crate::commit::CommitLog;
+use crate::commit::full_disk::PATIENCE_MS;
+use crate::metadata::Retention;
+use crate::subscription::Subscription;
+use crate::time::Now;
+use crate::topic::Topic;
+
+/// The subscriptions that are not durable.
+pub(crate) fn of(topic: &Topic) -> impl Iterator<Item = &Subscription> {
+    topic.subs.values().filter(|sub| sub.cursor.is_none())
+}
+
+/// The strictest of the topic's limits. A retention that keeps nothing is the default, and sets none.
+fn limits(topic: &Topic) -> Retention {
+    let retention = topic.retention.filter(|it| it.keeps(0, 0));
+    let ttl = topic
+        .limits
+        .map(|it| u64::from(it.ttl_seconds))
+        .filter(|it| *it > 0);
+    let seconds = ttl
+        .into_iter()
+        .chain(quota::evicts_at(topic, QuotaKind::Age));
+    let times = seconds.map(|it| it.saturating_mul(1000));
+    let sizes = quota::evicts_at(topic, QuotaKind::Size).into_iter();
+    Retention {
+        time_ms: times.chain(retention.and_then(|it| it.time_ms)).min(),
+        bytes: sizes.chain(retention.and_then(|it| it.bytes)).min(),
+    }
+}
+
+/// The position after which a reader keeps entries. If `lacks_room`, only one that keeps up with the topic has any.
+fn claim(topic: &Topic, reader: &Subscription, lacks_room: bool, now: Now) -> Option<Position> {
+    let ledgers = &topic.state.ledgers;
+    if !lacks_room || ledgers.bytes() < WORTH_FREEING {
+        return Some(reader.own.mark_delete());
+    }
+    let is_near = |at: &Position| ledgers.bytes_between(*at, topic.readable()) < WORTH_FREEING;
+    let has_moved = now.wall_ms < reader.advanced.last_wall_ms(now) + PATIENCE_MS;
+    let reads = has_moved || reader.dispatcher.is_ready(&reader.consumers);
+    reads.then_some(reader.read).filter(is_near)
+}
+
+/// The position up to which no reader keeps the entries.
+pub(super) fn passed(topic: &Topic, lacks_room: bool, now: Now) -> Position {
+    let claims = of(topic).filter_map(|reader| claim(topic, reader, lacks_room, now));
+    claims.min().map_or(Position::LATEST, |slowest| {
+        slowest.max(last_beyond(&topic.state.ledgers, limits(topic), now))
+    })
+}
+
+/// Whether a reader with unread entries keeps a segment that was sealed `age_ms` ago.
+pub(crate) fn keeps_segment(
+    topic: &Topic,
+    reader: &Subscription,
+    commits: &CommitLog,
+    age_ms: u64,
+    now: Now,
+) -> bool {
+    limits(topic).keeps(age_ms, 0)
+        && claim(topic, reader, commits.disk.overtakes_readers(), now).is_some()
+}
+
+/// Logs that readers lose entries up to `last` which were kept for them.
+pub(crate) fn report_overtaken(topic: &Topic, last: Position) {
+    if let Some(slowest) = of(topic).min_by_key(|it| it.read)
+        && let entries @ 1.. = topic.state.ledgers.entries_between(slowest.read, last)
+    {
+        tracing::info!(topic = %topic.name, reader = slowest.name, entries, "a policy or a full disk deletes entries that a reader has not read");
+    }
+}
