@@ -61,7 +61,7 @@ fn requests_for_all_heavy_topics_at_once_are_answered_within_the_limit() {
 #[test]
 fn producers_load_heavy_topics_only_while_there_is_room_and_a_consumer_still_can() {
     let mut world = world();
-    let mut client = Client::connect(&mut world, 0);
+    let client = Client::connect(&mut world, 0);
     for id in 1..TOPICS {
         client.say(&mut world, &say::producer(&name(id), id, id, None));
     }
