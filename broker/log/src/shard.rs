@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use self::loading::Loading;
 pub use self::loading::READS_MAX;
+pub use self::room::{ReadRoom, probable_len};
 use super::cache::BlockCache;
 use super::idle::TopicIds;
 use super::ids::LedgerIds;
@@ -498,29 +499,6 @@ impl ShardLog {
         self.epoch
     }
 
-    /// The blocks in memory.
-    pub fn cache(&self) -> &BlockCache {
-        &self.cache
-    }
-
-    /// Bytes of committed blocks and of sorted entries that are kept for reads.
-    #[inline]
-    pub fn cached_bytes(&self) -> usize {
-        self.cache.committed_bytes() + self.cold.bytes()
-    }
-
-    /// Releases up to `bytes`: idle memory first, then sorted entries, then blocks. Returns the bytes released. What is
-    /// evicted is read again when needed. Memory that a slice still refers to is freed only with that slice.
-    pub fn shrink(&mut self, bytes: usize) -> usize {
-        let idle = self.pool.shrink(bytes);
-        let kept = self.cold.bytes().saturating_sub(bytes.saturating_sub(idle));
-        let idle = idle + self.cold.evict_to(kept);
-        let cached = self.cache.shrink(bytes.saturating_sub(idle));
-        // The buffers of the evicted blocks are idle now.
-        self.pool.shrink(cached);
-        idle + cached
-    }
-
     /// Reads one entry of a topic. `hint` is the reader's own; reads in order then step from record to record.
     #[inline]
     pub fn read_entry(
@@ -594,6 +572,7 @@ impl ShardLog {
 #[cfg(test)]
 mod faults;
 mod loading;
+mod room;
 mod schedules;
 #[cfg(test)]
 mod tests;

@@ -41,7 +41,7 @@ impl Extents {
     }
 
     #[inline]
-    pub(super) fn get(&self, index: usize) -> Option<&Extent> {
+    pub(crate) fn get(&self, index: usize) -> Option<&Extent> {
         match &self.shared {
             Some(shared) => shared
                 .get(index)
@@ -51,7 +51,7 @@ impl Extents {
     }
 
     /// The number of extents that begin at or before an entry.
-    pub(super) fn up_to(&self, entry: i64) -> usize {
+    pub(crate) fn up_to(&self, entry: i64) -> usize {
         let begun = |extents: &VecDeque<Extent>| {
             extents.partition_point(|extent| i64::from(extent.first) <= entry)
         };

@@ -6,8 +6,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::{Read, ReadHint, ShardLog};
+use super::{Read, ReadHint, ReadRoom, ShardLog, probable_len};
 use crate::block::Block;
+use crate::cache::BlockCache;
 use crate::catalog::{Catalog, CatalogChange};
 use crate::sorted::{Change, Found, Query, Table, Tables, Target};
 use crate::wal::WalError;
@@ -31,7 +32,9 @@ enum Bad {
 /// read, so the lists are bounded by the topics and their readers.
 #[derive(Debug, Default)]
 pub(super) struct Loading {
-    wanted: VecDeque<u64>,
+    /// Blocks, each with the bytes that it is known to have.
+    wanted: VecDeque<(u64, usize)>,
+    room: ReadRoom,
     wanted_set: FxHashSet<u64>,
     requested: FxHashSet<u64>,
     bad: FxHashMap<u64, Bad>,
@@ -89,7 +92,10 @@ impl ShardLog {
         if ledgers.sorted_ledger(at).is_none() {
             let place = ledgers.locate(at);
             // A hint can only name the block that the index names.
-            return place.map_or(Read::Gone, |place| self.want(place.seq, topic));
+            return place.map_or(Read::Gone, |place| {
+                let bytes = probable_len(ledgers, at) * (place.end - place.first) as usize;
+                self.want(place.seq, bytes, topic)
+            });
         }
         let is_next = (hint.ledger, hint.entry) == (at.ledger, at.entry) || at.entry == 0;
         let in_order = hint.topic == topic && hint.entry > 0 && is_next;
@@ -120,6 +126,35 @@ impl ShardLog {
             self.loading.refuse(topic);
         }
         Read::Miss
+    }
+
+    /// The blocks in memory.
+    pub fn cache(&self) -> &BlockCache {
+        &self.cache
+    }
+
+    /// Bytes of committed blocks and of sorted entries that are kept for reads.
+    #[inline]
+    pub fn cached_bytes(&self) -> usize {
+        self.cache.committed_bytes() + self.cold.bytes()
+    }
+
+    /// Releases up to `bytes`: idle memory first, then sorted entries, then blocks. Returns the bytes released. What is
+    /// evicted is read again when needed. Memory that a slice still refers to is freed only with that slice.
+    pub fn shrink(&mut self, bytes: usize) -> usize {
+        let idle = self.pool.shrink(bytes);
+        let kept = self.cold.bytes().saturating_sub(bytes.saturating_sub(idle));
+        let idle = idle + self.cold.evict_to(kept);
+        let cached = self.cache.shrink(bytes.saturating_sub(idle));
+        // The buffers of the evicted blocks are idle now.
+        self.pool.shrink(cached);
+        idle + cached
+    }
+
+    /// What admits the reads of blocks, and the queries.
+    #[inline]
+    pub fn read_rooms(&mut self) -> [&mut ReadRoom; 2] {
+        [&mut self.loading.room, &mut self.cold.read_room]
     }
 
     /// Whether [`Self::read_entry`] needs no disk for an entry.
@@ -183,7 +218,7 @@ impl ShardLog {
     }
 
     #[cold]
-    fn want(&mut self, seq: u64, topic: TopicId) -> Read {
+    fn want(&mut self, seq: u64, bytes: usize, topic: TopicId) -> Read {
         let loading = &mut self.loading;
         match loading.bad.get(&seq) {
             Some(Bad::Gone) => return Read::Gone,
@@ -196,7 +231,7 @@ impl ShardLog {
                 loading.refuse(topic);
                 return Read::Miss;
             }
-            loading.wanted.push_back(seq);
+            loading.wanted.push_back((seq, bytes));
             loading.wanted_set.insert(seq);
         }
         loading.waiting.insert((seq, topic));
@@ -204,11 +239,13 @@ impl ShardLog {
     }
 
     /// Numbers of blocks to read from the log. The caller passes each outcome to [`Self::loaded`]. At most
-    /// [`READS_MAX`] are in flight, and the rest wait.
+    /// [`READS_MAX`] are in flight, as far as they have [room](ReadRoom), and the rest wait.
     pub fn take_reads(&mut self) -> Vec<u64> {
         let (loading, mut reads) = (&mut self.loading, Vec::new());
         while loading.requested.len() < READS_MAX
-            && let Some(seq) = loading.wanted.pop_front()
+            && let Some((seq, _)) = loading
+                .wanted
+                .pop_front_if(|it| loading.room.begin(it.1, 1))
         {
             let new = loading.wanted_set.remove(&seq) && loading.requested.insert(seq);
             invariant!(new, "block {seq} is read twice");
@@ -237,6 +274,7 @@ impl ShardLog {
         let loading = &mut self.loading;
         let requested = loading.requested.remove(&seq);
         invariant!(requested, "block {seq} was read, and was not requested");
+        loading.room.end(result.as_ref().map_or(0, Block::retained));
         let waiting = (seq, 0)..=(seq, TopicId::MAX);
         let waiting: Vec<_> = loading.waiting.extract_if(waiting, |_| true).collect();
         if loading.bad.len() >= BAD_MAX {

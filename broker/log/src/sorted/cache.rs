@@ -11,6 +11,7 @@ use vela_base::invariant::{invariant, subtract};
 
 use super::schedule::Answers;
 use super::{Entries, Found, Query, Reply, Tables, Target};
+use crate::shard::{ReadRoom, probable_len};
 use crate::wal::WalError;
 use crate::{Ledgers, Position, Read, TopicId};
 
@@ -35,6 +36,8 @@ struct Wanted {
     /// How far into these sorts the target probably is, in 65,536ths.
     share: u64,
     in_order: bool,
+    /// The probable length of the entry.
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -71,6 +74,7 @@ pub struct ColdCache {
     /// The queries that wait or are under way. For each: whether the tables have changed since it was made.
     asked: FxHashMap<(TopicId, Target), bool>,
     under_way: usize,
+    pub(crate) read_room: ReadRoom,
     /// Those of them that may bring entries which were purged meanwhile.
     outdated: FxHashSet<(TopicId, Target)>,
     pub(crate) schedules: Answers,
@@ -209,6 +213,10 @@ impl ColdCache {
                 sorts,
                 share,
                 in_order,
+                bytes: match target {
+                    Target::Entry(at) => probable_len(ledgers, at),
+                    _ => 0,
+                },
             });
         }
         true
@@ -225,7 +233,10 @@ impl ColdCache {
         if self.under_way >= COLD_READS_MAX {
             return None;
         }
-        let wanted = self.wanted.pop_front()?;
+        // A query holds the stored pieces and their entries.
+        let wanted = self
+            .wanted
+            .pop_front_if(|it| self.read_room.begin(it.bytes, 2))?;
         self.under_way += 1;
         let (tables, (first, last)) = (tables.of_sorts(wanted.sorts), wanted.sorts);
         let probable = first + (((last - first + 1) * wanted.share) >> 16);
@@ -274,6 +285,10 @@ impl ColdCache {
     ) -> Result<(), WalError> {
         let key = key(topic, target);
         subtract!(self.under_way, 1, "queries under way");
+        self.read_room.end(match &result {
+            Ok(Found::Entries(entries)) => entries.memory(),
+            _ => 0,
+        });
         let stale = self.asked.remove(&key);
         invariant!(stale.is_some(), "{key:?} was read, and was not requested");
         if self.answers.len() >= ANSWERS_MAX {
