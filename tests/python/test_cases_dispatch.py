@@ -218,6 +218,16 @@ class TestPermits:
             assert (stats["availablePermits"], stats["unackedMessages"]) == (100, 0)
 
     @pytest.mark.vela_only
+    @pytest.mark.parametrize("kind", [SHARED, pulsar.ConsumerType.Exclusive])
+    def test_an_official_client_goes_on_after_batches_that_it_cannot_decompress(self, raw, client, topic, kind):
+        consumer = client.subscribe(topic, "s", kind, receiver_queue_size=200)
+        raw.producer(topic)
+        for number in range(30):
+            raw.publish(b"no zlib", number, num_messages_in_batch=100, compression="ZLIB", uncompressed_size=5000)
+        raw.publish(b"good", 30)
+        assert consumer.receive(30_000).data() == b"good"
+
+    @pytest.mark.vela_only
     def test_an_official_client_that_returns_whole_batches_gains_no_credit(self, broker, make_client, topic):
         """apache/pulsar#22091: with each round of half-acked batches the credit of a C++ consumer grew by half a batch."""
         consumer = make_client().subscribe(

@@ -22,6 +22,7 @@ use super::message::{
 };
 use super::metadata::{AutoCreation, ConsumerRates, Metadata, may_be_partitioned};
 use super::name::TopicName;
+use super::output_pool::OutputPool;
 use super::parts::ShardParts;
 use super::places::{Destination, Places};
 use super::routing::RoutingTable;
@@ -176,6 +177,8 @@ pub struct Context {
     pub(super) refusals: Refusals,
     /// What is left of this turn's budget for costly commands.
     pub(super) turn_units: u32,
+    /// What dispatch has done in this turn.
+    pub(super) work: usize,
     /// Keeps time stamps in statistics steady.
     pub(super) wall_offset: WallOffset,
     last_id: u64,
@@ -188,6 +191,7 @@ pub struct Context {
     pub(super) places: Places,
     pub(super) local: VecDeque<Message>,
     pub(super) runs: Runs,
+    pub(super) output: OutputPool,
     pub(super) sealing: Sealing,
 }
 
@@ -262,6 +266,7 @@ impl Context {
             counters: Counters::default(),
             refusals: Refusals::default(),
             turn_units: 0,
+            work: 0,
             wall_offset: WallOffset::default(),
             last_id: 0,
             key_writes: KeyWrites::default(),
@@ -270,6 +275,7 @@ impl Context {
             places: Places::default(),
             local: VecDeque::new(),
             runs: Runs::default(),
+            output: OutputPool::default(),
         };
         cx.configure(settings);
         cx
@@ -419,12 +425,21 @@ impl Context {
     /// Applies settings.
     pub(super) fn configure(&mut self, settings: Arc<Settings>) {
         self.settings = settings;
-        self.limit_pending_bytes();
+        self.limit_buffers();
         self.look_for_rates();
     }
 
-    /// Sets this core's part of the limit of unanswered SENDs, which gives way to other state as all buffers do.
-    pub(super) fn limit_pending_bytes(&mut self) {
+    /// This core's part of a pool that has so many 32nds of the working size while nothing else needs them.
+    pub(super) fn pool_size(&self, parts: u64) -> u64 {
+        let all = self.account.working_size() / 32 * parts;
+        self.account.left_for_buffers(all) / u64::from(self.cores.max(1))
+    }
+
+    /// Sets this core's limits of output and of unanswered SENDs, which give way to other state as all buffers do.
+    pub(super) fn limit_buffers(&mut self) {
+        let most = self.settings.output_pool_max_bytes;
+        self.output
+            .resize(self.pool_size(OutputPool::PARTS).min(most));
         let bytes = u64::try_from(self.settings.max_message_publish_buffer_bytes).unwrap_or(0);
         self.pending_bytes_limit = match bytes {
             0 => 0,

@@ -100,6 +100,10 @@ pub struct EngineStats {
     pub producers: u64,
     /// Connected consumers.
     pub consumers: u64,
+    /// Bytes in the pool of output, and its size.
+    pub output: (u64, u64),
+    /// Consumers that wait for that pool.
+    pub consumers_awaiting_output: u64,
     /// Snapshots for replicated subscriptions that wait for answers.
     pub pending_snapshots: u64,
     /// How long each check of the backlog quotas took, milliseconds.
@@ -146,6 +150,10 @@ pub trait CoreEngine: 'static {
     /// Whether several connections keep the core busy, so that none is to be served long before the others.
     fn serves_in_small_parts(&self) -> bool {
         false
+    }
+    /// Bytes of unanswered SENDs from which a connection waits for the others.
+    fn publish_share(&self) -> usize {
+        usize::MAX
     }
     /// Excuses the peer's silence: part of a frame has arrived, or the socket is not read far enough to see a sign of
     /// life.

@@ -76,6 +76,8 @@ slot_keys! {
     ConsumerKey;
     /// A resource group that a core knows. Groups are never removed.
     GroupKey;
+    /// A connection in the pool of output. It stays for as long as it has consumers on the core.
+    OutletKey;
 }
 
 generational_keys! {

@@ -38,6 +38,7 @@ mod meter;
 mod murmur;
 pub mod name;
 pub mod output;
+mod output_pool;
 pub mod principal;
 mod reply;
 mod routing;
@@ -282,7 +283,8 @@ impl Engine {
     #[inline(never)]
     fn give_way(&mut self, now: Now) {
         self.memory_check = now.ms + MEMORY_CHECK_MS;
-        self.cx.limit_pending_bytes();
+        self.cx.limit_buffers();
+        self.host.follow_account(&self.cx);
         self.sessions.reconsider_bytes(&mut self.cx, now);
         self.schemas.shrink(&self.cx);
         session::memory::shed_output(&mut self.sessions, &mut self.cx);
@@ -363,7 +365,7 @@ impl Engine {
     /// lists, timers of closed sessions. It examines everything, so it is for tests.
     pub fn audit(&self) -> Result<Vec<ConsumerAccount>, String> {
         self.sessions.audit()?;
-        self.host.audit()
+        self.host.audit(&self.cx)
     }
 
     /// The effects of the turn.
@@ -414,6 +416,10 @@ impl CoreEngine for Engine {
 
     fn serves_in_small_parts(&self) -> bool {
         self.cx.several_publish()
+    }
+
+    fn publish_share(&self) -> usize {
+        self.cx.publish_share() as usize
     }
 
     fn excused(&mut self, conn: ConnId, now: Now) {
@@ -486,6 +492,7 @@ impl CoreEngine for Engine {
         let deadlines = [
             self.sessions.next_wakeup(),
             self.host.next_deadline(),
+            self.cx.output.next_deadline(),
             self.groups.next_deadline(),
             peers,
         ];
@@ -496,9 +503,11 @@ impl CoreEngine for Engine {
         if now.ms >= self.memory_check {
             self.give_way(now);
         }
+        self.cx.work = 0;
         for _ in 0..ROUNDS {
             self.run_messages(now);
-            if !self.host.poll_topics(&mut self.cx, now) && self.cx.local.is_empty() {
+            let more = self.host.poll_topics(&mut self.cx, now) || !self.cx.local.is_empty();
+            if !more || self.cx.work >= shard::POLL_WORK {
                 break;
             }
         }
@@ -559,6 +568,8 @@ impl CoreEngine for Engine {
         let mut stats = EngineStats {
             connections: self.sessions.len() as u64,
             moved_sessions: self.cx.places.len() as u64,
+            output: self.cx.output.usage(),
+            consumers_awaiting_output: self.cx.output.waiting() as u64,
             counters: self.cx.counters.clone(),
             ..EngineStats::default()
         };

@@ -252,6 +252,8 @@ pub enum ToTopic {
     LastMessageId { client: ClientRef, request_id: u64 },
     /// CONSUMER_STATS.
     ConsumerStats { client: ClientRef, request_id: u64 },
+    /// The next ACK is for an entry that the client could not read, and for which it returns a single permit.
+    Discarded { client: ClientRef, at: Position },
     /// Delivered bytes have left the session's buffer.
     Written { client: ClientRef, bytes: u32 },
 }
@@ -274,6 +276,7 @@ impl ToTopic {
             | ToTopic::Seek { client, .. }
             | ToTopic::LastMessageId { client, .. }
             | ToTopic::ConsumerStats { client, .. }
+            | ToTopic::Discarded { client, .. }
             | ToTopic::Written { client, .. } => *client,
         }
     }
@@ -301,6 +304,7 @@ impl ToTopic {
             | ToTopic::CloseConsumer { .. }
             | ToTopic::LastMessageId { .. }
             | ToTopic::ConsumerStats { .. }
+            | ToTopic::Discarded { .. }
             | ToTopic::Written { .. } => 0,
         };
         1 + more
@@ -364,6 +368,8 @@ pub enum ToSession {
     },
     /// The peer cannot be served: close its connection.
     Disconnect { session: SessionRef },
+    /// Other connections wait for the memory of the session's output.
+    OutputWanted { session: SessionRef },
     /// Send a PING, and report with [`ToShard::Probed`] whether the peer has shown a sign of life in time.
     Probe {
         session: SessionRef,

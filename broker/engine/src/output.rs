@@ -66,9 +66,15 @@ impl Queue {
         n
     }
 
-    fn push(&mut self, gathered: Option<Bytes>, payload: Bytes) {
+    fn push(&mut self, gathered: Option<Bytes>, payload: Bytes, lent: bool) {
         self.parts
             .extend(gathered.map(|bytes| Part { bytes, lent: false }));
+        if !lent {
+            return self.parts.push_back(Part {
+                bytes: payload,
+                lent,
+            });
+        }
         let block = payload.as_ptr().addr() >> BLOCK_BITS;
         self.lent.blocks += usize::from(self.lent.parts == 0 || self.lent.last != block);
         self.lent.last = block;
@@ -80,9 +86,10 @@ impl Queue {
         });
     }
 
-    fn own(&mut self) {
+    fn own(&mut self, queued: usize) {
         // The first and the last block may be used only in part.
-        if self.lent.blocks.saturating_sub(2) << BLOCK_BITS <= 2 * self.lent.bytes {
+        let is_dense = self.lent.blocks.saturating_sub(2) << BLOCK_BITS <= 2 * self.lent.bytes;
+        if is_dense && queued.min(self.lent.bytes) >= 1 << (BLOCK_BITS - 1) {
             return;
         }
         let lent = std::mem::take(&mut self.lent);
@@ -108,7 +115,7 @@ struct Lent {
 #[derive(Debug)]
 struct Part {
     bytes: Bytes,
-    /// The part keeps a larger buffer alive: a log block, or a connection's receive buffer.
+    /// The part keeps a larger buffer alive, such as a log block.
     lent: bool,
 }
 
@@ -176,18 +183,25 @@ impl OutBuf {
 
     /// Appends a payload.
     pub fn push(&mut self, payload: Bytes) {
+        self.push_entry(payload, true);
+    }
+
+    /// Appends an entry. One that is not stored has memory of its own, which all its consumers share.
+    #[inline]
+    pub(crate) fn push_entry(&mut self, payload: Bytes, is_stored: bool) {
         self.len += payload.len();
         if payload.len() <= COPY_LIMIT {
             self.tail.extend_from_slice(&payload);
         } else {
             let gathered = (!self.tail.is_empty()).then(|| self.tail.split().freeze());
-            self.queue.change(|queue| queue.push(gathered, payload));
+            self.queue
+                .change(|queue| queue.push(gathered, payload, is_stored));
         }
     }
 
     /// For a peer that has stopped reading: copies the payloads if they keep far more memory alive than their size.
     pub fn own(&mut self) {
-        self.queue.change(Queue::own);
+        self.queue.change(|queue| queue.own(self.len));
     }
 
     /// Frees the buffers of a queue that is empty, so that an idle connection holds none.
@@ -267,5 +281,8 @@ mod tests {
         }
         out.own();
         assert!(!block.is_unique());
+        out.consume(990_000);
+        out.own();
+        assert!(block.is_unique());
     }
 }

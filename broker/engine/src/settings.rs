@@ -88,6 +88,8 @@ settings! {
     memory_fairness: bool = settings.memory_fairness == Switch::On,
     /// What throttles do with frames that have been read.
     publish_pacing: PublishPacing = PublishPacing::Frame,
+    /// The largest pool of output of a core, in bytes. Only simulations lower it.
+    output_pool_max_bytes: u64 = 1 << 40,
     /// Publish rate of each topic, messages per second; 0 = no limit. A namespace's own rate wins.
     max_publish_rate_per_topic_in_messages: u64 = settings.max_publish_rate_per_topic_in_messages,
     /// Publish rate of each topic in bytes per second.

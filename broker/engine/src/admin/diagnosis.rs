@@ -287,6 +287,8 @@ pub enum Cause {
     NoPermits(i64),
     /// The consumer has not read what was sent to it.
     DeliveryWindow,
+    /// Other connections hold the memory for deliveries of its size.
+    OutputPool,
     /// The consumer holds too many unacknowledged messages.
     ConsumerUnacked,
     /// The subscription has too many unacknowledged messages.

@@ -3,6 +3,8 @@
 //! An event makes its shard *active*. A turn visits only the active shards, and a shard without work rests again when
 //! the turn ends. A resting shard is only an entry in the wake-up queue, so idle shards take no time.
 
+mod memory;
+mod reads;
 mod requests;
 mod waiting;
 
@@ -14,6 +16,7 @@ use vela_base::invariant::{broken, invariant};
 use vela_base::rates::SharedRates;
 use vela_log::block::BufferPool;
 
+use self::reads::ReadPools;
 use self::waiting::Waiting;
 use crate::cluster::BrokerId;
 use crate::context::Context;
@@ -57,6 +60,9 @@ pub(crate) struct Host {
     /// The idle buffers that all shards share. A buffer may become idle while its shard rests, so no load counts it.
     buffers: Option<BufferPool>,
     pub(crate) common: Common,
+    reads: ReadPools,
+    /// Subscriptions may have to give memory back.
+    reclaims: bool,
     /// Requests for shards that are draining, or on their way to this core.
     parked: VecDeque<(ShardId, ToShard)>,
     /// Clients whose shards have not arrived at this broker of a cluster.
@@ -79,6 +85,8 @@ impl Host {
             wakeups: BTreeSet::new(),
             resting_load: Load::default(),
             buffers: None,
+            reads: ReadPools::default(),
+            reclaims: false,
             common: Common {
                 limits: CoreLimits::new(rates),
                 namespaces: Namespaces::default(),
@@ -302,6 +310,9 @@ impl Host {
     /// Polls every topic that something has happened to. True if some are to be polled again.
     pub(crate) fn poll_topics(&mut self, engine: &mut Context, now: Now) -> bool {
         self.mark_released(engine, now);
+        if engine.output.has_work() {
+            self.resume_consumers(engine, now);
+        }
         self.notify_active(engine, now, Shard::poll_topics);
         !self.common.limits.released.is_empty() || self.active().any(Shard::has_dirty_topics)
     }
@@ -319,6 +330,9 @@ impl Host {
     pub(crate) fn end_turn(&mut self, engine: &mut Context, now: Now) -> bool {
         self.clock = now;
         self.common.limits.wanted.end_turn(engine);
+        if self.reclaims {
+            self.reclaim(engine);
+        }
         self.mark_released(engine, now);
         self.flush(engine, now);
         let encoding = self.load().encoding;
@@ -331,7 +345,14 @@ impl Host {
         if !self.parked.is_empty() {
             self.unpark(engine, now);
         }
-        !self.active.is_empty() || !self.common.limits.released.is_empty()
+        if let Some(number) = self.reads.next() {
+            // That makes it active.
+            self.enter(engine, number, now);
+        }
+        !self.active.is_empty()
+            || !self.common.limits.released.is_empty()
+            || engine.output.has_work()
+            || self.reclaims
     }
 
     /// Whether open blocks wait for the commit of earlier ones. The shard of those may have left the core since.
@@ -348,10 +369,16 @@ impl Host {
             }
         }
         let mut budget = UNLOADS_PER_TURN;
-        self.notify_active(engine, now, |shard, cx| {
+        for &number in &self.active {
+            let Some(Some(hosted)) = self.shards.get_mut(number as usize) else {
+                continue;
+            };
+            let (shard, cx) = (&mut hosted.shard, &mut self.common.context(engine, now));
             unload_unused(shard, cx, &mut budget);
+            self.reads.lend(number, shard.log_mut());
             shard.flush(cx);
-        });
+            self.reads.settle(number, shard.log_mut());
+        }
         if let Some((number, block)) = engine.effects.writes.last() {
             engine.sealing.note_write(*number, block.seq());
         }
@@ -369,6 +396,7 @@ impl Host {
             return true;
         }
         if let Some(to) = hosted.shard.drained_for() {
+            self.reads.forget(number);
             let mut cx = self.common.context(engine, now);
             if let Some(parts) = slot.take().map(|hosted| hosted.shard.detach(&mut cx)) {
                 hand_out(engine, parts, to);
@@ -401,6 +429,7 @@ impl Host {
         limits.released.extend(limits.compactor.resume_due(now));
         self.grace.end_if_due(engine, now);
         self.release_throttled(engine, now);
+        memory::review_output(engine, now);
         while let Some(&(at, number)) = self.wakeups.first()
             && at <= now.ms
         {
@@ -483,11 +512,13 @@ impl Host {
     }
 
     /// The accounts of all consumers. An error says what does not add up, or what stands still for no reason.
-    pub(crate) fn audit(&self) -> Result<Vec<ConsumerAccount>, String> {
+    pub(crate) fn audit(&self, engine: &Context) -> Result<Vec<ConsumerAccount>, String> {
         let (limits, mut accounts, mut unacked) = (&self.common.limits, Vec::new(), 0);
         for (_, shard) in self.attached() {
             unacked += shard.audit(limits, &mut accounts)?;
         }
+        let unwritten = accounts.iter().map(|it| it.unwritten).sum();
+        engine.output.audit(accounts.len(), unwritten)?;
         match unacked == limits.unacked.total() {
             true => Ok(accounts),
             false => Err(format!(

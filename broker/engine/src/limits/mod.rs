@@ -8,6 +8,7 @@ mod publish;
 mod subscribes;
 mod wanted;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use vela_base::rates::SharedRates;
@@ -19,7 +20,7 @@ use self::subscribes::SubscribeRates;
 use self::wanted::WantedQueue;
 use crate::admin::{GroupCharge, GroupUsage};
 use crate::context::Context;
-use crate::keys::{GroupKey, TopicKey};
+use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
 use crate::subscription::throttle::LimiterKey;
 use crate::subscription::unacked::CoreUnacked;
 use crate::time::Now;
@@ -62,6 +63,8 @@ pub(crate) struct CoreLimits {
     pub(crate) wanted: WantedQueue,
     /// Subscriptions that have a timer for delayed messages. They share the memory for delivery times.
     pub(crate) delayed_subscriptions: usize,
+    /// Subscriptions whose next dispatch pass frees delayed entries, if memory is short by then.
+    pub(crate) dispensable: BTreeSet<(TopicKey, SubscriptionKey)>,
     pub(crate) expiry_searches: Jobs,
     pub(crate) quota_searches: Jobs,
     pub(crate) deletions: Jobs,
@@ -81,6 +84,7 @@ impl CoreLimits {
             compactor: Compactor::default(),
             wanted: WantedQueue::default(),
             delayed_subscriptions: 0,
+            dispensable: BTreeSet::new(),
             expiry_searches: Jobs::default(),
             quota_searches: Jobs::default(),
             deletions: Jobs::default(),

@@ -37,6 +37,7 @@ impl ToSession {
             | ToSession::SendIgnored { send } => send.client.session,
             ToSession::Reply { session, .. }
             | ToSession::Disconnect { session }
+            | ToSession::OutputWanted { session }
             | ToSession::Probe { session, .. }
             | ToSession::Hold { session, .. }
             | ToSession::Release { session, .. }

@@ -10,7 +10,7 @@ use super::{Client, ClientState, Session, Stage, transactions};
 use crate::context::Context;
 use crate::lapses::Lapse;
 use crate::message::{
-    AckedId, ClientRef, Delivery, Publish, Receipt, Refusal, SendId, SendKind, ToTopic,
+    AckedId, ClientRef, Delivery, Publish, Receipt, Refusal, Route, SendId, SendKind, ToTopic,
 };
 use crate::subscription::ENTRY_COST;
 use crate::time::Now;
@@ -147,14 +147,11 @@ impl Session {
                 (Err(_), None) => {}
             };
         }
-        if ack.validation_error.is_some()
+        if let Some(error) = ack.validation_error
             && let Some(id) = ack.ids().next()
         {
-            let address = &self.conn.peer.address;
-            let subject = format_args!("message {}:{} at {address}", id.ledger, id.entry);
-            cx.counters
-                .lapses
-                .report(Lapse::DiscardedMessages, subject, now);
+            let at = Position::new(id.ledger as i64, id.entry as i64);
+            self.note_discarded(cx, (client_ref, route), at, error, now);
         }
         let ids = ack.ids().map(|id| AckedId {
             position: Position::new(id.ledger as i64, id.entry as i64),
@@ -173,6 +170,23 @@ impl Session {
                 request_id: ack.request_id,
             },
         );
+    }
+
+    /// A consumer could not read an entry.
+    #[cold]
+    fn note_discarded(
+        &self,
+        cx: &mut Context,
+        (client, route): (ClientRef, Route),
+        at: Position,
+        error: i32,
+        now: Now,
+    ) {
+        let subject = format_args!("message {at} at {}", self.conn.peer.address);
+        (cx.counters.lapses).report(Lapse::DiscardedMessages, subject, now);
+        if !self.conn.peer.returns_permits_after(error) {
+            cx.post_to_topic(route, ToTopic::Discarded { client, at });
+        }
     }
 
     /// Whether a receipt is for a producer that was closed meanwhile. A brittle client would attribute it to the next
@@ -232,7 +246,7 @@ impl Session {
             return;
         }
         let (before, route, entries) = (self.conn.out.len(), consumer.route, run.len());
-        let (mut cost, mut permits) = (0, 0);
+        let (mut cost, mut permits, is_stored) = (0, 0, !consumer.non_persistent);
         self.conn
             .out
             .reserve(run.iter().map(|delivery| delivery.data.len()));
@@ -259,7 +273,7 @@ impl Session {
             self.conn
                 .out
                 .encode(|buf| encode::message_head(buf, &head, bytes));
-            self.conn.out.push(delivery.data);
+            self.conn.out.push_entry(delivery.data, is_stored);
             permits += u64::from(delivery.permits);
         }
         cx.runs.deliveries.recycle(run);

@@ -6,11 +6,14 @@ use super::{Connection, Failure, Session, Sessions, Stage, WRITTEN_BELOW};
 use crate::context::Context;
 use crate::cost;
 use crate::message::{OpenConsumer, OpenProducer};
+use crate::time::Now;
 
 /// Bytes of a command that are decoded whatever the account says.
 const SHORT_COMMAND: usize = 64 << 10;
 /// How much larger than a command its decoded form can be: an id of 6 bytes becomes a struct of about 100.
 const EXPANSION: u64 = 16;
+/// For how long a peer may read nothing while other connections wait for the memory of its output, in milliseconds.
+const PATIENCE_MS: u32 = 5000;
 
 /// Whether a command of this length can be decoded within the limit. If not, its connection is closed, because the
 /// request that an error would name is unknown.
@@ -101,9 +104,19 @@ pub(super) fn of_consumer(
     Ok((Box::new(open), charge.map_err(cost::refusal)?))
 }
 
+/// Closes a connection for whose memory others wait, if its peer has stopped reading.
+pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
+    let conn = &mut session.conn;
+    if conn.stage != Stage::Closing && session.holds.outbound.blocked_for(now) >= PATIENCE_MS {
+        let (peer, bytes) = (conn.peer.address, conn.out.len());
+        tracing::warn!(%peer, bytes, "others wait for memory and the peer does not read: the connection is closed");
+        conn.close(cx);
+    }
+}
+
 /// Closes the connections with the most unread output, if that keeps the account full.
 ///
-/// Each connection's output is bounded, but their sum is not, and only the peers can make it give way. The cores
+/// Responses and non-persistent messages cannot wait for the pool of output, so their sum has no other bound. The cores
 /// together leave them a quarter of the headroom, and each spares one connection, so that a large message still passes.
 pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context) {
     let (account, spared) = (&cx.account, cx.account.headroom() / 4);

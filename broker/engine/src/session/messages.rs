@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use vela_proto::BaseCommand;
 
+use super::memory::evict;
 use super::throttling::Answered;
 use super::{Session, Sessions, liveness, transactions};
 use crate::admin::Answer;
@@ -53,9 +54,9 @@ impl Sessions {
                 share,
             } => self.assigned(cx, client, request_id, share, now),
             ToSession::Topics { session, names } => self.listed(cx, session, names),
-            ToSession::Deliver { client, run } => self.with(client.session, |session| {
-                session.deliver(cx, client, run, now)
-            }),
+            ToSession::Deliver { client, run } => {
+                self.with(client.session, |it| it.deliver(cx, client, run, now))
+            }
             ToSession::Acked {
                 client,
                 request_id,
@@ -68,8 +69,9 @@ impl Sessions {
                 session.settle(cx, now);
             }),
             ToSession::Disconnect { session } => {
-                self.with(session, |session| session.conn.protocol_error(cx))
+                self.with(session, |it| it.conn.protocol_error(cx))
             }
+            ToSession::OutputWanted { session } => self.with(session, |it| evict(it, cx, now)),
             ToSession::Reply { session, command } => self.reply(cx, session, &command, now),
             ToSession::Transaction {
                 session,

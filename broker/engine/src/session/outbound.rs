@@ -31,7 +31,28 @@ pub(super) struct Outbound {
     full: Latch,
     /// The socket took no more when last tried.
     pub(super) blocked: bool,
+    /// Since when, in monotonic milliseconds that wrap around.
+    blocked_at: u32,
     cooldown: Option<Box<Cooldown>>,
+}
+
+impl Outbound {
+    pub(super) fn block(&mut self, now: Now) {
+        if !std::mem::replace(&mut self.blocked, true) {
+            self.blocked_at = now.ms as u32;
+        }
+    }
+
+    /// For how long the socket has taken nothing, in milliseconds.
+    pub(super) fn blocked_for(&self, now: Now) -> u32 {
+        // The session may have come from a core whose turn began later.
+        let since = (now.ms as u32).wrapping_sub(self.blocked_at).cast_signed();
+        if self.blocked {
+            since.max(0).cast_unsigned()
+        } else {
+            0
+        }
+    }
 }
 
 /// The time after a peer has resumed reading. Times are monotonic milliseconds.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use vela_codec::replication::STAMPS_OFFERED;
 use vela_log::MARK_PREFIX;
+use vela_proto::command_ack::ValidationError;
 use vela_proto::{CommandConnect, CommandProducer, ServerError};
 
 use super::Failure;
@@ -67,6 +68,14 @@ impl Peer {
             Domain::Persistent if offers() => Replicator::ByStamp,
             _ => self.replicator,
         }))
+    }
+
+    /// Whether the client is known to return all permits of a batch that it discards for this `ValidationError`.
+    pub(super) fn returns_permits_after(&self, error: i32) -> bool {
+        let java = self.client_version.strip_prefix("Pulsar-Java-v");
+        let major = java.and_then(|it| it.split('.').next()?.parse::<u32>().ok());
+        self.client_version.starts_with("Vela-")
+            || error == ValidationError::DecryptionError as i32 && major >= Some(5)
     }
 
     /// Records what the peer says about itself in CONNECT.

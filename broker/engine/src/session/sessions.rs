@@ -178,7 +178,7 @@ impl Sessions {
     /// The socket takes no more output for now.
     pub(crate) fn blocked(&mut self, cx: &mut Context, conn_id: ConnId, now: Now) {
         if let Some(Session { conn, holds, .. }) = self.get(conn_id) {
-            holds.outbound.blocked = true;
+            holds.outbound.block(now);
             conn.out.own();
             holds.check_output(cx, conn.out.len(), now);
         }

@@ -240,7 +240,8 @@ impl Session {
         self.holds.record_releases(now);
         if self.conn.stage != Stage::Closing
             && !self.holds.turn
-            && self.holds.throttle.may_deliver()
+            // Not for a rate: all later frames would wait in memory behind this one.
+            && self.holds.throttle.may_serve_control()
             && !self.awaits_answer()
             && let Some(frame) = self.conn.held_frame.take()
         {

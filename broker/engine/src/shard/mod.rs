@@ -42,6 +42,11 @@ use crate::topic::clients::{Clients, Role};
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext};
 
+/// The work after which a core polls no more topics in a turn. An entry counts one, and one more for each KiB.
+pub(crate) const POLL_WORK: usize = 4096;
+/// What the visit of a topic counts.
+const VISIT_WORK: usize = 8;
+
 /// What the shards of a core share.
 pub(crate) struct Common {
     pub(crate) limits: CoreLimits,
@@ -157,18 +162,27 @@ impl Shard {
         }
     }
 
-    /// Polls the topics that something has happened to. One that is marked meanwhile waits for the next call.
+    /// Polls the topics that something has happened to. One that is marked meanwhile waits for the next call, as do
+    /// all but the first when the turn has had its [work](POLL_WORK).
     pub(crate) fn poll_topics(&mut self, cx: &mut ShardContext<'_>) {
         if self.dirty.is_empty() {
             return;
         }
         let mut dirty = std::mem::take(&mut self.dirty);
-        for key in dirty.drain(..) {
-            self.with_topic(cx, key, Topic::poll);
-        }
+        let last = dirty.iter().position(|key| {
+            self.with_topic(cx, *key, Topic::poll);
+            cx.engine.work += VISIT_WORK;
+            cx.engine.work >= POLL_WORK
+        });
+        dirty.drain(..last.map_or(dirty.len(), |last| last + 1));
         // Keeps the allocation.
         dirty.append(&mut self.dirty);
         self.dirty = dirty;
+    }
+
+    #[inline]
+    pub(crate) fn log_mut(&mut self) -> &mut vela_log::ShardLog {
+        &mut self.commits.log
     }
 
     pub(crate) fn has_dirty_topics(&self) -> bool {

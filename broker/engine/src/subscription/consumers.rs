@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
 use super::permits::{Account, Permits};
-use crate::keys::{ConsumerKey, Table};
+use crate::keys::{ConsumerKey, OutletKey, Table};
 use crate::message::{ClientRef, OpenConsumer, Refusal};
 use crate::meter::{EntryMeter, Meter, Times};
 use vela_base::invariant::subtract;
@@ -45,6 +45,11 @@ pub(crate) struct Consumer {
     blocked: bool,
     /// The consumer's connection is being closed: it is sent nothing more.
     barred: bool,
+    /// Its connection in the pool of output.
+    pub(crate) outlet: OutletKey,
+    awaits_pool: bool,
+    /// The pool was asked for its next entry before that was read.
+    pub(super) has_reserved: bool,
     /// Whether the consumer is in the ready list, and in the list of blocked consumers.
     in_ready: bool,
     in_blocked: bool,
@@ -66,7 +71,12 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    pub(crate) fn new(client: ClientRef, open: &OpenConsumer, wall_ms: u64) -> Self {
+    pub(crate) fn new(
+        client: ClientRef,
+        outlet: OutletKey,
+        open: &OpenConsumer,
+        wall_ms: u64,
+    ) -> Self {
         Consumer {
             client,
             name: open.name.clone(),
@@ -83,6 +93,9 @@ impl Consumer {
             opened: false,
             blocked: false,
             barred: false,
+            outlet,
+            awaits_pool: false,
+            has_reserved: false,
             in_ready: false,
             in_blocked: false,
             unwritten: 0,
@@ -107,6 +120,11 @@ impl Consumer {
         self.blocked
     }
 
+    /// Whether it waits for the pool of output.
+    pub(crate) fn awaits_pool(&self) -> bool {
+        self.awaits_pool
+    }
+
     /// Delivered bytes that the socket has not taken, and their limit.
     pub(crate) fn window(&self) -> (usize, usize) {
         (self.unwritten, self.window)
@@ -122,7 +140,11 @@ impl Consumer {
 
     /// Whether the consumer can receive an entry, permits aside.
     pub(crate) fn takes(&self) -> bool {
-        self.opened && !self.blocked && !self.barred && self.unwritten < self.window
+        self.opened
+            && !self.blocked
+            && !self.barred
+            && !self.awaits_pool
+            && self.unwritten < self.window
     }
 
     /// Whether the consumer can receive an entry.
@@ -150,6 +172,8 @@ pub struct ConsumerAccount {
     pub balance: i64,
     /// The sum of the balances of its subscription.
     pub total: i64,
+    /// Delivered bytes that its session has not written.
+    pub unwritten: usize,
 }
 
 /// Priority, arrival, index.
@@ -218,6 +242,11 @@ impl Consumers {
     /// Whether any consumer can receive an entry.
     pub(crate) fn is_ready(&self) -> bool {
         !self.ready.is_empty()
+    }
+
+    /// The consumers that can receive an entry, in the order of service.
+    pub(super) fn ready(&self) -> impl Iterator<Item = ConsumerKey> {
+        self.ready.iter().map(|(.., index)| *index)
     }
 
     pub(crate) fn admit(&mut self, mut consumer: Consumer) -> ConsumerKey {
@@ -291,6 +320,19 @@ impl Consumers {
         });
     }
 
+    /// The consumer begins or ceases to wait for the pool of output.
+    pub(crate) fn await_pool(&mut self, index: ConsumerKey, waits: bool) {
+        self.change(index, |consumer| {
+            consumer.awaits_pool = waits;
+            0
+        });
+    }
+
+    /// See [`Account::refund`].
+    pub(crate) fn refund(&mut self, index: ConsumerKey, permits: Option<u32>) {
+        self.change(index, |consumer| consumer.account.refund(permits));
+    }
+
     pub(crate) fn flow(&mut self, index: ConsumerKey, permits: u32) {
         self.change(index, |consumer| {
             consumer.account.flow(permits, consumer.blocked)
@@ -334,6 +376,7 @@ impl Consumers {
         }
         self.change(index, |consumer| {
             consumer.unwritten += bytes;
+            consumer.has_reserved = false;
             consumer.account.debit(permits, count)
         });
     }
@@ -414,6 +457,7 @@ impl Consumers {
                 reclaimed,
                 balance: consumer.account.balance(),
                 total: self.total,
+                unwritten: consumer.unwritten,
             }
         })
     }

@@ -241,6 +241,13 @@ impl Subscription {
                 let usage = Usage::bytes(unwritten as u64, window as u64);
                 Wait::since(Cause::DeliveryWindow, since, now).with(usage)
             }
+            _ if consumer.awaits_pool() => {
+                let (cause, (used, limit)) = match cx.output.usage_of(consumer.outlet) {
+                    (0, _) => (Cause::OutputPool, cx.output.usage()),
+                    (held, share) => (Cause::DeliveryWindow, (held as u64, share as u64)),
+                };
+                Wait::since(cause, since, now).with(Usage::bytes(used, limit))
+            }
             balance @ ..=0 => Wait::since(Cause::NoPermits(balance), since, now),
             _ => return None,
         };

@@ -4,9 +4,12 @@
 //! permits P are fixed, it is admitted to the pending acks, the consumer is charged P, and the MESSAGE states the same
 //! P ([`super::permits`]).
 
+mod order;
+
 use bytes::Bytes;
 use vela_codec::entry::Entry;
 
+use super::consumers::Consumer;
 use super::content::{Content, content};
 use super::delayed::{self, Rule};
 use super::dispatcher::{Candidate, Choice};
@@ -14,12 +17,13 @@ use super::permits::Permits;
 use super::unacked::CoreUnacked;
 use super::{Log, Subscription};
 use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
-use crate::compaction::{Unread, View, ViewEntry};
+use crate::compaction::{Unread, ViewEntry};
 use crate::context::Context;
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::lapses::Lapse;
 use crate::message::{Delivery, ToSession};
 use crate::time::Now;
+use vela_log::shard::probable_len;
 use vela_log::{AckedId, Position, Read, given_up};
 
 /// Entries that one subscription dispatches before others have their turn.
@@ -98,6 +102,7 @@ impl Subscription {
             hidden: Vec::new(),
             compacted: None,
             untouched: None,
+            kept: 0,
             rule,
         };
         let mut again = pass.dispatch(cx, now);
@@ -138,6 +143,8 @@ struct DispatchPass<'a, 'l> {
     /// nothing of them is acknowledged. The cursor does not change during a pass.
     untouched: Option<Position>,
     has_redeliveries: bool,
+    /// Bytes of their grants that consumers keep, because the pass has only stopped for a read or for its turn.
+    kept: usize,
     rule: Rule,
 }
 
@@ -145,13 +152,15 @@ impl DispatchPass<'_, '_> {
     /// True if there is more to do and only the turn is over.
     fn dispatch(&mut self, cx: &mut Context, now: Now) -> bool {
         if !self.sub.delayed.is_empty() {
-            delayed::read_on(self.log, self.sub, self.key.0, &self.rule, now);
+            cx.work += delayed::read_on(self.log, self.sub, self.key.0, &self.rule, now);
         }
         let sub = &mut *self.sub;
         let mark_delete = sub.acks(self.log.state).mark_delete();
         sub.dispatcher
             .begin_pass(&sub.consumers, mark_delete, &cx.settings);
         let more = self.hand_out(cx, now);
+        cx.output
+            .end_pass(self.key, if more { usize::MAX } else { self.kept });
         self.sub.dispatcher.end_pass();
         // A Shared consumer's turn ends with the pass, so messages that arrive one by one go round robin.
         self.sub.consumers.end_turn();
@@ -173,7 +182,10 @@ impl DispatchPass<'_, '_> {
             if !self.sub.within_budget() {
                 return false;
             }
-            let (candidate, chosen) = match self.inspect(cx, position, source, now) {
+            if done == 1 && !self.may_read(cx, position, source) {
+                return false;
+            }
+            let (candidate, mut chosen) = match self.inspect(cx, position, source, now) {
                 Inspected::Open(candidate, chosen) => (candidate, chosen),
                 Inspected::Passed => continue,
                 Inspected::Waits => return false,
@@ -183,13 +195,18 @@ impl DispatchPass<'_, '_> {
                 .dispatcher
                 .choose(&mut sub.consumers, &candidate, &cx.settings)
             {
+                Choice::Send(consumer) if !self.admit(cx, consumer, &mut chosen.data) => {}
                 Choice::Send(consumer) => {
                     self.taken(position, source);
                     if self.sub.dispatcher.sent(&candidate, consumer) {
                         let who = format_args!("{} of {}", self.sub.name, self.log.state.name);
                         cx.counters.lapses.report(Lapse::ChunkedMessages, who, now);
                     }
-                    self.send(cx, consumer, &candidate, chosen, now);
+                    let bytes = chosen.data.len() + ENTRY_COST;
+                    if !self.send(cx, consumer, &candidate, chosen, now) {
+                        cx.output
+                            .release(self.sub.consumers[consumer].outlet, bytes);
+                    }
                 }
                 Choice::Aside if source == Source::Aside => {}
                 Choice::Aside => self.taken(position, source),
@@ -199,13 +216,52 @@ impl DispatchPass<'_, '_> {
         true
     }
 
+    /// Reserves the memory for an entry that has to be read first. False if all consumers wait for that.
+    fn may_read(&mut self, cx: &mut Context, position: Position, source: Source) -> bool {
+        let (state, log, sub) = (&*self.log.state, &self.log.commits.log, &mut *self.sub);
+        if source != Source::New || log.has_cached(&state.ledgers, state.id, position) {
+            return true;
+        }
+        let bytes = probable_len(&state.ledgers, position) + ENTRY_COST;
+        loop {
+            let next = sub
+                .consumers
+                .ready()
+                .find(|it| sub.dispatcher.is_served(*it));
+            let Some(index) = next else { return false };
+            let (consumer, who) = (&mut sub.consumers[index], (self.key.0, self.key.1, index));
+            // Only once, so that a read that keeps failing holds nobody up.
+            if std::mem::replace(&mut consumer.has_reserved, true)
+                || cx.output.reserve(consumer.outlet, who, bytes)
+            {
+                return true;
+            }
+            sub.consumers.await_pool(index, true);
+        }
+    }
+
+    /// Counts an entry in the pool of output. False if the consumer has to wait.
+    #[inline]
+    fn admit(&mut self, cx: &mut Context, index: ConsumerKey, data: &mut Bytes) -> bool {
+        let (consumer, who) = (&self.sub.consumers[index], (self.key.0, self.key.1, index));
+        let is_admitted = cx
+            .output
+            .admit(consumer.outlet, who, prepare(consumer, data));
+        if !is_admitted {
+            self.sub.consumers.await_pool(index, true);
+        }
+        is_admitted
+    }
+
     /// False if the subscription delivers old entries, and those have had their share of this turn.
     fn may_catch_up(&mut self) -> bool {
         self.sub.memory.note(STRIDE);
         let commits = &mut *self.log.commits;
         let block = self.sub.hint.block();
-        block.is_some_and(|block| block + RECENT_BLOCKS > commits.log.committed())
-            || commits.catch_up.admits(self.key.0)
+        let may = block.is_some_and(|block| block + RECENT_BLOCKS > commits.log.committed())
+            || commits.catch_up.admits(self.key.0);
+        self.kept = if may { 0 } else { usize::MAX };
+        may
     }
 
     /// Reads an entry and decides whether it, or a part of it, is to be delivered now.
@@ -228,6 +284,7 @@ impl DispatchPass<'_, '_> {
         let Some(data) = data else {
             return self.pass(position, source);
         };
+        cx.work += 1 + (data.len() >> 10);
         let content = match content(&data, self.sub.dispatcher.hashed()) {
             Content::Messages(content) => content,
             Content::Hidden(why) => {
@@ -359,16 +416,30 @@ impl DispatchPass<'_, '_> {
         {
             Read::Entry(data) => Some(Some(data)),
             Read::Gone => Some(None),
-            Read::Miss => self.wait(Unread::Miss),
+            Read::Miss => self.await_read(position),
             Read::Corrupt if given_up::contains(state, position) => Some(Some(Bytes::new())),
             Read::Corrupt => self.wait(Unread::Damaged(position)),
         }
+    }
+
+    /// Topics that share a block should read it together, so each keeps only the memory for its own entries in it.
+    #[cold]
+    fn await_read<T>(&mut self, position: Position) -> Option<T> {
+        let (nothing, ledgers) = (self.wait(Unread::Miss), &self.log.state.ledgers);
+        if let Some(place) = ledgers.locate(position) {
+            let each = probable_len(ledgers, position) + ENTRY_COST;
+            self.kept = each * (place.end - place.first) as usize;
+        }
+        nothing
     }
 
     /// Stops delivery at an entry that is not in memory or is damaged. The topic is polled again after the next read.
     #[cold]
     fn wait<T>(&mut self, why: Unread) -> Option<T> {
         self.log.commits.readers.insert(self.key.0);
+        if matches!(why, Unread::Miss) {
+            self.kept = usize::MAX;
+        }
         delayed::read_ahead(self.log, self.sub);
         if let Unread::Damaged(position) = why {
             self.sub.stop_at(self.log.state, position);
@@ -376,103 +447,7 @@ impl DispatchPass<'_, '_> {
         None
     }
 
-    /// The next entry to dispatch. First entries that were put aside and can be delivered now; then redelivered and due
-    /// entries, in log order; then new entries.
-    fn next(&mut self) -> Option<(Position, Source)> {
-        if let Some(position) = self.aside() {
-            return Some((position, Source::Aside));
-        }
-        let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.dispatcher.reads_on();
-        let due = if unblocks { self.due() } else { None };
-        while let Some(position) = self.sub.replay.first().copied() {
-            if due.is_some_and(|due| due < position) {
-                break;
-            }
-            if !self.sub.acks(self.log.state).is_acked(position) {
-                return Some((position, Source::Replay));
-            }
-            self.sub.replay.pop_first();
-        }
-        if let Some(due) = due {
-            return Some((due, Source::Due));
-        }
-        if !unblocks {
-            return None;
-        }
-        if let Some(view) = self.log.view
-            && self.sub.reads_compacted()
-        {
-            if self.sub.read < view.horizon {
-                return self.next_compacted(view);
-            }
-            self.sub.pass_deferred(self.log.state);
-        }
-        Some((self.next_new()?, Source::New))
-    }
-
-    /// The next entry that was never read. The cursor is consulted once for each run.
-    fn next_new(&mut self) -> Option<Position> {
-        let read = self.sub.read;
-        let within = |end: Position| read.ledger == end.ledger && read.entry < end.entry;
-        if self.untouched.is_some_and(within) {
-            return Some(Position::new(read.ledger, read.entry + 1));
-        }
-        let (acks, ledgers) = (self.sub.acks(self.log.state), &self.log.state.ledgers);
-        let next = acks.next_unacked(ledgers, read)?;
-        let end = self.log.confirmed.min(self.sub.memory.reads_through());
-        let next = Some(next).filter(|next| *next <= end)?;
-        let end = end.min(ledgers.last_of(next.ledger)?);
-        self.untouched = Some(acks.untouched_through(next).min(end));
-        Some(next)
-    }
-
-    /// The next entry of the compacted view. After the last one, the horizon is passed as if it were acknowledged.
-    #[cold]
-    fn next_compacted(&mut self, view: &View) -> Option<(Position, Source)> {
-        let position;
-        (position, self.compacted) = match self.sub.next_compacted(self.log, view) {
-            Ok(Some((entry, open))) => (entry.position, open.then_some(entry)),
-            Ok(None) => (view.horizon, None),
-            Err(why) => return self.wait(why),
-        };
-        Some((position, Source::Compacted))
-    }
-
-    fn due(&mut self) -> Option<Position> {
-        while let Some(position) = self.sub.delayed.first_due() {
-            if !self.sub.acks(self.log.state).is_acked(position) {
-                return (!self.sub.memory.holds_due()).then_some(position);
-            }
-            self.sub.delayed.take(position);
-        }
-        None
-    }
-
-    /// The first entry that was put aside and can be delivered now.
-    fn aside(&mut self) -> Option<Position> {
-        loop {
-            let position = self.sub.dispatcher.aside(&self.sub.consumers)?;
-            if !self.sub.acks(self.log.state).is_acked(position) {
-                return Some(position);
-            }
-            self.sub.dispatcher.forget(position);
-        }
-    }
-
-    fn taken(&mut self, position: Position, source: Source) {
-        match source {
-            Source::Aside => {
-                self.sub.dispatcher.forget(position);
-            }
-            Source::Replay => {
-                self.sub.replay.remove(&position);
-            }
-            Source::Due => _ = self.sub.delayed.take(position),
-            Source::New | Source::Compacted => self.sub.read = position,
-        }
-    }
-
-    /// Admits an entry to the pending acks, charges its permits, and posts it. An entry that is not admitted costs
+    /// Admits an entry to the pending acks, charges its permits, and posts it. False if it is not admitted, which costs
     /// nothing.
     fn send(
         &mut self,
@@ -481,24 +456,17 @@ impl DispatchPass<'_, '_> {
         candidate: &Candidate,
         chosen: Chosen,
         now: Now,
-    ) {
-        let position = candidate.position;
-        let Chosen {
-            data,
-            count,
-            batch,
-            permits,
-            ack_set,
-        } = chosen;
+    ) -> bool {
+        let (position, count, permits) = (candidate.position, chosen.count, chosen.permits);
         let tracks = self.sub.dispatcher.tracks_pending();
         let sub = &mut *self.sub;
         let slot = sub.dispatcher.slot(candidate);
-        if !sub.can_read(cx, index, batch) {
+        if !sub.can_read(cx, index, chosen.batch) {
             // The entry goes to one of the remaining consumers.
             if tracks {
                 sub.put_back(position, slot);
             }
-            return;
+            return false;
         }
         let mut unacked = 0;
         if tracks {
@@ -506,12 +474,13 @@ impl DispatchPass<'_, '_> {
                 .pending_acks
                 .admit(position, index, permits, count, slot);
             // Otherwise another consumer holds the entry. It is redelivered if that consumer gives it back.
-            let Some(now) = admitted else { return };
+            let Some(now) = admitted else { return false };
             unacked = now;
         }
         if !sub.dispatcher.admit(index, candidate) {
             sub.pending_acks.take(position, index);
-            return sub.put_back(position, slot);
+            sub.put_back(position, slot);
+            return false;
         }
         let consumer = &sub.consumers[index];
         let delivery = Delivery {
@@ -522,10 +491,10 @@ impl DispatchPass<'_, '_> {
             } else {
                 0
             },
-            ack_set,
+            ack_set: chosen.ack_set,
             epoch: if tracks { None } else { consumer.epoch },
             permits: permits.get(),
-            data,
+            data: chosen.data,
         };
         if candidate.chunk.is_some() {
             sub.consumers[index].sent_chunks.add(1, now.ms);
@@ -543,6 +512,7 @@ impl DispatchPass<'_, '_> {
             // The count only rises here, which unblocks no subscription.
             self.unacked.settle(cx, self.key, sub);
         }
+        true
     }
 }
 
@@ -559,21 +529,19 @@ impl Subscription {
         false
     }
 
-    /// Charges the permits of an entry of `count` messages, and posts it.
+    /// Charges the permits of an entry of `count` messages, and posts it. It is [prepared](prepare), and counted in the pool
+    /// of output.
     pub(crate) fn deliver(
         &mut self,
         cx: &mut Context,
         index: ConsumerKey,
         permits: Permits,
         count: u32,
-        mut delivery: Delivery,
+        delivery: Delivery,
         now: Now,
     ) {
         let consumer = &mut self.consumers[index];
         let client = consumer.client;
-        if consumer.version < CHECKSUM_VERSION {
-            delivery.data = strip_checksum(delivery.data);
-        }
         let (messages, bytes) = (u64::from(permits.get()), delivery.data.len());
         consumer.sent.add(messages, now.ms);
         consumer.sent_bytes.add(bytes as u64, now.ms);
@@ -588,13 +556,19 @@ impl Subscription {
     }
 }
 
-fn strip_checksum(data: Bytes) -> Bytes {
-    match Entry::parse(&data) {
-        Ok(entry) => {
-            let kept = entry.without_checksum().len();
-            let from = data.len().saturating_sub(kept);
-            data.slice(from..)
-        }
-        Err(_) => data,
+/// Makes an entry what this consumer is sent. Returns the bytes that its delivery counts.
+#[inline]
+pub(crate) fn prepare(consumer: &Consumer, data: &mut Bytes) -> usize {
+    if consumer.version < CHECKSUM_VERSION {
+        strip_checksum(data);
+    }
+    data.len() + ENTRY_COST
+}
+
+#[cold]
+fn strip_checksum(data: &mut Bytes) {
+    if let Ok(entry) = Entry::parse(data) {
+        let kept = entry.without_checksum().len();
+        *data = data.slice(data.len().saturating_sub(kept)..);
     }
 }

@@ -7,9 +7,9 @@ use super::consumers::Consumer;
 use super::dispatcher::Dispatcher;
 use super::sticky::Refused;
 use crate::client::{ClientRef, SessionRef, SubType};
+use crate::context::Context;
 use crate::keys::{ConsumerKey, Key};
 use crate::message::OpenConsumer;
-use crate::settings::Settings;
 use crate::time::Now;
 
 /// Consumers that may wait for a seek to finish; more are refused.
@@ -104,9 +104,10 @@ impl Subscription {
         client: ClientRef,
         open: &OpenConsumer,
         dispatcher: Dispatcher,
-        settings: &Settings,
+        cx: &mut Context,
         now: Now,
     ) -> ConsumerKey {
+        let (outlet, settings) = (cx.output.join(client.session), &cx.settings);
         let keyed = open.sub_type == SubType::KeyShared;
         if self.consumers.is_empty() && (keyed || self.sub_type() != open.sub_type) {
             self.dispatcher = dispatcher;
@@ -115,7 +116,7 @@ impl Subscription {
         self.idle_since = None;
         let consumer = self
             .consumers
-            .admit(Consumer::new(client, open, now.wall_ms));
+            .admit(Consumer::new(client, outlet, open, now.wall_ms));
         let (topic, partition) = (open.topic.as_str(), open.topic.partition());
         let newcomer = &self.consumers[consumer];
         self.dispatcher

@@ -30,7 +30,7 @@ pub(crate) mod unacked;
 mod view_position;
 pub(crate) mod waiting;
 
-pub(crate) use self::dispatch::ENTRY_COST;
+pub(crate) use self::dispatch::{ENTRY_COST, prepare};
 
 use std::collections::BTreeSet;
 

@@ -59,6 +59,9 @@ fn open_messages(ack_set: &[i64], count: u32) -> u32 {
 /// but never more than the sum of B - P that this incarnation was sent and that was not taken back before. A client
 /// that returns P never exceeds its peak that way and loses nothing. A client that enlarges its receiver queue later
 /// may get that much less of the increase, and never falls below what it had.
+///
+/// **Permits of discarded batches.** Most clients return one permit for a batch that they cannot read, and would run
+/// out. The broker refunds the others. If the client returns them after all, they are taken back by the same rule.
 #[derive(Debug)]
 pub(crate) struct Account {
     balance: i64,
@@ -74,6 +77,10 @@ pub(crate) struct Account {
     spent: u64,
     /// Credit that the rule above took back.
     reclaimed: u64,
+    /// Credit for discarded batches.
+    refunded: u64,
+    /// The largest P so far.
+    largest: u32,
     /// Messages per delivered entry; 0 before the first.
     average: f64,
     /// Entries and messages sent since the average was last brought up to date.
@@ -90,6 +97,8 @@ impl Default for Account {
             granted: 0,
             spent: 0,
             reclaimed: 0,
+            refunded: 0,
+            largest: 0,
             average: 0.0,
             recent: (0, 0),
         }
@@ -110,6 +119,17 @@ impl Account {
             return 0;
         }
         self.credit(i64::from(permits))
+    }
+
+    /// Credits all but one of the permits of a discarded batch; of the largest so far, if they are not known any more.
+    /// The balance never passes its peak by that. Returns its change.
+    pub(crate) fn refund(&mut self, permits: Option<u32>) -> i64 {
+        let lost = i64::from(permits.unwrap_or(self.largest)) - 1;
+        let refund = lost.min(self.peak - self.balance - self.parked).max(0);
+        self.refunded += refund.unsigned_abs();
+        self.suspect += refund.unsigned_abs();
+        self.balance += refund;
+        refund
     }
 
     /// Credits the parked permits. Returns the change of the balance.
@@ -136,6 +156,7 @@ impl Account {
         self.balance -= cost;
         self.spent += u64::from(permits.get());
         self.suspect += u64::from(count.saturating_sub(permits.get()));
+        self.largest = self.largest.max(permits.get());
         self.recent.0 += 1;
         self.recent.1 += u64::from(permits.get());
         -cost
@@ -165,10 +186,12 @@ impl Account {
         self.average.max(1.0)
     }
 
-    /// Checks that the balance is the granted permits less the delivered and reclaimed ones.
+    /// Checks that the balance is the granted and refunded permits less the delivered and reclaimed ones.
     pub(crate) fn audit(&self) -> Result<(), String> {
         let booked = i128::from(self.balance) + i128::from(self.parked);
-        let due = i128::from(self.granted) - i128::from(self.spent) - i128::from(self.reclaimed);
+        let due = i128::from(self.granted + self.refunded)
+            - i128::from(self.spent)
+            - i128::from(self.reclaimed);
         if booked == due {
             Ok(())
         } else {

@@ -428,6 +428,7 @@ pub(crate) fn answer_unknown(cx: &mut Context, command: ToTopic) {
         | ToTopic::Ack { .. }
         | ToTopic::AckPart { .. }
         | ToTopic::Redeliver { .. }
+        | ToTopic::Discarded { .. }
         | ToTopic::Written { .. } => return,
     };
     cx.notify_client(client, event);

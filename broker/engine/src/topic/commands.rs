@@ -118,11 +118,8 @@ impl Topic {
                 self.mark_dirty(cx.dirty);
                 terminate::announce_on_flow(self, cx, sub, client);
             }
-            ToTopic::Written { bytes, .. } => {
-                if self.subs[sub].consumers.written(consumer, bytes as usize) {
-                    self.mark_dirty(cx.dirty);
-                }
-            }
+            ToTopic::Written { bytes, .. } => self.written(cx, sub, consumer, bytes as usize),
+            ToTopic::Discarded { at, .. } => self.refund(cx, sub, consumer, at),
             ToTopic::Redeliver { client, ids, epoch } => {
                 self.redeliver(cx, sub, consumer, ids, epoch);
                 self.hold_if_log_is_full(cx, client);

@@ -21,11 +21,11 @@ use crate::message::{Delivery, Publish, Receipt, ToSession};
 use crate::metadata::Rate;
 use crate::output::COPY_LIMIT;
 use crate::settings::Settings;
-use crate::subscription::Subscription;
 use crate::subscription::content::{Content, Hashed, content};
 use crate::subscription::dispatcher::{Candidate, Choice};
 use crate::subscription::permits::Permits;
 use crate::subscription::replicator::dispatch::{Verdict, judge};
+use crate::subscription::{Subscription, prepare};
 use crate::time::Now;
 
 /// The id of every entry.
@@ -116,14 +116,19 @@ fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
             continue;
         }
         let chosen = choose(sub, &candidate, &cx.settings);
-        let Some(consumer) = chosen.filter(|consumer| sub.can_read(cx, *consumer, messages.batch))
-        else {
+        let chosen = chosen.filter(|consumer| sub.can_read(cx, *consumer, messages.batch));
+        let admitted = chosen.and_then(|index| {
+            let mut data = data.get_or_insert_with(|| entry_of(cx, frame)).clone();
+            let consumer = &sub.consumers[index];
+            let bytes = prepare(consumer, &mut data);
+            (cx.output.admit_at_once(consumer.outlet, bytes)).then_some((index, data))
+        });
+        let Some((consumer, data)) = admitted else {
             sub.dropped.add(u64::from(count), now.ms);
             cx.counters.messages_dropped += u64::from(count);
             continue;
         };
         sub.dispatcher.sent(&candidate, consumer);
-        let data = data.get_or_insert_with(|| entry_of(cx, frame)).clone();
         let mut permits = permits;
         if let Some(replicator) = &mut sub.replicator {
             replicator.count(count, data.len(), now);

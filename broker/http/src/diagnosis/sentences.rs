@@ -123,6 +123,7 @@ pub(super) fn reason(cause: &Cause) -> &'static str {
         Cause::DispatchRate(..) => "dispatch-rate",
         Cause::NoPermits(_) => "no-permits",
         Cause::DeliveryWindow => "delivery-window",
+        Cause::OutputPool => "output-pool",
         Cause::ConsumerUnacked => "consumer-unacked",
         Cause::SubscriptionUnacked => "subscription-unacked",
         Cause::BrokerUnacked => "broker-unacked",
@@ -209,6 +210,7 @@ pub(super) fn cause(wait: &Wait) -> String {
         Cause::DispatchRate(level, period) => dispatch_rate(*level, *period, wait.usage),
         Cause::NoPermits(balance) => format!("it has no permits left (balance {balance})"),
         Cause::DeliveryWindow => format!("its socket has not taken what was delivered{used}"),
+        Cause::OutputPool => format!("other connections hold the memory for its delivery{used}"),
         Cause::ConsumerUnacked => format!("it holds too many unacknowledged messages{used}"),
         Cause::SubscriptionUnacked => {
             format!("the subscription has too many unacknowledged messages{used}")
@@ -329,6 +331,7 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::BrokerRate => "raise `brokerPublisherThrottlingMaxMessageRate`",
         Cause::SharedConnection(_) => "give it a client of its own, or raise that limit",
         Cause::OutboundFull | Cause::DeliveryWindow => "check the client's process and the network",
+        Cause::OutputPool => "look for consumers on slow links, or give the broker more memory",
         Cause::OutboundCooldown => "this ends after `pulsarChannelPauseReceivingCooldownMs`",
         Cause::ExclusiveAccess(_) => "it takes over when the producers before it have closed",
         Cause::BacklogQuota(_) => {

@@ -300,3 +300,28 @@ fn more_than_memory_has_room_for() {
         }
     }
 }
+
+#[test]
+fn waiting_messages_leave_memory_before_a_refusal_and_still_come() {
+    use vela_limiter::{Kind, Level, Owner};
+    let (mut world, topic, mut client) = world(|_| {});
+    let account = world.account();
+    account.set_limit(16 << 20);
+    for id in 0..20 {
+        client.consume(&mut world, &topic, &format!("s{id}"), true, id, 1000);
+    }
+    for number in 0..100 {
+        let metadata = metadata(&world, number, 600_000, "k");
+        client.send_metadata(&mut world, metadata, &[0; 1800]);
+        client.receipt(&mut world);
+    }
+    assert!((1 << 20..5 << 19).contains(&account.held(Kind::Deliveries)));
+    let _others = account.charge(Kind::Topics, Owner::BROKER, 9 << 20);
+    assert!(account.level() < Level::Full);
+    world.advance(100);
+    world.wake_all();
+    world.run_until_idle();
+    assert!(account.held(Kind::Deliveries) <= 256 << 10);
+    world.pass(610_000, 5000);
+    assert_eq!(client.messages(&mut world).len(), 20 * 100);
+}

@@ -63,6 +63,7 @@ mod moving;
 mod non_persistent;
 mod non_persistent_runs;
 mod offload;
+mod output;
 mod permits;
 mod policies;
 mod pressure;

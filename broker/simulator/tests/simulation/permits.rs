@@ -222,3 +222,33 @@ fn holes_survive_a_restart() {
         );
     }
 }
+
+#[test]
+fn discarded_batches_leave_a_consumer_the_permits_of_its_queue() {
+    use vela_engine::CoreEngine;
+    use vela_proto::command_ack::ValidationError::{DecompressionError, DecryptionError};
+    let clients = [
+        ("Pulsar-CPP-v4.2.0", DecryptionError, 1),
+        ("Pulsar-Java-v5.0.1", DecompressionError, 1),
+        ("Pulsar-Java-v5.0.1", DecryptionError, 60),
+        ("Vela-Rust-v0.2.0", DecompressionError, 60),
+        ("unknown", DecompressionError, 60),
+    ];
+    for (version, error, returned) in clients {
+        for (shared, evicted) in [(true, 0), (false, 0), (false, u64::MAX)] {
+            let (mut world, topic, mut producer) = filled(&[]);
+            let mut client = Client::connect_as(&mut world, 0, version);
+            client.consume(&mut world, &topic, "s", shared, 7, 100);
+            for number in 0..5 {
+                producer.send_batch(&mut world, 1, 60 * number, 60, "b");
+                producer.receipt(&mut world);
+                let mut ack = say::ack(7, vec![client.messages(&mut world)[0].id()], false, None);
+                ack.ack.as_mut().unwrap().set_validation_error(error);
+                world.engine_mut(world.home(&topic).0).shrink_cache(evicted);
+                client.say(&mut world, &ack);
+                client.flow(&mut world, 7, returned);
+                assert_eq!(stats(&mut client, &mut world, 7).0, 100, "{version}");
+            }
+        }
+    }
+}

@@ -132,6 +132,9 @@ impl Run {
         if throttled {
             super::dispatch_rates::limit_at_random(&mut config.settings, &mut Rng::new(!seed));
         }
+        if seed % 7 < 3 {
+            config.settings.output_pool_max_bytes = 1 << Rng::new(!seed).range(8, 18);
+        }
         config.settings.unload_at_once(seed.is_multiple_of(3));
         let mut world = World::new(config);
         if seed % 4 == 3 {

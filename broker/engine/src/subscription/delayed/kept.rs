@@ -78,6 +78,13 @@ impl<K: Ord> KeptMap<K> {
         self.bytes -= copy.map_or(0, |it| it.len());
     }
 
+    pub(super) fn drop_copies(&mut self) {
+        let bare = self.entries.len() * ENTRY_BYTES;
+        if std::mem::replace(&mut self.bytes, bare) > bare {
+            self.entries.values_mut().for_each(|it| it.copy = None);
+        }
+    }
+
     pub(super) fn retain(&mut self, keeps: impl Fn(&K) -> bool) {
         let removed = self.entries.extract_if(.., |key, _| !keeps(key));
         self.bytes -= removed.map(|(_, old)| old.bytes()).sum::<usize>();

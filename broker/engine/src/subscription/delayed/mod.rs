@@ -22,7 +22,7 @@ use vela_log::sorted::DueKey;
 use self::bookmark::Bookmark;
 use self::queue::Queue;
 pub(super) use self::reading::{end_pass, read_ahead, read_on};
-pub(crate) use self::timing::limit;
+pub(crate) use self::timing::{is_short, limit};
 use super::leftovers::Leftovers;
 
 /// The policy for delayed delivery.
@@ -36,6 +36,8 @@ pub(crate) struct Rule {
     pub(crate) strict: bool,
     /// The limit on entries in each part of the queue. The limits on their bytes follow from it.
     pub(crate) limit: usize,
+    /// Clients are about to be refused for lack of memory, so no entry is copied.
+    pub(crate) is_short: bool,
 }
 
 impl Rule {

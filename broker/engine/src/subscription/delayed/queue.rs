@@ -27,6 +27,7 @@ const COPY_MAX: usize = 2000;
 const SOON_BYTES: usize = 128;
 const DUE_BYTES: usize = 32;
 const SENT_BYTES: usize = 96;
+pub(super) const LIMIT_BYTES: usize = SOON_BYTES + DUE_BYTES + SENT_BYTES;
 /// Each part may have these bytes whatever the limit.
 const LEAST_BYTES: usize = 16 << 10;
 /// A stretch is read when the entries before it take less than one part in so many of their room.
@@ -138,7 +139,7 @@ impl Queue {
             if is_full {
                 self.evict_last();
             }
-            let (at_ms, copy) = (key.0, copy());
+            let (at_ms, copy) = (key.0, if rule.is_short { None } else { copy() });
             self.soon.insert(key, Kept { at_ms, copy });
             self.shrink(rule, COPY_MAX.div_ceil(ENTRY_BYTES));
         }
@@ -150,13 +151,18 @@ impl Queue {
         self.soon.len() > room.entries || self.soon.bytes() > room.bytes + 2 * COPY_MAX
     }
 
-    /// Evicts up to `most` of the latest entries, while there are too many.
+    /// Evicts up to `most` of the latest entries, while there are too many. Then the copies go, if memory is short.
     pub(super) fn shrink(&mut self, rule: &Rule, most: usize) {
         for _ in 0..most {
             if !self.has_too_many(rule) {
                 break;
             }
             self.evict_last();
+        }
+        if rule.is_short && !self.has_too_many(rule) {
+            self.soon.drop_copies();
+            self.due.drop_copies();
+            self.sent.drop_copies();
         }
     }
 

@@ -42,16 +42,17 @@ fn waits(sub: &Subscription, state: &TopicState, at: Position) -> bool {
     !sub.acks(state).is_acked(at) && !sub.is_in_flight(at) && !sub.is_reserved(state, at)
 }
 
-/// Begins a dispatch pass: reads a part of a stretch if one is near, and finds the entries whose time has come.
+/// Begins a dispatch pass: reads a part of a stretch if one is near, and finds the entries whose time has come. Returns
+/// about how many entries that took.
 pub(crate) fn read_on(
     log: &mut Log<'_>,
     sub: &mut Subscription,
     topic: TopicKey,
     rule: &Rule,
     now: Now,
-) {
+) -> usize {
     let Some(mut active) = sub.delayed.active.take() else {
-        return;
+        return 0;
     };
     let Active { queue, reader, .. } = &mut *active;
     queue
@@ -62,7 +63,8 @@ pub(crate) fn read_on(
     if !was_waiting && queue.wants_refill(rule, now.wall_ms) {
         queue.plan_refill(rule);
     }
-    if queue.wants_refill(rule, now.wall_ms) {
+    let (refills, due) = (queue.wants_refill(rule, now.wall_ms), queue.due().len());
+    if refills {
         Refill {
             log,
             sub,
@@ -77,7 +79,9 @@ pub(crate) fn read_on(
         log.commits.readers.insert(topic);
     }
     queue.promote(rule, now.wall_ms, |at| waits(sub, log.state, at));
+    let work = usize::from(refills) * rule.step() + queue.due().len() - due;
     sub.delayed.active = Some(active);
+    work
 }
 
 /// Ends a dispatch pass. True if another one has something to do at once.

@@ -50,6 +50,11 @@ impl Sent {
         }
     }
 
+    pub(super) fn drop_copies(&mut self) {
+        self.entries.drop_copies();
+        self.bare = self.order.len();
+    }
+
     fn pop(&mut self) {
         if let Some((_, oldest)) = self.order.pop_front() {
             self.entries.remove(&oldest);

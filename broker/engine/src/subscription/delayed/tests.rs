@@ -9,6 +9,7 @@ use super::stretches::{MAX, Stretch, Stretches};
 use super::*;
 
 const RULE: Rule = Rule {
+    is_short: false,
     enabled: true,
     tick_ms: 1000,
     strict: true,

@@ -1,8 +1,10 @@
 //! When a subscription has to be polled for its delayed messages, and how many delivery times it keeps in memory.
 
-use vela_limiter::{Account, Kind, Level};
+use vela_limiter::{Account, Kind};
 
+use super::queue::LIMIT_BYTES;
 use super::{Delayed, Queue, Rule};
+use crate::context::Context;
 use crate::settings::Settings;
 use crate::time::Now;
 
@@ -10,12 +12,26 @@ use crate::time::Now;
 const RECHECK_MS: u64 = 60_000;
 /// The sum of the limits of a core's subscriptions.
 const CORE_ENTRIES: usize = 1 << 20;
-/// What each subscription may keep in any case.
+/// What each subscription may keep while there is memory.
 const LEAST: usize = 256;
-/// What each may keep while deliveries take more than their part of the memory, unless that is full.
-const SHORT: usize = 4096;
+/// The bounds of a subscription's share, once deliveries take more than their part of the memory.
+const SHARE_MIN: usize = 32;
+const SHARE_MAX: usize = 4096;
 /// Their part is one in this many of the working size.
 const MEMORY_PARTS: u64 = 8;
+/// The same while memory [is short](is_short).
+const SHORT_PARTS: u64 = 64;
+
+#[inline]
+fn holds_little(account: &Account) -> bool {
+    account.held(Kind::Deliveries) <= account.working_size() / SHORT_PARTS
+}
+
+/// Whether delayed entries have to give way: buffers have nearly nothing left to give, and refusals come next.
+pub(crate) fn is_short(account: &Account) -> bool {
+    let state = account.needed().saturating_sub(account.held(Kind::Buffers));
+    !holds_little(account) && state + account.headroom() / 2 >= account.tight_mark()
+}
 
 /// The share of [`CORE_ENTRIES`] of one among so many subscriptions with delayed messages.
 pub(crate) fn limit(subscriptions: usize, settings: &Settings) -> usize {
@@ -26,19 +42,41 @@ pub(crate) fn limit(subscriptions: usize, settings: &Settings) -> usize {
 }
 
 impl Delayed {
-    /// The rule for one pass. While memory is short the queue shrinks with each.
+    /// The rule for one pass of one among so many `subscriptions` with delayed messages.
     #[inline]
-    pub(crate) fn within_memory(&self, rule: Rule, account: &Account) -> Rule {
-        if account.held(Kind::Deliveries) <= account.working_size() / MEMORY_PARTS {
-            return rule;
+    pub(crate) fn within_memory(&self, rule: Rule, cx: &Context, subscriptions: usize) -> Rule {
+        match holds_little(&cx.account) {
+            true => rule,
+            false => self.within_share(rule, cx, subscriptions),
         }
-        let least = match account.level() {
-            Level::Full => LEAST,
-            Level::Tight | Level::Roomy => SHORT,
+    }
+
+    /// Beyond their part of the memory, queues halve with each pass until they have equal shares of it.
+    fn within_share(&self, rule: Rule, cx: &Context, subscriptions: usize) -> Rule {
+        let (account, is_short) = (&cx.account, is_short(&cx.account));
+        let share = |parts: u64| {
+            let of_core = account.working_size() / parts / u64::from(cx.cores.max(1));
+            (of_core as usize / subscriptions.max(1) / LIMIT_BYTES).clamp(SHARE_MIN, SHARE_MAX)
         };
-        let used = self.queue().map_or(0, Queue::used);
-        let limit = rule.limit.min(least.max(used / 2));
-        Rule { limit, ..rule }
+        let most = if is_short {
+            share(SHORT_PARTS)
+        } else if account.held(Kind::Deliveries) > account.working_size() / MEMORY_PARTS {
+            share(MEMORY_PARTS).max(self.queue().map_or(0, Queue::used) / 2)
+        } else {
+            rule.limit
+        };
+        let limit = rule.limit.min(most);
+        Rule {
+            limit,
+            is_short,
+            ..rule
+        }
+    }
+
+    /// After a pass with this rule: whether another one would free memory once that [is short](is_short).
+    #[inline]
+    pub(crate) fn could_give_way(&self, rule: &Rule) -> bool {
+        !self.is_empty() && !rule.is_short
     }
 
     /// When the next messages may be due, monotonic milliseconds.

@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::keys::{ConsumerKey, TopicKey};
 use crate::message::Delivery;
 use crate::subscription::content::{Content, Hashed, content};
-use crate::subscription::dispatch::{Dispatched, TURN_ENTRIES};
+use crate::subscription::dispatch::{Dispatched, TURN_ENTRIES, prepare};
 use crate::subscription::permits::Permits;
 use crate::subscription::{Log, Subscription};
 use crate::time::Now;
@@ -186,7 +186,10 @@ impl Pass<'_> {
         None
     }
 
-    fn send(&mut self, reader: ConsumerKey, position: Position, data: Bytes) {
+    fn send(&mut self, reader: ConsumerKey, position: Position, mut data: Bytes) {
+        // The pump's permits are bytes, so it has admitted the entry.
+        let pump = &self.sub.consumers[reader];
+        self.cx.output.add(pump.outlet, prepare(pump, &mut data));
         let (state, permits) = (&*self.log.state, Permits::of_bytes(&data));
         let ledger = state.ledgers.starting_at(position.ledger).next();
         let delivery = Delivery {

@@ -7,6 +7,8 @@ use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::limits::CoreLimits;
 use crate::message::{AckedId, Refusal};
 use crate::metadata::Rate;
+use crate::output_pool::Recipient;
+use crate::subscription::content::stored_batch_size;
 use crate::subscription::delayed::{self, Rule};
 use crate::subscription::{Log, Subscription, memory, recall, redeliveries};
 use crate::timers::{Timer, Timers, TopicTimer};
@@ -93,7 +95,8 @@ impl Topic {
             if recalls {
                 continue;
             }
-            let rule = sub.delayed.within_memory(rule, &cx.engine.account);
+            let rule =
+                (sub.delayed).within_memory(rule, cx.engine, cx.limits.delayed_subscriptions);
             if sub.throttle.is_some() {
                 cx.limits.dispatch.begin_pass(cx.engine, sub, &log, now);
             }
@@ -103,6 +106,9 @@ impl Topic {
             }
             let deadline = sub.delayed.deadline(&rule, now);
             set_delay_timer(sub, key, deadline, cx.timers, cx.limits);
+            if sub.delayed.could_give_way(&rule) {
+                cx.limits.dispensable.insert(key);
+            }
             if sub.memory.is_stale() {
                 again |= memory::measure(sub, state, &cx.engine.account, &self.name);
                 set_memory_timer(sub, key, cx.timers, now.ms);
@@ -129,6 +135,7 @@ impl Topic {
             tick_ms: limits.delay_tick_ms.max(1),
             strict: settings.is_delayed_delivery_deliver_at_time_strict,
             limit: delayed::limit(cx.limits.delayed_subscriptions, settings),
+            is_short: false,
         }
     }
 
@@ -159,6 +166,54 @@ impl Topic {
             throttle.queued = None;
         }
         self.dispatch(cx, |each| each == key);
+    }
+
+    /// A consumer's session has written delivered bytes.
+    #[inline]
+    pub(crate) fn written(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        key: SubscriptionKey,
+        consumer: ConsumerKey,
+        bytes: usize,
+    ) {
+        let consumers = &mut self.subs[key].consumers;
+        cx.engine.output.release(consumers[consumer].outlet, bytes);
+        if consumers.written(consumer, bytes) {
+            self.mark_dirty(cx.dirty);
+        }
+    }
+
+    /// The pool of output has woken a consumer, which may have left since. Only its subscription is served.
+    pub(crate) fn resume_consumer(&mut self, cx: &mut TopicContext<'_>, who: Recipient) {
+        let (_, key, consumer) = who;
+        if let Some(sub) = self.subs.find_mut(key)
+            && sub.consumers.find(consumer).is_some()
+            && !cx.engine.output.keeps_waiting(who)
+        {
+            sub.consumers.await_pool(consumer, false);
+            self.dispatch(cx, |each| each == key);
+            terminate::announce_end(self, cx, key);
+        }
+    }
+
+    /// Gives a consumer the permits that it does not return for an entry that it has discarded.
+    #[cold]
+    pub(crate) fn refund(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        key: SubscriptionKey,
+        consumer: ConsumerKey,
+        at: Position,
+    ) {
+        let (state, sub) = (&*self.state, &self.subs[key]);
+        let held = sub.pending_acks.get(at).map(|it| it.open);
+        let is_cached =
+            self.is_persistent() && cx.commits.log.has_cached(&state.ledgers, state.id, at);
+        let permits =
+            held.or_else(|| is_cached.then(|| stored_batch_size(state, cx.commits, at))?);
+        self.subs[key].consumers.refund(consumer, permits);
+        self.mark_dirty(cx.dirty);
     }
 
     /// Delayed messages of a subscription may be due.
@@ -281,6 +336,7 @@ impl Topic {
         let sub = &mut self.subs[key];
         set_delay_timer(sub, (self.key, key), None, cx.timers, cx.limits);
         cx.limits.unacked.forget((self.key, key), sub);
+        cx.limits.dispensable.remove(&(self.key, key));
         cx.limits.dispatch.forget(self.key, key, sub);
     }
 }

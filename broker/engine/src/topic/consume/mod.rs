@@ -138,7 +138,7 @@ impl Topic {
         let sub = &mut self.subs[key];
         // A cursor that other consumers use is not rolled back.
         let rolls_back = open.rollback_seconds > 0 && sub.consumers.is_empty() && persistent;
-        let consumer = sub.join(client, open, dispatcher, &cx.engine.settings, cx.now);
+        let consumer = sub.join(client, open, dispatcher, cx.engine, cx.now);
         if sub.consumers.len() == 1 {
             bookmark::resume(sub, &self.state);
         }
@@ -367,6 +367,8 @@ impl Topic {
             return;
         };
         cx.clients.remove(removed.client);
+        let (who, (unwritten, _)) = ((self.key, key, consumer), removed.window());
+        cx.engine.output.leave(removed.outlet, who, unwritten);
         if sub.consumers.is_empty() {
             sub.idle_since = Some(cx.now.ms);
             if sub.delayed.is_in_use() && !self.deleted {

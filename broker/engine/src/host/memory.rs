@@ -1,0 +1,56 @@
+//! Serves the consumers that wait for memory, and takes memory back from subscriptions.
+
+use super::Host;
+use crate::context::Context;
+use crate::message::ToSession;
+use crate::shard::POLL_WORK;
+use crate::subscription::delayed;
+use crate::time::Now;
+
+/// Consumers that the pool of output resumes in one round of a turn.
+const RESUMED_PER_ROUND: usize = 32;
+/// Subscriptions that give up delayed entries in one turn.
+const RECLAIMED_PER_TURN: usize = 8;
+
+impl Host {
+    /// Adapts to what the account of memory has left.
+    pub(crate) fn follow_account(&mut self, engine: &Context) {
+        self.reads.resize(engine);
+        self.reclaims = !self.common.limits.dispensable.is_empty();
+    }
+
+    /// Has the next subscriptions give up delayed entries, for as long as memory is short.
+    pub(super) fn reclaim(&mut self, engine: &Context) {
+        let limits = &mut self.common.limits;
+        self.reclaims = !limits.dispensable.is_empty() && delayed::is_short(&engine.account);
+        if self.reclaims {
+            let next = std::iter::from_fn(|| limits.dispensable.pop_first());
+            (limits.released).extend(next.take(RECLAIMED_PER_TURN).map(|(topic, _)| topic));
+        }
+    }
+
+    pub(super) fn resume_consumers(&mut self, engine: &mut Context, now: Now) {
+        for _ in 0..RESUMED_PER_ROUND {
+            let Some(who) = engine.output.next_woken() else {
+                return;
+            };
+            // Its shard may have left meanwhile.
+            if let Some((shard, mut cx)) = self.enter(engine, who.0.shard, now) {
+                shard.with_topic(&mut cx, who.0, |topic, cx| topic.resume_consumer(cx, who));
+            }
+            // The other half is for topics that have not waited.
+            if engine.work >= POLL_WORK / 2 {
+                return;
+            }
+        }
+    }
+}
+
+/// Reviews the pool of output, if that is due.
+pub(super) fn review_output(engine: &mut Context, now: Now) {
+    if engine.output.next_deadline().is_some_and(|at| at <= now.ms) {
+        for session in engine.output.review(now.ms) {
+            engine.post_to_session(session, ToSession::OutputWanted { session });
+        }
+    }
+}

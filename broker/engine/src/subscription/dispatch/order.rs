@@ -1,0 +1,106 @@
+//! The order in which a dispatch pass takes its entries.
+
+use vela_log::Position;
+
+use super::{DispatchPass, Source};
+use crate::compaction::View;
+
+impl DispatchPass<'_, '_> {
+    /// The next entry to dispatch. First entries that were put aside and can be delivered now; then redelivered and due
+    /// entries, in log order; then new entries.
+    #[inline]
+    pub(super) fn next(&mut self) -> Option<(Position, Source)> {
+        if let Some(position) = self.aside() {
+            return Some((position, Source::Aside));
+        }
+        let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.dispatcher.reads_on();
+        let due = if unblocks { self.due() } else { None };
+        while let Some(position) = self.sub.replay.first().copied() {
+            if due.is_some_and(|due| due < position) {
+                break;
+            }
+            if !self.sub.acks(self.log.state).is_acked(position) {
+                return Some((position, Source::Replay));
+            }
+            self.sub.replay.pop_first();
+        }
+        if let Some(due) = due {
+            return Some((due, Source::Due));
+        }
+        if !unblocks {
+            return None;
+        }
+        if let Some(view) = self.log.view
+            && self.sub.reads_compacted()
+        {
+            if self.sub.read < view.horizon {
+                return self.next_compacted(view);
+            }
+            self.sub.pass_deferred(self.log.state);
+        }
+        Some((self.next_new()?, Source::New))
+    }
+
+    /// The next entry that was never read. The cursor is consulted once for each run.
+    fn next_new(&mut self) -> Option<Position> {
+        let read = self.sub.read;
+        let within = |end: Position| read.ledger == end.ledger && read.entry < end.entry;
+        if self.untouched.is_some_and(within) {
+            return Some(Position::new(read.ledger, read.entry + 1));
+        }
+        let (acks, ledgers) = (self.sub.acks(self.log.state), &self.log.state.ledgers);
+        let next = acks.next_unacked(ledgers, read)?;
+        let end = self.log.confirmed.min(self.sub.memory.reads_through());
+        let next = Some(next).filter(|next| *next <= end)?;
+        let end = end.min(ledgers.last_of(next.ledger)?);
+        self.untouched = Some(acks.untouched_through(next).min(end));
+        Some(next)
+    }
+
+    /// The next entry of the compacted view. After the last one, the horizon is passed as if it were acknowledged.
+    #[cold]
+    fn next_compacted(&mut self, view: &View) -> Option<(Position, Source)> {
+        let position;
+        (position, self.compacted) = match self.sub.next_compacted(self.log, view) {
+            Ok(Some((entry, open))) => (entry.position, open.then_some(entry)),
+            Ok(None) => (view.horizon, None),
+            Err(why) => return self.wait(why),
+        };
+        Some((position, Source::Compacted))
+    }
+
+    fn due(&mut self) -> Option<Position> {
+        while let Some(position) = self.sub.delayed.first_due() {
+            if !self.sub.acks(self.log.state).is_acked(position) {
+                return (!self.sub.memory.holds_due()).then_some(position);
+            }
+            self.sub.delayed.take(position);
+        }
+        None
+    }
+
+    /// The first entry that was put aside and can be delivered now.
+    fn aside(&mut self) -> Option<Position> {
+        loop {
+            let position = self.sub.dispatcher.aside(&self.sub.consumers)?;
+            if !self.sub.acks(self.log.state).is_acked(position) {
+                return Some(position);
+            }
+            self.sub.dispatcher.forget(position);
+        }
+    }
+
+    #[inline]
+    pub(super) fn taken(&mut self, position: Position, source: Source) {
+        match source {
+            Source::Aside => {
+                self.sub.dispatcher.forget(position);
+            }
+            Source::Replay => {
+                self.sub.replay.remove(&position);
+            }
+            Source::Due => _ = self.sub.delayed.take(position),
+            Source::New | Source::Compacted => self.sub.read = position,
+        }
+    }
+}
