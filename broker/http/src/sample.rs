@@ -64,6 +64,8 @@ pub struct MemorySample {
     pub trickles: u64,
     /// Connections closed because others waited for the memory of their slow frame.
     pub frames_evicted: u64,
+    /// Frames that did not wait for their publish rate.
+    pub debts: u64,
 }
 
 /// The state of the broker at one moment.

@@ -80,6 +80,8 @@ pub(super) struct Conn {
     pub(super) receiving: bool,
     /// The current batch has all output of this connection.
     pub(super) sending: bool,
+    /// The connection is queued to be fed.
+    pub(super) resumed: bool,
     /// The last read was too large for a batch.
     pub(super) large_reads: bool,
     /// A core that the connection has left may still have a poll of its socket armed.
@@ -155,6 +157,7 @@ impl Conn {
             write_blocked: false,
             receiving: false,
             sending: false,
+            resumed: false,
             large_reads: false,
             polled_elsewhere: false,
             stays_until_ms: 0,
@@ -286,8 +289,7 @@ impl Conn {
                 self.pass(engine, id, now);
                 return fed;
             }
-            if let Some(frame) = self.queue.change(VecDeque::pop_front) {
-                self.unqueued(&frame);
+            if let Some(frame) = self.pop_queued() {
                 engine.frame(id, frame, now);
                 continue;
             }
@@ -340,6 +342,13 @@ impl Conn {
             self.unqueued(&frame);
             engine.frame(id, frame, now);
         }
+    }
+
+    #[inline]
+    pub(super) fn pop_queued(&mut self) -> Option<Frame> {
+        let frame = self.queue.change(VecDeque::pop_front)?;
+        self.unqueued(&frame);
+        Some(frame)
     }
 
     /// Accounts for a frame that has left the queue.

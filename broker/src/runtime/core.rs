@@ -14,7 +14,7 @@ use super::memory::{Intake, Memory};
 use super::pace::Pace;
 use super::placement::Placement;
 use super::post::{Accepted, Post};
-use super::queues::Queues;
+use super::queues::{Queues, STRETCH_US};
 use super::reactor::{Calls, Reactor, Ready, Token};
 use super::reading::ReadCounts;
 use super::spacing::Spacing;
@@ -31,8 +31,6 @@ use vela_codec::Cumulation;
 use vela_http::TurnSample;
 use vela_security::tls::Scratch;
 
-/// Batches of mail taken in one turn.
-const MAIL_PER_TURN: usize = 256;
 /// Sockets accepted in one turn.
 const SOCKETS_PER_TURN: usize = 64;
 /// How often in one turn the engine may react to the results of its own effects.
@@ -378,18 +376,20 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     }
 
     fn take_mail(&mut self, now: Now) -> bool {
-        let mut taken = 0;
-        while taken < MAIL_PER_TURN
-            && let Some((from, batch)) = self.post.take(self.id)
-        {
+        let mut until_us = None;
+        while let Some((from, batch)) = self.post.take(self.id) {
+            let until_us = *until_us.get_or_insert_with(|| self.clock.us() + STRETCH_US);
             self.engine.mail(from, batch, now);
-            taken += 1;
+            self.engine.end_of_read(now);
+            if self.clock.us() >= until_us {
+                self.more = true;
+                break;
+            }
         }
-        if taken > 0 {
+        if until_us.is_some() {
             self.post.taken(self.id);
         }
-        self.more |= taken == MAIL_PER_TURN;
-        taken > 0
+        until_us.is_some()
     }
 
     /// The key of the connection that the engine names; `None` if it has been closed since.
@@ -412,12 +412,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         for (id, socket) in network.arrived.drain(..) {
             self.take_over(id, socket, now);
         }
-        for id in network.resumed.drain(..) {
-            if let Some(key) = self.key_of(id) {
-                self.feed(key, now);
-                self.wake(key);
-            }
-        }
+        any |= self.resume(&mut network.resumed, now);
         // Unflushed output is retried once per turn, so that a peer that reads everything does not delay the others.
         let unflushed = mem::take(&mut self.queues.unflushed);
         // Sending opens the windows of consumers, and the engine needs another turn to fill them.

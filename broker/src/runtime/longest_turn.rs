@@ -8,6 +8,9 @@ const READ_AFTER_US: u64 = 2000;
 /// What each turn counts for beside its duration: the system calls between turns take CPU time too.
 const BETWEEN_TURNS_US: u64 = 50;
 
+/// A turn from this CPU time on is logged, so that a profile can be searched for it.
+const LONG_US: u64 = 20_000;
+
 /// The CPU time of the calling thread, in microseconds.
 pub(super) fn thread_cpu_us() -> u64 {
     let time = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
@@ -40,6 +43,9 @@ impl LongestTurn {
             let now = cpu_us();
             at_most_us = at_most_us.min(now.saturating_sub(self.cpu_us));
             (self.cpu_us, self.unread_us) = (now, 0);
+            if at_most_us >= LONG_US {
+                tracing::debug!(cpu_us = at_most_us, duration_us, "a long turn has ended");
+            }
         }
         self.longest_us = self.longest_us.max(at_most_us);
     }

@@ -3,7 +3,7 @@
 //! * While too much is retained ([`MemoryLimiter`]) no socket is read. Before that point, a connection that retains
 //!   more than its fair share is not read. Frames that have been read still go to the engine, and an unfinished frame
 //!   is read to its end, never beyond, because both release memory. Only a frame that has hardly begun, and would wait
-//!   for a rate anyway, is postponed.
+//!   for a rate anyway, is postponed (`paced`).
 //! * An announced size allocates nothing. A frame's root grows as bytes arrive, and beyond a small allowance only as
 //!   the core's pool admits it: a first part, then the whole frame. A connection that waits for admission is not read.
 //! * A frame that makes no progress closes its connection: after `frameTimeout`, or, while other connections wait for
@@ -13,9 +13,11 @@
 //! pool. Only the scan for stalled frames (`watch`) uses the clock.
 
 mod intake;
+mod paced;
 mod watch;
 
 pub(super) use self::intake::Intake;
+use self::paced::Paced;
 use self::watch::Watch;
 use super::conn::Conn;
 use super::contract::{Buffers, CoreEngine, CoreId, Now, ReadRule, Storage};
@@ -42,8 +44,6 @@ const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
 const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
 /// The share of a core where nothing bounds unfinished frames.
 const UNBOUNDED: u64 = u64::MAX;
-/// A connection that a rate holds is read until this many bytes are queued, so that its other commands are found.
-const READ_AHEAD: usize = 64 * 1024;
 
 /// The warning for a limit, in bytes, that single frames exceed. Whatever the limit, each core receives one frame of
 /// each class at a time, or such a frame could never be received; so that much may be retained.
@@ -123,12 +123,13 @@ pub(super) struct Inbound {
     pace: Option<(u64, usize)>,
     /// The connection is in the list of the periodic scan.
     pub(super) watched: bool,
+    paced: Paced,
 }
 
 impl Inbound {
     /// Whether the core neither lends the connection memory, nor makes it wait for some, nor is about to drop it.
     pub(super) fn may_move(&self) -> bool {
-        self.claim.is_none() && !self.listed && !self.held && !self.closing
+        self.claim.is_none() && !self.listed && !self.held && !self.closing && self.paced.is_empty()
     }
 
     /// Bytes have arrived. Each byte restarts the frame timeout, the first of a new frame included.
@@ -159,6 +160,8 @@ pub(super) struct Memory {
     pools: [Budget<usize>; UNAUTHENTICATED_POOL + 1],
     /// Bytes of all pools together.
     share: u64,
+    /// Bytes of the frames that wait for publish rates.
+    paced: u64,
     /// The engine's buffers as last reported to the limiter.
     reported: Buffers,
     /// The bytes queued to sockets as last reported.
@@ -184,6 +187,7 @@ impl Memory {
             waiting: Vec::new(),
             pools: std::array::from_fn(|_| Budget::new(0)),
             share: UNBOUNDED,
+            paced: 0,
             reported: Buffers::default(),
             outbound: 0,
             watch: Watch::default(),
@@ -370,31 +374,38 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let conn = self.conns.get_mut(key)?;
         let id = conn.id?;
         let rule = self.engine.read_rule(id);
-        let wanted = match rule {
-            ReadRule::Read => conn.queue.is_empty() && self.engine.wants_frames(id),
-            ReadRule::Ahead => conn.queued() < READ_AHEAD,
-            ReadRule::Stop => false,
+        let (wanted, ends_frame) = match rule {
+            ReadRule::Read => (conn.queue.is_empty() && self.engine.wants_frames(id), false),
+            ReadRule::Ahead if self.memory.reads_ahead(conn) => (true, false),
+            // A frame that has memory of a pool must not keep it for as long as the rate likes.
+            ReadRule::Ahead => (
+                conn.decoder.missing().is_some()
+                    && (conn.inbound.claim.is_some() || conn.decoder.retained() > free),
+                true,
+            ),
+            ReadRule::Stop => (false, false),
         };
         if !wanted {
             return None;
         }
         let throttled = self.memory.intake.limiter.is_throttled();
-        let tight = throttled || self.memory.is_over_share(conn.retained());
-        // Once complete, this frame would wait for its rate outside the pools, and so would that of every other
-        // connection.
-        let postponed = throttled && rule == ReadRule::Ahead && conn.decoder.retained() <= free;
+        let tight = ends_frame || throttled || self.memory.is_over_share(conn.retained());
+        // What is read now is likely to become debt again.
+        let limit = match rule == ReadRule::Read && conn.inbound.paced.release() {
+            true => free / 2,
+            false => self.memory.buffer_limit(conn, free),
+        };
         if let (Some(capacity), Some(missing), Some(total)) = (
             conn.decoder.next_capacity(),
             conn.decoder.missing(),
             conn.decoder.announced(),
-        ) && !postponed
-        {
+        ) {
             // Read through the buffer, the frame's end arrives with the following frames, and its root gets its final
             // size.
             let (capacity, source) = if tight || missing >= IN_PLACE_MIN {
                 (capacity, Source::Frame)
             } else {
-                (total, Source::Buffer(self.memory.buffer_limit(conn, free)))
+                (total, Source::Buffer(limit))
             };
             if capacity <= free || self.memory.admit(key, conn, total, capacity) {
                 // The pool has reserved the whole frame. Growing in steps would copy megabytes in one turn.
@@ -414,7 +425,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
             self.release_claim(key);
         } else {
-            return Some(Source::Buffer(self.memory.buffer_limit(conn, free)));
+            return Some(Source::Buffer(limit));
         }
         let conn = self.conns.get_mut(key)?;
         if !std::mem::replace(&mut conn.inbound.held, true) {
@@ -486,6 +497,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             return;
         };
         conn.drop_inbound();
+        self.memory.count_paced(conn, false);
         let inbound = &mut conn.inbound;
         if std::mem::take(&mut inbound.counts) {
             self.memory.intake.count_holder(false);

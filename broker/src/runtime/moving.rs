@@ -16,6 +16,7 @@ impl Conn {
             && self.stays_until_ms <= now.ms
             && self.unauthenticated.is_none()
             && !self.write_blocked
+            && !self.resumed
             && !self.trickles()
             && self.inbound.may_move()
     }

@@ -4,6 +4,10 @@ use super::contract::ConnId;
 use super::reactor::Token;
 use std::collections::VecDeque;
 
+/// Time that a turn spends at a stretch on mail, on reading connections, on resuming them, or on sending, in
+/// microseconds. What is left keeps its place.
+pub(super) const STRETCH_US: u64 = 1500;
+
 /// A queue may name a connection that has been closed since, or whose state has changed: that entry is skipped. The
 /// number of connections bounds every queue.
 #[derive(Debug, Default)]
@@ -18,6 +22,8 @@ pub(super) struct Queues {
     pub(super) ticked: Vec<usize>,
     /// To be read when the core's outbox is empty.
     pub(super) mail_blocked: Vec<usize>,
+    /// The engine wants their frames again.
+    pub(super) resumed: VecDeque<Token>,
     /// Output is to be sent in the next turn.
     pub(super) unflushed: Vec<ConnId>,
     /// To be dropped a few at a time: the peer has disconnected, or a frame has stalled.
@@ -37,6 +43,7 @@ impl Queues {
         self.has_long_steps()
             || !self.due.is_empty()
             || !self.due_unauthenticated.is_empty()
+            || !self.resumed.is_empty()
             || !self.unflushed.is_empty()
     }
 }

@@ -1,13 +1,16 @@
 //! Reading: which connections are read in a turn, and what makes the core read each of them next.
 
 use super::conn::{Fed, Read, Reading, State};
-use super::contract::{CoreEngine, Now, Storage};
+use super::contract::{ConnId, CoreEngine, Now, Storage};
 use super::core::Core;
 use super::memory::Source;
+use super::queues::STRETCH_US;
 use super::reactor::{Calls, Operation, Outcome, Ready, SLOT, Token};
 
 /// Reads from this many bytes on are not left to the tick.
 const SMALL: usize = SLOT;
+/// What is read of a connection at once, however many publish.
+const SHARE_MIN: usize = 2048;
 /// Unauthenticated connections that one turn reads. The others stay queued for the next turns.
 const UNAUTHENTICATED_PER_TURN: usize = 4;
 /// A larger frame is read in parts, after all other connections. Smaller frames are finished in the order in which they
@@ -102,6 +105,35 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
+    /// Queues the connections whose frames are wanted again, and feeds the first in the queue. False if there are none.
+    pub(super) fn resume(&mut self, ids: &mut Vec<ConnId>, now: Now) -> bool {
+        for id in ids.drain(..) {
+            if let Some(conn) = self.key_of(id).and_then(|key| self.conns.get_mut(key))
+                && !std::mem::replace(&mut conn.resumed, true)
+            {
+                self.queues.resumed.push_back(conn.token);
+            }
+        }
+        if self.queues.resumed.is_empty() {
+            return false;
+        }
+        let until_us = self.clock.us() + STRETCH_US;
+        while let Some(token) = self.queues.resumed.pop_front() {
+            let key = token.key as usize;
+            if let Some(conn) = self.conns.get_mut(key)
+                && (conn.token, conn.state) == (token, State::Open)
+            {
+                conn.resumed = false;
+                self.feed(key, now);
+                self.wake(key);
+            }
+            if self.clock.us() >= until_us {
+                break;
+            }
+        }
+        true
+    }
+
     /// Reads the connections that are due, but for those in the middle of a large frame.
     pub(super) fn read_due(&mut self, now: Now) {
         if !self.queues.due_unauthenticated.is_empty() {
@@ -117,7 +149,12 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let fair = self.engine.serves_in_small_parts();
         let mut calls = std::mem::take(&mut self.calls);
         let mut due = std::mem::take(&mut self.queues.due);
-        for key in due.drain(..) {
+        let (until_us, mut served) = (self.clock.us() + STRETCH_US, 0);
+        for &key in &due {
+            if served > 0 && self.clock.us() >= until_us {
+                break;
+            }
+            served += 1;
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
@@ -142,7 +179,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 None => self.watch(key, now),
                 Some(Source::Frame) => self.read_alone(key, fair, now),
                 Some(Source::Buffer(limit)) => {
-                    self.add_read(&mut calls, key, limit.min(SLOT), now);
+                    self.add_read(&mut calls, key, limit.min(SLOT).min(self.share()), now);
                     if calls.is_full() {
                         self.read_batch(&mut calls, now);
                     }
@@ -151,7 +188,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         self.read_batch(&mut calls, now);
         self.calls = calls;
-        // Keeps the allocation. Connections that became due meanwhile are read in the next turn.
+        // Keeps the allocation. Connections that became due meanwhile are read after those that are left.
+        due.drain(..served);
         due.append(&mut self.queues.due);
         self.queues.due = due;
     }
@@ -260,22 +298,27 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.settle_reading(key, read, now);
     }
 
+    /// The most that is read of a connection at once. Frames beyond its share would only wait in its queue.
+    fn share(&self) -> usize {
+        self.engine.publish_share().max(SHARE_MIN)
+    }
+
     /// Reads one connection, its portion at most.
     fn read_alone(&mut self, key: usize, fair: bool, now: Now) {
         let Some(part) = self.conns.get(key).map(|conn| conn.portion.bytes(fair)) else {
             return;
         };
-        let mut total = 0;
+        let (share, mut total) = (self.share(), 0);
         loop {
             let Some(source) = self.source(key, now) else {
                 return self.watch(key, now);
             };
-            let Some(read) = self.take_in(key, source.at_most(part), now) else {
+            let Some(read) = self.take_in(key, source.at_most(part.min(share)), now) else {
                 return;
             };
             total += read.bytes();
             let drained = !matches!(read, Read::Full(_));
-            if drained || total >= part {
+            if drained || total >= part || source != Source::Frame && total >= share {
                 if let Some(conn) = self.conns.get_mut(key) {
                     conn.large_reads = total >= SMALL;
                 }
@@ -343,6 +386,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         if conn.feed(&mut self.engine, accounting, frames, now) == Fed::Broken {
             self.drop_conn(key, now);
         } else {
+            self.memory.settle_paced(conn, &mut self.engine, now);
             self.engine.end_of_read(now);
             self.note_inbound(key, now);
         }

@@ -315,6 +315,7 @@ fn memory_sample(intake: &Intake) -> MemorySample {
         releases,
         frames_stood: stood,
         frames_evicted: evicted,
+        debts: intake.debts.load(std::sync::atomic::Ordering::Relaxed),
         trickles: intake.trickles.load(std::sync::atomic::Ordering::Relaxed),
     }
 }

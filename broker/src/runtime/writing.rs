@@ -3,6 +3,7 @@
 use super::conn::Conn;
 use super::contract::{ConnId, CoreEngine, Now, Output, Storage};
 use super::core::Core;
+use super::queues::STRETCH_US;
 use super::reactor::{Calls, SLOT};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags};
@@ -112,10 +113,17 @@ fn send_tls(
 }
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
-    /// Sends the output of these connections. An id may occur twice.
-    pub(super) fn flush_all(&mut self, ids: impl Iterator<Item = ConnId>, now: Now) {
+    /// Sends the output of these connections. An id may occur twice. Those for which there is no time are queued.
+    pub(super) fn flush_all(&mut self, mut ids: impl Iterator<Item = ConnId>, now: Now) {
         let mut calls = std::mem::take(&mut self.calls);
-        for id in ids {
+        let mut until_us = None;
+        while let Some(id) = ids.next() {
+            let us = self.clock.us();
+            if us >= *until_us.get_or_insert(us + STRETCH_US) {
+                // Before those that have just had their turn.
+                (self.queues.unflushed).splice(..0, std::iter::once(id).chain(ids));
+                break;
+            }
             let Some(key) = self.key_of(id) else {
                 continue;
             };
@@ -180,6 +188,22 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
         }
         calls.clear();
+    }
+
+    /// Sends what a blocked socket takes. The kernel reports room only when a third of its buffer is free, and until then
+    /// a slow peer would look like one that does not read.
+    pub(super) fn top_up(&mut self, key: usize, now: Now) {
+        let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.write_blocked) else {
+            return;
+        };
+        match (
+            send(conn, &mut self.engine, &mut self.tls_scratch, now),
+            conn.id,
+        ) {
+            (Sent::End, _) | (_, None) => self.drop_conn(key, now),
+            // Further output waits for the reactor, which stays armed.
+            (_, Some(id)) => self.engine.blocked(id, now),
+        }
     }
 
     /// Sends one connection's output. The rest is sent when there is room, or in the next turn.

@@ -150,6 +150,21 @@ const GAUGES: &[Metric<CoreSample>] = &[
         value: |core| core.engine.consumers,
     },
     Metric {
+        name: "vela_output_pool_bytes",
+        help: "Bytes of deliveries that sockets have not taken, by the core that owns their topics",
+        value: |core| core.engine.output.0,
+    },
+    Metric {
+        name: "vela_output_pool_limit_bytes",
+        help: "Bytes that such deliveries may take, by core",
+        value: |core| core.engine.output.1,
+    },
+    Metric {
+        name: "vela_output_pool_waiting_consumers",
+        help: "Consumers whose next delivery waits for that memory, by core",
+        value: |core| core.engine.consumers_awaiting_output,
+    },
+    Metric {
         name: "vela_topics",
         help: "Topics, by the core that owns them",
         value: |core| core.engine.topics,
@@ -368,6 +383,11 @@ const MEMORY_COUNTERS: &[Metric<MemorySample>] = &[
         name: "vela_frame_trickles_total",
         help: "Times a frame began to come by a few bytes at a time",
         value: |memory| memory.trickles,
+    },
+    Metric {
+        name: "vela_frame_debts_total",
+        help: "Frames that went on as debt of their publish rate, because there was no memory to wait in",
+        value: |memory| memory.debts,
     },
 ];
 

@@ -24,6 +24,8 @@ pub(in crate::runtime) struct Intake {
     pub(super) evicted: AtomicU64,
     /// Times a frame began to arrive a few bytes at a time.
     pub(in crate::runtime) trickles: AtomicU64,
+    /// Frames that did not wait for their publish rate, because memory was short.
+    pub(in crate::runtime) debts: AtomicU64,
     /// Connections that are not read because of memory.
     pub(super) held: AtomicUsize,
     /// Times a connection was held for lack of memory, and times such a hold ended, by a close or otherwise.
@@ -47,6 +49,7 @@ impl Intake {
             stood: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
             trickles: AtomicU64::new(0),
+            debts: AtomicU64::new(0),
             held: AtomicUsize::new(0),
             holds: AtomicU64::new(0),
             releases: AtomicU64::new(0),
@@ -72,6 +75,10 @@ impl Intake {
             self.holds.load(Ordering::Relaxed),
             self.releases.load(Ordering::Relaxed),
         )
+    }
+
+    pub(super) fn note_debt(&self) {
+        self.debts.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn hold(&self) {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-use super::{Memory, READ_AHEAD};
+use super::Memory;
 use crate::runtime::conn::{Conn, Reading, State};
 use crate::runtime::contract::{CoreEngine, Now, Output, ReadRule, Storage};
 use crate::runtime::core::Core;
@@ -79,6 +79,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             .collect();
         self.watch_some(&keys, now);
         for key in keys {
+            self.retry(key, now);
             self.watch_on(key);
         }
         let watch = &mut self.memory.watch;
@@ -93,6 +94,19 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 false => seen,
             };
         }
+    }
+
+    /// Tries again what no event announces: memory for frames that wait for a rate, and a little room in a full socket.
+    fn retry(&mut self, key: usize, now: Now) {
+        let open = self.conns.get(key).filter(|it| it.state == State::Open);
+        let Some(id) = open.and_then(|it| it.id) else {
+            return;
+        };
+        if self.engine.read_rule(id) == ReadRule::Ahead {
+            self.feed(key, now);
+            self.wake(key);
+        }
+        self.top_up(key, now);
     }
 
     /// Keeps a connection in the list if something of it is still unfinished.
@@ -137,7 +151,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 || conn.inbound.held
                 || match rule {
                     ReadRule::Read => false,
-                    ReadRule::Ahead => conn.may_hide_life(&self.engine),
+                    ReadRule::Ahead => conn.may_hide_life(&self.engine, &self.memory),
                     ReadRule::Stop => true,
                 };
             if unread {
@@ -155,7 +169,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
             // A peer that does not read its output causes the hold itself, and could keep a pool from others for ever.
             let choked = stops && self.engine.is_choked(id);
-            if mail_stuck || waits || stops && !choked {
+            let is_read = !stops || rule == ReadRule::Ahead && claim.is_some();
+            if mail_stuck || waits || !is_read && !choked {
                 conn.excuse(now);
                 continue;
             }
@@ -223,11 +238,11 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
 impl Conn {
     /// Whether a sign of life may have been missed although the connection is read ahead: in or after the unfinished
-    /// frame, after a queued frame that nothing may overtake, or in the socket while the queue is full.
-    fn may_hide_life<E: CoreEngine>(&self, engine: &E) -> bool {
+    /// frame, after a queued frame that nothing may overtake, or in the socket while no more is read ahead.
+    fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &Memory) -> bool {
         !self.decoder.is_between_frames()
             || engine.may_hide_life(&self.queue)
-            || self.queued() >= READ_AHEAD && self.has_unread()
+            || !memory.reads_ahead(self) && self.has_unread()
     }
 }
 
