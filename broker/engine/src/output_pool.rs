@@ -13,6 +13,7 @@ use vela_limiter::{Admission, Budget};
 
 use crate::client::SessionRef;
 use crate::keys::{ConsumerKey, Key, OutletKey, SubscriptionKey, Table, TopicKey};
+use crate::name::Domain;
 
 /// The largest share of a connection, in bytes.
 const SHARE_MAX: usize = 4 << 20;
@@ -33,10 +34,12 @@ pub(crate) type Recipient = (TopicKey, SubscriptionKey, ConsumerKey);
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Ticket(OutletKey, u64);
 
-/// A connection with consumers on this core.
+/// The consumers that a connection has in one domain. Non-persistent messages cannot wait, so a steady flow of them
+/// would keep the others from ever making a claim.
 #[derive(Debug)]
 struct Outlet {
     session: SessionRef,
+    domain: Domain,
     consumers: u32,
     /// Its consumers that wait or have a grant.
     queued: u32,
@@ -64,7 +67,7 @@ struct Grant {
 #[derive(Debug)]
 pub(crate) struct OutputPool {
     outlets: Table<OutletKey, Outlet>,
-    by_session: FxHashMap<SessionRef, OutletKey>,
+    by_session: FxHashMap<(SessionRef, Domain), OutletKey>,
     /// The size of the common part, and the bytes that connections without a claim hold.
     common: usize,
     used: usize,
@@ -136,10 +139,11 @@ impl OutputPool {
     }
 
     /// Adds a consumer of this session.
-    pub(crate) fn join(&mut self, session: SessionRef) -> OutletKey {
-        let key = *self.by_session.entry(session).or_insert_with(|| {
+    pub(crate) fn join(&mut self, session: SessionRef, domain: Domain) -> OutletKey {
+        let key = *self.by_session.entry((session, domain)).or_insert_with(|| {
             self.outlets.insert(Outlet {
                 session,
+                domain,
                 consumers: 0,
                 queued: 0,
                 held: 0,
@@ -166,7 +170,7 @@ impl OutputPool {
         if self.outlets[key].consumers == 0
             && let Some(gone) = self.outlets.remove(key)
         {
-            self.by_session.remove(&gone.session);
+            self.by_session.remove(&(gone.session, gone.domain));
             self.changed.remove(&key);
         }
     }
@@ -287,8 +291,6 @@ impl OutputPool {
         while let Some(key) = self.classes.iter_mut().find_map(Budget::next_granted) {
             let outlet = &mut self.outlets[key];
             outlet.claim.iter_mut().for_each(|it| it.is_granted = true);
-            // What could not wait meanwhile now counts with the claim.
-            subtract!(self.used, outlet.held, "bytes of the common output");
             self.claimants.insert(key);
             if let Some((ticket, bytes)) = self.first_waiting(key) {
                 self.wake(ticket, bytes);
@@ -296,11 +298,14 @@ impl OutputPool {
         }
     }
 
+    /// Ends a wait, with a grant unless that is of no bytes.
     fn wake(&mut self, ticket: Ticket, bytes: usize) {
         if let Some((who, _)) = self.waiting.remove(&ticket) {
             self.tickets.remove(&who);
             self.outlets[ticket.0].queued -= 1;
-            self.grant(ticket, who, bytes);
+            if bytes > 0 {
+                self.grant(ticket, who, bytes);
+            }
             self.woken.push_back(who);
         }
     }
@@ -423,7 +428,14 @@ impl OutputPool {
         let old =
             grants.filter_map(|(who, it)| std::mem::replace(&mut it.is_old, true).then_some(*who));
         for who in Vec::from_iter(old) {
-            self.end_grant(who);
+            // The next reads may hang too, so all ask anew. Only those whose entries are there will queue again.
+            let key = self
+                .end_grant(who)
+                .filter(|it| it.bytes > 0)
+                .map(|it| it.ticket.0);
+            while let Some((ticket, _)) = key.and_then(|key| self.first_waiting(key)) {
+                self.wake(ticket, 0);
+            }
         }
         let wanted = self.claimants.iter().filter_map(|key| {
             let outlet = &self.outlets[*key];
@@ -442,7 +454,7 @@ impl OutputPool {
             match it.claim {
                 None => waits && it.held == 0 && !self.changed.contains(&key),
                 Some(claim) if claim.is_granted => it.held == 0,
-                Some(_) => !waits,
+                Some(_) => !waits || it.held > 0,
             }
         };
         let agrees = sum(|it| it.consumers as usize) == consumers

@@ -127,6 +127,7 @@ impl RoutingTable {
 
     /// A shard has left this broker.
     pub(crate) fn dismiss(&self, shard: ShardId) {
+        self.set_short_of_room(shard, false);
         self.departures.fetch_add(1, Ordering::SeqCst);
         set(&self.here, shard, false);
         self.arrivals.fetch_add(1, Ordering::SeqCst);

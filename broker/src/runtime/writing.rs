@@ -202,6 +202,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         ) {
             (Sent::End, _) | (_, None) => self.drop_conn(key, now),
             // Further output waits for the reactor, which stays armed.
+            (Sent::All, _) => {}
             (_, Some(id)) => self.engine.blocked(id, now),
         }
     }

@@ -27,7 +27,7 @@ use crate::message::{CoreId, Route, ShardId, ToShard, ToTopic};
 use crate::namespaces::Namespaces;
 use crate::parts::ShardParts;
 use crate::shard::{
-    Common, Destination, Intervals, Load, Scope, Shard, ShardContext, unload_unused,
+    Common, Destination, Intervals, Load, POLL_WORK, Scope, Shard, ShardContext, unload_unused,
 };
 use crate::subscription::ORPHAN_MS;
 use crate::subscription::consumers::ConsumerAccount;
@@ -341,6 +341,10 @@ impl Host {
         });
         let mut active = std::mem::take(&mut self.active);
         active.retain(|number| self.stays_active(engine, *number, now));
+        if engine.work >= POLL_WORK && !active.is_empty() {
+            // The first shard may have had all of it.
+            active.rotate_left(1);
+        }
         self.active = active;
         if !self.parked.is_empty() {
             self.unpark(engine, now);

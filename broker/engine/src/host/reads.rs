@@ -9,6 +9,11 @@ use crate::message::ShardId;
 
 /// Each pool over all cores, in 32nds of the working size.
 const PARTS: u64 = 1;
+/// A shard's only read of up to so many bytes needs no room, so that the reads of another shard cannot stop it by hanging.
+const ALONE: usize = 2 << 20;
+/// The same once a pool holds [`OVERDRAFT`] times its size.
+const SMALL: usize = 256 << 10;
+const OVERDRAFT: usize = 3;
 
 #[derive(Default)]
 struct Pool {
@@ -36,7 +41,12 @@ impl ReadPools {
             let free = self.size.saturating_sub(pool.used);
             let is_next = pool.waiting.is_empty()
                 || (pool.waiting.pop_front_if(|it| *it == shard && free > 0)).is_some();
-            room.offer(if is_next { free } else { 0 });
+            let alone = if pool.used < OVERDRAFT * self.size {
+                ALONE
+            } else {
+                SMALL
+            };
+            room.offer(if is_next { free } else { 0 }, alone);
         }
     }
 

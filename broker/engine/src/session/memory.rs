@@ -107,7 +107,9 @@ pub(super) fn of_consumer(
 /// Closes a connection for whose memory others wait, if its peer has stopped reading.
 pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
     let conn = &mut session.conn;
-    if conn.stage != Stage::Closing && session.holds.outbound.blocked_for(now) >= PATIENCE_MS {
+    let has_stopped =
+        !conn.out.is_empty() && session.holds.outbound.blocked_for(now) >= PATIENCE_MS;
+    if conn.stage != Stage::Closing && has_stopped {
         let (peer, bytes) = (conn.peer.address, conn.out.len());
         tracing::warn!(%peer, bytes, "others wait for memory and the peer does not read: the connection is closed");
         conn.close(cx);

@@ -4,8 +4,6 @@ use std::collections::VecDeque;
 
 use crate::{Ledgers, Position};
 
-/// A read of up to so many bytes needs no room if it is the only one.
-const SMALL: usize = 256 << 10;
 /// What a read is expected to bring before any has ended, in bytes.
 const FIRST_GUESS: usize = 1 << 20;
 
@@ -29,6 +27,7 @@ pub fn probable_len(ledgers: &Ledgers, at: Position) -> usize {
 #[derive(Debug)]
 pub struct ReadRoom {
     offered: usize,
+    alone: usize,
     begun: usize,
     finished: usize,
     wants_more: bool,
@@ -42,6 +41,7 @@ impl Default for ReadRoom {
     fn default() -> Self {
         Self {
             offered: usize::MAX,
+            alone: 0,
             begun: 0,
             finished: 0,
             wants_more: false,
@@ -52,9 +52,10 @@ impl Default for ReadRoom {
 }
 
 impl ReadRoom {
-    /// Lets reads of so many bytes begin.
+    /// Lets reads of so many bytes begin, or one of up to `alone` bytes if none is under way.
     #[inline]
-    pub fn offer(&mut self, bytes: usize) {
+    pub fn offer(&mut self, bytes: usize, alone: usize) {
+        self.alone = alone;
         (self.offered, self.begun, self.wants_more) = (bytes, 0, false);
     }
 
@@ -75,7 +76,7 @@ impl ReadRoom {
     pub(crate) fn begin(&mut self, bytes: usize, copies: usize) -> bool {
         let bytes = bytes.max(self.recent) * copies;
         self.wants_more =
-            self.begun >= self.offered && (bytes > SMALL || !self.under_way.is_empty());
+            self.begun >= self.offered && (bytes > self.alone || !self.under_way.is_empty());
         if !self.wants_more {
             self.begun += bytes;
             let at = self.under_way.partition_point(|it| *it < bytes);

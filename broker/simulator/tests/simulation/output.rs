@@ -53,6 +53,13 @@ fn read(world: &mut World, client: &Client, bytes: usize) {
     world.run_until_idle();
 }
 
+fn run_without_reads(world: &mut World) {
+    let is_read = |step: &Step| matches!(step, Step::ReadBack(_));
+    while let Some(step) = world.steps().into_iter().find(|it| !is_read(it)) {
+        world.apply(step, usize::MAX);
+    }
+}
+
 #[test]
 fn a_slow_consumer_of_many_topics_holds_little_and_gets_everything() {
     for (topics, size) in [(16, LARGE), (200, 20_000)] {
@@ -109,11 +116,37 @@ fn shards_take_turns_with_large_reads() {
     let mut world = backlog(16, 100);
     let mut client = stalled(&mut world, 0..16);
     world.conns[client.peer.0].stuck = false;
-    let is_read = |step: &Step| matches!(step, Step::ReadBack(_));
-    while let Some(step) = world.steps().into_iter().find(|it| !is_read(it)) {
-        world.apply(step, usize::MAX);
-    }
+    run_without_reads(&mut world);
     // The first block of a shard is taken for a full one.
-    assert_eq!(world.steps().len(), 1);
+    assert_eq!(world.steps().len(), 2);
     assert_eq!(client.messages(&mut world).len(), 16);
+}
+
+#[test]
+fn reads_that_hang_delay_the_other_consumers_of_their_connection_only_once() {
+    let mut world = backlog(16, LARGE);
+    let producer = Client::producing(&mut world, 0, &topic(16));
+    let mut client = stalled(&mut world, 0..17);
+    world.conns[client.peer.0].stuck = false;
+    run_without_reads(&mut world);
+    producer.send(&mut world, 1, 0, "new");
+    for _ in 0..3 {
+        world.advance(1000);
+        run_without_reads(&mut world);
+    }
+    assert_eq!(world.take(client.peer).len(), 1);
+    assert_eq!(client.messages(&mut world).len(), 16);
+}
+
+#[test]
+fn non_persistent_messages_keep_no_large_one_from_their_connection() {
+    let (mut world, live) = (backlog(1, LARGE), "non-persistent://public/default/live");
+    let mut client = Client::connect(&mut world, 0);
+    client.subscribe(&mut world, &topic(0), "s", true, 0);
+    client.consume(&mut world, live, "s", true, 1, 10);
+    world.conns[client.peer.0].stuck = true;
+    Client::producing(&mut world, 0, live).publish(&mut world, 1, 0, "m");
+    client.flow(&mut world, 0, 1);
+    world.run_until_idle();
+    assert!(world.output_len(client.peer) > LARGE);
 }
