@@ -13,9 +13,9 @@ Without names: all of them. VELA_BIN names the broker's binary (default: the ci 
             the same with fair shares, and the L that 128 MiB of buffers have by default, 64 MiB: the shares of those that publish hold
             them before the limiter has to, so here "throttled" may stay 0.
   disabled  the same without the limiter and without a bound on memory: the growth that it prevents.
-  auto      mode auto, 20 MiB of buffers, L of 8 MiB, fair shares off: 800 connections flood topics that have a publish rate with 64 KiB messages, so
+  auto      mode auto, 20 MiB of buffers, L of 8 MiB, fair shares off: 800 connections with one pending SEND each flood slow storage, so
             that what has been read waits in memory. Not active before, active while it lasts (it may stand down and begin again),
-            not active in the end, when the rates are lifted.
+            not active in the end, when the storage is quick again.
   silent    512 MiB of buffers, 600 connections that each send 4 MiB of an announced 5 MiB frame and fall silent. An honest client's
             publish p99 before and during; the broker inside its budget.
   trickle   the same with 10,000 connections that announce 5 MiB and send a byte at a time; fast-trickle: five bytes a second.
@@ -280,14 +280,11 @@ def push(peers):
     peers[:] = left
 
 
-RATE = "maxPublishRatePerTopicInMessages"
-
-
-def overload(directory, options, mode, memory, buffers, limit, seconds, *extra, count=64, size=MIB, rate=0, delay=500, others=2000):
+def overload(directory, options, mode, memory, buffers, limit, seconds, *extra, count=64, size=MIB, others=2000):
     broker, group = start(
         directory, memory, "--buffer-memory", str(buffers), "--max-message-publish-buffer-size-in-mb", str(limit),
         "--in-progress-request-frame-memory-limit-enabled", mode, "--log-buffer-mb", "16",
-        "--fault-sync-delay-millis", str(delay), "--fault-sync-delay-seconds", str(seconds), *extra, *options.broker.split(),
+        "--fault-sync-delay-millis", "500", "--fault-sync-delay-seconds", str(seconds), *extra, *options.broker.split(),
     )
     facts = {"bound": group.kind()}
     selector = selectors.DefaultSelector()
@@ -296,8 +293,6 @@ def overload(directory, options, mode, memory, buffers, limit, seconds, *extra, 
         publishers = [Publisher(broker, f"persistent://public/default/overload-{n % 8}", entry) for n in range(count)]
         samples = Samples(broker, group, options.samples)
         samples.take(force=True)
-        if rate:
-            broker.http(f"/admin/v2/brokers/configuration/{RATE}/{rate}", method="POST")
         partial = unfinished(broker, others, 48 * 1024)
         for peer in publishers:
             selector.register(peer.socket, selectors.EVENT_READ | selectors.EVENT_WRITE, peer)
@@ -307,9 +302,6 @@ def overload(directory, options, mode, memory, buffers, limit, seconds, *extra, 
         while True:
             now = time.monotonic()
             if now >= end:
-                if rate:
-                    broker.http(f"/admin/v2/brokers/configuration/{RATE}", method="DELETE")
-                    rate = 0
                 for peer in publishers:
                     peer.stopped = True
                 if all(p.receipts == p.sent and not p.out for p in publishers) or now > limit_s:
@@ -698,7 +690,8 @@ def main(arguments):
         "overload-default": lambda d, o: overload(d, o, "enabled", 256 * MIB, 128, 64, o.seconds),
         "disabled": lambda d, o: overload(d, o, "disabled", 0, 128, 8, o.seconds),
         "auto": lambda d, o: overload(
-            d, o, "auto", 256 * MIB, 20, 8, o.seconds, "--memory-fairness", "off", count=800, size=64 * 1024, rate=1, delay=0, others=0),
+            d, o, "auto", 256 * MIB, 20, 8, o.seconds, "--memory-fairness", "off",
+            "--max-pending-publish-requests-per-connection", "1", count=800, size=1024, others=0),
         "silent": lambda d, o: abuse(d, o, 600, 4 * MIB, 0),
         "trickle": lambda d, o: abuse(d, o, 10_000, 1, 1),
         "handshakes": lambda d, o: strangers(d, o, 10_000, True),
