@@ -120,7 +120,7 @@ pub(super) struct Inbound {
     /// The connection is queued to be dropped.
     pub(super) closing: bool,
     /// When the measurement of the frame's rate began, and the frame's bytes at that time.
-    pace: Option<(u64, usize)>,
+    pace: Option<Box<(u64, usize)>>,
     /// The connection is in the list of the periodic scan.
     pub(super) watched: bool,
     paced: Paced,
@@ -141,7 +141,7 @@ impl Inbound {
 /// A request to a pool.
 #[derive(Debug, Clone, Copy)]
 struct Claim {
-    pool: usize,
+    pool: u8,
     bytes: usize,
     granted: bool,
 }
@@ -287,13 +287,13 @@ impl Memory {
             pool: match conn.unauthenticated {
                 Some(_) => UNAUTHENTICATED_POOL,
                 None => CLASSES.partition_point(|(largest, _)| *largest < total),
-            },
+            } as u8,
             bytes: 0,
             granted: true,
         });
         if claim.bytes < wanted {
             let more = (wanted - claim.bytes) as u64;
-            match self.pools.get_mut(claim.pool) {
+            match self.pools.get_mut(usize::from(claim.pool)) {
                 Some(pool) => claim.granted = pool.grow(key, more) == Admission::Granted,
                 None => broken!("a frame of {total} bytes has no pool"),
             }
@@ -473,7 +473,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             return;
         };
         if let Some(claim) = conn.inbound.claim.take() {
-            if let Some(pool) = self.memory.pools.get_mut(claim.pool) {
+            if let Some(pool) = self.memory.pools.get_mut(usize::from(claim.pool)) {
                 pool.release(key);
             }
             self.serve_pools();

@@ -271,7 +271,7 @@ impl Memory {
         let pool = conn
             .inbound
             .claim
-            .and_then(|claim| self.pools.get(claim.pool));
+            .and_then(|claim| self.pools.get(usize::from(claim.pool)));
         let wanted = pressing || pool.is_some_and(|pool| pool.waiting() > 0);
         self.is_too_slow(conn, wanted, now).then_some(Lag::Slow)
     }
@@ -284,7 +284,9 @@ impl Memory {
             inbound.pace = None;
             return false;
         }
-        let (since, from) = *inbound.pace.get_or_insert((now.ms, inbound.arrived));
+        let present = (now.ms, inbound.arrived);
+        let pace = inbound.pace.get_or_insert_with(|| Box::new(present));
+        let (since, from) = **pace;
         if now.ms.saturating_sub(since) < PATIENCE_MS {
             return false;
         }
@@ -292,7 +294,7 @@ impl Memory {
         let holds = claimed.unwrap_or_else(|| conn.decoder.retained());
         let due = (holds as u64 * PATIENCE_MS / self.intake.frame_timeout_ms.max(1)).max(1);
         let came = inbound.arrived.saturating_sub(from) as u64;
-        inbound.pace = Some((now.ms, inbound.arrived));
+        **pace = present;
         came < due
     }
 }
