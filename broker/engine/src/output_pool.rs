@@ -59,6 +59,8 @@ struct Grant {
     ticket: Ticket,
     bytes: usize,
     is_used: bool,
+    /// Its consumer is still to be resumed. Until then no pass can use it, and so none may take it back.
+    is_unannounced: bool,
     /// It was there at the last review.
     is_old: bool,
 }
@@ -234,7 +236,7 @@ impl OutputPool {
         let ticket = self.next_ticket(key);
         let is_admitted = self.enter(ticket, who, bytes);
         if is_admitted {
-            self.grant(ticket, who, bytes);
+            self.grant(ticket, who, bytes, false);
         }
         is_admitted
     }
@@ -304,17 +306,18 @@ impl OutputPool {
             self.tickets.remove(&who);
             self.outlets[ticket.0].queued -= 1;
             if bytes > 0 {
-                self.grant(ticket, who, bytes);
+                self.grant(ticket, who, bytes, true);
             }
             self.woken.push_back(who);
         }
     }
 
-    fn grant(&mut self, ticket: Ticket, who: Recipient, bytes: usize) {
+    fn grant(&mut self, ticket: Ticket, who: Recipient, bytes: usize, is_unannounced: bool) {
         let grant = Grant {
             ticket,
             bytes,
             is_used: false,
+            is_unannounced,
             is_old: false,
         };
         self.grants.insert(who, grant);
@@ -339,7 +342,11 @@ impl OutputPool {
 
     fn trim_grants(&mut self, (topic, sub): (TopicKey, SubscriptionKey), kept: usize) {
         let [first, last] = [0, u32::MAX].map(|it| (topic, sub, ConsumerKey::new(it)));
-        for who in Vec::from_iter(self.grants.range(first..=last).map(|(who, _)| *who)) {
+        let grants = self
+            .grants
+            .range(first..=last)
+            .filter(|(_, it)| !it.is_unannounced);
+        for who in Vec::from_iter(grants.map(|(who, _)| *who)) {
             match self.grants.get_mut(&who).filter(|_| kept > 0) {
                 Some(grant) => {
                     let (key, excess) = (grant.ticket.0, grant.bytes.saturating_sub(kept));
@@ -407,7 +414,11 @@ impl OutputPool {
                 }
             }
         }
-        self.woken.pop_front()
+        let who = self.woken.pop_front()?;
+        if let Some(grant) = self.grants.get_mut(&who) {
+            grant.is_unannounced = false;
+        }
+        Some(who)
     }
 
     /// Whether a consumer is in a queue.
