@@ -249,6 +249,8 @@ impl DispatchPass<'_, '_> {
             .admit(consumer.outlet, who, prepare(consumer, data));
         if !is_admitted {
             self.sub.consumers.await_pool(index, true);
+            // The read position stays, and acknowledged entries may lie between it and the run.
+            self.untouched = None;
         }
         is_admitted
     }

@@ -8,7 +8,7 @@ use vela_simulator::Fault;
 use vela_simulator::rng::seeds_with_fresh;
 
 /// Seeds that found a fault.
-const REGRESSIONS: [u64; 5] = [
+const REGRESSIONS: [u64; 6] = [
     // A SEND was refused after its PRODUCER, whose id was in use again.
     179_827_683_706_837,
     // A buffer that became idle while its shard rested was not counted.
@@ -19,6 +19,8 @@ const REGRESSIONS: [u64; 5] = [
     1_798_490_000_200_032,
     // Consumers of one subscription took each other's grants of output, for ever.
     918_273_895,
+    // After one consumer had to wait for memory, the next got an acknowledged entry.
+    918_273_903,
 ];
 
 #[test]
