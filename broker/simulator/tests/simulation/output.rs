@@ -1,4 +1,4 @@
-//! The pools of output and of reads: what waits for sockets is bounded, and whoever reads gets everything.
+//! Memory for unsent deliveries and pending reads is bounded, and slow consumers still receive all messages.
 
 use std::collections::BTreeSet;
 
