@@ -44,6 +44,8 @@ use crate::tasks::{Limit, Signal};
 pub(crate) const WINDOW: u64 = 8;
 /// Bytes of blocks in an object, about; and no more than an eighth of what the journal may hold.
 const OBJECT_BYTES: u64 = 8 << 20;
+/// A full journal takes this part more. The cores read no floods then, so it is left to those who send little.
+const RESERVE_PART: u64 = 8;
 /// No object is larger, whatever its last block.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
 /// Time between two empty objects that look for a fence.
@@ -96,7 +98,9 @@ struct State {
     held_committed: u64,
     /// When the first of those was committed.
     held_since_ms: Option<u64>,
-    /// Since when blocks wait for a round.
+    /// What the host was last told.
+    is_full: bool,
+    /// Since when floods wait for a round.
     full_since_ms: Option<u64>,
     /// How much of that time went to rounds that failed.
     wasted_ms: u64,
@@ -123,7 +127,7 @@ impl State {
 
     /// Bytes of the blocks that wait, unless they wait for a round.
     fn admitted_bytes(&self, config: &Config) -> u64 {
-        match self.held < config.held_bytes {
+        match self.held < config.held_bytes + config.held_bytes / RESERVE_PART {
             true => self.backlog.bytes(),
             false => 0,
         }
@@ -189,6 +193,18 @@ impl Journal {
         let mut state = self.state.borrow_mut();
         state.backlog.push(shard, packed(&block));
         self.notify_writer(&state);
+    }
+
+    /// Tells the host if the journal has become full, counting the blocks that wait, or has room again.
+    pub(crate) fn report_room<H: Host>(&self, node: &Node<H>) {
+        let mut state = self.state.borrow_mut();
+        let is_full = state.held + state.backlog.bytes() >= node.config.held_bytes;
+        if state.held >= node.config.held_bytes {
+            state.full_since_ms.get_or_insert(node.now());
+        }
+        if std::mem::replace(&mut state.is_full, is_full) != is_full {
+            node.host.journal_filled(is_full);
+        }
     }
 
     /// Wakes the task that takes the backlog.

@@ -114,6 +114,9 @@ pub trait Host: 'static {
 
     /// The journal has so many bytes in memory now.
     fn holds(&self, bytes: u64);
+
+    /// The journal waits for a round and has only its reserve left, or has room again.
+    fn journal_filled(&self, _is_full: bool) {}
 }
 
 /// What a node stores through.

@@ -146,6 +146,7 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
         });
         journal.let_go(cut, began_ms);
         node.host.holds(journal.held());
+        journal.report_room(&node);
         node.status.borrow_mut().rounds += 1;
     }
 }

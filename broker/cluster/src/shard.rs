@@ -288,6 +288,7 @@ fn write<H: Host>(node: &Node<H>, shard: Rc<Shard>, block: Block) {
     state.submitted += 1;
     drop(state);
     node.journal.append(shard, block);
+    node.journal.report_room(node);
 }
 
 fn bucket_error(error: Error) -> WalError {

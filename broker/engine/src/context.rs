@@ -13,6 +13,7 @@ use super::admin::{Answer, Caller, Request, Requester, Responder, TopicRequest};
 use super::authentication::AuthRequest;
 use super::authorization::refusals::Refusals;
 use super::cluster::ClusterMap;
+use super::contract::Window;
 pub use super::counters::Counters;
 use super::key_writes::KeyWrites;
 use super::keys::{Key, SessionKey};
@@ -25,11 +26,12 @@ use super::name::TopicName;
 use super::output_pool::OutputPool;
 use super::parts::ShardParts;
 use super::places::{Destination, Places};
+use super::publish_window::PublishWindow;
 use super::routing::RoutingTable;
 use super::runs::Runs;
 use super::sealing::Sealing;
 use super::settings::{ServiceAddress, Settings};
-use super::time::{Now, WallOffset};
+use super::time::WallOffset;
 use super::watch::{Followers, WatchIndex};
 use vela_base::invariant::{broken, subtract};
 use vela_log::block::Block;
@@ -157,8 +159,7 @@ pub struct Context {
     pub pending_bytes: u64,
     /// The bytes of unanswered SENDs hold every connection of the core.
     pub bytes_held: bool,
-    /// How many of its connections publish.
-    pub(super) publishers: Publishers,
+    pub(super) window: PublishWindow,
     /// Some publish rate limits something: each publish is charged before the next frame of its connection is handed on.
     pub rate_limited: bool,
     /// Where clients are sent.
@@ -195,42 +196,6 @@ pub struct Context {
     pub(super) sealing: Sealing,
 }
 
-/// Connections of a core that have published lately: in the running second or in the one before it.
-#[derive(Default, Debug)]
-pub(super) struct Publishers {
-    second: u64,
-    now: u32,
-    before: u32,
-}
-
-impl Publishers {
-    /// A connection publishes; `last` is the second in which it last did, 0 before its first time.
-    pub(super) fn note(&mut self, last: &mut u64, now: Now) {
-        let second = now.ms / 1000 + 1;
-        if *last == second {
-            return;
-        }
-        *last = second;
-        if self.second != second {
-            let is_next = self.second + 1 == second;
-            self.before = if is_next { self.now } else { 0 };
-            (self.second, self.now) = (second, 0);
-        }
-        self.now += 1;
-    }
-
-    fn count(&self) -> u32 {
-        self.now.max(self.before)
-    }
-}
-
-/// Bytes of unanswered SENDs that the publishing connections of a core share, if there are several: two blocks, one that is written and
-/// one that fills meanwhile. More would only make everybody wait longer: with three, a small message beside a flood of 1 MiB ones waited
-/// twice as long, for a fifth more of the flood.
-const SHARED_BYTES: u64 = 2 << 20;
-/// The same in a cluster, where a receipt takes a tenth of a second: what 300 MB a second have under way.
-const SHARED_BYTES_OF_CLUSTER: u64 = 32 << 20;
-
 impl Context {
     pub(super) fn new(
         core: CoreId,
@@ -253,7 +218,7 @@ impl Context {
             pending_bytes_limit: 0,
             pending_bytes: 0,
             bytes_held: false,
-            publishers: Publishers::default(),
+            window: PublishWindow::default(),
             rate_limited: false,
             service,
             metadata,
@@ -404,22 +369,29 @@ impl Context {
     /// SENDs of so many bytes are answered.
     pub(super) fn answer_bytes(&mut self, bytes: u64) {
         subtract!(self.pending_bytes, bytes, "unanswered bytes of a core");
+        self.window.answered(bytes);
     }
 
     /// Unanswered bytes above which a connection is held, so that the SENDs of others do not queue after its own.
     pub(super) fn publish_share(&self) -> u64 {
         match self.several_publish() {
-            true if self.cluster.is_some() => {
-                SHARED_BYTES_OF_CLUSTER / u64::from(self.publishers.count())
-            }
-            true => SHARED_BYTES / u64::from(self.publishers.count()),
+            true => self.window.share(self.cluster.is_some()),
             false => u64::MAX,
         }
     }
 
     /// Whether several connections publish and are to have equal parts.
     pub(super) fn several_publish(&self) -> bool {
-        self.settings.memory_fairness && self.publishers.count() > 1
+        self.settings.memory_fairness && self.window.is_shared()
+    }
+
+    /// The state of the window, where there is one.
+    #[inline]
+    pub(super) fn publish_window(&self) -> Option<Window> {
+        (self.cluster.is_some() && self.settings.memory_fairness).then(|| Window {
+            is_full: self.pending_bytes >= self.window.size(),
+            burst: self.window.burst() as usize,
+        })
     }
 
     /// Applies settings.

@@ -114,6 +114,15 @@ pub struct EngineStats {
     pub shards: Vec<super::ShardStats>,
 }
 
+/// The room for unanswered SENDs that the floods of a core share.
+#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+pub struct Window {
+    /// No flood is to be read.
+    pub is_full: bool,
+    /// A connection floods if it sends so many bytes at once.
+    pub burst: usize,
+}
+
 /// One core's broker logic: single-threaded, without IO, driven by events and the time.
 pub trait CoreEngine: 'static {
     /// What cores send each other.
@@ -154,6 +163,14 @@ pub trait CoreEngine: 'static {
     /// Bytes of unanswered SENDs from which a connection waits for the others.
     fn publish_share(&self) -> usize {
         usize::MAX
+    }
+    /// The window for floods, if there is one.
+    fn window(&self) -> Option<Window> {
+        None
+    }
+    /// A connection is to wait for the window, or waits no more. Returns whether it does: one without producers never has to.
+    fn await_window(&mut self, _conn: ConnId, _waits: bool, _now: Now) -> bool {
+        false
     }
     /// Excuses the peer's silence: part of a frame has arrived, or the socket is not read far enough to see a sign of
     /// life.

@@ -43,6 +43,8 @@ pub(super) enum Reading {
     Ticked,
     /// The connection is queued for the next turn.
     Due,
+    /// Its turn among the floods, and room in the engine's window.
+    Flooding,
     /// The end of the hold that stopped its reads.
     Held,
 }

@@ -223,6 +223,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.serve_early(now);
         }
         self.read_bulk(now);
+        self.read_floods(now);
         self.run_periodic_tasks(now);
         worked |= self.run_rounds(now, began_us);
         self.settle_memory();
@@ -297,7 +298,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// Sleeps until something happens or is due.
     fn sleep(&mut self) {
-        let busy = self.more || self.queues.has_work();
+        let busy = self.more || self.queues.has_work() || self.may_read_floods();
         let time = match busy || !self.post.rest(self.id) {
             true => Some(Duration::ZERO),
             false => self.pause_us().map(Duration::from_micros),

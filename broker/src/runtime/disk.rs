@@ -79,6 +79,9 @@ impl Disk {
         if let Some(map) = orders.map {
             engine.cluster_changed(map, now);
         }
+        if let Some(is_full) = orders.is_journal_full {
+            engine.journal_filled(is_full);
+        }
         if let Some(beat_ms) = orders.beat_ms {
             engine.beat_changed(beat_ms);
         }

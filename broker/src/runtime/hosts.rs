@@ -28,6 +28,8 @@ pub(super) struct Orders {
     pub(super) map: Option<Arc<ClusterMap>>,
     /// The new beat of the journal.
     pub(super) beat_ms: Option<u64>,
+    /// Whether the journal is full, if that has changed.
+    pub(super) is_journal_full: Option<bool>,
     /// Shards to release, each with its next owner.
     pub(super) releases: BTreeMap<u32, Option<BrokerId>>,
 }

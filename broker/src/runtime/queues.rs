@@ -18,6 +18,8 @@ pub(super) struct Queues {
     pub(super) due_unauthenticated: VecDeque<Token>,
     /// Due connections in the middle of a large frame, which are read a few at a time.
     pub(super) due_bulk: VecDeque<Token>,
+    /// Connections that send much, which are read in turn while the engine's window has room.
+    pub(super) floods: VecDeque<Token>,
     /// To be read at the tick.
     pub(super) ticked: Vec<usize>,
     /// To be read when the core's outbox is empty.

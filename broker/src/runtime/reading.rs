@@ -149,6 +149,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let fair = self.engine.serves_in_small_parts();
         let mut calls = std::mem::take(&mut self.calls);
         let mut due = std::mem::take(&mut self.queues.due);
+        let has_window = self.engine.window().is_some();
         let (until_us, mut served) = (self.clock.us() + STRETCH_US, 0);
         for &key in &due {
             if served > 0 && self.clock.us() >= until_us {
@@ -171,7 +172,11 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             }
             // Held until the read says otherwise, because `source` may wake the connection at once.
             conn.reading = Reading::Held;
-            if conn.large_reads || conn.tls.is_some() {
+            let is_alone = conn.large_reads || conn.tls.is_some();
+            if has_window && self.queue_if_flooding(key, now) {
+                continue;
+            }
+            if is_alone {
                 self.read_alone(key, fair, now);
                 continue;
             }
@@ -226,7 +231,57 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             && (conn.token, conn.state, conn.reading) == (token, State::Open, Reading::Due)
         {
             conn.reading = Reading::Held;
-            self.read_alone(key, fair, now);
+            if !self.queue_if_flooding(key, now) {
+                self.read_alone(key, fair, now);
+            }
+        }
+    }
+
+    /// Has a connection that sends much wait, if the window is full or others wait for it. Its bytes stay in the socket.
+    fn queue_if_flooding(&mut self, key: usize, now: Now) -> bool {
+        let (Some(window), Some(conn)) = (self.engine.window(), self.conns.get_mut(key)) else {
+            return false;
+        };
+        let burst = conn
+            .portion
+            .burst()
+            .max(conn.decoder.announced().unwrap_or(0));
+        let waits = burst >= window.burst
+            && (window.is_full || !self.queues.floods.is_empty())
+            && conn
+                .id
+                .is_some_and(|id| self.engine.await_window(id, true, now));
+        if waits {
+            conn.reading = Reading::Flooding;
+            self.queues.floods.push_back(conn.token);
+            self.watch(key, now);
+        }
+        waits
+    }
+
+    pub(super) fn may_read_floods(&self) -> bool {
+        !self.queues.floods.is_empty() && !self.engine.window().is_some_and(|it| it.is_full)
+    }
+
+    /// Reads a portion of the first few connections that wait for the window.
+    pub(super) fn read_floods(&mut self, now: Now) {
+        let mut until_us = None;
+        while self.may_read_floods()
+            && let Some(token) = self.queues.floods.pop_front()
+        {
+            let until_us = *until_us.get_or_insert_with(|| self.clock.us() + STRETCH_US);
+            let key = token.key as usize;
+            if let Some(conn) = self.conns.get_mut(key)
+                && (conn.token, conn.reading) == (token, Reading::Flooding)
+                && let Some(id) = conn.id
+            {
+                conn.reading = Reading::Held;
+                self.engine.await_window(id, false, now);
+                self.read_alone(key, self.engine.serves_in_small_parts(), now);
+            }
+            if self.clock.us() >= until_us {
+                return;
+            }
         }
     }
 
@@ -274,6 +329,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         conn.receiving = false;
         conn.large_reads = read == Read::Full(SLOT);
         conn.portion.begin(done.bytes.len());
+        conn.portion
+            .count_burst(read.bytes(), !matches!(read, Read::Full(_)));
         if !done.bytes.is_empty() {
             conn.inbound.moved(now);
         }
@@ -300,7 +357,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// The most that is read of a connection at once. Frames beyond its share would only wait in its queue.
     fn share(&self) -> usize {
-        self.engine.publish_share().max(SHARE_MIN)
+        let share = self.engine.publish_share().max(SHARE_MIN);
+        let full = self.engine.window().filter(|it| it.is_full);
+        full.map_or(share, |it| it.burst.min(share))
     }
 
     /// Reads one connection, its portion at most.
@@ -332,6 +391,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     pub(super) fn take_in(&mut self, key: usize, source: Source, now: Now) -> Option<Read> {
         let conn = self.conns.get_mut(key)?;
         let read = conn.read(&mut self.cumulation, &mut self.tls_scratch, source);
+        conn.portion
+            .count_burst(read.bytes(), !matches!(read, Read::Full(_)));
         match read {
             Read::Short(_) | Read::Full(_) => {
                 conn.inbound.moved(now);

@@ -72,6 +72,11 @@ impl Engine {
         self.cx.sealing.set_beat(beat_ms);
     }
 
+    /// The broker's journal waits for a round and has only its reserve left, or has room again.
+    pub fn journal_filled(&mut self, is_full: bool) {
+        self.cx.window.set_journal_full(is_full);
+    }
+
     /// The brokers of the cluster, or the owners of its shards, have changed. The first call precedes all connections.
     pub fn cluster_changed(&mut self, map: Arc<ClusterMap>, now: Now) {
         let ids = |map: &ClusterMap| (map.me, Vec::from_iter(map.brokers.iter().map(|it| it.id)));

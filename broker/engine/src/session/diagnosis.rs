@@ -22,7 +22,7 @@ static KINDS: [(Cause, Applies); 10] = [
     (Cause::PendingRequests, |h| {
         h.is_held(Reason::PendingRequests)
     }),
-    (Cause::FairShare, |h| h.over_share.is_on()),
+    (Cause::FairShare, |h| h.over_share.is_on() || h.window),
     (Cause::PublishBuffer, |h| h.pending_bytes.is_on()),
     (Cause::LogBuffer, Holds::is_held_by_shard),
     (Cause::TopicRate(None), |h| h.is_held(Reason::TopicRate)),
@@ -121,6 +121,7 @@ impl Holds {
         let requests = cx.settings.max_pending_publish_requests_per_connection;
         Some(match cause {
             Cause::PendingRequests => Usage::messages(self.pending_sends.into(), requests.into()),
+            Cause::FairShare if self.window => Usage::bytes(cx.pending_bytes, cx.window.size()),
             Cause::FairShare if cx.several_publish() => {
                 Usage::bytes(self.unanswered, cx.publish_share())
             }

@@ -241,6 +241,17 @@ impl Sessions {
         }
     }
 
+    /// See [`CoreEngine::await_window`](crate::CoreEngine::await_window).
+    pub(crate) fn await_window(&mut self, conn_id: ConnId, waits: bool, now: Now) -> bool {
+        self.get(conn_id).is_some_and(|session| {
+            let waits = waits && !session.producers.is_empty();
+            if std::mem::replace(&mut session.holds.window, waits) != waits {
+                session.holds.record(now);
+            }
+            waits
+        })
+    }
+
     /// One page of the held connections, from slot `from` on.
     pub(crate) fn held(&mut self, cx: &Context, from: usize, now: Now) -> HeldPage {
         let next = Some(from + SLOTS_PER_PAGE).filter(|next| *next < self.sessions.slots());

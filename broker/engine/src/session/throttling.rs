@@ -39,6 +39,8 @@ pub(super) struct Holds {
     pub(super) outbound: Outbound,
     /// The runtime does not read the socket for lack of memory.
     pub(super) memory: bool,
+    /// Nor while the window of the core is full.
+    pub(super) window: bool,
     /// `None` if the session was never held.
     pub(super) history: Option<Box<History>>,
     /// The held frame waits for the next turn.
@@ -62,7 +64,7 @@ impl Holds {
         self.pending_sends += 1;
         cx.pending_bytes += u64::from(bytes);
         self.unanswered += u64::from(bytes);
-        cx.publishers.note(&mut self.published, now);
+        cx.window.note_publisher(&mut self.published, now);
         if self.unanswered > cx.publish_share() {
             let (latch, counts) = (&mut self.over_share, &mut cx.counters.holds);
             let _ = latch.set(&mut self.throttle, Reason::PendingBytes, true, counts);
@@ -135,7 +137,7 @@ impl Holds {
     pub(super) fn enter_core(&mut self, cx: &mut Context, now: Now) {
         self.throttle.count_in(&mut cx.counters.holds);
         cx.pending_bytes += self.unanswered;
-        self.published = 0;
+        (self.published, self.window) = (0, false);
         self.follow_pending_bytes(cx, cx.bytes_held);
         self.release_requests(cx);
         self.record(now);

@@ -268,7 +268,7 @@ impl Host for Broker {
 
     fn holds(&self, bytes: u64) {
         let config = &self.0.config;
-        let most = config.node.held_bytes * 9 / 8 + (config.shard.block_len_max() as u64);
+        let most = config.node.held_bytes * 10 / 8 + (config.shard.block_len_max() as u64);
         assert!(bytes <= most, "the journal holds {bytes} bytes");
         if bytes >= config.node.held_bytes {
             self.0.link.servers.count("full journals");

@@ -193,6 +193,12 @@ impl vela_cluster::Host for NodeHost {
         self.maps.set_beat(beat_ms);
     }
 
+    fn journal_filled(&self, is_full: bool) {
+        for host in &self.maps.hosts {
+            host.order(|orders| orders.is_journal_full = Some(is_full));
+        }
+    }
+
     fn holds(&self, bytes: u64) {
         let (memory, before) = (self.limiter.memory(), self.held.replace(bytes));
         memory.allocated(Holder::Log, bytes.saturating_sub(before) as usize);

@@ -116,7 +116,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         };
         let waits = conn.id.and_then(|id| self.engine.output(id));
         let unfinished = conn.state == State::Open
-            && (conn.reading == Reading::Held
+            && (matches!(conn.reading, Reading::Held | Reading::Flooding)
                 || conn.inbound.held
                 || conn.write_blocked
                 || !conn.queue.is_empty()
@@ -147,7 +147,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             watch.seen.1 += self.engine.output(id).map_or(0, |output| output.queued());
             let rule = self.engine.read_rule(id);
             let stops = rule != ReadRule::Read;
+            let floods = conn.reading == Reading::Flooding;
             let unread = mail_stuck
+                || floods
                 || conn.inbound.held
                 || match rule {
                     ReadRule::Read => false,
@@ -158,7 +160,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 self.engine.excused(id, now);
             }
             let claim = conn.inbound.claim;
-            let waits = conn.inbound.listed || claim.is_some_and(|claim| !claim.granted);
+            let waits = floods || conn.inbound.listed || claim.is_some_and(|claim| !claim.granted);
             if stops || waits || conn.inbound.held || mail_stuck {
                 held.push(key);
             } else {
