@@ -18,6 +18,7 @@ SEGMENT_MIB, LEDGER_MIB = 16, 2
 DISPENSABLE_PART = 1 / 8
 #: The least that a loaded topic and a subscription take, by broker/engine/src/cost.rs.
 TOPIC_BYTES, SUBSCRIPTION_BYTES = 2 * KIB, KIB
+WAITS = ("cluster_held_bytes", "cluster_journal_wait_seconds", "index_extents", "memory_throttles_total")
 SERIES = re.compile(r'^((?:vela|pulsar_broker)_\w+)(?<!_bucket)(?:\{\w+="([^"]*)".*\})? (\S+)$', re.MULTILINE)
 
 
@@ -82,6 +83,13 @@ class Sample:
         return {"cache": self.series["vela_buffer_memory_bytes"]["cache"],
                 "scheduled messages": min(used["deliveries"], self._use.scheduled_bytes),
                 "loaded idle topics": max(0, used["topics"] - needed)}
+
+    @property
+    def waits(self) -> str:
+        """What the broker's clients may be waiting for."""
+        figures = {name: max(self.series.get(f"vela_{name}", {}).values(), default=0) for name in WAITS}
+        figures |= self.series["vela_throttled_connections"]
+        return " ".join(f"{name}={value:.3g}" for name, value in figures.items() if value)
 
     def __str__(self) -> str:
         return f"{self.moment}: {largest(self.series['vela_memory_used_bytes'])} ({largest(self.series['vela_buffer_memory_bytes'])})"

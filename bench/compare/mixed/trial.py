@@ -144,7 +144,7 @@ class Trial:
                 sample = Sample(text, self._moment(), self._use())
                 self._histories.setdefault(broker.pid, []).append(sample)
                 print(f"{broker.log_path.stem} {sample}; {sample.refusals:.0f} refusals, turn {sample.longest_turn * 1000:.0f} ms, "
-                      f"quiet {self._longest_wait():.2f} s", file=self._timeline, flush=True)
+                      f"quiet {self._longest_wait():.2f} s; {sample.waits}", file=self._timeline, flush=True)
 
     def _use(self) -> Use:
         used = [(each.topics_in_use, each.application) for each in self._clients]
