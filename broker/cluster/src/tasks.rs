@@ -121,20 +121,26 @@ impl Limit {
         most: usize,
         work: impl Future<Output = T>,
     ) -> T {
-        struct Place<'a>(&'a Limit, usize);
-        impl Drop for Place<'_> {
-            fn drop(&mut self) {
-                self.0.running.update(|running| running - self.1);
-                self.0.ended.notify();
-            }
-        }
-        let times = times.min(most).max(1);
-        self.ended
-            .until(|| self.running.get() + times <= most)
-            .await;
-        self.running.update(|running| running + times);
-        let _place = Place(self, times);
+        let _place = self.enter(times.min(most).max(1), || most).await;
         work.await
+    }
+
+    /// Takes so many places when they are free. Their number may change whenever one is left.
+    pub(crate) async fn enter(&self, times: usize, most: impl Fn() -> usize) -> Place<'_> {
+        let has_room = || self.running.get() + times <= most();
+        self.ended.until(has_room).await;
+        self.running.update(|running| running + times);
+        Place(self, times)
+    }
+}
+
+/// Places of a [`Limit`], until this is dropped.
+pub(crate) struct Place<'a>(&'a Limit, usize);
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.0.running.update(|running| running - self.1);
+        self.0.ended.notify();
     }
 }
 

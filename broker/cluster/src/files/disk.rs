@@ -191,10 +191,9 @@ impl<B: Bucket + 'static> ShardDisk<B> {
             return Ok(false);
         };
         let name = File::Table(file).name(self.shard, number);
-        self.files
-            .put_part(&name, [content.into()])
-            .await
-            .map_err(log_error)?;
+        let (files, bytes) = (&self.files, content.len() as u64);
+        let put = files.put_part(&name, [content.into()]);
+        (files.uploads.run(&files.bucket.0, bytes, put).await).map_err(log_error)?;
         Ok(true)
     }
 }

@@ -9,6 +9,7 @@ mod load;
 mod offsets;
 mod remains;
 mod sweep;
+mod uploads;
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -32,14 +33,13 @@ pub use self::load::{Recovered, packed};
 pub(crate) use self::load::{load_bytes, unpack};
 use self::offsets::Offsets;
 pub(crate) use self::sweep::{Needed, may_delete};
+use self::uploads::Uploads;
 use crate::format::{CheckpointRef, File, SegmentRef, StoredCheckpoint};
 use crate::node::note;
-use crate::tasks::{Limit, Spawner};
+use crate::tasks::Spawner;
 
 /// Bytes of content in a part of a file; the last one has fewer.
 pub const PART_BYTES: u64 = 8 << 20;
-/// Segments and parts of checkpoints that one thread uploads at once; further ones wait.
-const UPLOADS_MAX: usize = 8;
 /// Parts of one file that are downloaded at once.
 const DOWNLOADS_MAX: usize = 4;
 
@@ -84,7 +84,7 @@ pub struct Files<B> {
     pages: PageCache,
     offsets: Offsets,
     losses: Losses,
-    uploads: Limit,
+    uploads: Uploads,
     tasks: Spawner,
     /// Why the bucket has failed the last read.
     read_error: RefCell<Option<String>>,
@@ -100,7 +100,7 @@ impl<B: Bucket + 'static> Files<B> {
             pages: PageCache::new(cache_bytes / 8),
             offsets: Offsets::default(),
             losses: Losses::default(),
-            uploads: Limit::default(),
+            uploads: Uploads::default(),
             tasks: Spawner::default(),
             read_error: RefCell::default(),
         })
@@ -208,7 +208,7 @@ impl<B: Bucket + 'static> Files<B> {
         try_join_all(
             groups
                 .into_iter()
-                .map(|it| self.uploads.run(UPLOADS_MAX, put(it))),
+                .map(|it| self.uploads.run(&self.bucket.0, it.0.bytes, put(it))),
         )
         .await
     }
@@ -226,11 +226,13 @@ impl<B: Bucket + 'static> Files<B> {
         let content = Bytes::from(checkpoint.encode_to_vec());
         drop(checkpoint);
         let put = async |(part, content): (u64, Vec<Bytes>)| {
-            self.put_part(&File::Checkpoint(epoch, number).name(shard, part), content)
-                .await
+            let name = File::Checkpoint(epoch, number).name(shard, part);
+            let bytes = content.iter().map(|it| it.len() as u64).sum();
+            let put = self.put_part(&name, content);
+            self.uploads.run(&self.bucket.0, bytes, put).await
         };
         let parts = (0..).zip(object::split([content.clone()], PART_BYTES as usize));
-        try_join_all(parts.map(|part| self.uploads.run(UPLOADS_MAX, put(part)))).await?;
+        try_join_all(parts.map(put)).await?;
         let bytes = content.len() as u64;
         Ok(CheckpointRef {
             epoch,
