@@ -153,7 +153,6 @@ impl CoreEngine for Engine {
         if now.ms >= self.memory_check {
             self.give_way(now);
         }
-        self.cx.work = 0;
         for _ in 0..ROUNDS {
             self.run_messages(now);
             let more = self.host.poll_topics(&mut self.cx, now) || !self.cx.local.is_empty();
@@ -171,7 +170,9 @@ impl CoreEngine for Engine {
             let (unanswered, limit) = (self.cx.pending_bytes, self.cx.pending_bytes_limit);
             self.cx.window.end_turn(unanswered, limit, now.ms);
         }
-        self.host.end_turn(&mut self.cx, now) || waits || !self.cx.local.is_empty()
+        let has_work = self.host.end_turn(&mut self.cx, now);
+        self.cx.work = 0;
+        has_work || waits || !self.cx.local.is_empty()
     }
 
     fn follows_commits(&self) -> bool {

@@ -459,6 +459,9 @@ impl Host {
                 self.notify(engine, topic.shard, now, |shard, cx| {
                     shard.with_topic(cx, topic, |topic, cx| topic.resume_throttled(cx, sub));
                 });
+                if engine.work >= POLL_WORK / 2 {
+                    left = 0;
+                }
             }
             self.common.limits.dispatch.schedule(limiter, now);
         }

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::message::{SessionRef, ToTopic};
 
 /// Producers and consumers of an ended session that are closed in one turn.
-const CLOSES_PER_TURN: usize = 128;
+const CLOSES_PER_TURN: usize = 32;
 
 /// The sessions without a socket that still have clients.
 #[derive(Default)]

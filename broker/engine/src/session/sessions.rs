@@ -145,7 +145,7 @@ impl Sessions {
         let kind = hot::command_type(frame.command()).ok();
         let cost = kind.map_or(0, turns::cost);
         let waits = match cost {
-            0 => turns::has_had_its_turn(session),
+            0 => turns::has_had_its_turn(session, frame.command().len()),
             _ => cx.turn_units == 0,
         };
         if waits && session.conn.stage == Stage::Connected {

@@ -45,7 +45,7 @@ pub(super) struct Holds {
     pub(super) history: Option<Box<History>>,
     /// The held frame waits for the next turn.
     pub(super) turn: bool,
-    /// Counts the frames, and wraps around.
+    /// Counts the frames of a turn.
     pub(super) frames: u8,
     /// The runtime is reading the socket. If not, it must be notified when the last hold is released.
     pub(super) reading: bool,

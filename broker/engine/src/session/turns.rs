@@ -22,15 +22,20 @@ pub(crate) const UNITS: u32 = 64;
 const NAME_BYTES: usize = 32 << 10;
 /// Frames after which a session waits for the next turn, if it has more producers and consumers than that.
 const FRAMES: u8 = 128;
+/// An ACK with many ids counts as one more frame for each so many bytes, whatever the number of consumers.
+const COMMAND_BYTES: usize = 128;
 /// Such sessions that go on in one turn.
 const RESUMED: usize = 2;
 
 /// Counts a frame without a cost. These add up too if each is for another topic: they then share no dispatch and no cache line.
 #[inline]
-pub(super) fn has_had_its_turn(session: &mut Session) -> bool {
-    session.holds.frames = session.holds.frames.wrapping_add(1);
-    session.holds.frames.is_multiple_of(FRAMES)
-        && session.producers.len() + session.consumers.len() > FRAMES.into()
+pub(super) fn has_had_its_turn(session: &mut Session, command_len: usize) -> bool {
+    let count = usize::from(session.holds.frames) + 1 + command_len / COMMAND_BYTES;
+    let is_over = count >= FRAMES.into();
+    session.holds.frames = if is_over { 0 } else { count as u8 };
+    is_over
+        && (command_len >= COMMAND_BYTES
+            || session.producers.len() + session.consumers.len() > FRAMES.into())
 }
 
 /// What a command costs, in units.

@@ -43,9 +43,9 @@ use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext};
 
 /// The work after which a core polls no more topics in a turn. An entry counts one, and one more for each KiB.
-pub(crate) const POLL_WORK: usize = 4096;
-/// What the visit of a topic counts.
-const VISIT_WORK: usize = 8;
+pub(crate) const POLL_WORK: usize = 1024;
+/// What the visit of a topic counts, and that of a subscription.
+pub(crate) const VISIT_WORK: usize = 4;
 
 /// What the shards of a core share.
 pub(crate) struct Common {

@@ -22,12 +22,15 @@ use crate::context::Context;
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::lapses::Lapse;
 use crate::message::{Delivery, ToSession};
+use crate::shard::{POLL_WORK, VISIT_WORK};
 use crate::time::Now;
 use vela_log::shard::probable_len;
 use vela_log::{AckedId, Position, Read, given_up};
 
 /// Entries that one subscription dispatches before others have their turn.
 pub(super) const TURN_ENTRIES: usize = 4096;
+/// The same when the turn has had its [work](POLL_WORK).
+const PASS_ENTRIES: usize = 64;
 /// The overhead of an entry in transit, counted against the consumer's window in addition to its bytes.
 pub(crate) const ENTRY_COST: usize = 64;
 /// Since this protocol version a peer verifies the checksum of a MESSAGE correctly; older ones get none.
@@ -154,6 +157,7 @@ impl DispatchPass<'_, '_> {
         if !self.sub.delayed.is_empty() {
             cx.work += delayed::read_on(self.log, self.sub, self.key.0, &self.rule, now);
         }
+        cx.work += VISIT_WORK;
         let sub = &mut *self.sub;
         let mark_delete = sub.acks(self.log.state).mark_delete();
         sub.dispatcher
@@ -175,6 +179,9 @@ impl DispatchPass<'_, '_> {
                 || (done % STRIDE == 0 && !self.may_catch_up())
             {
                 return false;
+            }
+            if done % PASS_ENTRIES == 0 && cx.work >= POLL_WORK {
+                return true;
             }
             let Some((position, source)) = self.next() else {
                 return false;
