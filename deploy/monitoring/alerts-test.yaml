@@ -5,7 +5,7 @@ tests:
   - name: a healthy broker that was started again once raises nothing
     interval: 30s
     input_series:
-      - {series: 'up{job="vela", instance="a"}', values: "1x60"}
+      - &up {series: 'up{job="vela", instance="a"}', values: "1x240"}
       - {series: 'vela_core_turns_total{job="vela", instance="a", core="0"}', values: "0+9x30 0+9x30"}
       - {series: 'vela_core_stalled{job="vela", instance="a", core="0"}', values: "0x60"}
       - {series: 'vela_invariant_broken_total{job="vela", instance="a"}', values: "0x60"}
@@ -30,6 +30,7 @@ tests:
   - name: a certificate raises a warning a week before it expires, and a critical alert after that
     interval: 30s
     input_series:
+      - *up
       - {series: 'vela_tls_certificate_expiry_timestamp_seconds{instance="without TLS"}', values: "0x60"}
       - {series: 'vela_tls_certificate_expiry_timestamp_seconds{instance="expired"}', values: "300x60"}
       - {series: 'vela_tls_certificate_expiry_timestamp_seconds{instance="six days"}', values: "518400x60"}
@@ -44,6 +45,7 @@ tests:
   - name: a backup that is behind, and a bucket with wrong bytes, are reported
     interval: 30s
     input_series:
+      - *up
       - {series: 'vela_backup_interval_seconds{job="vela", instance="a"}', values: "10x20"}
       - {series: 'vela_backup_lag_seconds{job="vela", instance="a"}', values: "0+30x20"}
       - {series: 'vela_backup_interval_seconds{job="vela", instance="b"}', values: "60x20"}
@@ -59,6 +61,7 @@ tests:
   - name: lost objects are reported for a while, and for as long as they are missing
     interval: 5m
     input_series:
+      - *up
       - {series: 'vela_bucket_lost_objects_total{job="vela", instance="long ago"}', values: "0 1x40"}
       - {series: 'vela_bucket_lost_objects_total{job="vela", instance="replaced"}', values: "0x30 1x10"}
       - {series: 'vela_bucket_missing_objects{job="vela", instance="replaced"}', values: "0x40"}
@@ -76,6 +79,7 @@ tests:
   - name: storage that fails, fills up or is damaged is reported
     interval: 30s
     input_series:
+      - *up
       - {series: 'vela_shard_failed{job="vela", instance="a", shard="0"}', values: "1x60"}
       - {series: 'vela_shard_disk_full{job="vela", instance="a", shard="0"}', values: "1x60"}
       - {series: 'vela_metadata_failed{job="vela", instance="a"}', values: "1x60"}
@@ -131,6 +135,7 @@ tests:
   - name: what lasts in a cluster is reported, and a quick take-over is not
     interval: 30s
     input_series:
+      - *up
       - {series: 'vela_cluster_shards_without_owner{job="vela", instance="a"}', values: "21x60"}
       - {series: 'vela_cluster_shards_failing{job="vela", instance="b"}', values: "1x60"}
       - {series: 'vela_cluster_shards_without_owner{job="vela", instance="c"}', values: "0x23 21 0x36"}
@@ -152,6 +157,7 @@ tests:
   - name: lasting trouble with the journals' database is reported, and a fail-over or a high rate is not
     interval: 30s
     input_series:
+      - *up
       - {series: 'vela_journal_store_avoided{job="vela", instance="a", reason="failed"}', values: "1x77 stale"}
       - {series: 'vela_journal_store_avoided{job="vela", instance="a", reason="slow"}', values: "_x78 1x5"}
       - {series: 'vela_journal_store_avoided{job="vela", instance="b", reason="rate"}', values: "1x80"}
@@ -174,6 +180,7 @@ tests:
   - name: a mistake in the settings is reported, and a rolling restart is not
     interval: 30s
     input_series:
+      - *up
       - {series: 'vela_settings_findings{job="vela", instance="a"}', values: "1x60"}
       - {series: 'vela_settings_findings{job="vela", instance="b"}', values: "0x30 2x15 0x15"}
     promql_expr_test:
@@ -185,6 +192,7 @@ tests:
   - name: a transaction that stays open is reported, and a stream of short ones is not
     interval: 30s
     input_series:
+      - *up
       - {series: 'vela_txn_oldest_active_seconds{job="vela", instance="a", coordinator_id="0"}', values: "0+30x60"}
       - {series: 'vela_txn_oldest_active_seconds{job="vela", instance="a", coordinator_id="1"}', values: "-1x60"}
       - {series: 'vela_txn_oldest_active_seconds{job="vela", instance="b", coordinator_id="2"}', values: "50x60"}
@@ -198,6 +206,7 @@ tests:
   - name: replication that stops, lags or has no effect is reported, and a restart of the target is not
     interval: 30s
     input_series:
+      - *up
       - {series: 'pulsar_replication_disconnected_count{job="vela", instance="a", remote_cluster="x", topic="t"}', values: "1x40"}
       - {series: 'pulsar_replication_disconnected_count{job="vela", instance="a", remote_cluster="x", topic="u"}', values: "0x40"}
       - {series: 'pulsar_replication_disconnected_count{job="vela", instance="a", remote_cluster="y", topic="t"}', values: "0x34 1x6"}
@@ -213,3 +222,29 @@ tests:
           - {labels: '{alertname="VelaReplicationStopped", remote_cluster="x"}', value: 1}
           - {labels: '{alertname="VelaReplicationBehind", remote_cluster="z"}', value: 1}
           - {labels: '{alertname="VelaReplicationUnconfirmed"}', value: 1}
+
+  - name: the loss of all targets is reported
+    interval: 30s
+    input_series:
+      - {series: 'up{job="vela-broker", instance="a"}', values: "1x10 stale"}
+      - {series: 'up{job="node", instance="b"}', values: "1x60"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 6m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: [{labels: '{alertname="VelaAbsent"}', value: 1}]
+
+  - name: a broker that stays away and a subscription that stays blocked are reported, and short spells are not
+    interval: 30s
+    input_series:
+      - *up
+      - {series: 'vela_cluster_brokers{job="lasting", instance="a"}', values: "3 2x60"}
+      - {series: 'vela_cluster_brokers{job="short", instance="b"}', values: "3x35 2x6 3x20"}
+      - {series: 'pulsar_subscription_blocked_on_unacked_messages{job="lasting", topic="t", subscription="s"}', values: "1x60"}
+      - {series: 'pulsar_subscription_blocked_on_unacked_messages{job="short", topic="t", subscription="s"}', values: "0x35 1x6 0x20"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="VelaClusterBrokersMissing", job="lasting"}', value: 1}
+          - {labels: '{alertname="VelaSubscriptionBlocked", job="lasting"}', value: 1}

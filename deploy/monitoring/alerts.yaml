@@ -12,6 +12,16 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: The broker has not answered Prometheus for a minute. See whether it runs, and what it last logged.
 
+      - alert: VelaAbsent
+        # A pod that is gone is no target, so VelaDown does not see it.
+        expr: absent(up{job=~"broker|.*vela.*"})
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus finds no broker
+          description: All brokers are gone, or Prometheus does not discover them. See whether their pods exist and have a node.
+
       - alert: VelaRestarts
         expr: max by (job, instance) (resets(vela_core_turns_total[15m])) >= 3
         labels:
@@ -200,6 +210,16 @@ groups:
           summary: "{{ $labels.instance }} needs {{ $value }} objects that its bucket has lost"
           description: There is no copy, so some messages cannot be read. `vela why` names the command that helps.
 
+      - alert: VelaClusterBrokersMissing
+        # The chart puts its number of replicas on the right.
+        expr: max by (job) (vela_cluster_brokers) < max by (job) (max_over_time(vela_cluster_brokers[1h]))
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Only {{ $value }} brokers of {{ $labels.job }} are left"
+          description: The others carry their load. See why the missing brokers do not start.
+
       - alert: VelaClusterShardsUnavailable
         expr: vela_cluster_shards_without_owner > 0 or vela_cluster_shards_failing > 0
         for: 1m
@@ -275,6 +295,15 @@ groups:
           description: It goes on serving its shards, but metadata cannot be changed and no dead broker is replaced.
 
       # Raise the age if your transactions are meant to last longer, as Flink's do with rare checkpoints.
+      - alert: VelaSubscriptionBlocked
+        expr: max by (job, namespace, topic, subscription) (pulsar_subscription_blocked_on_unacked_messages) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.subscription }} of {{ $labels.topic }} gets no more messages"
+          description: It has too many unacknowledged messages. Run `vela why`, and see why its consumers do not acknowledge.
+
       - alert: VelaTransactionOpenLong
         expr: max by (job, instance) (vela_txn_oldest_active_seconds) > 900
         for: 1m
