@@ -40,19 +40,20 @@ FULL: dict[str, Any] = {
 }
 
 
-def render(values: dict[str, Any]) -> dict[str, dict[str, Any]]:
+def render(values: dict[str, Any], *flags: str, chart: Path = CHART) -> dict[str, dict[str, Any]]:
     """The manifests by kind; the headless Service is called Headless, and that of one pod as the pod."""
     with tempfile.TemporaryDirectory() as place:
         file = Path(place) / "values.json"
         file.write_text(json.dumps(values))
-        text = run("helm", "template", "vela", CHART, "--values", file)
+        text = run("helm", "template", "vela", chart, *flags, "--values", file)
     manifests = filter(None, yaml.safe_load_all(text))
     return {name_of(each): each for each in manifests}
 
 
 def name_of(manifest: dict[str, Any]) -> str:
-    spec = manifest["spec"]
-    return "Headless" if spec.get("clusterIP") == "None" else spec["selector"].get("statefulset.kubernetes.io/pod-name", manifest["kind"])
+    spec = manifest.get("spec", {})
+    pod = spec.get("selector", {}).get("statefulset.kubernetes.io/pod-name")
+    return "Headless" if spec.get("clusterIP") == "None" else pod or manifest["kind"]
 
 
 def tls_only(**more: Any) -> dict[str, Any]:

@@ -29,6 +29,12 @@ broker:
   # With storageUrl and metadataStoreUrl: etcd:... in configData, the brokers are a cluster and have no volume. This is
   # how many there are; 0: three in a cluster. Without those settings there is one.
   replicaCount: 0
+  # true: no broker runs, as a cluster's restore requires.
+  stopped: false
+
+  # A Secret with tls.crt, tls.key and ca.crt. It opens the ports 6651 and 8443. The certificate is for SERVICE.NAMESPACE, and in
+  # a cluster also for *.HEADLESS-SERVICE.NAMESPACE.svc.DOMAIN. Only a cluster and the ServiceMonitor need ca.crt.
+  tlsSecret: ""
 
   # Only for a cluster. Secrets are given by their names.
   cluster:
@@ -43,6 +49,10 @@ broker:
     # Has secret.key, from `vela tokens create-secret-key`. Clients then need a token, and admin is the super user.
     # Without it, configData must say whether authenticationEnabled is true or false.
     tokenKeySecret: ""
+    # Has another secret.key whose tokens are accepted, while one key replaces another.
+    tokenAlternateKeySecret: ""
+    # Has password, that of configData.etcdUser. Unlike a variable, it can change while the brokers run.
+    etcdPasswordSecret: ""
     # Has ca.crt, the authority of etcd's certificates.
     etcdAuthoritySecret: ""
     # Has tls.crt and tls.key, which the brokers show to etcd.
@@ -53,6 +63,7 @@ broker:
     # Has ca.crt, the authority of that database's certificate. The certificate and its host name are then verified.
     journalAuthoritySecret: ""
     # How long a restarted broker must be ready before an upgrade stops the next one: longer than DNS keeps its old address.
+    # Kubernetes before 1.34 ignores it, so there the first readiness probe waits as long.
     minReadySeconds: 40
     # Of the pods. Empty: each on a node of its own, if there are enough.
     affinity: {}
@@ -62,8 +73,8 @@ broker:
     usePolicy: true
     maxUnavailable: 1
 
-  # The Service also has brokerServicePortTls and webServicePortTls, if configData sets them. With those, a plain port
-  # can be off.
+  # The Service also has brokerServicePortTls and webServicePortTls, if tlsSecret or configData sets them. With those,
+  # a plain port can be off.
   ports:
     pulsar: 6650
     http: 8080
@@ -90,6 +101,7 @@ broker:
 
   # All of them ask /status.html, over HTTPS if ports.http is off. If HTTPS then requires a client certificate, they only
   # open a connection. Only liveness fails when storage does, and not for a damaged shard, which a restart does not repair.
+  # In a cluster none checks storage, which all brokers share.
   probe:
     # Until it succeeds, the others wait: a start reads the log behind the newest checkpoint.
     startup:
@@ -117,6 +129,8 @@ broker:
   service:
     # ClusterIP, NodePort or LoadBalancer. Without TLS, tokens travel in the clear.
     type: ClusterIP
+    # Who may reach the load balancers, also those of cluster.externalDomain. Empty: everyone.
+    loadBalancerSourceRanges: []
     annotations: {}
 
   # Needs the Prometheus operator.
@@ -129,8 +143,30 @@ broker:
     interval: 30s
     scrapeTimeout: 10s
     metricRelabelings: []
-    # The operator's tlsConfig, used if ports.http is off.
+    # The operator's tlsConfig, used if ports.http is off. Empty: it follows from tlsSecret.
     tlsConfig: {}
+    # For authenticateMetricsEndpoint: a Secret with the key token.
+    tokenSecret: ""
+
+  # The alerts, for this release alone. Needs serviceMonitor, whose series then get the label vela_release.
+  prometheusRule:
+    enabled: false
+    # Beside those of serviceMonitor.
+    labels: {}
+    # Alerts to leave out, such as VelaJournalWithoutStandby.
+    disabledAlerts: []
+
+  # The board, as a ConfigMap for Grafana's sidecar. It shows all releases, so enable it in one.
+  dashboard:
+    enabled: false
+    # Empty: grafana_dashboard: "1".
+    labels: {}
+
+  # Fills the new volume of a single broker from the backup at configData.storageUrl. Turn it off once the broker runs.
+  restore:
+    enabled: false
+    # Further flags of `vela restore`.
+    extraArgs: []
 
   # Of the pod. RuntimeDefault forbids io_uring on most clusters: the broker then takes more CPU. docs/installing.md says
   # how to allow it.
@@ -147,7 +183,7 @@ broker:
   serviceAccountName: ""
   # Such as azure.workload.identity/use: "true".
   podLabels: {}
-  # They run before each start of a pod. docs/installing.md has one that restores a backup.
+  # They run before each start of a pod.
   initContainers: []
   annotations: {}
   nodeSelector: {}
@@ -155,3 +191,11 @@ broker:
   extraEnvs: []
   extraVolumes: []
   extraVolumeMounts: []
+  extraContainers: []
+  priorityClassName: ""
+  # Of a cluster. One without a labelSelector gets that of the brokers. Empty: evenly over the zones, as far as they have room.
+  topologySpreadConstraints: []
+  # Any other field of the pod, such as dnsConfig, and of the broker's container, such as lifecycle. Each replaces the chart's
+  # field of that name.
+  podSpec: {}
+  containerSpec: {}

@@ -16,12 +16,15 @@
 {{- end -}}
 {{- end }}
 
-{{/* The Secrets that a broker of a cluster mounts, as YAML, by their folders in /secrets. */}}
+{{/* The Secrets that a broker mounts, as YAML, by their folders in /secrets. */}}
 {{- define "vela.secrets" -}}
 {{- $mounted := dict -}}
+{{- with .Values.broker.tlsSecret }}{{ $_ := set $mounted "vela-tls" . }}{{ end -}}
 {{- if include "vela.isCluster" . -}}
 {{- with .Values.broker.cluster -}}
-{{- range $folder, $secret := dict "token-key" .tokenKeySecret "etcd-authority" .etcdAuthoritySecret "etcd-certificate" .etcdCertificateSecret "journal-authority" .journalAuthoritySecret -}}
+{{- $etcd := dict "etcd-authority" .etcdAuthoritySecret "etcd-certificate" .etcdCertificateSecret "etcd-password" .etcdPasswordSecret -}}
+{{- $tokens := dict "token-key" .tokenKeySecret "token-alternate-key" .tokenAlternateKeySecret -}}
+{{- range $folder, $secret := merge (dict "journal-authority" .journalAuthoritySecret) $etcd $tokens -}}
 {{- if $secret }}{{ $_ := set $mounted $folder $secret }}{{ end -}}
 {{- end -}}
 {{- end -}}
@@ -31,7 +34,7 @@
 
 {{/* The settings of a broker of a cluster, as JSON: configData, and what it leaves to the chart. */}}
 {{- define "vela.clusterSettings" -}}
-{{- $given := .Values.broker.configData -}}
+{{- $given := include "vela.settings" . | fromJson -}}
 {{- $secrets := include "vela.secrets" . | fromYaml -}}
 {{- $all := dict "advertisedAddress" (printf "$(POD_NAME).%s.%s.svc.%s" (include "vela.headlessName" .) .Release.Namespace .Values.clusterDomain) -}}
 {{- with $domain := (.Values.broker.cluster).externalDomain -}}
@@ -47,13 +50,19 @@
 {{- else if not (hasKey $given "authenticationEnabled") -}}
 {{- fail "a cluster needs broker.cluster.tokenKeySecret, or authenticationEnabled: true or false in broker.configData" -}}
 {{- end -}}
+{{- if index $secrets "token-alternate-key" -}}
+{{- $_ := set $all "tokenAlternateSecretKey" "file:///secrets/token-alternate-key/secret.key" -}}
+{{- end -}}
+{{- if index $secrets "etcd-password" -}}
+{{- $_ := set $all "etcdPassword" "file:///secrets/etcd-password/password" -}}
+{{- end -}}
 {{- if index $secrets "etcd-authority" -}}
 {{- $_ := set $all "etcdTrustCertsFilePath" "/secrets/etcd-authority/ca.crt" -}}
 {{- end -}}
 {{- if index $secrets "etcd-certificate" -}}
 {{- $all = merge $all (dict "etcdCertificateFilePath" "/secrets/etcd-certificate/tls.crt" "etcdKeyFilePath" "/secrets/etcd-certificate/tls.key") -}}
 {{- end -}}
-{{- range $name, $value := $given }}{{ $_ := set $all $name (kindIs "string" $value | ternary $value (toJson $value)) }}{{ end -}}
+{{- range $name, $value := $given }}{{ $_ := set $all $name $value }}{{ end -}}
 {{- /* There is no volume on which a broker could keep a key of its own making. */ -}}
 {{- toJson (set $all "authenticationBootstrap" false) -}}
 {{- end }}
@@ -85,6 +94,12 @@
 {{/* What the pod of a cluster has beyond that of a single broker. */}}
 {{- define "vela.clusterPod" -}}
 {{- $cluster := .Values.broker.cluster | default dict -}}
+{{- $zones := dict "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" -}}
+{{- $brokers := dict "matchLabels" (include "vela.selector" . | fromYaml) -}}
+topologySpreadConstraints:
+  {{- range .Values.broker.topologySpreadConstraints | default (list $zones) }}
+  - {{ set (deepCopy .) "labelSelector" (.labelSelector | default $brokers) | toJson }}
+  {{- end }}
 affinity:
   {{- with $cluster.affinity }}
   {{- toYaml . | nindent 2 }}

@@ -23,9 +23,28 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 
+{{/* What tells this release's series and alerts from those of any other. */}}
+{{- define "vela.release" -}}
+{{ .Release.Namespace }}/{{ .Release.Name }}
+{{- end }}
+
+{{/* configData over the settings that follow from tlsSecret, as a JSON object of strings. */}}
+{{- define "vela.settings" -}}
+{{- $all := dict -}}
+{{- if .Values.broker.tlsSecret -}}
+{{- $all = dict "brokerServicePortTls" "6651" "webServicePortTls" "8443" -}}
+{{- $all = merge $all (dict "tlsCertificateFilePath" "/secrets/vela-tls/tls.crt" "tlsKeyFilePath" "/secrets/vela-tls/tls.key") -}}
+{{- if include "vela.isCluster" . }}{{ $_ := set $all "brokerClientTrustCertsFilePath" "/secrets/vela-tls/ca.crt" }}{{ end -}}
+{{- end -}}
+{{- range $name, $value := .Values.broker.configData -}}
+{{- $_ := set $all $name (kindIs "string" $value | ternary $value (toJson $value)) -}}
+{{- end -}}
+{{- toJson $all -}}
+{{- end }}
+
 {{/* The open ports as YAML, by their names in the Service. */}}
 {{- define "vela.ports" -}}
-{{- $settings := .Values.broker.configData | default dict -}}
+{{- $settings := include "vela.settings" . | fromJson -}}
 {{- $all := dict "pulsar" .Values.broker.ports.pulsar "http" .Values.broker.ports.http "pulsarssl" $settings.brokerServicePortTls "https" $settings.webServicePortTls -}}
 {{- $open := dict -}}
 {{- range $name, $port := $all }}{{ if gt (int $port) 0 }}{{ $_ := set $open $name (int $port) }}{{ end }}{{ end -}}
@@ -38,9 +57,19 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- define "vela.probe" -}}
 {{- $root := first . -}}
 {{- $ports := include "vela.ports" $root | fromYaml -}}
+{{- $kind := index . 1 -}}
+{{- $delay := (last .).initialDelaySeconds -}}
+{{- if include "vela.isCluster" $root -}}
+{{- /* ?probe=liveness fails on all brokers at once while the bucket is away, which no restart mends. */ -}}
+{{- if eq $kind "liveness" }}{{ $kind = "startup" }}{{ end -}}
+{{- /* These versions ignore minReadySeconds with podManagementPolicy: Parallel, so the pod waits before it is ready. */ -}}
+{{- if and (eq $kind "readiness") (semverCompare "<1.34.0-0" $root.Capabilities.KubeVersion.Version) -}}
+{{- $delay = max $delay ($root.Values.broker.cluster).minReadySeconds -}}
+{{- end -}}
+{{- end -}}
 {{- if $ports.http -}}
 httpGet:
-  path: /status.html?probe={{ index . 1 }}
+  path: /status.html?probe={{ $kind }}
   port: http
 {{- else if eq (toString $root.Values.broker.configData.tlsRequireTrustedClientCertOnConnect | lower) "true" -}}
 {{- /* kubelet has no client certificate. */ -}}
@@ -48,12 +77,12 @@ tcpSocket:
   port: https
 {{- else -}}
 httpGet:
-  path: /status.html?probe={{ index . 1 }}
+  path: /status.html?probe={{ $kind }}
   port: https
   scheme: HTTPS
 {{- end }}
 {{- with last . }}
-initialDelaySeconds: {{ .initialDelaySeconds }}
+initialDelaySeconds: {{ $delay }}
 periodSeconds: {{ .periodSeconds }}
 timeoutSeconds: {{ .timeoutSeconds }}
 failureThreshold: {{ .failureThreshold }}

@@ -15,6 +15,9 @@ metadata:
     {{- merge $own ($.Values.broker.service.annotations | default dict) | toYaml | nindent 4 }}
 spec:
   type: LoadBalancer
+  {{- with $.Values.broker.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   publishNotReadyAddresses: true
   ports:
     {{- range $name, $port := include "vela.ports" $ | fromYaml }}

@@ -11,6 +11,9 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.broker.service.type }}
+  {{- with and (eq .Values.broker.service.type "LoadBalancer") .Values.broker.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   ports:
     {{- range $name, $port := include "vela.ports" . | fromYaml }}
     - name: {{ $name }}

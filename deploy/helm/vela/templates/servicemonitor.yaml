@@ -23,12 +23,25 @@ spec:
     {{- else }}
     - port: https
       scheme: https
-      {{- with .tlsConfig }}
+      {{- if .tlsConfig }}
       tlsConfig:
-        {{- toYaml . | nindent 8 }}
+        {{- toYaml .tlsConfig | nindent 8 }}
+      {{- else if $.Values.broker.tlsSecret }}
+      tlsConfig:
+        ca: {secret: {name: {{ quote $.Values.broker.tlsSecret }}, key: ca.crt}}
+        # Prometheus calls a pod by its address, which the certificate lacks.
+        serverName: {{ include "vela.name" $ }}.{{ $.Release.Namespace }}
       {{- end }}
     {{- end }}
       path: /metrics
+      {{- with .tokenSecret }}
+      authorization:
+        credentials: {name: {{ quote . }}, key: token}
+      {{- end }}
+      {{- if ($.Values.broker.prometheusRule).enabled }}
+      relabelings:
+        - {action: replace, targetLabel: vela_release, replacement: {{ include "vela.release" $ | quote }}}
+      {{- end }}
       # Else the namespace of Kubernetes replaces that of each topic, by which boards select.
       honorLabels: true
       interval: {{ .interval }}
