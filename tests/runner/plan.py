@@ -236,6 +236,10 @@ LONG = {
         Step("semver", "cargo-semver-checks on the stable crates, against each release since 0.2.0", "tests/released/semver",
              Kind.COMPILES, "semver", AFTER_SETUP),
     ],
+    "kubernetes": [
+        Step("production", "the guide for production under load, against Kubernetes' API server; upgrades of the chart; needs root",
+             f"tests/kubernetes/run {REPORT}", Kind.TIMED, "kubernetes", only_here=("tests/kubernetes/",)),
+    ],
     "package": [
         Step("debian", "the Debian package in a new Debian 12; needs root", pytest("--timeout 1800 tests/deploy/debian_root.py"),
              needs="deploy package", only_here=("tests/deploy/debian_root.py",)),
