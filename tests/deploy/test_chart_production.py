@@ -57,11 +57,6 @@ def test_the_password_of_etcd_is_a_file():
     assert {"name": "etcd-password", "secret": {"secretName": "login"}} in pod(manifests)["volumes"]
 
 
-def test_only_the_liveness_of_a_single_broker_depends_on_storage():
-    paths = [container(each)["livenessProbe"]["httpGet"]["path"] for each in (render({}), cluster())]
-    assert paths == ["/status.html?probe=liveness", "/status.html?probe=startup"]
-
-
 @pytest.mark.parametrize(("version", "delay"), [("1.31.4", 40), ("1.33.5-eks-113cf36", 40), ("1.34.0-gke.1", 0)])
 def test_readiness_waits_where_kubernetes_ignores_min_ready_seconds(version, delay):
     assert container(production(f"--kube-version={version}"))["readinessProbe"]["initialDelaySeconds"] == delay

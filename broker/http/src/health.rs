@@ -28,7 +28,7 @@ pub struct DiskSample {
 #[derive(Clone, Copy, PartialEq)]
 enum CheckScope {
     All,
-    /// All but a damaged shard: a restart does not repair it, and interrupts the other shards.
+    /// All but the bucket and a damaged shard: a restart repairs neither, and interrupts the other shards.
     Restartable,
     None,
 }
@@ -90,17 +90,15 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
     }
 }
 
-/// A write of the journal is repeated until it succeeds, so only one that hangs for long is a reason to restart.
+/// No failure of the bucket is a reason to restart: all brokers have it, and each write is repeated until it succeeds.
 fn node_failure(status: &Status, scope: CheckScope) -> Option<String> {
-    if Duration::from_millis(status.journal_stalled_ms) >= HUNG
-        || scope == CheckScope::All && status.journal_error.is_some()
-    {
+    if scope != CheckScope::All {
+        return None;
+    }
+    if Duration::from_millis(status.journal_stalled_ms) >= HUNG || status.journal_error.is_some() {
         return Some("The journal in the bucket takes no writes; see `vela why`".to_owned());
     }
-    let (shard, _) = status
-        .load_errors
-        .first()
-        .filter(|_| scope == CheckScope::All)?;
+    let (shard, _) = status.load_errors.first()?;
     Some(format!("Shard {shard} cannot be loaded; see `vela why`"))
 }
 
@@ -237,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_cluster_only_a_journal_that_hangs_is_a_reason_to_restart() {
+    fn an_outage_of_a_shared_service_is_no_reason_to_restart() {
         let fails = |change: fn(&mut Status)| {
             let mut status = Status::default();
             change(&mut status);
@@ -257,7 +255,7 @@ mod tests {
             [true, false]
         );
         assert_eq!(fails(|it| it.journal_wait_ms = 30_000), [false, false]);
-        assert_eq!(fails(|it| it.journal_stalled_ms = 30_000), [true, true]);
+        assert_eq!(fails(|it| it.journal_stalled_ms = 30_000), [true, false]);
     }
 
     #[test]

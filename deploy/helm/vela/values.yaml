@@ -101,7 +101,7 @@ broker:
 
   # All of them ask /status.html, over HTTPS if ports.http is off. If HTTPS then requires a client certificate, they only
   # open a connection. Only liveness fails when storage does, and not for a damaged shard, which a restart does not repair.
-  # In a cluster none checks storage, which all brokers share.
+  # In a cluster none checks the bucket or etcd, which all brokers share.
   probe:
     # Until it succeeds, the others wait: a start reads the log behind the newest checkpoint.
     startup:

@@ -60,8 +60,6 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- $kind := index . 1 -}}
 {{- $delay := (last .).initialDelaySeconds -}}
 {{- if include "vela.isCluster" $root -}}
-{{- /* ?probe=liveness fails on all brokers at once while the bucket is away, which no restart mends. */ -}}
-{{- if eq $kind "liveness" }}{{ $kind = "startup" }}{{ end -}}
 {{- /* These versions ignore minReadySeconds with podManagementPolicy: Parallel, so the pod waits before it is ready. */ -}}
 {{- if and (eq $kind "readiness") (semverCompare "<1.34.0-0" $root.Capabilities.KubeVersion.Version) -}}
 {{- $delay = max $delay ($root.Values.broker.cluster).minReadySeconds -}}
