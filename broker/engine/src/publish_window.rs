@@ -61,6 +61,7 @@ struct Sample {
 pub(crate) struct PublishWindow {
     publishers: Publishers,
     size: u64,
+    most: u64,
     sample: Option<Sample>,
     /// The time of a receipt without a queue.
     base_ms: u64,
@@ -72,6 +73,7 @@ impl Default for PublishWindow {
         Self {
             publishers: Publishers::default(),
             size: WINDOW_MIN,
+            most: u64::MAX,
             sample: None,
             base_ms: 0,
             is_journal_full: false,
@@ -99,12 +101,16 @@ impl PublishWindow {
 
     /// A connection that sends less at once does not wait for the window.
     pub(crate) fn burst(&self) -> u64 {
-        (self.size / self.publishers.count()).clamp(BURST_MIN, BURST_MAX)
+        (self.size.min(self.most) / self.publishers.count()).clamp(BURST_MIN, BURST_MAX)
     }
 
     /// In bytes. It is closed while the journal waits for a round.
     pub(crate) fn size(&self) -> u64 {
-        if self.is_journal_full { 0 } else { self.size }
+        if self.is_journal_full {
+            0
+        } else {
+            self.size.min(self.most)
+        }
     }
 
     pub(crate) fn set_journal_full(&mut self, is_full: bool) {
@@ -123,9 +129,11 @@ impl PublishWindow {
         if let Some(sample) = self.sample.take_if(|it| it.left == 0) {
             self.resize(&sample, (now_ms - sample.began_ms).max(1));
         }
-        if limit > 0 {
-            self.size = self.size.min((limit / 4 * 3).max(WINDOW_MIN));
-        }
+        self.most = if limit > 0 {
+            limit.div_ceil(2)
+        } else {
+            u64::MAX
+        };
         if unanswered > 0 {
             let sample = self.sample.get_or_insert(Sample {
                 began_ms: now_ms,
@@ -219,7 +227,7 @@ mod tests {
             ..Flood::default()
         };
         flood.run(500, 50);
-        assert_eq!(flood.window.size(), 6 << 20);
+        assert_eq!(flood.window.size(), 4 << 20);
     }
 
     #[test]

@@ -32,8 +32,10 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
-            let again = std::mem::replace(&mut conn.inbound.left, !end.is_empty());
-            if end.intersects(PollFlags::HUP | PollFlags::ERR) || again && !end.is_empty() {
+            // The wait for the window is an ordinary one, so the last ACKs are still read.
+            let has_left = !end.is_empty() && conn.reading != Reading::Flooding;
+            let again = std::mem::replace(&mut conn.inbound.left, has_left);
+            if end.intersects(PollFlags::HUP | PollFlags::ERR) || again && has_left {
                 self.close_later(key);
             }
         }

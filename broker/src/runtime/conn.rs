@@ -369,9 +369,13 @@ impl Conn {
 
     /// Whether bytes wait in the socket. False for a socket that has failed.
     pub(super) fn has_unread(&self) -> bool {
-        self.has_decrypted()
-            || rustix::io::ioctl_fionread(&self.stream)
-                .is_ok_and(|bytes| bytes > self.peeked.into())
+        self.has_decrypted() || self.unread() > 0
+    }
+
+    /// The bytes that the kernel has for it. The next read reports a socket that has failed.
+    pub(super) fn unread(&self) -> usize {
+        let bytes = rustix::io::ioctl_fionread(&self.stream).unwrap_or(0);
+        (bytes as usize).saturating_sub(self.peeked.into())
     }
 
     /// Whether TLS has decrypted bytes for the next read, which the reactor will not report.

@@ -9,7 +9,7 @@ const READ_AFTER_US: u64 = 2000;
 const BETWEEN_TURNS_US: u64 = 50;
 
 /// A turn from this CPU time on is logged, so that a profile can be searched for it.
-const LONG_US: u64 = 20_000;
+const LONG_US: u64 = 10_000;
 
 /// The CPU time of the calling thread, in microseconds.
 pub(super) fn thread_cpu_us() -> u64 {

@@ -12,11 +12,8 @@ const LEAST: usize = 32 * 1024;
 #[derive(Debug)]
 pub(super) struct Portion {
     /// Bytes of the read that is being decoded, and its frames so far.
-    read: u32,
-    frames: u32,
-    /// Bytes of the last reads in a row, and whether they have emptied the socket.
-    burst: u32,
-    is_drained: bool,
+    read: usize,
+    frames: usize,
     /// Bytes that a frame takes.
     frame_len: usize,
 }
@@ -26,8 +23,6 @@ impl Default for Portion {
         Self {
             read: 0,
             frames: 0,
-            burst: 0,
-            is_drained: true,
             frame_len: READ_BUDGET,
         }
     }
@@ -47,39 +42,25 @@ impl Portion {
 
     /// So many bytes were read and are decoded next.
     pub(super) fn begin(&mut self, bytes: usize) {
-        (self.read, self.frames) = (u32::try_from(bytes).unwrap_or(u32::MAX), 0);
+        (self.read, self.frames) = (bytes, 0);
     }
 
     /// Bytes of the read that is being decoded.
     pub(super) fn just_read(&self) -> usize {
-        self.read as usize
-    }
-
-    /// A read has brought so many bytes.
-    pub(super) fn count_burst(&mut self, bytes: usize, is_drained: bool) {
-        if bytes > 0 && self.is_drained {
-            self.burst = 0;
-        }
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        (self.burst, self.is_drained) = (self.burst.saturating_add(bytes), is_drained);
-    }
-
-    /// Bytes that the peer has last sent without a pause.
-    pub(super) fn burst(&self) -> usize {
-        self.burst as usize
+        self.read
     }
 
     /// A frame was decoded.
     pub(super) fn frame(&mut self) {
-        self.frames = self.frames.wrapping_add(1);
+        self.frames += 1;
     }
 
     /// The whole read is decoded. A short read does not update the frame size: it may be an ACK between large messages,
     /// or the end of one.
     pub(super) fn end(&mut self) {
-        let read = std::mem::take(&mut self.read) as usize;
+        let read = std::mem::take(&mut self.read);
         if read >= LEAST / 2
-            && let Some(len) = read.checked_div(self.frames as usize)
+            && let Some(len) = read.checked_div(self.frames)
         {
             self.frame_len = len;
         }

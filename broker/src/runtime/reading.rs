@@ -242,18 +242,20 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let (Some(window), Some(conn)) = (self.engine.window(), self.conns.get_mut(key)) else {
             return false;
         };
-        let burst = conn
-            .portion
-            .burst()
-            .max(conn.decoder.announced().unwrap_or(0));
-        let waits = burst >= window.burst
-            && (window.is_full || !self.queues.floods.is_empty())
+        let waits = (window.is_full || !self.queues.floods.is_empty())
+            && (conn.decoder.announced() >= Some(window.burst) || conn.unread() >= window.burst)
             && conn
                 .id
                 .is_some_and(|id| self.engine.await_window(id, true, now));
         if waits {
             conn.reading = Reading::Flooding;
-            self.queues.floods.push_back(conn.token);
+            let floods = &mut self.queues.floods;
+            floods.push_back(conn.token);
+            // In an outage clients come and go, and nothing else takes them out.
+            if floods.len() > 2 * self.conns.len() {
+                let token_at = |key| self.conns.get(key as usize).map(|conn| conn.token);
+                floods.retain(|token| token_at(token.key) == Some(*token));
+            }
             self.watch(key, now);
         }
         waits
@@ -329,8 +331,6 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         conn.receiving = false;
         conn.large_reads = read == Read::Full(SLOT);
         conn.portion.begin(done.bytes.len());
-        conn.portion
-            .count_burst(read.bytes(), !matches!(read, Read::Full(_)));
         if !done.bytes.is_empty() {
             conn.inbound.moved(now);
         }
@@ -357,9 +357,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 
     /// The most that is read of a connection at once. Frames beyond its share would only wait in its queue.
     fn share(&self) -> usize {
-        let share = self.engine.publish_share().max(SHARE_MIN);
-        let full = self.engine.window().filter(|it| it.is_full);
-        full.map_or(share, |it| it.burst.min(share))
+        self.engine.publish_share().max(SHARE_MIN)
     }
 
     /// Reads one connection, its portion at most.
@@ -391,8 +389,6 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     pub(super) fn take_in(&mut self, key: usize, source: Source, now: Now) -> Option<Read> {
         let conn = self.conns.get_mut(key)?;
         let read = conn.read(&mut self.cumulation, &mut self.tls_scratch, source);
-        conn.portion
-            .count_burst(read.bytes(), !matches!(read, Read::Full(_)));
         match read {
             Read::Short(_) | Read::Full(_) => {
                 conn.inbound.moved(now);
