@@ -19,6 +19,8 @@ use vela_base::invariant::invariant;
 pub const READS_MAX: usize = 32;
 /// Blocks that may wait to be read. A topic that finds no room is woken when there is some.
 const WANTED_MAX: usize = 4096;
+/// So many of the last committed blocks may be read before older ones.
+const NEW_BLOCKS: u64 = 16;
 /// Blocks that are remembered as unreadable. A full list is cleared, and the next read finds the error again.
 const BAD_MAX: usize = 1024;
 
@@ -34,6 +36,8 @@ enum Bad {
 pub(super) struct Loading {
     /// Blocks, each with the bytes that it is known to have.
     wanted: VecDeque<(u64, usize)>,
+    /// The next read is of the newest of those, and not of the first.
+    takes_newest: bool,
     room: ReadRoom,
     wanted_set: FxHashSet<u64>,
     requested: FxHashSet<u64>,
@@ -49,6 +53,23 @@ pub(super) struct Loading {
 }
 
 impl Loading {
+    /// The next block to read, if it has room. Every other one is the newest, if that has just been committed: where memory is
+    /// so short that nothing is cached, consumers that keep up must not wait for all that lag.
+    fn next_read(&mut self, committed: u64) -> Option<u64> {
+        let &(first, _) = self.wanted.front()?;
+        let is_new = |seq: u64| seq + NEW_BLOCKS > committed;
+        let mut at = 0;
+        if self.takes_newest && !is_new(first) {
+            let last = self.wanted.iter().enumerate().rev().take(READS_MAX);
+            let newest = last.max_by_key(|(_, it)| it.0);
+            at = newest.filter(|(_, it)| is_new(it.0)).map_or(0, |it| it.0);
+        }
+        let &(seq, _) = self.wanted.get(at).filter(|it| self.room.begin(it.1, 1))?;
+        self.wanted.remove(at);
+        self.takes_newest = at == 0;
+        Some(seq)
+    }
+
     fn refuse(&mut self, topic: TopicId) {
         if self.refused_set.insert(topic) {
             self.refused.push_back(topic);
@@ -243,9 +264,7 @@ impl ShardLog {
     pub fn take_reads(&mut self) -> Vec<u64> {
         let (loading, mut reads) = (&mut self.loading, Vec::new());
         while loading.requested.len() < READS_MAX
-            && let Some((seq, _)) = loading
-                .wanted
-                .pop_front_if(|it| loading.room.begin(it.1, 1))
+            && let Some(seq) = loading.next_read(self.committed)
         {
             let new = loading.wanted_set.remove(&seq) && loading.requested.insert(seq);
             invariant!(new, "block {seq} is read twice");
