@@ -112,7 +112,7 @@ async fn load<H: Host>(
         let errors = &mut node.status.borrow_mut().load_errors;
         errors.extract_if(.., |(shard, _)| *shard == number).count() > 0
     };
-    let packing = Packing::within(node.host.memory(), node.config.shards);
+    let packing = Packing::within(node.host.memory(), node.config.shards).beside_clients();
     let place = (node.host.memory() / 4 / LOADS_MAX as u64).max(1);
     let places = load_bytes(manifest).div_ceil(place) as usize;
     while is_wanted() {

@@ -15,7 +15,7 @@ use vela_log::idle::{IdleTopic, IdleTopics, Snapshot, TopicIds};
 use vela_log::{ShardLog, TopicId, TopicState};
 
 /// A turn makes up for at most so many milliseconds since the last part.
-const CATCH_UP_MS: u64 = 4;
+const CATCH_UP_MS: u64 = 2;
 /// Log bytes by which the next attempt is put off after a bug.
 const BROKEN_PENALTY: u64 = 64 << 20;
 /// What visiting a topic costs beside its bytes.

@@ -27,7 +27,8 @@ use crate::message::{CoreId, Route, ShardId, ToShard, ToTopic};
 use crate::namespaces::Namespaces;
 use crate::parts::ShardParts;
 use crate::shard::{
-    Common, Destination, Intervals, Load, POLL_WORK, Scope, Shard, ShardContext, unload_unused,
+    Common, Destination, Intervals, Load, MergeBudget, POLL_WORK, Scope, Shard, ShardContext,
+    unload_unused,
 };
 use crate::subscription::ORPHAN_MS;
 use crate::subscription::consumers::ConsumerAccount;
@@ -35,9 +36,9 @@ use crate::time::Now;
 use crate::topic::clients::answer_unknown;
 
 /// Timers that a core runs in one turn, and topics that its checks visit. The rest follows in the next turn.
-const TIMERS_PER_TURN: usize = 500;
+const TIMERS_PER_TURN: usize = 250;
 /// Topics and subscriptions to which a core applies changed policies in one turn.
-const POLICIES_PER_TURN: usize = 1000;
+const POLICIES_PER_TURN: usize = 250;
 /// Topics and subscriptions that a core unloads in one turn.
 const UNLOADS_PER_TURN: usize = 64;
 /// Subscriptions that a core's dispatch rates release in one turn.
@@ -91,6 +92,7 @@ impl Host {
                 limits: CoreLimits::new(rates),
                 namespaces: Namespaces::default(),
                 intervals: Intervals::default(),
+                merge_budget: MergeBudget::default(),
                 idle_loads_paid_at: 0,
                 quota_checks: Histogram::default(),
             },

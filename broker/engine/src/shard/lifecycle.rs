@@ -15,6 +15,7 @@ use vela_log::ShardState;
 use super::directory::Directory;
 use super::idle::IdleState;
 use super::loading::{self, Loading};
+use super::overdue::Overdue;
 use super::sweep::{Scope, Sweep};
 use super::unloading::Unused;
 use super::{Shard, ShardContext};
@@ -101,6 +102,7 @@ impl Shard {
             clients,
             timers: Timers::default(),
             dirty: Vec::new(),
+            overdue: Overdue::new(),
             sweep: Sweep::default(),
             deletions: BTreeMap::new(),
             age_reads: Vec::new(),
@@ -195,7 +197,7 @@ impl Shard {
             self.commits.is_quiet()
                 && self.requests == 0
                 && self.deletions.is_empty()
-                && self.dirty.is_empty()
+                && !self.has_dirty_topics()
         };
         self.leaving_for.filter(|_| is_quiet())
     }

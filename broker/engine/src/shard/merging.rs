@@ -12,17 +12,37 @@ use super::{Shard, ShardContext, loading};
 use crate::commit::Survey;
 use crate::topic::lifetime::{offload, retention};
 
-/// Extents of the index that one step counts or drops, about.
-const STEP_EXTENTS: usize = 32_768;
+/// Extents of the index that the steps of a core's shards count or drop in one turn, about.
+const STEP_EXTENTS: usize = 16_384;
+/// What a step gets when others have used that up.
+const STEP_EXTENTS_MIN: usize = 2048;
 /// What a topic costs beside its extents.
 const TOPIC_EXTENTS: usize = 96;
+/// What each of its subscriptions costs, and as much again if it is packed.
+const SUBSCRIPTION_EXTENTS: usize = 8;
 /// What a packed topic costs on top of that, beside one for each [`PACKED_BYTES`] of it.
 const PACKED_EXTENTS: usize = 160;
 const PACKED_BYTES: usize = 8;
 /// Changing a packed topic costs so many times as much as reading it.
 const REPACK_FACTOR: usize = 3;
 /// What a survey costs beside its topics.
-const SURVEY_EXTENTS: usize = 4096;
+const SURVEY_EXTENTS: usize = 1024;
+
+/// What the shards of a core have used of [`STEP_EXTENTS`].
+#[derive(Default)]
+pub(crate) struct MergeBudget {
+    at_ms: u64,
+    used: usize,
+}
+
+impl MergeBudget {
+    fn left(&mut self, now_ms: u64) -> usize {
+        if std::mem::replace(&mut self.at_ms, now_ms) != now_ms {
+            self.used = 0;
+        }
+        STEP_EXTENTS.saturating_sub(self.used).max(STEP_EXTENTS_MIN)
+    }
+}
 
 impl Shard {
     /// Background work has ended.
@@ -103,7 +123,8 @@ impl Shard {
                 self.verify_purge(cx);
                 self.merger.take_outcomes(&mut self.commits, cx.engine, now);
             }
-            let mut budget = STEP_EXTENTS;
+            let granted = cx.common.merge_budget.left(now.ms);
+            let mut budget = granted;
             self.apply_sort(&mut budget);
             // One survey may find out what the next is to plan.
             while budget > 0
@@ -114,6 +135,7 @@ impl Shard {
                 budget = budget.saturating_sub(SURVEY_EXTENTS);
                 self.continue_survey(cx, &mut budget);
             }
+            cx.common.merge_budget.used += granted - budget;
         }
         self.merger
             .end_step(&mut self.commits, &cx.engine.settings, cx.now);
@@ -172,8 +194,13 @@ impl Shard {
 
     /// What a topic takes of a step's budget beside its extents. Unpacking it counts `factor` times.
     fn cost_of(&self, id: TopicId, factor: usize) -> usize {
-        let idle = self.commits.idle().get(id);
-        TOPIC_EXTENTS + factor * idle.map_or(0, |it| PACKED_EXTENTS + it.weight() / PACKED_BYTES)
+        let Some(idle) = self.commits.idle().get(id) else {
+            let key = self.topics.logged().get(&id);
+            let subscriptions = key.map_or(0, |key| self.topics[*key].subscription_count());
+            return TOPIC_EXTENTS + SUBSCRIPTION_EXTENTS * subscriptions;
+        };
+        let subscriptions = 2 * SUBSCRIPTION_EXTENTS * idle.summary().cursors as usize;
+        TOPIC_EXTENTS + factor * (PACKED_EXTENTS + idle.weight() / PACKED_BYTES + subscriptions)
     }
 
     fn continue_survey(&mut self, cx: &mut ShardContext<'_>, budget: &mut usize) {

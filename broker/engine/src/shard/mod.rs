@@ -12,6 +12,7 @@ mod lifecycle;
 mod loading;
 mod merging;
 mod openings;
+mod overdue;
 pub(crate) mod replication;
 mod storage;
 mod sweep;
@@ -25,6 +26,7 @@ use self::damage::Damage;
 use self::deletion::Deletion;
 use self::directory::Directory;
 pub(crate) use self::lifecycle::Destination;
+pub(crate) use self::merging::MergeBudget;
 pub(crate) use self::storage::Load;
 use self::sweep::Sweep;
 pub(crate) use self::sweep::{Intervals, Scope};
@@ -52,6 +54,7 @@ pub(crate) struct Common {
     pub(crate) limits: CoreLimits,
     pub(crate) namespaces: Namespaces,
     pub(crate) intervals: Intervals,
+    pub(crate) merge_budget: MergeBudget,
     /// Until when the idle topics that checks have loaded use up the rate for that, monotonic milliseconds.
     pub(crate) idle_loads_paid_at: u64,
     /// How long each check of a shard's backlog quotas took, milliseconds.
@@ -89,6 +92,7 @@ pub(crate) struct Shard {
     timers: Timers,
     /// Topics to poll before the turn ends.
     dirty: Vec<TopicKey>,
+    overdue: overdue::Overdue<TopicKey>,
     sweep: Sweep,
     /// Deletions that wait for the metadata store, by the id in their tokens.
     deletions: BTreeMap<u64, Deletion>,
@@ -165,19 +169,29 @@ impl Shard {
     /// Polls the topics that something has happened to. One that is marked meanwhile waits for the next call, as do
     /// all but the first when the turn has had its [work](POLL_WORK).
     pub(crate) fn poll_topics(&mut self, cx: &mut ShardContext<'_>) {
-        if self.dirty.is_empty() {
+        if !self.has_dirty_topics() {
             return;
         }
         let mut dirty = std::mem::take(&mut self.dirty);
-        let last = dirty.iter().position(|key| {
-            self.with_topic(cx, *key, Topic::poll);
-            cx.engine.work += VISIT_WORK;
-            cx.engine.work >= POLL_WORK
-        });
-        dirty.drain(..last.map_or(dirty.len(), |last| last + 1));
+        let mut rest = dirty.drain(..);
+        let is_behind = !self.overdue.is_empty();
+        while !is_behind && rest.next().is_some_and(|key| self.poll(cx, key)) {}
+        for key in rest {
+            if let Some(topic) = self.topics.find_mut(key) {
+                self.overdue.push(topic.name.namespace(), key);
+            }
+        }
+        while is_behind && self.overdue.pop().is_some_and(|key| self.poll(cx, key)) {}
         // Keeps the allocation.
         dirty.append(&mut self.dirty);
         self.dirty = dirty;
+    }
+
+    /// Returns whether the turn has time for another topic.
+    fn poll(&mut self, cx: &mut ShardContext<'_>, key: TopicKey) -> bool {
+        self.with_topic(cx, key, Topic::poll);
+        cx.engine.work += VISIT_WORK;
+        cx.engine.work < POLL_WORK
     }
 
     #[inline]
@@ -186,7 +200,7 @@ impl Shard {
     }
 
     pub(crate) fn has_dirty_topics(&self) -> bool {
-        !self.dirty.is_empty()
+        !self.dirty.is_empty() || !self.overdue.is_empty()
     }
 
     /// Whether it needs another turn without any event.

@@ -15,6 +15,8 @@ use crate::{Damage, Malformed, Record, ShardState, TopicId, TopicState};
 
 /// Bytes of the topics that a start leaves unpacked in all shards together. A core loads those of a shard in one turn.
 const UNPACKED_MAX: usize = 16 << 20;
+/// The same for one shard, if clients wait for that turn.
+const UNPACKED_PER_TURN: usize = 1 << 20;
 /// Shards that are replayed at the same time, about.
 const REPLAYS: usize = 8;
 
@@ -44,6 +46,13 @@ impl Packing {
             keep: UNPACKED_MAX.min(limit / 16) / shards,
             most: limit / 5 / shards.min(REPLAYS),
         }
+    }
+
+    /// For a shard whose core serves other shards already.
+    #[must_use]
+    pub fn beside_clients(mut self) -> Self {
+        self.keep = self.keep.min(UNPACKED_PER_TURN);
+        self
     }
 }
 

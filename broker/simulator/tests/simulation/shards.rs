@@ -281,7 +281,7 @@ fn a_policy_change_reaches_only_its_topics_a_part_in_each_turn() {
     // Changes that keep coming do not keep the last topic from getting one.
     let mut producer = Client::connect(&mut world, 0);
     producer.producer(&mut world, &name(999), 1);
-    for _ in 0..8 {
+    for _ in 0..32 {
         world.put_metadata("namespace/public/large", br#"{"encryption_required":true}"#);
         world.apply(Step::Notice(0), 1);
         world.apply(Step::Turn(0), 1);
