@@ -22,6 +22,8 @@ class Probe(threading.Thread):
     def __init__(self, broker: Broker, topics: list[str]) -> None:
         super().__init__(daemon=True)
         self.rounds, self.longest, self.error = 0, 0.0, ""
+        #: "served", or what was awaited for another 0.2 s.
+        self.states: list[str] = []
         self._child = spawn([sys.executable, "-m", __name__, broker.url, *topics], stdout=subprocess.PIPE, text=True,
                             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)})
         self.start()
@@ -34,6 +36,7 @@ class Probe(threading.Thread):
                     self.error = rest
                 else:
                     self.longest = max(self.longest, float(rest))
+                    self.states.append(state)
                     self.rounds += state == "served"
 
     async def next_round(self, limit_seconds: float) -> None:
@@ -55,12 +58,12 @@ def report(state: str, value: object) -> None:
     os.write(sys.stdout.fileno(), f"{state} {value}\n".encode())
 
 
-def take(link: Pipeline, count: int, began: float) -> list[bytes]:
+def take(link: Pipeline, count: int, began: float, what: str) -> list[bytes]:
     while True:
         try:
             return link.take(count)
         except TimeoutError:
-            report("waiting", time.monotonic() - began)
+            report(what, time.monotonic() - began)
 
 
 def main(url: str, *topics: str) -> None:
@@ -73,8 +76,8 @@ def main(url: str, *topics: str) -> None:
     while True:
         began = time.monotonic()
         sender.queue(sends)
-        take(sender, len(topics), began)
-        receiver.queue(b"".join(map(ack, take(receiver, len(topics), began))))
+        take(sender, len(topics), began, "receipts")
+        receiver.queue(b"".join(map(ack, take(receiver, len(topics), began, "deliveries"))))
         report("served", time.monotonic() - began)
         time.sleep(PAUSE_SECONDS)
 

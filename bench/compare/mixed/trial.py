@@ -144,7 +144,7 @@ class Trial:
                 sample = Sample(text, self._moment(), self._use())
                 self._histories.setdefault(broker.pid, []).append(sample)
                 print(f"{broker.log_path.stem} {sample}; {sample.refusals:.0f} refusals, turn {sample.longest_turn * 1000:.0f} ms, "
-                      f"quiet {self._longest_wait():.2f} s; {sample.waits}", file=self._timeline, flush=True)
+                      f"quiet {self._longest_wait():.2f} s {self._quiet_waits()}; {sample.waits}", file=self._timeline, flush=True)
 
     def _use(self) -> Use:
         used = [(each.topics_in_use, each.application) for each in self._clients]
@@ -169,6 +169,9 @@ class Trial:
 
     def _longest_wait(self) -> float:
         return max((each.longest for each in self._probes), default=0)
+
+    def _quiet_waits(self) -> dict[str, int]:
+        return {what: sum(each.states.count(what) for each in self._probes) for what in ("receipts", "deliveries")}
 
     def _stop_probes(self) -> None:
         while self._running_probes:
