@@ -324,6 +324,7 @@ impl Engine {
                 namespace,
                 tally,
             } => namespaces.set_count(from, &namespace, tally),
+            ToCore::HolderEvicted => cx.output.plan_roll_call(),
             ToCore::ShardsChanged => self.review_waiting(now),
             ToCore::Peers(message) => self.for_peers(*message, now),
             ToCore::Schema(request) => self.schemas.ask(cx, *request, now),

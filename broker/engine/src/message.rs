@@ -368,8 +368,10 @@ pub enum ToSession {
     },
     /// The peer cannot be served: close its connection.
     Disconnect { session: SessionRef },
-    /// Other connections wait for the memory of the session's output.
-    OutputWanted { session: SessionRef },
+    /// Other connections wait for the memory of the session's output, in the pool of this core.
+    OutputWanted { session: SessionRef, core: CoreId },
+    /// Send a PING, and close the connection if the peer shows no sign of life in time.
+    RollCall { session: SessionRef },
     /// Send a PING, and report with [`ToShard::Probed`] whether the peer has shown a sign of life in time.
     Probe {
         session: SessionRef,
@@ -571,6 +573,8 @@ pub enum ToCore {
     },
     /// A shard has come to this broker of a cluster, or has left it. What waits for that is tried again.
     ShardsChanged,
+    /// A connection that held memory of the pool of output was closed, because its peer did not read.
+    HolderEvicted,
     /// A step in the move of a session.
     Move(Move),
     /// From a part of this core, to its part in the cluster.

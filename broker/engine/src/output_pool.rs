@@ -87,6 +87,7 @@ pub(crate) struct OutputPool {
     changed: BTreeSet<OutletKey>,
     woken: VecDeque<Recipient>,
     review_at: u64,
+    wants_roll_call: bool,
 }
 
 impl Default for OutputPool {
@@ -106,6 +107,7 @@ impl Default for OutputPool {
             changed: BTreeSet::new(),
             woken: VecDeque::new(),
             review_at: 0,
+            wants_roll_call: false,
         }
     }
 }
@@ -430,6 +432,20 @@ impl OutputPool {
     #[inline]
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         (!self.grants.is_empty() || !self.waiting.is_empty()).then_some(self.review_at)
+    }
+
+    /// A holder did not read. Those that wait may not either, and finding that out one by one would take seconds for each.
+    pub(crate) fn plan_roll_call(&mut self) {
+        self.wants_roll_call = true;
+    }
+
+    /// The sessions whose claims wait, if they are to show a sign of life.
+    pub(crate) fn take_roll_call(&mut self) -> Vec<SessionRef> {
+        if !std::mem::take(&mut self.wants_roll_call) {
+            return Vec::new();
+        }
+        let waits = |it: &&Outlet| it.claim.is_some_and(|claim| !claim.is_granted);
+        Vec::from_iter(self.outlets.values().filter(waits).map(|it| it.session))
     }
 
     /// Takes back the grants whose reads take long. Returns the sessions for whose memory other connections wait.

@@ -50,7 +50,11 @@ impl Host {
 pub(super) fn review_output(engine: &mut Context, now: Now) {
     if engine.output.next_deadline().is_some_and(|at| at <= now.ms) {
         for session in engine.output.review(now.ms) {
-            engine.post_to_session(session, ToSession::OutputWanted { session });
+            let core = engine.core;
+            engine.post_to_session(session, ToSession::OutputWanted { session, core });
+        }
+        for session in engine.output.take_roll_call() {
+            engine.post_to_session(session, ToSession::RollCall { session });
         }
     }
 }

@@ -37,7 +37,8 @@ impl ToSession {
             | ToSession::SendIgnored { send } => send.client.session,
             ToSession::Reply { session, .. }
             | ToSession::Disconnect { session }
-            | ToSession::OutputWanted { session }
+            | ToSession::OutputWanted { session, .. }
+            | ToSession::RollCall { session }
             | ToSession::Probe { session, .. }
             | ToSession::Hold { session, .. }
             | ToSession::Release { session, .. }

@@ -43,19 +43,20 @@ pub(super) struct Liveness {
     excused: Option<u64>,
 }
 
-/// A topic's request to check that the peer is alive.
+/// A request to check that the peer is alive.
 #[derive(Debug)]
 struct Probe {
-    id: u64,
-    from: Route,
+    /// The id and the route of the answer, if a topic wants one.
+    asker: Option<(u64, Route)>,
     started: u64,
     deadline: u64,
 }
 
 impl Probe {
     fn answer(&self, cx: &mut Context, alive: bool) {
-        let probe = self.id;
-        cx.post_to_shard(self.from, ToShard::Probed { probe, alive });
+        if let Some((probe, from)) = self.asker {
+            cx.post_to_shard(from, ToShard::Probed { probe, alive });
+        }
     }
 }
 
@@ -69,15 +70,13 @@ pub(super) fn interval_ms(cx: &Context) -> Option<u64> {
 pub(super) fn probe(
     session: Option<&mut Session>,
     cx: &mut Context,
-    id: u64,
-    from: Route,
+    asker: Option<(u64, Route)>,
     now: Now,
 ) -> Option<u64> {
     let timeout = u64::from(cx.settings.connection_liveness_check_timeout_millis);
     let deadline = now.ms + timeout;
     let probe = Probe {
-        id,
-        from,
+        asker,
         started: now.ms,
         deadline,
     };
@@ -85,6 +84,9 @@ pub(super) fn probe(
         probe.answer(cx, false);
         return None;
     };
+    if asker.is_none() && !liveness.probes.is_empty() {
+        return None;
+    }
     if conn.stage == Stage::Closing {
         // The end of the session answers it.
         liveness.probes.change(|probes| probes.push(probe));

@@ -7,6 +7,7 @@ use crate::context::Context;
 use crate::cost;
 use crate::message::{OpenConsumer, OpenProducer};
 use crate::time::Now;
+use crate::{CoreId, ToCore};
 
 /// Bytes of a command that are decoded whatever the account says.
 const SHORT_COMMAND: usize = 64 << 10;
@@ -105,7 +106,7 @@ pub(super) fn of_consumer(
 }
 
 /// Closes a connection for whose memory others wait, if its peer has stopped reading.
-pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
+pub(super) fn evict(session: &mut Session, cx: &mut Context, pool: CoreId, now: Now) {
     let conn = &mut session.conn;
     let has_stopped =
         !conn.out.is_empty() && session.holds.outbound.blocked_for(now) >= PATIENCE_MS;
@@ -113,6 +114,7 @@ pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
         let (peer, bytes) = (conn.peer.address, conn.out.len());
         tracing::warn!(%peer, bytes, "others wait for memory and the peer does not read: the connection is closed");
         conn.close(cx);
+        cx.post(pool, ToCore::HolderEvicted);
     }
 }
 

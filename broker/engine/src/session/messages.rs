@@ -44,7 +44,7 @@ impl Sessions {
                 session,
                 probe,
                 from,
-            } => self.probe(cx, session, probe, from, now),
+            } => self.probe(cx, session, Some((probe, from)), now),
             ToSession::TopicExists(found) => self.topic_exists(cx, &found, now),
             ToSession::TopicUnknown(asked) => self.topic_unknown(cx, *asked, now),
             ToSession::NoTopics { session, text } => self.not_listed(cx, session, text, now),
@@ -71,7 +71,10 @@ impl Sessions {
             ToSession::Disconnect { session } => {
                 self.with(session, |it| it.conn.protocol_error(cx))
             }
-            ToSession::OutputWanted { session } => self.with(session, |it| evict(it, cx, now)),
+            ToSession::OutputWanted { session, core } => {
+                self.with(session, |it| evict(it, cx, core, now))
+            }
+            ToSession::RollCall { session } => self.probe(cx, session, None, now),
             ToSession::Reply { session, command } => self.reply(cx, session, &command, now),
             ToSession::Transaction {
                 session,
@@ -93,10 +96,16 @@ impl Sessions {
         }
     }
 
-    fn probe(&mut self, cx: &mut Context, target: SessionRef, probe: u64, from: Route, now: Now) {
+    fn probe(
+        &mut self,
+        cx: &mut Context,
+        target: SessionRef,
+        asker: Option<(u64, Route)>,
+        now: Now,
+    ) {
         let session = self.find_or_ending(target);
         let conn_id = session.as_ref().map(|session| session.conn.id);
-        if let Some((at, conn_id)) = liveness::probe(session, cx, probe, from, now).zip(conn_id) {
+        if let Some((at, conn_id)) = liveness::probe(session, cx, asker, now).zip(conn_id) {
             self.timers.set(at, conn_id);
         }
     }

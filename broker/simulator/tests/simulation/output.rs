@@ -112,6 +112,22 @@ fn a_holder_is_closed_only_if_it_reads_nothing_while_another_waits() {
 }
 
 #[test]
+fn connections_that_do_not_read_delay_another_together_and_not_one_after_the_other() {
+    let mut world = backlog(21, LARGE);
+    for id in 0..20 {
+        stalled(&mut world, id..id + 1);
+    }
+    world.run_until_idle();
+    let mut other = Client::connect(&mut world, 0);
+    other.consume(&mut world, &topic(20), "s", true, 1, 1);
+    for _ in 0..20 {
+        world.pass(1000, 1000);
+        other.flow(&mut world, 1, 1);
+    }
+    assert_eq!(other.messages(&mut world).len(), 1);
+}
+
+#[test]
 fn shards_take_turns_with_large_reads() {
     let mut world = backlog(16, 100);
     let mut client = stalled(&mut world, 0..16);
