@@ -149,7 +149,7 @@ impl PublishWindow {
     fn resize(&mut self, sample: &Sample, took_ms: u64) {
         // The smallest window has next to no queue. Other times have one, which must not count if the store gets faster.
         if self.size == WINDOW_MIN {
-            self.base_ms = took_ms;
+            self.base_ms = took_ms.min((3 * self.base_ms + took_ms) / 4);
         } else if took_ms < self.base_ms {
             self.base_ms = took_ms.saturating_sub(DELAY_MS).max(took_ms / 2);
         }

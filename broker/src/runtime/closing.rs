@@ -33,7 +33,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 continue;
             };
             // The wait for the window is an ordinary one, so the last ACKs are still read.
-            let has_left = !end.is_empty() && conn.reading != Reading::Flooding;
+            let has_left = !end.is_empty() && !conn.awaits_turn();
             let again = std::mem::replace(&mut conn.inbound.left, has_left);
             if end.intersects(PollFlags::HUP | PollFlags::ERR) || again && has_left {
                 self.close_later(key);

@@ -367,6 +367,11 @@ impl Conn {
         self.queue.iter().map(Frame::len).sum()
     }
 
+    /// Whether it is queued among the floods, or to be fed.
+    pub(super) fn awaits_turn(&self) -> bool {
+        self.reading == Reading::Flooding || self.resumed
+    }
+
     /// Whether bytes wait in the socket. False for a socket that has failed.
     pub(super) fn has_unread(&self) -> bool {
         self.has_decrypted() || self.unread() > 0

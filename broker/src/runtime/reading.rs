@@ -123,15 +123,27 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             if let Some(conn) = self.conns.get_mut(key)
                 && (conn.token, conn.state) == (token, State::Open)
             {
-                conn.resumed = false;
-                self.feed(key, now);
-                self.wake(key);
+                // A rate that is lifted releases the frames of all its connections at once.
+                let paced = conn.inbound.paced_bytes();
+                match paced > 0 && self.flood_size().is_some_and(|least| paced >= least) {
+                    true => self.queue_flood(token, now),
+                    false => self.feed_resumed(key, now),
+                }
             }
             if self.clock.us() >= until_us {
                 break;
             }
         }
         true
+    }
+
+    fn feed_resumed(&mut self, key: usize, now: Now) {
+        if let Some(conn) = self.conns.get_mut(key)
+            && std::mem::take(&mut conn.resumed)
+        {
+            self.feed(key, now);
+            self.wake(key);
+        }
     }
 
     /// Reads the connections that are due, but for those in the middle of a large frame.
@@ -237,35 +249,43 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Has a connection that sends much wait, if the window is full or others wait for it. Its bytes stay in the socket.
+    /// The bytes from which a connection has to wait, if the window is full or others wait for it.
+    fn flood_size(&self) -> Option<usize> {
+        let window = self.engine.window()?;
+        (window.is_full || !self.queues.floods.is_empty()).then_some(window.burst)
+    }
+
+    /// True if a connection has to wait for the window. Its bytes stay in the socket.
     fn queue_if_flooding(&mut self, key: usize, now: Now) -> bool {
-        let (Some(window), Some(conn)) = (self.engine.window(), self.conns.get_mut(key)) else {
+        let (Some(least), Some(conn)) = (self.flood_size(), self.conns.get_mut(key)) else {
             return false;
         };
-        let waits = (window.is_full || !self.queues.floods.is_empty())
-            && (conn.decoder.announced() >= Some(window.burst) || conn.unread() >= window.burst)
-            && conn
-                .id
-                .is_some_and(|id| self.engine.await_window(id, true, now));
+        let waits = (conn.decoder.announced() >= Some(least) || conn.unread() >= least)
+            && (conn.id).is_some_and(|id| self.engine.await_window(id, true, now));
         if waits {
             conn.reading = Reading::Flooding;
-            let floods = &mut self.queues.floods;
-            floods.push_back(conn.token);
-            // In an outage clients come and go, and nothing else takes them out.
-            if floods.len() > 2 * self.conns.len() {
-                let token_at = |key| self.conns.get(key as usize).map(|conn| conn.token);
-                floods.retain(|token| token_at(token.key) == Some(*token));
-            }
-            self.watch(key, now);
+            let token = conn.token;
+            self.queue_flood(token, now);
         }
         waits
+    }
+
+    fn queue_flood(&mut self, token: Token, now: Now) {
+        let floods = &mut self.queues.floods;
+        floods.push_back(token);
+        // In an outage clients come and go, and nothing else takes them out.
+        if floods.len() > 4 * self.conns.len() {
+            let token_at = |key| self.conns.get(key as usize).map(|conn| conn.token);
+            floods.retain(|token| token_at(token.key) == Some(*token));
+        }
+        self.watch(token.key as usize, now);
     }
 
     pub(super) fn may_read_floods(&self) -> bool {
         !self.queues.floods.is_empty() && !self.engine.window().is_some_and(|it| it.is_full)
     }
 
-    /// Reads a portion of the first few connections that wait for the window.
+    /// Serves the first few connections that wait for the window.
     pub(super) fn read_floods(&mut self, now: Now) {
         let mut until_us = None;
         while self.may_read_floods()
@@ -274,12 +294,14 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             let until_us = *until_us.get_or_insert_with(|| self.clock.us() + STRETCH_US);
             let key = token.key as usize;
             if let Some(conn) = self.conns.get_mut(key)
-                && (conn.token, conn.reading) == (token, Reading::Flooding)
-                && let Some(id) = conn.id
+                && let Some(id) = conn.id.filter(|_| conn.token == token)
             {
-                conn.reading = Reading::Held;
-                self.engine.await_window(id, false, now);
-                self.read_alone(key, self.engine.serves_in_small_parts(), now);
+                if conn.reading == Reading::Flooding {
+                    conn.reading = Reading::Held;
+                    self.engine.await_window(id, false, now);
+                    self.read_alone(key, self.engine.serves_in_small_parts(), now);
+                }
+                self.feed_resumed(key, now);
             }
             if self.clock.us() >= until_us {
                 return;

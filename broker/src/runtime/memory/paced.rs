@@ -4,7 +4,7 @@
 use vela_base::invariant::subtract;
 use vela_codec::Frame;
 
-use super::Memory;
+use super::{Inbound, Memory};
 use crate::runtime::conn::Conn;
 use crate::runtime::contract::{CoreEngine, Now, ReadRule};
 
@@ -31,6 +31,13 @@ impl Paced {
     /// The rate has released the connection. True if it was in debt.
     pub(super) fn release(&mut self) -> bool {
         std::mem::take(&mut self.in_debt)
+    }
+}
+
+impl Inbound {
+    /// The memory of the frames that have waited for a rate.
+    pub(in crate::runtime) fn paced_bytes(&self) -> usize {
+        self.paced.bytes as usize
     }
 }
 

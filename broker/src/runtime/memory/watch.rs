@@ -147,7 +147,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             watch.seen.1 += self.engine.output(id).map_or(0, |output| output.queued());
             let rule = self.engine.read_rule(id);
             let stops = rule != ReadRule::Read;
-            let floods = conn.reading == Reading::Flooding;
+            let floods = conn.awaits_turn();
             let unread = mail_stuck
                 || floods
                 || conn.inbound.held
