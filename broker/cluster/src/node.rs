@@ -112,11 +112,11 @@ pub trait Host: 'static {
     /// Has a shard drained and its log closed. Repeated until that has happened.
     fn release(&self, shard: u32, to: Option<BrokerId>);
 
-    /// The journal has so many bytes in memory now.
-    fn holds(&self, bytes: u64);
-
     /// The journal waits for a round and has only its reserve left, or has room again.
     fn journal_filled(&self, _is_full: bool) {}
+
+    /// The journal has so many bytes in memory now.
+    fn holds(&self, bytes: u64);
 }
 
 /// What a node stores through.

@@ -38,6 +38,11 @@ use vela_log::block::Block;
 use vela_log::sorted::{FileId, Work};
 use vela_log::wal::Offloadable;
 
+/// The work after which a core polls no more topics in a turn. An entry counts one, and one more for each KiB.
+pub(crate) const POLL_WORK: usize = 1024;
+/// What the visit of a topic counts, and that of a subscription.
+pub(crate) const VISIT_WORK: usize = 4;
+
 /// A connection of this core, as the runtime names it.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 pub struct ConnId {

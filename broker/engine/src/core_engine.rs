@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use vela_codec::{Accounting, FRAME_PADDING, Frame};
 
+use crate::context::POLL_WORK;
 use crate::contract::{Buffers, CoreEngine, EngineStats, NetworkEffects, ReadRule, Window};
 use crate::principal::PeerCertificate;
 use crate::session::{self, moves};
@@ -156,7 +157,7 @@ impl CoreEngine for Engine {
         for _ in 0..ROUNDS {
             self.run_messages(now);
             let more = self.host.poll_topics(&mut self.cx, now) || !self.cx.local.is_empty();
-            if !more || self.cx.work >= shard::POLL_WORK {
+            if !more || self.cx.work >= POLL_WORK {
                 break;
             }
         }

@@ -370,13 +370,11 @@ pub enum ToSession {
     Disconnect { session: SessionRef },
     /// Other connections wait for the memory of the session's output, in the pool of this core.
     OutputWanted { session: SessionRef, core: CoreId },
-    /// Send a PING, and close the connection if the peer shows no sign of life in time.
-    RollCall { session: SessionRef },
-    /// Send a PING, and report with [`ToShard::Probed`] whether the peer has shown a sign of life in time.
+    /// Send a PING, and close the connection unless the peer shows a sign of life in time.
     Probe {
         session: SessionRef,
-        probe: u64,
-        from: Route,
+        /// The id and the route for [`ToShard::Probed`], if a topic wants the outcome.
+        asker: Option<(u64, Route)>,
     },
     /// Hold the connection for a reason, until as many [`ToSession::Release`]s.
     Hold { session: SessionRef, reason: Reason },

@@ -1,9 +1,8 @@
 //! Serves the consumers that wait for memory, and takes memory back from subscriptions.
 
 use super::Host;
-use crate::context::Context;
+use crate::context::{Context, POLL_WORK};
 use crate::message::ToSession;
-use crate::shard::POLL_WORK;
 use crate::subscription::delayed;
 use crate::time::Now;
 
@@ -54,7 +53,13 @@ pub(super) fn review_output(engine: &mut Context, now: Now) {
             engine.post_to_session(session, ToSession::OutputWanted { session, core });
         }
         for session in engine.output.take_roll_call() {
-            engine.post_to_session(session, ToSession::RollCall { session });
+            engine.post_to_session(
+                session,
+                ToSession::Probe {
+                    session,
+                    asker: None,
+                },
+            );
         }
     }
 }

@@ -19,7 +19,7 @@ use vela_log::block::BufferPool;
 use self::reads::ReadPools;
 use self::waiting::Waiting;
 use crate::cluster::BrokerId;
-use crate::context::Context;
+use crate::context::{Context, POLL_WORK};
 use crate::contract::EngineStats;
 use crate::grace::Grace;
 use crate::limits::CoreLimits;
@@ -27,8 +27,7 @@ use crate::message::{CoreId, Route, ShardId, ToShard, ToTopic};
 use crate::namespaces::Namespaces;
 use crate::parts::ShardParts;
 use crate::shard::{
-    Common, Destination, Intervals, Load, MergeBudget, POLL_WORK, Scope, Shard, ShardContext,
-    unload_unused,
+    Common, Destination, Intervals, Load, Scope, Shard, ShardContext, unload_unused,
 };
 use crate::subscription::ORPHAN_MS;
 use crate::subscription::consumers::ConsumerAccount;
@@ -92,7 +91,7 @@ impl Host {
                 limits: CoreLimits::new(rates),
                 namespaces: Namespaces::default(),
                 intervals: Intervals::default(),
-                merge_budget: MergeBudget::default(),
+                merge_work: 0,
                 idle_loads_paid_at: 0,
                 quota_checks: Histogram::default(),
             },
@@ -330,7 +329,7 @@ impl Host {
 
     /// Ends a turn: the active shards write their logs, and rest or leave if they can. True if some have more work.
     pub(crate) fn end_turn(&mut self, engine: &mut Context, now: Now) -> bool {
-        self.clock = now;
+        (self.clock, self.common.merge_work) = (now, 0);
         self.common.limits.wanted.end_turn(engine);
         if self.reclaims {
             self.reclaim(engine);

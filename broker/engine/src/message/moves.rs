@@ -38,7 +38,6 @@ impl ToSession {
             ToSession::Reply { session, .. }
             | ToSession::Disconnect { session }
             | ToSession::OutputWanted { session, .. }
-            | ToSession::RollCall { session }
             | ToSession::Probe { session, .. }
             | ToSession::Hold { session, .. }
             | ToSession::Release { session, .. }

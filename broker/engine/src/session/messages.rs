@@ -40,11 +40,7 @@ impl Sessions {
             ToSession::Release { session, reason } => {
                 self.throttle(cx, session, reason, false, now);
             }
-            ToSession::Probe {
-                session,
-                probe,
-                from,
-            } => self.probe(cx, session, Some((probe, from)), now),
+            ToSession::Probe { session, asker } => self.probe(cx, session, asker, now),
             ToSession::TopicExists(found) => self.topic_exists(cx, &found, now),
             ToSession::TopicUnknown(asked) => self.topic_unknown(cx, *asked, now),
             ToSession::NoTopics { session, text } => self.not_listed(cx, session, text, now),
@@ -74,7 +70,6 @@ impl Sessions {
             ToSession::OutputWanted { session, core } => {
                 self.with(session, |it| evict(it, cx, core, now))
             }
-            ToSession::RollCall { session } => self.probe(cx, session, None, now),
             ToSession::Reply { session, command } => self.reply(cx, session, &command, now),
             ToSession::Transaction {
                 session,

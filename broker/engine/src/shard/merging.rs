@@ -28,22 +28,6 @@ const REPACK_FACTOR: usize = 3;
 /// What a survey costs beside its topics.
 const SURVEY_EXTENTS: usize = 1024;
 
-/// What the shards of a core have used of [`STEP_EXTENTS`].
-#[derive(Default)]
-pub(crate) struct MergeBudget {
-    at_ms: u64,
-    used: usize,
-}
-
-impl MergeBudget {
-    fn left(&mut self, now_ms: u64) -> usize {
-        if std::mem::replace(&mut self.at_ms, now_ms) != now_ms {
-            self.used = 0;
-        }
-        STEP_EXTENTS.saturating_sub(self.used).max(STEP_EXTENTS_MIN)
-    }
-}
-
 impl Shard {
     /// Background work has ended.
     pub(crate) fn work_done(&mut self, cx: &mut ShardContext<'_>, done: Done) {
@@ -123,7 +107,9 @@ impl Shard {
                 self.verify_purge(cx);
                 self.merger.take_outcomes(&mut self.commits, cx.engine, now);
             }
-            let granted = cx.common.merge_budget.left(now.ms);
+            let granted = STEP_EXTENTS
+                .saturating_sub(cx.common.merge_work)
+                .max(STEP_EXTENTS_MIN);
             let mut budget = granted;
             self.apply_sort(&mut budget);
             // One survey may find out what the next is to plan.
@@ -135,7 +121,7 @@ impl Shard {
                 budget = budget.saturating_sub(SURVEY_EXTENTS);
                 self.continue_survey(cx, &mut budget);
             }
-            cx.common.merge_budget.used += granted - budget;
+            cx.common.merge_work += granted - budget;
         }
         self.merger
             .end_step(&mut self.commits, &cx.engine.settings, cx.now);

@@ -26,13 +26,12 @@ use self::damage::Damage;
 use self::deletion::Deletion;
 use self::directory::Directory;
 pub(crate) use self::lifecycle::Destination;
-pub(crate) use self::merging::MergeBudget;
 pub(crate) use self::storage::Load;
 use self::sweep::Sweep;
 pub(crate) use self::sweep::{Intervals, Scope};
 pub(crate) use self::unloading::unload_unused;
 use crate::commit::{CommitLog, Merger, ShardStats};
-use crate::context::Context;
+use crate::context::{Context, POLL_WORK, VISIT_WORK};
 use crate::keys::{SubscriptionKey, TopicKey};
 use crate::limits::CoreLimits;
 use crate::message::ToTopic;
@@ -44,17 +43,13 @@ use crate::topic::clients::{Clients, Role};
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext};
 
-/// The work after which a core polls no more topics in a turn. An entry counts one, and one more for each KiB.
-pub(crate) const POLL_WORK: usize = 1024;
-/// What the visit of a topic counts, and that of a subscription.
-pub(crate) const VISIT_WORK: usize = 4;
-
 /// What the shards of a core share.
 pub(crate) struct Common {
     pub(crate) limits: CoreLimits,
     pub(crate) namespaces: Namespaces,
     pub(crate) intervals: Intervals,
-    pub(crate) merge_budget: MergeBudget,
+    /// Extents that surveys and sorts have gone over in this turn.
+    pub(crate) merge_work: usize,
     /// Until when the idle topics that checks have loaded use up the rate for that, monotonic milliseconds.
     pub(crate) idle_loads_paid_at: u64,
     /// How long each check of a shard's backlog quotas took, milliseconds.

@@ -201,8 +201,7 @@ impl Clients {
                 holder,
                 ToSession::Probe {
                     session: holder,
-                    probe,
-                    from,
+                    asker: Some((probe, from)),
                 },
             ),
             false => cx.post_to_shard(from, ToShard::Probed { probe, alive: true }),

@@ -172,7 +172,7 @@ fn module(engine: &Path, path: &Path) -> Module {
 
 fn layer(module: &[String]) -> usize {
     let layer = match module.first().map(String::as_str) {
-        None | Some("setup" | "scalable_changes") => "engine",
+        None | Some("setup" | "core_engine" | "scalable_changes") => "engine",
         Some(name) if NAMES.contains(&name) => "names",
         Some(name) if LAYERS.contains(&name) => name,
         Some(_) => "common",
