@@ -21,7 +21,7 @@ FLOOD_BYTES = 48 << 20
 
 @pytest.fixture
 def broker(vela_binary, tmp_path):
-    with folder_for_a_server() as data, Minio(data) as minio, Cluster(vela_binary, tmp_path, minio.bucket(), FLAGS, proxies=True) as cluster:
+    with folder_for_a_server() as data, Minio(data) as s3, Cluster(vela_binary, tmp_path, s3.bucket(), FLAGS, proxies=True) as cluster:
         yield cluster.start(1).brokers[0]
 
 
