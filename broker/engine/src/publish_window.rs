@@ -21,20 +21,20 @@ const BURST_MAX: u64 = 32 << 10;
 /// Connections of a core that have published in the running second or in the one before it.
 #[derive(Default, Debug)]
 struct Publishers {
-    second: u64,
+    second: u32,
     now: u32,
     before: u32,
 }
 
 impl Publishers {
-    fn note(&mut self, last: &mut u64, now: Now) {
-        let second = now.ms / 1000 + 1;
+    fn note(&mut self, last: &mut u32, now: Now) {
+        let second = (now.ms / 1000 + 1) as u32;
         if *last == second {
             return;
         }
         *last = second;
         if self.second != second {
-            let is_next = self.second + 1 == second;
+            let is_next = self.second.wrapping_add(1) == second;
             self.before = if is_next { self.now } else { 0 };
             (self.second, self.now) = (second, 0);
         }
@@ -84,7 +84,7 @@ impl Default for PublishWindow {
 impl PublishWindow {
     /// A connection publishes; `last` is the second in which it last did, 0 before its first time.
     #[inline]
-    pub(crate) fn note_publisher(&mut self, last: &mut u64, now: Now) {
+    pub(crate) fn note_publisher(&mut self, last: &mut u32, now: Now) {
         self.publishers.note(last, now);
     }
 

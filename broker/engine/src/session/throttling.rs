@@ -35,7 +35,7 @@ pub(super) struct Holds {
     /// Bytes of the unanswered SENDs.
     pub(super) unanswered: u64,
     /// The second in which the session last published.
-    published: u64,
+    published: u32,
     pub(super) outbound: Outbound,
     /// The runtime does not read the socket for lack of memory.
     pub(super) memory: bool,
