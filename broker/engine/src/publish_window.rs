@@ -65,6 +65,8 @@ pub(crate) struct PublishWindow {
     sample: Option<Sample>,
     /// The time of a receipt without a queue.
     base_ms: u64,
+    /// The last time. One slow receipt does not show that the store is slow.
+    last_ms: u64,
     is_journal_full: bool,
 }
 
@@ -76,6 +78,7 @@ impl Default for PublishWindow {
             most: u64::MAX,
             sample: None,
             base_ms: 0,
+            last_ms: 0,
             is_journal_full: false,
         }
     }
@@ -147,9 +150,10 @@ impl PublishWindow {
 
     /// At most doubles or halves, because the times of a bucket vary much.
     fn resize(&mut self, sample: &Sample, took_ms: u64) {
+        let before_ms = std::mem::replace(&mut self.last_ms, took_ms);
         // The smallest window has next to no queue. Other times have one, which must not count if the store gets faster.
         if self.size == WINDOW_MIN {
-            self.base_ms = took_ms.min((3 * self.base_ms + took_ms) / 4);
+            self.base_ms = took_ms.min(before_ms);
         } else if took_ms < self.base_ms {
             self.base_ms = took_ms.saturating_sub(DELAY_MS).max(took_ms / 2);
         }
