@@ -115,9 +115,17 @@ impl Liveness {
     }
 
     /// Records a sign of life.
+    #[inline]
     pub(super) fn note_alive(&mut self, cx: &mut Context, now: Now) {
         self.last_alive = now.ms;
         self.pinged = false;
+        if !self.probes.is_empty() {
+            self.answer_probes(cx);
+        }
+    }
+
+    #[cold]
+    fn answer_probes(&mut self, cx: &mut Context) {
         for probe in self.probes.take() {
             probe.answer(cx, true);
         }

@@ -142,10 +142,11 @@ impl Sessions {
             return;
         };
         session.liveness.note_alive(cx, now);
-        let kind = hot::command_type(frame.command()).ok();
+        let command = frame.command();
+        let kind = hot::command_type(command).ok();
         let cost = kind.map_or(0, turns::cost);
         let waits = match cost {
-            0 => turns::has_had_its_turn(session, frame.command().len()),
+            0 => turns::has_had_its_turn(session, command.len()),
             _ => cx.turn_units == 0,
         };
         if waits && session.conn.stage == Stage::Connected {

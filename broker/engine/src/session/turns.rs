@@ -22,8 +22,10 @@ pub(crate) const UNITS: u32 = 64;
 const NAME_BYTES: usize = 32 << 10;
 /// Frames after which a session waits for the next turn, if it has more producers and consumers than that.
 const FRAMES: u8 = 128;
-/// An ACK with many ids counts as one more frame for each so many bytes, whatever the number of consumers.
+/// An ACK with many ids counts as one more frame for each so many bytes.
 const COMMAND_BYTES: usize = 128;
+/// Such an ACK also ends the turn of a session with more clients than this. For fewer, queueing its frames costs more.
+const FEW_CLIENTS: usize = 8;
 /// Such sessions that go on in one turn.
 const RESUMED: usize = 2;
 
@@ -31,11 +33,13 @@ const RESUMED: usize = 2;
 #[inline]
 pub(super) fn has_had_its_turn(session: &mut Session, command_len: usize) -> bool {
     let count = usize::from(session.holds.frames) + 1 + command_len / COMMAND_BYTES;
-    let is_over = count >= FRAMES.into();
-    session.holds.frames = if is_over { 0 } else { count as u8 };
-    is_over
-        && (command_len >= COMMAND_BYTES
-            || session.producers.len() + session.consumers.len() > FRAMES.into())
+    if count < FRAMES.into() {
+        session.holds.frames = count as u8;
+        return false;
+    }
+    session.holds.frames = 0;
+    let clients = session.producers.len() + session.consumers.len();
+    clients > FRAMES.into() || (clients > FEW_CLIENTS && command_len >= COMMAND_BYTES)
 }
 
 /// What a command costs, in units.

@@ -283,9 +283,6 @@ fn a_long_ack_is_taken_in_parts_without_memory_and_answered_once() {
     long[0].entry_id = 1000;
     client.say(&mut world, &say::ack(7, long.clone(), false, Some(98)));
     world.run_except(|step| matches!(step, Step::Turn(_)));
-    let turns = world.steps().into_iter();
-    turns.for_each(|turn| world.apply(turn, usize::MAX));
-    world.run_except(|step| matches!(step, Step::Turn(_)));
     assert!((50..100).contains(&unacked_now(&mut world, &topic)));
     assert!(client.ack_response(&mut world).error.is_some());
     assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 0);
