@@ -45,6 +45,12 @@ impl One {
         to
     }
 
+    fn commit_block(&mut self) {
+        self.shard.end_turn();
+        self.shard.next_write().unwrap();
+        self.shard.commit_all();
+    }
+
     fn read(&mut self, entry: i64) -> Read {
         self.shard
             .read_entry(&self.ledgers, 0, p(1, entry), &mut ReadHint::default())
@@ -142,6 +148,22 @@ fn checkpoints_reset_the_count() {
 }
 
 #[test]
+fn new_blocks_take_turns_with_old_ones_that_were_wanted_before() {
+    let mut one = One::new(ShardConfig {
+        cache_bytes: 0,
+        ..CONFIG
+    });
+    for n in 0..40 {
+        one.publish(&[n]);
+        one.commit_block();
+    }
+    for entry in [0, 1, 2, 3, 35, 36] {
+        assert_eq!(one.read(entry), Read::Miss);
+    }
+    assert_eq!(one.shard.take_reads(), [1, 37, 2, 36, 3, 4]);
+}
+
+#[test]
 fn reads_are_bounded_and_failures_told_apart() {
     let mut one = One::new(ShardConfig {
         cache_bytes: 0,
@@ -158,6 +180,12 @@ fn reads_are_bounded_and_failures_told_apart() {
         one.shard.end_turn();
         blocks.push(one.shard.next_write().unwrap());
         one.shard.commit_all();
+    }
+    // So that these blocks are old, and are read in order.
+    for _ in 0..16 {
+        let other = Record::TopicDeleted { topic: 1 };
+        one.shard.append(&other).unwrap();
+        one.commit_block();
     }
     assert!(one.shard.take_reads().is_empty());
     for entry in 0..39 {
