@@ -36,7 +36,7 @@ Exit code: 0 if all runs are valid, 1 if something could not be carried out, 2 f
 
 These cases have options and a method of their own, which scripts/compare CASE --help shows:
 
-""" + "".join(f"    {name:15}{what}\n" for name, what in CASES.items())
+""" + "".join(f"    {name:{max(map(len, CASES)) + 2}}{what}\n" for name, what in CASES.items())
 
 SATURATED = """A run is saturated if less than 99 % of the offered messages were done, or if the publish p99, counted from when each message was due,
 is above --saturation-p99. The side (broker, load) that used 90 % of its core or more is named; 'unknown' if neither did (a disk, or others on the machine)."""
