@@ -10,6 +10,8 @@ CASES = {
     "bucket": "backup and offload: a small volume, catching up, an outage, publish latency",
     "short-tick": "a single broker with --tick-us 0 against the default tick",
     "full-rate": "publishing and dispatch as fast as a window allows",
+    "disk": "large batches, cold reads, sorting, many shards and threads, beside fio and the bare loop",
+    "omb": "the shapes of the OpenMessaging Benchmark, beside the bare loop",
     "raw": "what a message, an idle connection and a start cost",
     "tls": "the CPU time of a message with TLS and without",
     "deep-backlog": "memory, start, disk reads and writes with 100 million messages kept",
