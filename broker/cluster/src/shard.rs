@@ -219,14 +219,16 @@ pub(crate) fn call<H: Host>(node: &Rc<Node<H>>, number: u32, call: Call) {
     match call {
         Call::Write(block) => write(node, shard, block),
         Call::Read { token, seq } => node.spawn(|node| read(node, shard, token, seq)),
-        Call::Work(work @ (Work::Read(_) | Work::Load(_))) => node.spawn(async move |node| {
-            let disk = shard.disk();
-            let done = node
-                .reads
-                .run(|files| disk(files).run(work, Output::default()))
-                .await;
-            shard.report(WalEvent::Done(Box::new(done)));
-        }),
+        Call::Work(work @ (Work::Read(_) | Work::Ranges(_) | Work::Load(_))) => {
+            node.spawn(async move |node| {
+                let disk = shard.disk();
+                let done = node
+                    .reads
+                    .run(|files| disk(files).run(work, Output::default()))
+                    .await;
+                shard.report(WalEvent::Done(Box::new(done)));
+            })
+        }
         Call::Work(job) => node.spawn(async move |node| {
             let (limit, most) = match job {
                 Work::Job(Job::Sort(_), _) => (&node.sorts, SORTS_MAX),

@@ -23,6 +23,8 @@ const SCAN_INDEXED: usize = 4;
 pub(super) const SLOT_COST: usize = 2 * size_of::<(u64, Slot)>() + 2 * size_of::<u64>() + 48;
 /// Slots that the table keeps however few blocks it holds.
 const SLOTS_MIN: usize = 1024;
+/// The cache loses one byte of its growth for so many that are committed.
+const RELAX_PART: usize = 8;
 
 /// The topic and position of an entry, and the offset of its record in the block.
 type IndexEntry = (TopicId, Position, u32);
@@ -139,6 +141,8 @@ pub struct BlockCache {
     /// The bytes, among `bytes`, of pinned blocks; they do not count against `bytes_max`.
     pinned_bytes: usize,
     bytes_max: usize,
+    /// What it may take beyond that at present.
+    growth: usize,
 }
 
 impl BlockCache {
@@ -150,6 +154,7 @@ impl BlockCache {
             bytes: 0,
             pinned_bytes: 0,
             bytes_max,
+            growth: 0,
         }
     }
 
@@ -195,8 +200,10 @@ impl BlockCache {
         if let Some(small) = slot.block.compact() {
             slot.block = small;
         }
-        self.bytes += slot.bytes();
+        let bytes = slot.bytes();
+        self.bytes += bytes;
         self.queue.push_back(seq);
+        self.relax(bytes / RELAX_PART);
         self.evict();
     }
 
@@ -280,13 +287,23 @@ impl BlockCache {
         self.queue.retain(|seq| self.slots.contains_key(seq));
     }
 
+    /// Makes room for a block that had to be read back, until the cache has grown by `most`.
+    pub(super) fn grow(&mut self, bytes: usize, most: usize) {
+        self.growth = most.min(self.growth + bytes);
+    }
+
+    fn relax(&mut self, bytes: usize) {
+        self.growth = self.growth.saturating_sub(bytes);
+    }
+
     fn evict(&mut self) {
-        self.evict_to(self.bytes_max, 1);
+        self.evict_to(self.bytes_max + self.growth, 1);
     }
 
     /// Evicts up to `bytes` of committed blocks, the least recently read first. Returns the bytes evicted.
     pub fn shrink(&mut self, bytes: usize) -> usize {
         let before = self.committed_bytes();
+        self.relax(bytes);
         self.evict_to(before.saturating_sub(bytes), 0);
         self.check();
         before - self.committed_bytes()

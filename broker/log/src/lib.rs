@@ -30,6 +30,7 @@ pub mod memory;
 mod pieces;
 pub mod position;
 pub mod positions;
+pub mod ranges;
 pub mod record;
 pub mod recover;
 pub mod repair;

@@ -9,12 +9,15 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use self::config::RECORD_MAX;
+pub use self::config::ShardConfig;
 use self::loading::Loading;
 pub use self::loading::READS_MAX;
 pub use self::room::{ReadRoom, probable_len};
 use super::cache::BlockCache;
 use super::idle::TopicIds;
 use super::ids::LedgerIds;
+use super::ranges::RangeReads;
 use super::record::{ENTRY_HEAD, Record, SEQUENCED_HEAD, TopicId, entry_head, sequenced_head};
 use super::sequences::SequenceId;
 use super::sorted::{ColdCache, Tables};
@@ -25,69 +28,6 @@ use vela_base::invariant::{broken, invariant, subtract};
 
 /// Cuts remembered for [`ShardLog::bytes_since_checkpoint`].
 const CUTS_MAX: usize = 4;
-/// Records other than entries may have this many bytes, however small the largest entry is. The properties of a topic
-/// are 1 MiB at most, and the record of one ACK is less.
-const RECORD_MAX: usize = 2 << 20;
-
-/// Sizes of a shard, in bytes unless they are counts.
-#[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct ShardConfig {
-    /// A block is sealed at this size. A record larger than that gets a block of its own.
-    pub block_bytes: usize,
-    /// Size of a segment of the write-ahead log.
-    pub segment_bytes: usize,
-    /// The largest entry. Other records may be as large, and 2 MiB in any case.
-    pub max_entry: usize,
-    /// Memory of uncommitted blocks at which the shard is full.
-    pub budget_bytes: usize,
-    /// Memory for committed blocks.
-    pub cache_bytes: usize,
-    /// Memory for sorted entries that were read.
-    pub cold_bytes: usize,
-    /// Extents of the index in memory at which publishes wait for a sort. Sorting begins at half as many.
-    pub extents: usize,
-    /// Memory in which a sort gathers entries.
-    pub sort_bytes: usize,
-    /// Idle memory kept for the next blocks, by all shards that share their buffers.
-    pub pool_bytes: usize,
-    /// Blocks being written at once.
-    pub in_flight: usize,
-    /// If not 0, a block that is not full is sealed at most once between two multiples of so many milliseconds on the wall
-    /// clock. The log is written on that beat, so more blocks would not be committed sooner.
-    pub beat_ms: u64,
-}
-
-impl ShardConfig {
-    /// The largest block, padding included, bytes.
-    pub fn block_len_max(&self) -> usize {
-        let record = self.max_entry.max(RECORD_MAX);
-        let alone = record.saturating_add(SEQUENCED_HEAD + HEADER_LEN + FRAME_LEN);
-        padded(alone.min(BLOCK_LEN_MAX)).max(self.block_bytes)
-    }
-
-    /// The most bytes of blocks that are written at once, which the write-ahead log has to accept.
-    pub fn in_flight_bytes_max(&self) -> usize {
-        self.in_flight * self.block_len_max()
-    }
-}
-
-impl Default for ShardConfig {
-    fn default() -> Self {
-        Self {
-            block_bytes: 1 << 20,
-            segment_bytes: 64 << 20,
-            max_entry: (5 << 20) + 10_240,
-            budget_bytes: 64 << 20,
-            cache_bytes: 64 << 20,
-            cold_bytes: 32 << 20,
-            extents: 1 << 20,
-            sort_bytes: 16 << 20,
-            pool_bytes: 16 << 20,
-            in_flight: 2,
-            beat_ms: 0,
-        }
-    }
-}
 
 /// The location of an appended record.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
@@ -139,10 +79,27 @@ pub struct ReadHint {
 }
 
 impl ReadHint {
-    /// The block of the last entry read; `None` if that entry was sorted, or there was none.
+    /// The block of the last entry read; `None` if that entry was read without its block, or there was none.
     #[inline]
     pub fn block(&self) -> Option<u64> {
         (self.seq > 0).then_some(self.seq)
+    }
+
+    /// That of a reader which has got this entry without its block.
+    fn after(topic: TopicId, at: Position) -> Self {
+        Self {
+            topic,
+            ledger: at.ledger,
+            entry: at.entry + 1,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the reader goes on in order, if it reads this one next.
+    fn leads_to(&self, topic: TopicId, at: Position, skipped_max: i64) -> bool {
+        let is_near = (self.entry..=self.entry + skipped_max).contains(&at.entry);
+        let is_next = (self.ledger == at.ledger && is_near) || at.entry == 0;
+        self.topic == topic && self.entry > 0 && is_next
     }
 }
 
@@ -173,6 +130,7 @@ pub struct ShardLog {
     checkpoint_bytes: u64,
     cache: BlockCache,
     cold: ColdCache,
+    ranges: RangeReads,
     tables: Tables,
     /// See [`Self::scheduled`].
     scheduled: TopicIds,
@@ -206,6 +164,7 @@ impl ShardLog {
             checkpoint_bytes: 0,
             cache: BlockCache::new(config.cache_bytes),
             cold: ColdCache::new(config.cold_bytes),
+            ranges: RangeReads::new(next_seq, config.outline_bytes),
             tables: Tables::default(),
             scheduled: TopicIds::new(),
             loading: Loading::default(),
@@ -363,6 +322,7 @@ impl ShardLog {
         let block = open.seal(self.epoch, self.index, self.open_seq, self.synced);
         self.uncommitted_bytes += block.retained();
         self.sealed_bytes += block.bytes().len() as u64;
+        self.ranges.outlines.push(&block);
         self.cache.insert(block.clone(), true);
         self.uncommitted.push_back(block);
         self.open_seq += 1;
@@ -569,8 +529,10 @@ impl ShardLog {
     }
 }
 
+mod config;
 #[cfg(test)]
 mod faults;
+mod lagging;
 mod loading;
 mod room;
 mod schedules;

@@ -123,7 +123,10 @@ impl Default for WorldConfig {
                 port: 6650,
                 ..ServiceAddress::default()
             },
-            shard: ShardConfig::default(),
+            shard: ShardConfig {
+                outline_bytes: 1 << 20,
+                ..ShardConfig::default()
+            },
             wal: MemoryOptions::default(),
             packing: Packing::within(u64::MAX, 1),
             sizes: Sizes::default(),

@@ -1,4 +1,4 @@
-//! The thread beside each core that reads sorted entries, sorts and merges.
+//! The thread beside each core that reads old entries, sorts and merges.
 //!
 //! It runs a glommio executor with direct IO and a task queue for each kind of work, whose shares divide the thread's
 //! time. The thread has a lower priority than its core. It makes the executor when its first task arrives, and hands its
@@ -7,14 +7,14 @@
 use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use glommio::io::{DmaFile, OpenOptions};
+use glommio::io::{DmaFile, OpenOptions, ReadResult};
 use glommio::sync::Semaphore;
 use glommio::timer::sleep;
 use glommio::{GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares};
@@ -25,8 +25,10 @@ use vela_system::{Niceness, give_way_to_cores};
 
 use super::reactor::Kind;
 
-/// Cold reads that a core has under way at once; the others wait. A receipt may wait behind as many on the disk.
+/// Cold reads that a core has under way at once, and as many of the log; the others wait.
 const READS_MAX: u64 = 8;
+/// Bytes that a core has the disk read at once. A receipt may wait behind them.
+const READ_BYTES_MAX: usize = 2 << 20;
 /// glommio 0.9 parks although tasks are ready if its preemption timer expires just before it runs them, which is common
 /// on a thread that shares its CPU. So that timer is out of reach. Jobs give way at each read and write instead.
 const PREEMPT: Duration = Duration::from_secs(3600);
@@ -106,7 +108,7 @@ impl Lane {
 
 fn serve_on(executor: &LocalExecutor, first: Task, tasks: &mut UnboundedReceiver<Task>) {
     // Publishes may wait for a sort, and consumers for a read. Nothing waits for a merge.
-    let [reads, sorts, merges] = executor.run(async {
+    let [reads, ranges, sorts, merges] = executor.run(async {
         for ms in HEARTBEATS_MS {
             let beat = async move {
                 loop {
@@ -117,14 +119,19 @@ fn serve_on(executor: &LocalExecutor, first: Task, tasks: &mut UnboundedReceiver
         }
         [
             Lane::new("reads", 1000, READS_MAX),
+            Lane::new("ranges", 1000, READS_MAX),
             Lane::new("sorts", 1000, 1),
             Lane::new("merges", 500, 1),
         ]
     });
-    let (worker, running) = (Rc::new(Worker::new(DirectIo)), Rc::new(Cell::new(0_usize)));
+    let (worker, running) = (
+        Rc::new(Worker::new(DirectIo::new())),
+        Rc::new(Cell::new(0_usize)),
+    );
     let spawn = |task: Task| {
         let lane = match task.kind() {
             TaskKind::Read => &reads,
+            TaskKind::Ranges => &ranges,
             TaskKind::Sort => &sorts,
             TaskKind::Merge => &merges,
         };
@@ -167,7 +174,27 @@ fn serve_on(executor: &LocalExecutor, first: Task, tasks: &mut UnboundedReceiver
 }
 
 /// Direct IO on the thread's executor.
-struct DirectIo;
+struct DirectIo {
+    /// glommio's own would let short reads pass a long one for ever.
+    read_bytes: tokio::sync::Semaphore,
+}
+
+impl DirectIo {
+    fn new() -> Self {
+        Self {
+            read_bytes: tokio::sync::Semaphore::new(READ_BYTES_MAX),
+        }
+    }
+}
+
+/// Whole pages, and the part of them that was asked for.
+struct Pages(ReadResult, Range<usize>);
+
+impl AsRef<[u8]> for Pages {
+    fn as_ref(&self) -> &[u8] {
+        self.0.get(self.1.clone()).unwrap_or_default()
+    }
+}
 
 /// glommio's own conversion loses the error's number.
 fn io_error(error: GlommioError<()>) -> io::Error {
@@ -223,6 +250,7 @@ fn is_known_device(file: &File) -> bool {
 
 impl FileIo for DirectIo {
     type Direct = DmaFile;
+    type Pages = Pages;
 
     async fn direct(&self, file: &File, write: bool) -> Option<DmaFile> {
         if !is_known_device(file) {
@@ -250,13 +278,17 @@ impl FileIo for DirectIo {
         opened.ok().filter(|file| file.alignment() <= PAGE as u64)
     }
 
-    async fn read(&self, file: &DmaFile, offset: u64, len: usize) -> io::Result<Bytes> {
+    async fn read(&self, file: &DmaFile, offset: u64, len: usize) -> io::Result<Pages> {
+        // Two reads may always be under way, and 16 at most.
+        let weight = len.clamp(READ_BYTES_MAX / 16, READ_BYTES_MAX / 2);
+        let place = self.read_bytes.acquire_many(weight as u32).await;
+        let _place = place.map_err(io::Error::other)?;
         // Whole pages: glommio may have taken the alignment from another device.
         let skip = (offset % PAGE as u64) as usize;
         let pages = file.read_at_aligned(offset - skip as u64, padded(skip + len));
         let pages = pages.await.map_err(io_error)?;
-        let wanted = pages.get(skip..pages.len().min(skip + len));
-        Ok(Bytes::copy_from_slice(wanted.unwrap_or_default()))
+        let wanted = skip..pages.len().min(skip + len);
+        Ok(Pages(pages, wanted))
     }
 
     async fn write(&self, file: &DmaFile, mut offset: u64, mut data: &[u8]) -> io::Result<()> {
@@ -298,11 +330,12 @@ mod tests {
         let Some(executor) = executor(0) else { return };
         let file = tempfile::NamedTempFile::new().unwrap();
         executor.run(async {
-            if let Some(direct) = DirectIo.direct(file.as_file(), true).await {
-                DirectIo.write(&direct, 0, &[7; 2 * PAGE]).await.unwrap();
+            let io = DirectIo::new();
+            if let Some(direct) = io.direct(file.as_file(), true).await {
+                io.write(&direct, 0, &[7; 2 * PAGE]).await.unwrap();
                 assert_eq!(
-                    DirectIo.read(&direct, 0, 3 * PAGE).await.unwrap(),
-                    [7; 2 * PAGE][..]
+                    io.read(&direct, 0, 3 * PAGE).await.unwrap().as_ref(),
+                    [7; 2 * PAGE]
                 );
             }
         });

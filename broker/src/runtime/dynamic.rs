@@ -15,6 +15,9 @@ use vela_http::Configuration;
 use vela_limiter::Account;
 use vela_system::capacity;
 
+/// Bytes of the read cache for each core, before it grows.
+const CACHE_OF_CORE: u64 = 32 << 20;
+
 /// Parts of the broker that are not in an engine and follow settings. Called on the metadata thread, one change after
 /// the other; must not block.
 pub(super) trait DynamicTargets: Send + Sync {
@@ -210,16 +213,23 @@ pub(super) fn publish_buffer(settings: &Settings) -> i64 {
     }
 }
 
-/// Bytes of the read cache of all cores: by default a fifth of the budget, as in Pulsar, but no more than 64 MiB. So
-/// the cache alone is far from filling the budget, even beside log blocks and inbound memory.
-pub(super) fn read_cache(settings: &Settings) -> u64 {
-    const MOST: u64 = 64 << 20;
+/// Bytes that the read cache of all cores may grow to: by default a fifth of the budget, as in Pulsar.
+pub(super) fn read_cache_max(settings: &Settings) -> u64 {
+    match (
+        settings.managed_ledger_cache_size_mb,
+        buffer_budget(settings),
+    ) {
+        (CacheSize::Auto, 0) => 2 * CACHE_OF_CORE,
+        (CacheSize::Auto, budget) => budget / 5,
+        (CacheSize::MiB(size), _) => size.saturating_mul(1 << 20),
+    }
+}
+
+/// Its bytes while consumers keep up. More would only hold what they have read.
+pub(super) fn read_cache(settings: &Settings, cores: u16) -> u64 {
     match settings.managed_ledger_cache_size_mb {
-        CacheSize::Auto => match buffer_budget(settings) {
-            0 => MOST,
-            budget => (budget / 5).min(MOST),
-        },
-        CacheSize::MiB(size) => size.saturating_mul(1 << 20),
+        CacheSize::Auto => read_cache_max(settings).min(CACHE_OF_CORE * u64::from(cores.max(2))),
+        CacheSize::MiB(_) => read_cache_max(settings),
     }
 }
 

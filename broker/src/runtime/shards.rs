@@ -1,6 +1,6 @@
 //! Opens, replays and sizes the logs of a data directory.
 
-use super::dynamic::{Dynamic, buffer_budget, read_cache};
+use super::dynamic::{Dynamic, buffer_budget, read_cache, read_cache_max};
 use super::error::StartError;
 use super::hosts::Host;
 use super::reactor::Kind;
@@ -87,7 +87,7 @@ pub(super) fn open_shards(
         segment_bytes,
         pool_bytes: idle_blocks(settings, routing.cores()),
         sort_bytes: sort_bytes(settings, routing.cores()).min(segment_bytes / 2),
-        ..config
+        ..with_caches(config, settings, routing)
     };
     let refuse = |cause: String| StartError::DataDir {
         path: path.to_path_buf(),
@@ -225,16 +225,31 @@ fn out_of_service(
     }
 }
 
-/// The sizes of each shard in a broker with this many shards.
+/// The sizes of each shard in a broker with this many shards, but for those of its caches.
 pub(super) fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
     ShardConfig {
         block_bytes: BLOCK_BYTES,
         max_entry: to_usize(settings.max_message_size) + FRAME_PADDING,
         budget_bytes: mebibytes(settings.log_buffer_mb),
-        cache_bytes: to_usize(read_cache(settings)) / shards.max(1) as usize,
-        cold_bytes: to_usize(read_cache(settings)) / 2 / shards.max(1) as usize,
         extents: index_extents(settings, shards),
         ..ShardConfig::default()
+    }
+}
+
+/// Gives a shard of a data directory its part of the memory for reads.
+fn with_caches(
+    config: ShardConfig,
+    settings: &Settings,
+    routing: &vela_engine::RoutingTable,
+) -> ShardConfig {
+    let each = |bytes| to_usize(bytes) / routing.shards().max(1) as usize;
+    let cache_bytes = each(read_cache(settings, routing.cores()));
+    ShardConfig {
+        cache_bytes,
+        cache_growth: each(read_cache_max(settings)) - cache_bytes,
+        cold_bytes: cache_bytes / 2,
+        outline_bytes: config.extents * size_of::<vela_log::Extent>() / 2,
+        ..config
     }
 }
 

@@ -80,8 +80,8 @@ use vela_base::invariant::{broken, invariant};
 use vela_log::block::PAGE;
 use vela_log::wal::{FileWrite, Recovery, Segment, Space, Wake, WalError, WalEvent};
 
-/// The newest segments, whose block offsets are kept from writing. The reader scans older ones.
-const TABLES_MAX: usize = 4;
+/// The newest blocks, whose offsets are kept from writing. The reader scans the segments of older ones.
+const OFFSETS_MAX: u64 = 65_536;
 /// The longest write that is left to the log's caller while another block is pending, in bytes. A longer one means that
 /// the core is busy, and then a writer thread gets a CPU sooner than the kernel worker behind a synced write of the ring.
 const HANDED_MAX: usize = 32 << 10;
@@ -397,7 +397,8 @@ impl FileWal {
                 .iter()
                 .for_each(|it| it.closed(&known.segment, SystemTime::now()));
         }
-        let old = self.segments.len().saturating_sub(TABLES_MAX);
+        let old =
+            (self.segments).partition_point(|it| it.segment.last_seq + OFFSETS_MAX < first_seq);
         for known in self.segments.iter_mut().take(old) {
             known.pages = Vec::new();
         }

@@ -140,14 +140,14 @@ impl<B: Bucket + 'static> ShardDisk<B> {
     pub(crate) async fn run(mut self, work: Work, output: Output) -> Done {
         match &work {
             Work::Job(_, limits) => self.limits = limits.clone(),
-            Work::Read(_) => self.interest = Interest::OneTopic,
+            Work::Read(_) | Work::Ranges(_) => self.interest = Interest::OneTopic,
             Work::Load(_) => {}
         }
         let maps: Vec<_> = match work {
             Work::Job(Job::Sort(_), _) => (self.segments.iter())
                 .map(|it| SegmentMap::packed(it.segment()))
                 .collect(),
-            Work::Job(..) | Work::Read(_) | Work::Load(_) => Vec::new(),
+            Work::Job(..) | Work::Read(_) | Work::Ranges(_) | Work::Load(_) => Vec::new(),
         };
         let done = work.run(&self, &self.files.pages, output, &maps).await;
         if matches!(done, Done::Sorted(Err(_)) | Done::Merged(Err(_))) {
@@ -242,7 +242,10 @@ impl<B: Bucket + 'static> Disk for ShardDisk<B> {
         Box::pin(remains.read(&self.files, whole, range)).await
     }
 
-    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
+    async fn read_all(
+        &self,
+        ranges: &[(FileId, u64, usize)],
+    ) -> Result<Vec<impl AsRef<[u8]>>, WalError> {
         let read = |&(file, offset, len): &(FileId, u64, usize)| self.read(file, offset, len);
         try_join_all(ranges.iter().map(read)).await
     }

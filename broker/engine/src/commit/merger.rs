@@ -469,8 +469,10 @@ impl Merger {
 
     /// Ends a step: sets the timer for the next one, the pace of the jobs, and the size at which the index is full.
     pub(crate) fn end_step(&mut self, commits: &mut CommitLog, settings: &Settings, now: Now) {
-        let bytes =
-            commits.index.bytes() + u64::from(self.merge.is_running) * commits.purge.memory();
+        let outlines = commits.log.keep_outlines_from(self.oldest) as u64;
+        let bytes = commits.index.bytes()
+            + outlines
+            + u64::from(self.merge.is_running) * commits.purge.memory();
         commits.index.charge.set_roughly(bytes);
         if std::mem::take(&mut self.catalogs.is_put_off) {
             self.plan_check(settings, now);

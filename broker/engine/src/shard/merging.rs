@@ -48,6 +48,15 @@ impl Shard {
                 }
                 self.wake_served();
             }
+            Done::Ranges { from, result } => {
+                subtract!(self.requests, 1, "requests of a shard");
+                // The read of the block reports an error that lasts.
+                let result = result.inspect_err(|error| {
+                    tracing::debug!(shard = self.commits.number, %error, "a block is read whole");
+                });
+                self.commits.log.ranges_read(from, result.ok());
+                self.wake_served();
+            }
             Done::Loaded { load, result } => {
                 subtract!(self.requests, 1, "requests of a shard");
                 cx.engine.counters.cold_reads += 1;

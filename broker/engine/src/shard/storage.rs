@@ -125,6 +125,10 @@ impl Shard {
             self.requests += 1;
             effects.reads.push((number, seq));
         }
+        while let Some(read) = log.next_range_read() {
+            self.requests += 1;
+            effects.work.push((number, Work::Ranges(read)));
+        }
         while (is_draining || self.commits.catch_up.wants_reads())
             && let Some(query) = log.next_query()
         {

@@ -7,7 +7,7 @@ use super::{LedgerInfo, Ledgers, Position};
 
 impl LedgerInfo {
     /// The entry after the last one of the extent with this index.
-    pub(super) fn end_of_extent(&self, index: usize) -> i64 {
+    pub(crate) fn end_of_extent(&self, index: usize) -> i64 {
         let next = self.extents.get(index + 1);
         next.map_or(self.entries, |next| i64::from(next.first))
     }

@@ -50,7 +50,7 @@ pub enum Lane {
 impl Lane {
     pub(super) fn of(work: &Work) -> Self {
         match work {
-            Work::Read(_) | Work::Load(_) => Self::Read,
+            Work::Read(_) | Work::Ranges(_) | Work::Load(_) => Self::Read,
             Work::Job(Job::Sort(_), _) => Self::Sort,
             Work::Job(..) => Self::Merge,
         }
@@ -100,15 +100,22 @@ impl MemoryDisk {
         Some(found)
     }
 
-    fn segment_maps(&self) -> Vec<SegmentMap> {
+    fn segment_maps(&self, with_pages: bool) -> Vec<SegmentMap> {
         let map = |segment: &crate::wal::Segment| {
             let mut blocks = self.blocks.range(segment.first_seq..=segment.last_seq);
+            let known = blocks.clone().take_while(|_| with_pages);
+            let pages = known.scan(1, |next, (_, bytes)| {
+                Some(std::mem::replace(
+                    next,
+                    *next + bytes.len().div_ceil(PAGE) as u32,
+                ))
+            });
             let header = blocks.find_map(|(_, bytes)| BlockHeader::decode(bytes).ok());
             SegmentMap {
                 segment: segment.clone(),
                 nonce: header.map_or(0, |header| header.nonce),
                 epoch: header.map_or(0, |header| header.epoch),
-                pages: Vec::new(),
+                pages: pages.collect(),
                 is_packed: false,
             }
         };
@@ -163,9 +170,9 @@ impl State {
             salt: self.disk.last_table as u32,
             file_bytes: self.disk.options.segment_bytes as u64,
         };
-        let segments = match Lane::of(work) {
-            Lane::Sort => self.disk.segment_maps(),
-            Lane::Read | Lane::Merge => Vec::new(),
+        let segments = match work.blocks() {
+            Some(_) => self.disk.segment_maps(Lane::of(work) == Lane::Read),
+            None => Vec::new(),
         };
         let done = complete(work.run(&recorder, &PageCache::new(0), output, &segments));
         let (mut calls, inputs) = (recorder.calls.take(), recorder.inputs.take());

@@ -10,19 +10,22 @@ use super::{Read, ReadHint, ReadRoom, ShardLog, probable_len};
 use crate::block::Block;
 use crate::cache::BlockCache;
 use crate::catalog::{Catalog, CatalogChange};
+use crate::ranges::RangeRead;
 use crate::sorted::{Change, Found, Query, Table, Tables, Target};
 use crate::wal::WalError;
 use crate::{Damage, Ledgers, Position, TopicId, TopicState, given_up};
 use vela_base::invariant::invariant;
 
-/// Reads of blocks that may be in flight.
+/// Reads of blocks and of their ranges that may be in flight.
 pub const READS_MAX: usize = 32;
 /// Blocks that may wait to be read. A topic that finds no room is woken when there is some.
 const WANTED_MAX: usize = 4096;
 /// So many of the last committed blocks may be read before older ones.
-const NEW_BLOCKS: u64 = 16;
+pub(super) const NEW_BLOCKS: u64 = 16;
 /// Blocks that are remembered as unreadable. A full list is cleared, and the next read finds the error again.
 const BAD_MAX: usize = 1024;
+/// A read of ranges holds their pages and their entries.
+const RANGE_COPIES: usize = 2;
 
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 enum Bad {
@@ -30,12 +33,20 @@ enum Bad {
     Corrupt,
 }
 
+/// A read that waits for its turn.
+#[derive(Debug)]
+enum Wanted {
+    /// The whole block, which is known to have so many bytes.
+    Block(usize),
+    Ranges(Box<RangeRead>),
+}
+
 /// The reads of a shard's blocks, and the topics that wait for any read. A topic is in each list at most once for each
 /// read, so the lists are bounded by the topics and their readers.
 #[derive(Debug, Default)]
 pub(super) struct Loading {
-    /// Blocks, each with the bytes that it is known to have.
-    wanted: VecDeque<(u64, usize)>,
+    /// Each with its first block.
+    wanted: VecDeque<(u64, Wanted)>,
     /// The next read is of the newest of those, and not of the first.
     takes_newest: bool,
     room: ReadRoom,
@@ -53,9 +64,9 @@ pub(super) struct Loading {
 }
 
 impl Loading {
-    /// The next block to read, if it has room. Every other one is the newest, if that has just been committed: where memory is
+    /// The next read, if it has room. Every other one is the newest, if that has just been committed: where memory is
     /// so short that nothing is cached, consumers that keep up must not wait for all that lag.
-    fn next_read(&mut self, committed: u64) -> Option<u64> {
+    fn next_read(&mut self, committed: u64) -> Option<(u64, Wanted)> {
         let &(first, _) = self.wanted.front()?;
         let is_new = |seq: u64| seq + NEW_BLOCKS > committed;
         let mut at = 0;
@@ -64,10 +75,35 @@ impl Loading {
             let newest = last.max_by_key(|(_, it)| it.0);
             at = newest.filter(|(_, it)| is_new(it.0)).map_or(0, |it| it.0);
         }
-        let &(seq, _) = self.wanted.get(at).filter(|it| self.room.begin(it.1, 1))?;
-        self.wanted.remove(at);
+        self.wanted.get(at).filter(|(_, wanted)| match wanted {
+            Wanted::Block(bytes) => self.room.begin(*bytes, 1),
+            Wanted::Ranges(read) => self.room.begin_known(read.bytes() * RANGE_COPIES),
+        })?;
         self.takes_newest = at == 0;
-        Some(seq)
+        self.wanted.remove(at)
+    }
+
+    /// The number of reads that wait for their turn.
+    pub(super) fn wanted(&self) -> usize {
+        self.wanted.len()
+    }
+
+    /// Whether a further read may wait, and the block is neither requested whole nor known to be unreadable.
+    pub(super) fn takes_ranges_of(&self, seq: u64) -> bool {
+        self.wanted.len() < WANTED_MAX
+            && !self.wanted_set.contains(&seq)
+            && !self.requested.contains(&seq)
+            && !self.bad.contains_key(&seq)
+    }
+
+    pub(super) fn want_ranges(&mut self, read: RangeRead) {
+        let seq = *read.blocks().start();
+        self.wanted.push_back((seq, Wanted::Ranges(Box::new(read))));
+    }
+
+    pub(super) fn ranges_read(&mut self, topic: TopicId, bytes: usize) {
+        self.room.end_known(bytes * RANGE_COPIES);
+        self.woken.push(topic);
     }
 
     fn refuse(&mut self, topic: TopicId) {
@@ -111,24 +147,21 @@ impl ShardLog {
         hint: &mut ReadHint,
     ) -> Read {
         if ledgers.sorted_ledger(at).is_none() {
-            let place = ledgers.locate(at);
             // A hint can only name the block that the index names.
-            return place.map_or(Read::Gone, |place| {
+            let Some(place) = ledgers.locate(at) else {
+                return Read::Gone;
+            };
+            let read = self.read_in_ranges(ledgers, topic, at, hint);
+            return read.unwrap_or_else(|| {
                 let bytes = probable_len(ledgers, at) * (place.end - place.first) as usize;
                 self.want(place.seq, bytes, topic)
             });
         }
-        let is_next = (hint.ledger, hint.entry) == (at.ledger, at.entry) || at.entry == 0;
-        let in_order = hint.topic == topic && hint.entry > 0 && is_next;
+        let in_order = hint.leads_to(topic, at, 0);
         let Some(read) = self.cold.read(ledgers, topic, at, in_order) else {
             return self.want_sorted(ledgers, topic, Target::Entry(at), in_order);
         };
-        *hint = ReadHint {
-            topic,
-            ledger: at.ledger,
-            entry: at.entry + 1,
-            ..ReadHint::default()
-        };
+        *hint = ReadHint::after(topic, at);
         read
     }
 
@@ -154,18 +187,21 @@ impl ShardLog {
         &self.cache
     }
 
-    /// Bytes of committed blocks and of sorted entries that are kept for reads.
+    /// Bytes of committed blocks and of entries that are kept for reads.
     #[inline]
     pub fn cached_bytes(&self) -> usize {
-        self.cache.committed_bytes() + self.cold.bytes()
+        self.cache.committed_bytes() + self.cold.bytes() + self.ranges.entries.bytes()
     }
 
-    /// Releases up to `bytes`: idle memory first, then sorted entries, then blocks. Returns the bytes released. What is
+    /// Releases up to `bytes`: idle memory first, then entries, then blocks. Returns the bytes released. What is
     /// evicted is read again when needed. Memory that a slice still refers to is freed only with that slice.
     pub fn shrink(&mut self, bytes: usize) -> usize {
         let idle = self.pool.shrink(bytes);
         let kept = self.cold.bytes().saturating_sub(bytes.saturating_sub(idle));
         let idle = idle + self.cold.evict_to(kept);
+        let unsorted = &mut self.ranges.entries;
+        let kept = unsorted.bytes().saturating_sub(bytes.saturating_sub(idle));
+        let idle = idle + unsorted.evict_to(kept, 0);
         let cached = self.cache.shrink(bytes.saturating_sub(idle));
         // The buffers of the evicted blocks are idle now.
         self.pool.shrink(cached);
@@ -181,14 +217,17 @@ impl ShardLog {
     /// Whether [`Self::read_entry`] needs no disk for an entry.
     pub fn has_cached(&self, ledgers: &Ledgers, topic: TopicId, at: Position) -> bool {
         match ledgers.locate(at) {
-            Some(place) => self.cache.contains(place.seq),
-            None => !ledgers.contains(at) || self.cold.around(topic, at).is_some(),
+            Some(place) => {
+                self.cache.contains(place.seq) || self.ranges.entries.around(topic, at).is_some()
+            }
+            None => !ledgers.contains(at) || self.cold.entries.around(topic, at).is_some(),
         }
     }
 
-    /// Takes the piece with a sorted entry out of the cache: it was read for that entry alone.
+    /// Takes the piece with an entry out of the cache: it was read for that entry alone.
     pub fn forget_piece(&mut self, topic: TopicId, at: Position) {
-        self.cold.forget(topic, at);
+        self.cold.entries.forget(topic, at);
+        self.ranges.entries.forget(topic, at);
     }
 
     /// The piece that a search by time finds among the sorted entries of a topic, if any. The outer `None`: the index
@@ -217,7 +256,7 @@ impl ShardLog {
         topic: TopicId,
         at: Position,
     ) -> Option<Option<u64>> {
-        if let Some(entries) = self.cold.around(topic, at) {
+        if let Some(entries) = self.cold.entries.around(topic, at) {
             return Some(entries.bytes_before(at));
         }
         (self.want_sorted(ledgers, topic, Target::Entry(at), false) != Read::Miss).then_some(None)
@@ -252,7 +291,7 @@ impl ShardLog {
                 loading.refuse(topic);
                 return Read::Miss;
             }
-            loading.wanted.push_back((seq, bytes));
+            loading.wanted.push_back((seq, Wanted::Block(bytes)));
             loading.wanted_set.insert(seq);
         }
         loading.waiting.insert((seq, topic));
@@ -263,9 +302,13 @@ impl ShardLog {
     /// [`READS_MAX`] are in flight, as far as they have [room](ReadRoom), and the rest wait.
     pub fn take_reads(&mut self) -> Vec<u64> {
         let (loading, mut reads) = (&mut self.loading, Vec::new());
-        while loading.requested.len() < READS_MAX
-            && let Some(seq) = loading.next_read(self.committed)
+        while loading.requested.len() + self.ranges.under_way() < READS_MAX
+            && let Some((seq, wanted)) = loading.next_read(self.committed)
         {
+            if let Wanted::Ranges(read) = wanted {
+                self.ranges.admit(*read);
+                continue;
+            }
             let new = loading.wanted_set.remove(&seq) && loading.requested.insert(seq);
             invariant!(new, "block {seq} is read twice");
             reads.push(seq);
@@ -301,7 +344,10 @@ impl ShardLog {
         }
         loading.has_salvaged |= result.as_ref().is_ok_and(Block::is_salvaged);
         match result {
-            Ok(block) if block.seq() == seq => self.cache.insert(block, false),
+            Ok(block) if block.seq() == seq => {
+                self.cache.grow(block.retained(), self.config.cache_growth);
+                self.cache.insert(block, false);
+            }
             Ok(_) | Err(WalError::Corrupt { .. }) => drop(loading.bad.insert(seq, Bad::Corrupt)),
             Err(WalError::Trimmed | WalError::Absent) => drop(loading.bad.insert(seq, Bad::Gone)),
             Err(error) => return Err(error),

@@ -74,7 +74,11 @@ impl ReadRoom {
 
     /// Whether a read of at least `bytes` may begin, which holds so many `copies` of them.
     pub(crate) fn begin(&mut self, bytes: usize, copies: usize) -> bool {
-        let bytes = bytes.max(self.recent) * copies;
+        self.begin_known(bytes.max(self.recent) * copies)
+    }
+
+    /// Whether a read may begin that takes at most `bytes`.
+    pub(super) fn begin_known(&mut self, bytes: usize) -> bool {
         self.wants_more =
             self.begun >= self.offered && (bytes > self.alone || !self.under_way.is_empty());
         if !self.wants_more {
@@ -87,12 +91,16 @@ impl ReadRoom {
 
     /// A read has brought so many bytes. It counts as the smallest one that had room for them.
     pub(crate) fn end(&mut self, bytes: usize) {
+        self.end_known(bytes);
+        self.recent = bytes.max(self.recent / 2);
+    }
+
+    pub(super) fn end_known(&mut self, bytes: usize) {
         let at = self.under_way.partition_point(|it| *it < bytes);
         let expected = self
             .under_way
             .remove(at)
             .or_else(|| self.under_way.pop_back());
         self.finished += expected.unwrap_or(0);
-        self.recent = bytes.max(self.recent / 2);
     }
 }

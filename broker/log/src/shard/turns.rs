@@ -6,7 +6,7 @@ impl ShardLog {
     /// Ends a turn: seals the open block if it could be written at once. While the disk is busy the block keeps
     /// filling.
     pub fn end_turn(&mut self) {
-        self.cold.end_turn();
+        self.trim_entries_read();
         if self.submitted + 1 == self.open_seq && self.in_flight() < self.config.in_flight {
             self.seal();
         }
@@ -16,7 +16,7 @@ impl ShardLog {
     /// for the beat.
     pub fn end_turn_on_beat(&mut self, now_ms: u64, wall_ms: u64) -> Option<u64> {
         if self.open.is_some() && now_ms < self.next_beat_ms {
-            self.cold.end_turn();
+            self.trim_entries_read();
             return Some(self.next_beat_ms);
         }
         let (before, beat) = (self.open_seq, self.config.beat_ms.max(1));
@@ -29,7 +29,7 @@ impl ShardLog {
 
     /// Ends a turn without sealing. Returns whether a block is open.
     pub fn end_turn_unsealed(&mut self) -> bool {
-        self.cold.end_turn();
+        self.trim_entries_read();
         self.open.is_some()
     }
 

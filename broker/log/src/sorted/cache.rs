@@ -10,7 +10,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use vela_base::invariant::{invariant, subtract};
 
 use super::schedule::Answers;
-use super::{Entries, Found, Query, Reply, Tables, Target};
+use super::{EntryCache, Found, Query, Reply, Tables, Target};
 use crate::shard::{ReadRoom, probable_len};
 use crate::wal::WalError;
 use crate::{Ledgers, Position, Read, TopicId};
@@ -23,8 +23,6 @@ const WANTED_MAX: usize = 4096;
 const ANSWERS_MAX: usize = 4096;
 /// Bytes that one query reads for a reader in order, at most; a single piece may be larger.
 const AHEAD_MAX: usize = 512 << 10;
-/// Bytes that cached entries take beside their own memory.
-const SLOT_COST: usize = 256;
 
 /// A query that is not under way yet. It gets its tables when it begins.
 #[derive(Debug)]
@@ -41,15 +39,6 @@ struct Wanted {
 }
 
 #[derive(Debug)]
-struct Slot {
-    entries: Entries,
-    /// Its number in the queue of eviction.
-    serial: u64,
-    /// The entries after these were requested.
-    followed: bool,
-}
-
-#[derive(Debug)]
 enum Answer {
     Piece(Option<Range<Position>>),
     /// A byte of the ledger, and the entry that has it.
@@ -60,12 +49,7 @@ enum Answer {
 /// See the module.
 #[derive(Debug, Default)]
 pub struct ColdCache {
-    /// By topic and the position after the last entry.
-    slots: BTreeMap<(TopicId, Position), Slot>,
-    /// The keys of the slots, the next to evict first.
-    queue: BTreeMap<u64, (TopicId, Position)>,
-    serial: u64,
-    bytes: usize,
+    pub(crate) entries: EntryCache,
     bytes_max: usize,
     answers: FxHashMap<(TopicId, Target), Answer>,
     /// Runs of lost entries: the first of each, by topic and the position after the last.
@@ -98,18 +82,7 @@ impl ColdCache {
 
     /// Bytes of memory of the cached entries and answers.
     pub fn bytes(&self) -> usize {
-        self.bytes + self.schedules.bytes()
-    }
-
-    /// The cached entries that include this one.
-    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&Entries> {
-        let after = Position::new(at.ledger, at.entry + 1);
-        let (_, slot) = self
-            .slots
-            .range((topic, after)..)
-            .next()
-            .filter(|(key, _)| key.0 == topic)?;
-        (slot.entries.start <= at).then_some(&slot.entries)
+        self.entries.bytes() + self.schedules.bytes()
     }
 
     /// The entry that a query has found for a byte of a ledger, once. That may be an earlier byte than this one: what a
@@ -138,18 +111,11 @@ impl ColdCache {
         at: Position,
         in_order: bool,
     ) -> Option<Read> {
-        let after = Position::new(at.ledger, at.entry + 1);
-        let (&(of, end), slot) = self.slots.range_mut((topic, after)..).next()?;
-        let data = slot.entries.get(at).filter(|_| of == topic)?;
-        if after == end {
-            // The reader has finished with these entries, so they go before those that still wait for one.
-            self.queue.remove(&slot.serial);
-            slot.serial &= u64::MAX >> 1;
-            self.queue.insert(slot.serial, (topic, end));
-        }
-        if in_order && self.wanted.is_empty() && !std::mem::replace(&mut slot.followed, true) {
+        let goes_on = in_order && self.wanted.is_empty();
+        let (data, end) = self.entries.read(topic, at, goes_on)?;
+        if let Some(end) = end {
             let next = ledgers.next(end.before());
-            if let Some(next) = next.filter(|next| self.around(topic, *next).is_none()) {
+            if let Some(next) = next.filter(|next| self.entries.around(topic, *next).is_none()) {
                 self.want(ledgers, topic, Target::Entry(next), true);
             }
         }
@@ -261,10 +227,7 @@ impl ColdCache {
     /// row in a schedule, so a subscription that put it off would never come back to it.
     pub(crate) fn purged(&mut self, topics: &[TopicId]) {
         for &topic in topics {
-            let all = (topic, Position::EARLIEST)..=(topic, Position::LATEST);
-            while let Some((&key, _)) = self.slots.range(all.clone()).next() {
-                self.remove(key);
-            }
+            self.entries.forget_topic(topic);
         }
         let asked = self
             .asked
@@ -305,7 +268,7 @@ impl ColdCache {
                         .map_or(Answer::Damaged, |at| Answer::Byte(byte, at));
                     self.answers.insert(key, answer);
                 }
-                self.insert(topic, entries);
+                self.entries.insert(topic, entries);
             }
             Ok(Found::Piece(piece)) => drop(self.answers.insert(key, Answer::Piece(piece))),
             Ok(Found::Lost(..) | Found::Schedule(Reply::Damaged(..))) | Err(_)
@@ -333,65 +296,11 @@ impl ColdCache {
         Ok(())
     }
 
-    fn insert(&mut self, topic: TopicId, entries: Entries) {
-        let (start, end) = ((topic, entries.start), (topic, entries.end()));
-        // Entries that end within the new ones would hide them from `around`.
-        while let Some((&key, _)) = self
-            .slots
-            .range(start..=end)
-            .rfind(|(key, _)| **key != start)
-        {
-            self.remove(key);
-        }
-        self.serial += 1;
-        let serial = self.serial | 1 << 63;
-        self.bytes += entries.memory() + SLOT_COST;
-        self.queue.insert(serial, end);
-        let followed = false;
-        let slot = Slot {
-            entries,
-            serial,
-            followed,
-        };
-        self.slots.insert(end, slot);
-    }
-
-    /// Evicts the entries that include this one.
-    pub(crate) fn forget(&mut self, topic: TopicId, at: Position) {
-        if let Some(end) = self.around(topic, at).map(Entries::end) {
-            self.remove((topic, end));
-        }
-    }
-
-    fn remove(&mut self, key: (TopicId, Position)) {
-        if let Some(slot) = self.slots.remove(&key) {
-            self.queue.remove(&slot.serial);
-            let bytes = slot.entries.memory() + SLOT_COST;
-            subtract!(self.bytes, bytes, "bytes of the cold cache");
-        }
-    }
-
     /// Evicts entries until the cache has at most `bytes`. Returns the bytes released.
     pub(crate) fn evict_to(&mut self, bytes: usize) -> usize {
         let before = self.bytes();
-        while self.bytes() > bytes
-            && let Some((_, &key)) = self.queue.first_key_value()
-        {
-            self.remove(key);
-        }
+        (self.entries).evict_to(bytes.saturating_sub(self.schedules.bytes()), 0);
         self.schedules.evict_to(bytes, 0);
         before - self.bytes()
-    }
-
-    /// Evicts entries until the cache is within its limit. Those that were read last stay whatever their size, since
-    /// their reader may need several turns for them.
-    #[inline]
-    pub(crate) fn end_turn(&mut self) {
-        while self.bytes > self.bytes_max
-            && self.queue.len() > 1
-            && let Some((_, &key)) = self.queue.first_key_value()
-        {
-            self.remove(key);
-        }
     }
 }

@@ -15,7 +15,7 @@ use crate::wal::WalError;
 use crate::{Position, TopicId};
 
 /// Ranges that a query reads at once; further ones follow.
-const RANGES_MAX: usize = 8;
+pub(crate) const RANGES_MAX: usize = 8;
 
 /// What a query searches for in a topic.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
@@ -116,13 +116,26 @@ impl Entries {
         }
     }
 
+    /// Entries of the log, which has no sizes or times of them. `ends` says where each ends in `data`.
+    pub(crate) fn unsorted(start: Position, mut data: Vec<u8>, ends: Vec<u32>) -> Self {
+        data.shrink_to_fit();
+        Self {
+            start,
+            before: 0,
+            stored_ms: 0,
+            data: data.into(),
+            ends,
+            missing: 0,
+        }
+    }
+
     /// The position after the last one.
     pub fn end(&self) -> Position {
         Position::new(self.start.ledger, self.start.entry + self.ends.len() as i64)
     }
 
     /// Bytes of memory.
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.data.len() + self.ends.capacity() * size_of::<u32>()
     }
 
@@ -321,19 +334,14 @@ fn adjoin(a: &Row, b: &Row) -> bool {
     a.file == b.file && a.offset.checked_add(a.len) == Some(b.offset)
 }
 
-/// The bytes of each run of pieces that [`adjoin`].
-async fn fetch(disk: &impl Disk, rows: &[Row]) -> Result<Vec<Bytes>, WalError> {
+/// The range of each run of pieces that [`adjoin`].
+fn ranges_of(rows: &[Row]) -> Vec<(FileId, u64, usize)> {
     let range = |run: &[Row]| {
         let len: usize = run.iter().map(|row| row.len as usize).sum();
         let head = run.first().filter(|_| len > 0)?;
         Some((head.file, u64::from(head.offset), len))
     };
-    let ranges: Vec<_> = rows.chunk_by(adjoin).map_while(range).collect();
-    let mut all = Vec::with_capacity(ranges.len());
-    for ranges in ranges.chunks(RANGES_MAX) {
-        all.extend(disk.read_all(ranges).await?);
-    }
-    Ok(all)
+    rows.chunk_by(adjoin).map_while(range).collect()
 }
 
 /// Bytes that the entries of a piece take in memory, at most.
@@ -351,10 +359,15 @@ async fn read(disk: &impl Disk, rows: &[Row], wanted: Position) -> Result<Entrie
             .sum(),
     );
     let mut ends = Vec::with_capacity(rows.iter().map(|row| row.count.min(row.len) as usize).sum());
-    'pieces: for (range, mut bytes) in rows.chunk_by(adjoin).zip(fetch(disk, rows).await?) {
+    let (ranges, mut fetched) = (ranges_of(rows), Vec::new());
+    for ranges in ranges.chunks(RANGES_MAX) {
+        fetched.extend(disk.read_all(ranges).await?);
+    }
+    'pieces: for (range, bytes) in rows.chunk_by(adjoin).zip(fetched) {
+        let mut bytes = bytes.as_ref();
         for row in range {
-            let piece = bytes.split_to(bytes.len().min(row.len as usize));
-            for entry in entries_of(row, &piece) {
+            let piece = bytes.split_off(..bytes.len().min(row.len as usize));
+            for entry in entries_of(row, piece.unwrap_or_default()) {
                 if entry.at.entry != start.entry + ends.len() as i64 {
                     // An entry before this one is damaged.
                     if entry.at > wanted {

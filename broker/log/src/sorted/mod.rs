@@ -14,6 +14,7 @@
 
 mod cache;
 mod disk;
+mod entry_cache;
 mod index;
 mod lookup;
 mod merge;
@@ -30,24 +31,29 @@ mod writer;
 
 pub use self::cache::{COLD_READS_MAX, ColdCache};
 pub use self::disk::{Disk, FileId, complete};
+pub(crate) use self::entry_cache::EntryCache;
 pub use self::index::{PageCache, Row, Rows};
+pub(crate) use self::lookup::RANGES_MAX;
 pub use self::lookup::{Entries, Found, Query, Target};
 pub use self::merge::{CountJob, Floors, MergeJob};
 pub use self::purge::{Acknowledged, REMOVED};
 pub use self::records::{DATA_HEADER_LEN, DataHeader, StoredEntry, entries_of, entry_at};
 pub use self::schedule::{DueKey, DueRow, DueRows, Lookup, Question, Reply, Schedule};
 pub(crate) use self::schedule::{SCHEDULED_MAX, verify_schedule};
+pub(crate) use self::sort::segment_of;
 pub use self::sort::{BlockPlace, PlannedExtent, SegmentMap, SortJob};
 pub(crate) use self::tables::SORTS_MAX;
 pub use self::tables::{Change, Source, Table, Tables};
 pub use self::writer::{Output, TableWriter};
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use crate::TopicId;
 use crate::catalog::{CatalogJob, Load, Loaded, Written};
+use crate::ranges::RangeRead;
 use crate::wal::WalError;
+use crate::{Position, TopicId};
 
 /// A piece of at least so many bytes is worth a read of its own, and is not copied to join it with others.
 pub const LONG_BYTES: u32 = 32 << 10;
@@ -70,6 +76,8 @@ pub enum Job {
 pub enum Work {
     /// A read of sorted entries.
     Read(Query),
+    /// A read of entries that are still in the log.
+    Ranges(RangeRead),
     /// A read of a stored topic.
     Load(Load),
     /// A job.
@@ -134,6 +142,13 @@ pub enum Done {
         /// What was found.
         result: Result<Found, WalError>,
     },
+    /// The answer to a [`RangeRead`].
+    Ranges {
+        /// The topic, and the first entry that was wanted.
+        from: (TopicId, Position),
+        /// The entries that were intact from that one on.
+        result: Result<Entries, WalError>,
+    },
     /// The answer to a [`Load`].
     Loaded {
         /// The request.
@@ -148,7 +163,16 @@ pub enum Done {
 }
 
 impl Work {
-    /// Does the work. A job writes its table as `output` says; a sort finds its blocks in `segments`.
+    /// The blocks of the log that it has to find.
+    pub fn blocks(&self) -> Option<RangeInclusive<u64>> {
+        match self {
+            Self::Ranges(read) => Some(read.blocks()),
+            Self::Job(Job::Sort(sort), _) => Some(sort.blocks.clone()),
+            Self::Read(_) | Self::Load(_) | Self::Job(..) => None,
+        }
+    }
+
+    /// Does the work. A job writes its table as `output` says; `segments` have its [blocks](Self::blocks).
     pub async fn run(
         &self,
         disk: &impl Disk,
@@ -161,6 +185,10 @@ impl Work {
                 topic: query.topic,
                 target: query.target,
                 result: query.run_salvaging(disk, pages).await,
+            },
+            Self::Ranges(read) => Done::Ranges {
+                from: read.from(),
+                result: read.run(disk, segments).await,
             },
             Self::Load(load) => Done::Loaded {
                 load: load.clone(),
@@ -183,6 +211,10 @@ impl Work {
             },
             Self::Load(load) => Done::Loaded {
                 load: load.clone(),
+                result: Err(error),
+            },
+            Self::Ranges(read) => Done::Ranges {
+                from: read.from(),
                 result: Err(error),
             },
             Self::Job(Job::Sort(_), _) => Done::Sorted(Err(error)),

@@ -54,6 +54,12 @@ impl SegmentMap {
         }
     }
 
+    /// The offset of one of its blocks, if that is known.
+    pub(crate) fn offset_of(&self, seq: u64) -> Option<u64> {
+        let page = self.pages.get((seq - self.segment.first_seq) as usize)?;
+        Some(u64::from(*page) * PAGE as u64)
+    }
+
     fn span(&self) -> Span {
         let Segment {
             id,
@@ -402,7 +408,7 @@ impl SortJob {
     }
 }
 
-fn segment_of(segments: &[SegmentMap], seq: u64) -> Option<&SegmentMap> {
+pub(crate) fn segment_of(segments: &[SegmentMap], seq: u64) -> Option<&SegmentMap> {
     let index = segments.partition_point(|map| map.segment.last_seq < seq);
     segments
         .get(index)

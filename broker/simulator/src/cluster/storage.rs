@@ -38,7 +38,7 @@ impl WatchedWal {
                     Ok(report) => report.damaged.first().map(FileId::to_string),
                     Err(_) => None,
                 },
-                Done::Read { .. } | Done::Loaded { .. } => None,
+                Done::Read { .. } | Done::Ranges { .. } | Done::Loaded { .. } => None,
             },
             _ => None,
         };

@@ -107,7 +107,9 @@ pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
     config.sizes.max = 1 << 14;
     config.shard.extents = 4 << rng.below(8);
     config.shard.sort_bytes = 1 << rng.range(8, 16);
-    config.shard.cold_bytes = 1 << rng.range(8, 16);
+    config.shard.cold_bytes = 1 << rng.range(8, 20);
+    config.shard.outline_bytes = 1 << rng.range(8, 16);
+    config.shard.cache_growth = rng.below(2) as usize * config.shard.cache_bytes;
     config
 }
 

@@ -116,7 +116,7 @@ pub(super) fn find(
 fn sizes(settings: &Settings, found: &Found, cores: u16) -> ShardConfig {
     let (alone, cache) = (
         shard_config(settings, found.record.shards),
-        to_usize(read_cache(settings)) / usize::from(cores),
+        to_usize(read_cache(settings, cores)) / usize::from(cores),
     );
     ShardConfig {
         segment_bytes: share(settings, 128, 1, 1 << 20, SEGMENT_MAX),
@@ -133,7 +133,7 @@ fn sizes(settings: &Settings, found: &Found, cores: u16) -> ShardConfig {
 
 /// Bytes that the shards of a core keep for reads, with its idle buffers, at most.
 pub(super) fn cache_max(settings: &Settings, cores: u16) -> u64 {
-    read_cache(settings) * 3 / 2 / u64::from(cores) + idle_blocks(settings, cores) as u64
+    read_cache(settings, cores) * 3 / 2 / u64::from(cores) + idle_blocks(settings, cores) as u64
 }
 
 impl Member {

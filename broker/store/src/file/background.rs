@@ -18,6 +18,8 @@ use super::{FileWal, KnownSegment, random_nonce, stub};
 pub enum TaskKind {
     /// A cold read. Many may run at once.
     Read,
+    /// A read of the log, which never waits for a bucket. Many may run at once, too.
+    Ranges,
     /// A sort. A core runs one at a time, which bounds their memory.
     Sort,
     /// A merge or a count; one at a time, too.
@@ -41,6 +43,7 @@ impl Task {
     pub fn kind(&self) -> TaskKind {
         match self.work {
             Work::Read(_) | Work::Load(_) => TaskKind::Read,
+            Work::Ranges(_) => TaskKind::Ranges,
             Work::Job(Job::Sort(_), _) => TaskKind::Sort,
             Work::Job(Job::Merge(_) | Job::Count(_) | Job::Catalog(_), _) => TaskKind::Merge,
         }
@@ -52,7 +55,7 @@ impl Task {
             return;
         };
         let limits = match &self.work {
-            Work::Read(_) | Work::Load(_) => JobLimits::default(),
+            Work::Read(_) | Work::Ranges(_) | Work::Load(_) => JobLimits::default(),
             Work::Job(_, limits) => limits.clone(),
         };
         let files = worker.online(Arc::clone(&log), limits);
@@ -78,14 +81,15 @@ impl Task {
 /// Does each kind of task on a thread of its own, with plain file calls. A thread begins with its first task, and
 /// inherits the CPUs and the priority of the thread that brings it.
 pub fn plain_threads(core: u16) -> Dispatch {
-    let queues = std::sync::Mutex::new([None::<Sender<Task>>, None, None]);
+    let queues = std::sync::Mutex::new([None::<Sender<Task>>, None, None, None]);
     Box::new(move |task| {
         let mut queues = queues
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
-        let [reads, sorts, merges] = &mut *queues;
+        let [reads, ranges, sorts, merges] = &mut *queues;
         let (queue, name) = match task.kind() {
             TaskKind::Read => (reads, "cold"),
+            TaskKind::Ranges => (ranges, "range"),
             TaskKind::Sort => (sorts, "sort"),
             TaskKind::Merge => (merges, "merge"),
         };
@@ -207,20 +211,20 @@ impl FileWal {
             return self.events.push(WalEvent::Done(Box::new(done)));
         }
         let (mut output, mut segments) = (Output::default(), Vec::new());
-        if let Work::Job(job, _) = &work {
+        if let Work::Job(..) = &work {
             self.last_table += 1;
             output = Output {
                 table: self.last_table,
                 salt: random_nonce() as u32,
                 file_bytes: self.shared.segment_len,
             };
-            if let Job::Sort(sort) = job {
-                let is_read = |it: &&KnownSegment| {
-                    it.segment.first_seq <= *sort.blocks.end()
-                        && *sort.blocks.start() <= it.segment.last_seq
-                };
-                segments.extend(self.segments.iter().filter(is_read).map(KnownSegment::map));
-            }
+        }
+        if let Some(blocks) = work.blocks() {
+            let before =
+                (self.segments).partition_point(|it| it.segment.last_seq < *blocks.start());
+            let read = self.segments.iter().skip(before);
+            let read = read.take_while(|it| it.segment.first_seq <= *blocks.end());
+            segments.extend(read.map(KnownSegment::map));
         }
         self.shared.dispatch(Task {
             log: Arc::downgrade(&self.shared),

@@ -10,6 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use rustix::buffer::spare_capacity;
 use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 
@@ -386,17 +387,16 @@ pub(super) fn read_header(
 
 /// Up to `len` bytes at `offset`: fewer only at the end of the file.
 pub(super) fn read_at(file: &File, offset: u64, len: usize) -> io::Result<Bytes> {
-    let mut raw = vec![0u8; len];
-    let mut have = 0;
-    while let Some(rest) = raw.get_mut(have..).filter(|r| !r.is_empty()) {
-        match file.read_at(rest, offset + have as u64) {
+    let mut raw = Vec::with_capacity(len);
+    while raw.len() < len {
+        let at = offset + raw.len() as u64;
+        match rustix::io::pread(file, spare_capacity(&mut raw), at) {
             Ok(0) => break,
-            Ok(n) => have += n,
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            Err(e) => return Err(e),
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(e) => return Err(e.into()),
         }
     }
-    raw.truncate(have);
+    raw.truncate(len);
     Ok(raw.into())
 }
 

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use vela_log::sorted::{Disk, FileId, JobLimits, PageCache};
 use vela_log::wal::WalError;
 
@@ -45,12 +46,14 @@ const BURST: Duration = Duration::from_millis(20);
 pub trait FileIo {
     /// A file that is open for direct IO.
     type Direct;
+    /// What such a read brings.
+    type Pages: AsRef<[u8]>;
 
     /// Opens a file once more, for direct IO. `None` where that is not possible.
     async fn direct(&self, file: &File, write: bool) -> Option<Self::Direct>;
 
     /// Up to `len` bytes at any offset: fewer only at the end of the file.
-    async fn read(&self, file: &Self::Direct, offset: u64, len: usize) -> io::Result<Bytes>;
+    async fn read(&self, file: &Self::Direct, offset: u64, len: usize) -> io::Result<Self::Pages>;
 
     /// Writes whole pages.
     async fn write(&self, file: &Self::Direct, offset: u64, data: &[u8]) -> io::Result<()>;
@@ -73,6 +76,7 @@ pub struct PlainIo;
 
 impl FileIo for PlainIo {
     type Direct = Infallible;
+    type Pages = Bytes;
 
     async fn direct(&self, _: &File, _: bool) -> Option<Infallible> {
         None
@@ -104,6 +108,21 @@ enum Reading<D> {
     Plain(File),
 }
 
+/// The bytes of a read.
+enum Fetched<P> {
+    Direct(P),
+    Owned(Bytes),
+}
+
+impl<P: AsRef<[u8]>> AsRef<[u8]> for Fetched<P> {
+    fn as_ref(&self) -> &[u8] {
+        match self {
+            Self::Direct(pages) => pages.as_ref(),
+            Self::Owned(bytes) => bytes,
+        }
+    }
+}
+
 /// A file that is open for reading: its shard and id, and when it was opened.
 type OpenFile<D> = ((u32, FileId), Instant, Rc<Reading<D>>);
 /// A new file, and the same for direct IO.
@@ -118,6 +137,8 @@ pub struct Worker<F: FileIo> {
     pub pages: PageCache,
     /// The file that was read last is last.
     open: RefCell<VecDeque<OpenFile<F::Direct>>>,
+    /// Reads that begin together must not each open their file.
+    opening: futures_util::lock::Mutex<()>,
 }
 
 impl<F: FileIo> std::fmt::Debug for Worker<F> {
@@ -133,6 +154,7 @@ impl<F: FileIo> Worker<F> {
             io,
             pages: PageCache::new(PAGES_BYTES),
             open: RefCell::default(),
+            opening: ().into(),
         }
     }
 
@@ -163,6 +185,7 @@ impl<F: FileIo> Worker<F> {
     }
 
     async fn open(&self, key: (u32, FileId), dir: &Path) -> io::Result<Rc<Reading<F::Direct>>> {
+        let _turn = self.opening.lock().await;
         let known = {
             let (mut open, now) = (self.open.borrow_mut(), Instant::now());
             open.retain(|(_, since, _)| now < *since + OPEN_FOR);
@@ -227,6 +250,39 @@ impl<F: FileIo> TableFiles<'_, F> {
             .mirror()?
             .read_remote(file, offset..offset + len as u64)?;
         Some(self.worker.io.wait(read).await)
+    }
+
+    async fn fetch(
+        &self,
+        file: FileId,
+        offset: u64,
+        len: usize,
+    ) -> Result<Fetched<F::Pages>, WalError> {
+        self.keep_to_rate(len).await;
+        self.check(Operation::ReadRange, file)?;
+        if let Some(read) = self.read_remote(file, offset, len).await {
+            return read.map(Fetched::Owned);
+        }
+        let read = async {
+            match &*self.worker.open((self.shard, file), &self.dir).await? {
+                Reading::Direct(direct) => self
+                    .worker
+                    .io
+                    .read(direct, offset, len)
+                    .await
+                    .map(Fetched::Direct),
+                Reading::Plain(plain) => read_at(plain, offset, len).map(Fetched::Owned),
+            }
+        };
+        let read = read.await;
+        // The file may have left the disk meanwhile, and been recycled.
+        if let Some(read) = self.read_remote(file, offset, len).await {
+            return read.map(Fetched::Owned);
+        }
+        read.map_err(|e| match e.kind() {
+            io::ErrorKind::NotFound => self.damage(file, 0, "the file does not exist"),
+            _ => wal_error("reading", &self.path(file), &e),
+        })
     }
 
     /// [`Self::check_room`], after a wait if files are leaving the disk.
@@ -368,43 +424,37 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
     }
 
     async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
-        self.keep_to_rate(len).await;
-        self.check(Operation::ReadRange, file)?;
-        if let Some(read) = self.read_remote(file, offset, len).await {
-            return read;
-        }
-        let read = async {
-            match &*self.worker.open((self.shard, file), &self.dir).await? {
-                Reading::Direct(direct) => self.worker.io.read(direct, offset, len).await,
-                Reading::Plain(plain) => read_at(plain, offset, len),
-            }
-        };
-        let read = read.await;
-        // The file may have left the disk meanwhile, and been recycled.
-        if let Some(read) = self.read_remote(file, offset, len).await {
-            return read;
-        }
-        read.map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound => self.damage(file, 0, "the file does not exist"),
-            _ => wal_error("reading", &self.path(file), &e),
+        Ok(match self.fetch(file, offset, len).await? {
+            Fetched::Direct(pages) => Bytes::copy_from_slice(pages.as_ref()),
+            Fetched::Owned(bytes) => bytes,
         })
     }
 
-    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
+    async fn read_all(
+        &self,
+        ranges: &[(FileId, u64, usize)],
+    ) -> Result<Vec<impl AsRef<[u8]>>, WalError> {
         // A remote read begins when it is made, and not when it is awaited.
         let begin = |&(file, offset, len): &(FileId, u64, usize)| {
             self.mirror()?
                 .read_remote(file, offset..offset + len as u64)
         };
         let begun: Vec<_> = ranges.iter().map(begin).collect();
-        let mut all = Vec::with_capacity(ranges.len());
-        for (&(file, offset, len), remote) in ranges.iter().zip(begun) {
-            all.push(match remote {
-                Some(read) => self.worker.io.wait(read).await?,
-                None => self.read(file, offset, len).await?,
-            });
-        }
-        Ok(all)
+        let reads =
+            ranges
+                .iter()
+                .copied()
+                .zip(begun)
+                .map(|((file, offset, len), remote)| async move {
+                    match remote {
+                        Some(read) => self.worker.io.wait(read).await.map(Fetched::Owned),
+                        None => self.fetch(file, offset, len).await,
+                    }
+                });
+        join_all(reads)
+            .await
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()
     }
 
     async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {

@@ -120,9 +120,9 @@ impl<'a, D: Disk> Blocks<'a, D> {
     async fn find(&mut self, seq: u64) -> Result<Option<(FileId, u64, BlockHeader)>, WalError> {
         let map = segment_of(self.segments, seq).ok_or(WalError::Trimmed)?;
         let (id, file) = (map.segment.id, FileId::segment(map.segment.id));
-        let known = map.pages.get((seq - map.segment.first_seq) as usize);
+        let known = map.offset_of(seq);
         let mut offset = match (known, self.last) {
-            (Some(page), _) => u64::from(*page) * PAGE as u64,
+            (Some(offset), _) => offset,
             (None, last) if last.segment == id && last.seq <= seq => last.offset,
             (None, _) if map.is_packed => 0,
             (None, _) => PAGE as u64,

@@ -1,0 +1,154 @@
+//! Reads of one topic's records from blocks that have left the cache and are not yet sorted.
+//!
+//! An extent says only where its first entry is. The *outline* of a block adds where the others are. Outlines are in memory
+//! only, and whatever goes wrong with a range, its block is read whole. So nothing here has to judge damage.
+
+mod outlines;
+mod read;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use vela_base::invariant::{broken, subtract};
+
+use self::outlines::Outlines;
+use self::read::Part;
+pub use self::read::RangeRead;
+use crate::ledgers::ENTRY_OVERHEAD;
+use crate::sorted::{Entries, EntryCache, Row};
+use crate::{Ledgers, Position, TopicId};
+
+/// A read that waits or is under way.
+#[derive(Debug)]
+struct Asked {
+    end: Position,
+    bytes: usize,
+    /// Its first block, and the entry after its first extent.
+    first: (u64, i64),
+}
+
+/// A shard's side of these reads.
+#[derive(Debug)]
+pub(crate) struct RangeReads {
+    pub(crate) outlines: Outlines,
+    pub(crate) entries: EntryCache,
+    /// By [`RangeRead::from`].
+    asked: BTreeMap<(TopicId, Position), Asked>,
+    /// Those that have got their memory, for the runtime.
+    admitted: VecDeque<RangeRead>,
+    under_way: usize,
+    asked_bytes: usize,
+}
+
+impl RangeReads {
+    pub(crate) fn new(next_seq: u64, outline_bytes: usize) -> Self {
+        Self {
+            outlines: Outlines::new(next_seq, outline_bytes),
+            entries: EntryCache::default(),
+            asked: BTreeMap::new(),
+            admitted: VecDeque::new(),
+            under_way: 0,
+            asked_bytes: 0,
+        }
+    }
+
+    /// The number of reads that wait or are under way.
+    pub(crate) fn asked(&self) -> usize {
+        self.asked.len()
+    }
+
+    /// Bytes that are requested, or cached and not yet read to their end.
+    pub(crate) fn awaited_bytes(&self) -> usize {
+        self.asked_bytes + self.entries.unread_bytes()
+    }
+
+    pub(crate) fn under_way(&self) -> usize {
+        self.under_way
+    }
+
+    /// The end of the cached or requested entries that include this one.
+    pub(crate) fn end_of(&self, topic: TopicId, at: Position) -> Option<Position> {
+        let mut asked = self.asked.range((topic, Position::EARLIEST)..=(topic, at));
+        let asked = asked
+            .next_back()
+            .map(|(_, it)| it.end)
+            .filter(|end| at < *end);
+        asked.or_else(|| self.entries.around(topic, at).map(Entries::end))
+    }
+
+    /// Plans a read of an entry's extent, and of further ones until it has `ahead` bytes. It ends before a block for which
+    /// `is_for_ranges` is false. The read is to be [admitted](Self::admit).
+    pub(crate) fn plan(
+        &mut self,
+        ledgers: &Ledgers,
+        (topic, at): (TopicId, Position),
+        ahead: usize,
+        is_for_ranges: impl Fn(u64) -> bool,
+    ) -> Option<RangeRead> {
+        let (place, ledger) = (ledgers.locate(at)?, ledgers.starting_at(at.ledger).next()?);
+        let entries = Row {
+            topic,
+            ledger: at.ledger,
+            first: place.first as u32,
+            ..Row::default()
+        };
+        let mut read = RangeRead {
+            entries,
+            parts: Vec::new(),
+        };
+        let mut index = ledger.extents.up_to(at.entry).checked_sub(1)?;
+        while let Some(extent) = ledger.extents.get(index).filter(|it| is_for_ranges(it.seq))
+            && (read.parts.is_empty() || read.bytes() + extent.bytes as usize <= ahead)
+            && !self.asked.contains_key(&(topic, read.entries.end()))
+        {
+            let count = ledger.end_of_extent(index) as u32 - extent.first;
+            index += 1;
+            let (seq, next) = (extent.seq, ledger.extents.get(index));
+            let Some((salt, ranges)) = self.outlines.take_ranges(topic, (extent, count), next)
+            else {
+                break;
+            };
+            read.parts
+                .extend(ranges.into_iter().map(|range| Part { seq, salt, range }));
+            read.entries.count += count;
+            read.entries.bytes += extent.bytes.saturating_sub(count * ENTRY_OVERHEAD);
+        }
+        let (end, first) = (read.entries.end(), (read.parts.first()?.seq, place.end));
+        let bytes = read.bytes();
+        self.asked_bytes += bytes;
+        self.asked.insert(read.from(), Asked { end, bytes, first });
+        Some(read)
+    }
+
+    pub(crate) fn admit(&mut self, read: RangeRead) {
+        self.under_way += 1;
+        self.admitted.push_back(read);
+    }
+
+    #[inline]
+    pub(crate) fn next_admitted(&mut self) -> Option<RangeRead> {
+        self.admitted.pop_front()
+    }
+
+    /// Takes what a read has brought. If that is not even its first extent, the next request is for the whole block.
+    /// Returns its [bytes](RangeRead::bytes).
+    pub(crate) fn ended(&mut self, from: (TopicId, Position), entries: Option<Entries>) -> usize {
+        let Some(Asked {
+            first: (seq, end),
+            bytes,
+            ..
+        }) = self.asked.remove(&from)
+        else {
+            broken!("{from:?} was read, and was not requested");
+            return 0;
+        };
+        subtract!(self.under_way, 1, "reads of ranges");
+        match entries.filter(|it| it.end().entry >= end) {
+            Some(entries) => self.entries.insert(from.0, entries),
+            None => self.outlines.give_up(seq),
+        }
+        subtract!(self.asked_bytes, bytes, "bytes of requested ranges");
+        bytes
+    }
+}
