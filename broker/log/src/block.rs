@@ -21,9 +21,11 @@ use bytes::Bytes;
 
 use vela_base::invariant::{broken, invariant};
 
+mod checksum;
 mod pool;
 pub mod salvage;
 
+pub(crate) use checksum::Verified;
 pub use pool::BufferPool;
 pub use pool::{AlignedBuf, salt_of};
 use pool::{Pooled, size_class};
@@ -130,6 +132,11 @@ impl BlockBuilder {
     /// not fit any more (see [`BlockBuilder::fits`]); the block is then unchanged.
     #[inline]
     pub fn append(&mut self, parts: &[&[u8]]) -> Option<u32> {
+        self.append_verified(parts, Verified::default())
+    }
+
+    #[inline]
+    pub(crate) fn append_verified(&mut self, parts: &[&[u8]], tail: Verified) -> Option<u32> {
         let body: usize = parts.iter().map(|p| p.len()).sum();
         if !self.fits(body) {
             return None;
@@ -155,7 +162,7 @@ impl BlockBuilder {
         }
         // The length is written to the checksum's field for a moment, so that one pass covers it and the body.
         put_at(record, 4, &len);
-        let crc = crc32c::crc32c_append(self.salt, record.get(4..).unwrap_or_default());
+        let crc = tail.checksum(self.salt, record.get(4..).unwrap_or_default());
         put_at(record, 0, &len);
         put_at(record, 4, &crc.to_le_bytes());
         self.len = end;

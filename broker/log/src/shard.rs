@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use vela_codec::entry::MAGIC_CHECKSUM;
 
 use self::config::RECORD_MAX;
 pub use self::config::ShardConfig;
@@ -23,11 +24,15 @@ use super::sequences::SequenceId;
 use super::sorted::{ColdCache, Tables};
 use super::{Ledgers, Position};
 use crate::Format;
-use crate::block::{BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN, padded};
+use crate::block::{
+    BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN, Verified, padded,
+};
 use vela_base::invariant::{broken, invariant, subtract};
 
 /// Cuts remembered for [`ShardLog::bytes_since_checkpoint`].
 const CUTS_MAX: usize = 4;
+/// For a shorter entry, a second pass is quicker than combining checksums.
+const COMBINED_MIN: usize = 8 << 10;
 
 /// The location of an appended record.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
@@ -220,7 +225,7 @@ impl ShardLog {
             Record::Entry { .. } | Record::Sequenced { .. } => self.config.max_entry,
             _ => self.record_max(),
         };
-        let appended = self.place(&head, record.payload(), max);
+        let appended = self.place(&head, record.payload(), Verified::default(), max);
         self.head = head;
         appended
     }
@@ -243,7 +248,7 @@ impl ShardLog {
         data: &[u8],
     ) -> Result<Appended, TooLarge> {
         let head = entry_head(topic, ledger, entry);
-        self.place(&head, data, self.config.max_entry)
+        self.place(&head, data, Verified::default(), self.config.max_entry)
     }
 
     /// [`Self::append_entry`] with the sequence id that deduplication remembers.
@@ -260,20 +265,53 @@ impl ShardLog {
         data: &[u8],
     ) -> Result<Appended, TooLarge> {
         let head = sequenced_head(topic, at, producer, highest);
-        self.place(&head, data, self.config.max_entry)
+        self.place(&head, data, Verified::default(), self.config.max_entry)
+    }
+
+    /// Either of these for an entry whose own checksum, if it has one, is known to match. The record's is derived from it.
+    ///
+    /// # Errors
+    /// [`TooLarge`] above `max_entry`.
+    #[inline]
+    pub fn append_verified(
+        &mut self,
+        topic: TopicId,
+        at: Position,
+        sequence: Option<(SequenceId, i64)>,
+        data: &[u8],
+    ) -> Result<Appended, TooLarge> {
+        let (mut tail, max) = (Verified::default(), self.config.max_entry);
+        if data.len() >= COMBINED_MIN
+            && let Some(rest) = data.strip_prefix(&MAGIC_CHECKSUM.to_be_bytes())
+            && let Some((crc, covered)) = rest.split_first_chunk()
+        {
+            (tail.len, tail.crc) = (covered.len() as u32, u32::from_be_bytes(*crc));
+        }
+        match sequence {
+            Some((id, highest)) => {
+                self.place(&sequenced_head(topic, at, id, highest), data, tail, max)
+            }
+            None => self.place(&entry_head(topic, at.ledger, at.entry), data, tail, max),
+        }
     }
 
     /// `max` is the largest payload.
-    fn place(&mut self, head: &[u8], payload: &[u8], max: usize) -> Result<Appended, TooLarge> {
+    fn place(
+        &mut self,
+        head: &[u8],
+        payload: &[u8],
+        tail: Verified,
+        max: usize,
+    ) -> Result<Appended, TooLarge> {
         if let Some(open) = &mut self.open
-            && let Some(offset) = open.append(&[head, payload])
+            && let Some(offset) = open.append_verified(&[head, payload], tail)
         {
             return Ok(Appended {
                 seq: self.open_seq,
                 offset,
             });
         }
-        self.place_in_new(head, payload, max)
+        self.place_in_new(head, payload, tail, max)
     }
 
     #[cold]
@@ -281,6 +319,7 @@ impl ShardLog {
         &mut self,
         head: &[u8],
         payload: &[u8],
+        tail: Verified,
         max: usize,
     ) -> Result<Appended, TooLarge> {
         let body = head.len().saturating_add(payload.len());
@@ -302,7 +341,7 @@ impl ShardLog {
         if expected > whole {
             open.presize(expected);
         }
-        let Some(offset) = open.append(&[head, payload]) else {
+        let Some(offset) = open.append_verified(&[head, payload], tail) else {
             broken!("a block made for a record of {body} bytes does not take it");
             return Err(TooLarge { bytes: body, max });
         };

@@ -339,14 +339,8 @@ impl Topic {
             return Err(NOT_INDEXED);
         };
         let position = Position::new(ledger.id, ledger.entries);
-        let appended = match sequence {
-            Some((sequence, highest)) => commits
-                .log
-                .append_sequenced(id, position, sequence, highest, data),
-            None => commits
-                .log
-                .append_entry(id, position.ledger, position.entry, data),
-        };
+        // A session has verified the checksum, or the broker has just made it.
+        let appended = commits.log.append_verified(id, position, sequence, data);
         let appended = appended.map_err(|_| TOO_LARGE)?;
         // An entry that is missing in the index would never be delivered, so it gets no receipt.
         let pushed = ledgers.push(position, data.len() as u32, appended.seq, appended.offset);
