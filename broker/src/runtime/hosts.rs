@@ -58,11 +58,16 @@ impl Host {
         disks: Option<Kind>,
     ) -> Result<Vec<Arc<Self>>, WalError> {
         let shards = routing.shards();
-        let threads = |core, reactor| {
+        let mut last: Option<Arc<DiskThreads>> = None;
+        let mut threads = |core, reactor| {
             let background = super::background::start(core, reactor);
             let background = background
                 .map_err(|e| WalError::Unavailable(format!("starting a helper thread: {e}")))?;
-            DiskThreads::start(core, super::threads::go_before_cores, background)
+            let threads = match &last {
+                Some(other) => other.for_another_core(background),
+                None => DiskThreads::start(super::threads::go_before_cores, background)?,
+            };
+            Ok::<_, WalError>(Arc::clone(last.insert(threads)))
         };
         let start = |core| {
             let (sender, arrivals) = bounded(shards as usize);

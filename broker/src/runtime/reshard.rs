@@ -80,7 +80,6 @@ pub(super) fn copy_options(
     Ok(FileOptions {
         segment_bytes: segment_bytes(settings, path, shards, &config),
         threads: Some(DiskThreads::start(
-            0,
             || {},
             vela_store::file::plain_threads(0),
         )?),

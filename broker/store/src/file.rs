@@ -32,6 +32,7 @@ mod neighbours;
 mod options;
 mod outcomes;
 mod pending;
+mod pool;
 mod reader;
 mod recover;
 mod removal;

@@ -13,7 +13,7 @@ use super::threads::Job;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Priority {
-    /// Opening a segment, for which blocks wait. It has a thread of its own.
+    /// Opening a segment, for which blocks wait. It has a lane of its own.
     Opening,
     Background,
 }

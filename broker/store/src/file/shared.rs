@@ -122,7 +122,7 @@ impl Shared {
         let threads = options
             .threads
             .take()
-            .map_or_else(|| DiskThreads::start(0, || {}, plain_threads(0)), Ok)?;
+            .map_or_else(|| DiskThreads::start(|| {}, plain_threads(0)), Ok)?;
         let wake = options.wake.take();
         Ok(Self {
             dir,

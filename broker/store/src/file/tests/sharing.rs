@@ -7,7 +7,7 @@ use super::*;
 const MIB: u64 = 1 << 20;
 
 fn threads() -> Arc<DiskThreads> {
-    DiskThreads::start(0, || {}, crate::file::plain_threads(0)).unwrap()
+    DiskThreads::start(|| {}, crate::file::plain_threads(0)).unwrap()
 }
 
 fn sizes(data: &Path, suffix: &str) -> Vec<u64> {
