@@ -298,7 +298,7 @@ pub trait Wal {
 pub struct FileWrite {
     /// The block's number.
     pub seq: u64,
-    /// A file whose writes are synced when they complete.
+    /// If commits are to be synced, its writes are when they complete.
     pub file: Arc<dyn AsFd + Send + Sync>,
     /// The offset in the file, in bytes.
     pub offset: u64,

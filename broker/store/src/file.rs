@@ -257,9 +257,7 @@ impl FileWal {
             seals,
             pending: Pending::new(opened.last_seq, synced_writes),
             reported: opened.last_seq,
-            caller_writes: shared.options.hand_out
-                && synced_writes
-                && shared.options.faults.is_none(),
+            caller_writes: shared.options.hand_out && shared.options.faults.is_none(),
             handed: Vec::new(),
             refused: BTreeSet::new(),
             segments: opened.live.into_iter().map(KnownSegment::from).collect(),
@@ -339,13 +337,18 @@ impl FileWal {
         }
     }
 
-    /// The log's caller gets the writes that are one short call which leaves the block synced.
+    /// The log's caller gets the writes that are one short call.
     fn writer_for(&self, job: &WriteJob) -> Writer {
         // The size of a lone block does not mean that the core is busy.
         let max = if self.pending.len() == 1 {
             STEP
         } else {
             HANDED_MAX
+        };
+        let max = if std::env::var_os("X_RING").is_some() {
+            usize::MAX
+        } else {
+            max
         };
         match self.caller_writes && job.file.takes_concurrent_writes() && job.bytes.len() <= max {
             true => Writer::Caller,
@@ -440,6 +443,11 @@ impl FileWal {
 
     /// A block is written, as far as the sync mode promises.
     fn on_written(&mut self, seq: u64) {
+        if self.shared.options.sync != SyncMode::Always
+            && let Some(job) = self.pending.job(seq)
+        {
+            self.shared.note_unsynced(&job.file);
+        }
         let in_flight = self.pending.written(seq, &self.shared.flushes);
         invariant!(
             in_flight,

@@ -146,6 +146,11 @@ impl Pending {
         }
     }
 
+    /// The write of a block that has its location.
+    pub(super) fn job(&mut self, seq: u64) -> Option<&WriteJob> {
+        self.get(seq)?.job.as_ref()
+    }
+
     /// Notes that a write of block `seq` begins. `None` if the block is not pending or has no location.
     pub(super) fn begin_write(&mut self, seq: u64, by: Writer) -> Option<WriteJob> {
         let number = self.writes_begun;

@@ -233,13 +233,17 @@ fn put_in_service_by(
     header: &SegmentHeader,
     dsync: bool,
 ) -> io::Result<SegmentFile> {
-    let flags = if dsync { O_DSYNC } else { OFlags::empty() };
     let mut page = AlignedBuf::new(SEGMENT_HEADER_LEN);
     page.put(0, &header.encode());
-    let file = calls.open_for(from, flags, |file| (calls.write)(file, page.bytes(), 0))?;
-    if !dsync {
-        file.sync_data()?;
-    }
+    let write_header = |file: &File| (calls.write)(file, page.bytes(), 0);
+    let file = if dsync {
+        calls.open_for(from, O_DSYNC, write_header)?
+    } else {
+        // Through the page cache, so that no write waits for the disk.
+        let file = (calls.open)(from, OFlags::empty())?;
+        write_header(&file).and_then(|()| file.sync_data())?;
+        file
+    };
     let direct = rustix::fs::fcntl_getfl(&file)?.contains(OFlags::DIRECT);
     let plain = match dsync && direct {
         true => Some(calls.open_direct(from, OFlags::empty())?),
@@ -478,8 +482,8 @@ mod tests {
             let flags = rustix::fs::fcntl_getfl(&segment.file).unwrap();
             let sync = flags.bits().cast_signed() & libc::O_SYNC;
             assert_eq!(sync, if dsync { libc::O_DSYNC } else { 0 }, "case {id}");
-            // The first four cases are made without; whether the system has it is its own affair.
-            assert!(id >= 4 || !direct(&segment.file), "case {id}");
+            // Only one case asks for direct IO and may get it; whether the system has it is its own affair.
+            assert!(id == 4 || !direct(&segment.file), "case {id}");
             // A second descriptor would sync, and answer for, what the other writer has in the page cache.
             let plain = segment.plain.as_ref();
             assert_eq!(plain.is_some(), dsync && direct(&segment.file), "case {id}");

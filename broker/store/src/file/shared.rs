@@ -267,15 +267,18 @@ impl Shared {
                 false => file.write(&bytes, offset),
             }
         });
-        if result.is_ok() && self.options.sync != SyncMode::Always {
-            // Under the lock, or another writer's block could be committed before the file is on the list.
-            let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
-            dirty.extend(file.mark_dirty().then(|| Arc::clone(&file)));
-        }
         // Before the report, so that the commit releases the block's memory.
         drop(bytes);
         let result = result.map_err(|e| wal_error("writing a block in", &self.dir, &e));
         self.report(Completion::Written { seq, result });
+    }
+
+    /// Has the next sync cover a write that has ended. To be called on the core, before its block is committed.
+    pub(super) fn note_unsynced(&self, file: &Arc<SegmentFile>) {
+        if file.mark_dirty() {
+            let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
+            dirty.push(Arc::clone(file));
+        }
     }
 
     /// Publishes a new last committed block. With [`SyncMode::Interval`] it is synced within the interval.

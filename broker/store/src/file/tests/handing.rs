@@ -33,8 +33,8 @@ fn a_lone_block_may_be_longer_than_one_after_another() {
 }
 
 #[test]
-fn writes_that_are_not_synced_stay_with_the_writers() {
-    assert!(handed(SyncMode::Never, &[4]).is_empty());
+fn writes_that_are_not_synced_go_to_the_ring_too() {
+    assert_eq!(handed(SyncMode::Never, &[4]), [2]);
 }
 
 /// A log whose blocks 2 and 3 are with the ring.
