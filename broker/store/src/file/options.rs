@@ -90,7 +90,7 @@ pub struct FileOptions {
     pub spares_half_life: Duration,
     /// Bytes that whole segments leave free on the disk, for what has to be written before segments can be dropped.
     pub headroom: u64,
-    /// A log that fills a segment within this time, in large blocks, gets new segments that are not zeroed.
+    /// A log that has written large blocks within this time gets new segments that are not zeroed.
     pub streaming_within: Duration,
     /// Bytes of a file that are removed in one step.
     pub remove_step: u64,

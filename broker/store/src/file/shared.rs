@@ -99,6 +99,8 @@ pub(super) struct Shared {
     /// Held during a flush, so that they end in the order of their numbers.
     flushing: Mutex<()>,
     committed: AtomicU64,
+    /// Blocks of this epoch, and their bytes.
+    submitted: [AtomicU64; 2],
     /// The last synced block. Unused with [`SyncMode::Always`], where every committed block is synced.
     pub(super) synced: AtomicU64,
     /// Files with writes that are not synced (never with [`SyncMode::Always`]).
@@ -136,6 +138,7 @@ impl Shared {
             flushes: Flushes::default(),
             flushing: Mutex::default(),
             committed: AtomicU64::new(upto),
+            submitted: Default::default(),
             synced: AtomicU64::new(upto),
             dirty: Mutex::default(),
             sync_failed: Mutex::default(),
@@ -250,6 +253,18 @@ impl Shared {
     pub(super) fn has_room_for(&self, len: u64) -> bool {
         let headroom = self.options.headroom;
         headroom == 0 || self.free_bytes() >= headroom.saturating_add(len)
+    }
+
+    pub(super) fn note_submitted(&self, len: usize) {
+        let [blocks, bytes] = &self.submitted;
+        bytes.fetch_add(len as u64, Ordering::Relaxed);
+        blocks.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn submitted(&self) -> [u64; 2] {
+        self.submitted
+            .each_ref()
+            .map(|it| it.load(Ordering::Relaxed))
     }
 
     /// Writes a block on the calling thread and reports the outcome.

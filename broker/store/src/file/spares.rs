@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Operation;
 use super::errors::is_full;
 use super::need::{Need, SPARES_MIN};
 use super::recover::{reserve_path, spare_path};
@@ -18,6 +17,7 @@ use super::segment::{SEGMENT_HEADER_LEN, allocate, segment_path, write_zeros};
 use super::shared::{Completion, Shared};
 use super::streaming::Streaming;
 use super::zeroing::Zeroing;
+use super::{Operation, SyncMode};
 use vela_log::sorted::FileId;
 use vela_log::wal::Space;
 
@@ -73,7 +73,7 @@ impl Spares {
             ready,
             unzeroed: None,
             zeroing: Zeroing::default(),
-            streaming: Streaming::new(shared.segment_len, shared.options.streaming_within),
+            streaming: Streaming::new(shared.options.streaming_within),
             removals: Removals::default(),
             last_name: 0,
             space: Space::Ok,
@@ -249,7 +249,7 @@ impl Spares {
         if now < self.zeroing.due(now) {
             return self.unzeroed.is_some();
         }
-        let calm = !self.streaming.is_on(now);
+        let calm = !self.streaming.is_on(self.shared.submitted(), now);
         let Some((path, from)) = self.unzeroed.take_if(|_| calm) else {
             return false;
         };
@@ -309,7 +309,8 @@ impl Spares {
         self.shared.fault(Operation::NewSegment)?;
         self.check_room()?;
         make_file(&self.shared, &path.with_extension("zeroing"), &path, len)?;
-        self.unzeroed = Some((path.clone(), 0));
+        // Only a synced write gains from zeros.
+        self.unzeroed = (self.shared.options.sync == SyncMode::Always).then(|| (path.clone(), 0));
         Ok(path)
     }
 
@@ -372,7 +373,6 @@ impl Spares {
         self.raise_demand(Demand::Light);
         if len == self.shared.segment_len {
             self.raise_demand(Demand::Busy);
-            self.streaming.opened(first_seq, now);
         }
     }
 

@@ -85,6 +85,7 @@ impl Wal for FileWal {
                 .neighbours
                 .note_short_write(self.shared.shard, Instant::now());
         }
+        self.shared.note_submitted(len);
         self.pending.push(block);
         self.pump();
         Ok(())
