@@ -11,14 +11,18 @@ mod shard_io;
 mod shard_set;
 #[cfg(test)]
 mod tests;
+mod write_budget;
+mod write_window;
 
 use vela_engine::{CoreId, Engine, Now, ShardParts};
 use vela_log::wal::Wal;
 
 pub use self::logs::Logs;
 use self::metadata::{Client, Transport};
-pub use self::shard_io::{Meter, ShardIo};
+pub use self::shard_io::{Meter, ShardIo, Writes};
 pub use self::shard_set::ShardSet;
+pub use self::write_budget::WriteBudget;
+pub use self::write_window::WriteWindow;
 
 /// A shard between two cores.
 pub struct MovingShard<W, M = ()> {

@@ -16,6 +16,21 @@ pub trait Meter: Default {
 
 impl Meter for () {}
 
+/// The writes of one log that were committed within some time.
+#[derive(Copy, Clone, Debug, Default)]
+pub struct Writes {
+    /// Their bytes.
+    pub bytes: u64,
+    /// How many had less than [`WORTH_A_WRITE`](vela_log::shard::WORTH_A_WRITE).
+    pub short: u64,
+    /// The number of the others.
+    pub long: u64,
+    /// The shortest time from submission to commit, microseconds.
+    pub fastest_us: Option<u64>,
+    /// The longest.
+    pub slowest_us: Option<u64>,
+}
+
 /// One shard's log and its meter.
 pub struct ShardIo<W, M = ()> {
     shard: u32,

@@ -159,6 +159,15 @@ impl Engine {
         });
     }
 
+    /// The busy shards of the core share a window of bytes on their way to the disk. Each shard writes a short block
+    /// at most once in the interval.
+    pub fn pace_writes(&mut self, window_bytes: usize, busy_shards: usize, interval_ms: u64) {
+        self.cx.window.set_disk_window(window_bytes as u64);
+        self.cx
+            .sealing
+            .set_pace(window_bytes / busy_shards.max(1), interval_ms);
+    }
+
     /// The room for a shard's log has changed.
     pub fn space_changed(&mut self, shard: ShardId, space: Space, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {

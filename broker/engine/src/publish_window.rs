@@ -68,6 +68,8 @@ pub(crate) struct PublishWindow {
     /// The last time. One slow receipt does not show that the store is slow.
     last_ms: u64,
     is_journal_full: bool,
+    /// [`SHARED_BYTES`], or more for a disk with a long latency.
+    disk_window: u64,
 }
 
 impl Default for PublishWindow {
@@ -80,6 +82,7 @@ impl Default for PublishWindow {
             base_ms: 0,
             last_ms: 0,
             is_journal_full: false,
+            disk_window: SHARED_BYTES,
         }
     }
 }
@@ -98,7 +101,7 @@ impl PublishWindow {
     pub(crate) fn share(&self, in_cluster: bool) -> u64 {
         match in_cluster {
             true => SHARED_BYTES_OF_CLUSTER / self.publishers.count(),
-            false => SHARED_BYTES / self.publishers.count(),
+            false => self.disk_window / self.publishers.count(),
         }
     }
 
@@ -114,6 +117,10 @@ impl PublishWindow {
         } else {
             self.size.min(self.most)
         }
+    }
+
+    pub(crate) fn set_disk_window(&mut self, bytes: u64) {
+        self.disk_window = bytes.max(SHARED_BYTES);
     }
 
     pub(crate) fn set_journal_full(&mut self, is_full: bool) {

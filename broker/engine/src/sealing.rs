@@ -3,6 +3,8 @@
 //! In a cluster all of them share one journal. If that has no beat, its commits set the pace: the shards seal together
 //! when the core's last blocks are committed. So a message on an idle broker waits for nothing, and under load blocks
 //! grow by what arrives during one write. Full blocks never wait.
+//!
+//! On a disk each shard has its own log. The driver's budget of writes may give them an interval.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +22,22 @@ pub(crate) struct Sealing {
     awaited: Option<(ShardId, u64)>,
     /// The shards whose open blocks wait for it.
     waiting: BTreeSet<ShardId>,
+    window_bytes: usize,
+    interval_ms: u64,
 }
 
 impl Sealing {
     pub(crate) fn set_beat(&mut self, beat_ms: u64) {
         self.beat_ms = Some(beat_ms);
+    }
+
+    pub(crate) fn set_pace(&mut self, window_bytes: usize, interval_ms: u64) {
+        (self.window_bytes, self.interval_ms) = (window_bytes, interval_ms);
+    }
+
+    /// See [`ShardLog::next_write_within`].
+    pub(crate) fn window_bytes(&self) -> usize {
+        self.window_bytes
     }
 
     pub(crate) fn follows_commits(&self) -> bool {
@@ -41,7 +54,11 @@ impl Sealing {
             log.set_beat(beat_ms);
         }
         if log.config().beat_ms > 0 {
-            return log.end_turn_on_beat(now.ms, now.wall_ms);
+            return log.end_turn_on_beat(log.config().beat_ms, now.ms, now.wall_ms);
+        }
+        if self.interval_ms > 0 && !log.is_worth_a_write() {
+            // The shards take turns, so that their writes do not queue on the disk.
+            return log.end_turn_on_beat(self.interval_ms, now.ms, now.ms + u64::from(shard));
         }
         if self.awaited.is_none() {
             log.end_turn();
@@ -67,6 +84,7 @@ impl Sealing {
 
 #[cfg(test)]
 mod tests {
+    use vela_log::shard::WORTH_A_WRITE;
     use vela_log::{Record, ShardConfig};
 
     use super::*;
@@ -79,6 +97,20 @@ mod tests {
             .next_write()
             .inspect(|it| sealing.note_write(shard, it.seq()));
         (block.map_or(0, |it| it.header().records), due)
+    }
+
+    #[test]
+    fn an_interval_holds_back_further_short_blocks_of_each_shard() {
+        let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, ShardConfig::default()));
+        let sealing = &mut Sealing::default();
+        sealing.set_pace(0, 8);
+        assert_eq!([turn(sealing, 0, a), turn(sealing, 1, b)], [(1, None); 2]);
+        assert_eq!(
+            [turn(sealing, 0, a), turn(sealing, 1, b)],
+            [(0, Some(8)), (0, Some(7))]
+        );
+        assert!(a.append_entry(1, 1, 0, &[0; WORTH_A_WRITE]).is_ok());
+        assert_eq!(turn(sealing, 0, a), (3, None));
     }
 
     #[test]

@@ -15,6 +15,7 @@ pub use self::config::ShardConfig;
 use self::loading::Loading;
 pub use self::loading::READS_MAX;
 pub use self::room::{ReadRoom, probable_len};
+pub use self::turns::{WORTH_A_WRITE, WRITE_WINDOW_MAX};
 use super::cache::BlockCache;
 use super::idle::TopicIds;
 use super::ids::LedgerIds;
@@ -400,22 +401,6 @@ impl ShardLog {
         }
         self.cuts.push_back((last, self.sealed_bytes));
         last
-    }
-
-    /// The next block to write, while fewer than `in_flight` are submitted and not committed.
-    pub fn next_write(&mut self) -> Option<Block> {
-        if self.in_flight() >= self.config.in_flight {
-            return None;
-        }
-        let block = self.uncommitted.get(self.in_flight())?.clone();
-        invariant!(
-            block.seq() == self.submitted + 1,
-            "block {} is written after {}",
-            block.seq(),
-            self.submitted
-        );
-        self.submitted = block.seq();
-        Some(block)
     }
 
     /// Blocks that are submitted and not committed.

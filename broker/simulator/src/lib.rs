@@ -97,6 +97,8 @@ pub struct WorldConfig {
     pub service: ServiceAddress,
     /// Its `budget_bytes` is the engine's `log_budget` too.
     pub shard: ShardConfig,
+    /// The window and the interval of [`Engine::pace_writes`].
+    pub write_pace: (usize, u64),
     pub wal: MemoryOptions,
     /// What a start packs.
     pub packing: Packing,
@@ -117,6 +119,7 @@ impl Default for WorldConfig {
         WorldConfig {
             cores: 2,
             shards: 2,
+            write_pace: (0, 0),
             settings: Settings::default(),
             service: ServiceAddress {
                 advertised: None,

@@ -61,6 +61,7 @@ impl World {
                 };
                 let mut engine =
                     Engine::with_account(config, shards, metadata.clone(), self.account());
+                engine.pace_writes(self.config.write_pace.0, 1, self.config.write_pace.1);
                 engine.count_in(Some(&accounting));
                 Core {
                     engine,

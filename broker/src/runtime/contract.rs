@@ -25,11 +25,16 @@ pub(super) trait Storage<E>: 'static {
     fn poll(&mut self, engine: &mut E, now: Now) -> bool;
     /// Moves the writes that the core performs itself into `writes`, each with its shard.
     fn take_writes(&mut self, _writes: &mut Vec<(u32, FileWrite)>) {}
-    /// The result of one of those writes: whether the whole block is synced, or the kernel's error.
+    /// The result of one of those writes: whether the whole block is written, or the kernel's error.
     fn wrote(&mut self, _shard: u32, _seq: u64, _result: std::io::Result<bool>) {}
-    /// Brings the write metrics of the shards up to date. Returns the microseconds of the slowest write to a local disk
-    /// that has ended since the last call.
-    fn update_samples(&self, _samples: &mut BTreeMap<u32, WriteSample>) -> Option<u64> {
+    /// Brings the write metrics of the shards up to date, and fits the engine's writes to them. Returns the microseconds of
+    /// the slowest write to a local disk that has ended since the last call.
+    fn review_writes(
+        &mut self,
+        _engine: &mut E,
+        _metrics: &mut CoreMetrics,
+        _now_us: u64,
+    ) -> Option<u64> {
         None
     }
     /// Whether nothing is in flight.

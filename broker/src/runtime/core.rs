@@ -582,7 +582,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             shown.stats = stats;
             shown.turn_sample = self.turns;
             shown.turn_sample.longest_cpu_micros = self.longest_turn.micros();
-            slowest_us = self.storage.update_samples(&mut shown.writes);
+            slowest_us = (self.storage).review_writes(&mut self.engine, &mut shown, began_us);
         }
         self.follow_spacing(slowest_us, began_us);
         let cost = self.clock.us().saturating_sub(began_us);

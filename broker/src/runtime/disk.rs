@@ -1,19 +1,19 @@
 //! One core's [`Storage`] in a real broker: the driver over log files and the metadata thread.
 
-use super::contract::{FileWrite, Now, Storage};
+use super::contract::{CoreMetrics, FileWrite, Now, Storage};
 use super::hosts::Host;
 use super::metadata::MetaChannel;
 use super::shards::OpenShard;
+use super::spacing::STRETCHED_MAX_US;
 use super::verifier::Verifier;
 use super::wal::AnyWal;
 use super::write_meter::WriteMeter;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use vela_base::invariant::broken;
 use vela_cluster::Outbox;
-use vela_driver::{Driver, ShardIo};
+use vela_config::{Settings, Sync};
+use vela_driver::{Driver, ShardIo, WriteBudget, WriteWindow};
 use vela_engine::{CoreEngine, Engine, EngineConfig, Metadata};
-use vela_http::WriteSample;
 
 /// What a core's engine and storage are built from.
 pub(super) struct CoreParts {
@@ -28,6 +28,12 @@ pub(super) struct CoreParts {
     pub(super) hosts: Vec<Arc<Host>>,
     /// In a cluster: bytes that the shards of the core keep for reads, at most.
     pub(super) cache_max: Option<u64>,
+    pub(super) budget: Option<Arc<Mutex<WriteBudget>>>,
+}
+
+/// The budget that all cores share. Unsynced writes need none, and a short tick asks for latency at the price of writes.
+pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteBudget>>> {
+    (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
 }
 
 impl CoreParts {
@@ -52,6 +58,9 @@ impl CoreParts {
             host: self.host,
             hosts: self.hosts,
             cache_max: self.cache_max,
+            window: WriteWindow::default(),
+            budget: self.budget,
+            messages: 0,
         };
         (engine, disk)
     }
@@ -65,6 +74,10 @@ pub(super) struct Disk {
     host: Arc<Host>,
     hosts: Vec<Arc<Host>>,
     cache_max: Option<u64>,
+    window: WriteWindow,
+    budget: Option<Arc<Mutex<WriteBudget>>>,
+    /// The published messages that the budget was told of.
+    messages: u64,
 }
 
 impl Disk {
@@ -144,17 +157,36 @@ impl Storage<Engine> for Disk {
         self.driver.logs.wrote(shard, seq, result);
     }
 
-    fn update_samples(&self, samples: &mut BTreeMap<u32, WriteSample>) -> Option<u64> {
-        let mut slowest_us = None;
+    fn review_writes(
+        &mut self,
+        engine: &mut Engine,
+        metrics: &mut CoreMetrics,
+        now_us: u64,
+    ) -> Option<u64> {
+        let (mut slowest_us, mut short, mut busy) = (None, Vec::new(), 0);
         self.driver.logs.changed_meters(|shard, meter| {
-            slowest_us = slowest_us.max(meter.and_then(WriteMeter::take_slowest_us));
+            let writes = meter.map(WriteMeter::take_recent).unwrap_or_default();
+            slowest_us = slowest_us.max(writes.slowest_us);
+            short.push((shard, writes.short));
+            busy += usize::from(writes.long > 0);
+            self.window.record(&writes);
             match meter {
-                Some(meter) => samples.insert(shard, meter.sample),
-                None => samples.remove(&shard),
+                Some(meter) => metrics.writes.insert(shard, meter.sample),
+                None => metrics.writes.remove(&shard),
             };
         });
         // In a cluster the journal decides when to write.
-        slowest_us.filter(|_| self.cache_max.is_none())
+        if self.cache_max.is_some() {
+            return None;
+        }
+        let messages = metrics.stats.counters.messages_in;
+        let messages = messages.saturating_sub(std::mem::replace(&mut self.messages, messages));
+        let budget = self.budget.as_ref().and_then(|it| it.lock().ok());
+        let interval_ms = budget.map_or(0, |mut it| {
+            it.record(self.host.core, &short, messages, now_us / 1000)
+        });
+        engine.pace_writes(self.window.at(now_us), busy, interval_ms);
+        slowest_us
     }
 
     fn is_idle(&self) -> bool {

@@ -204,6 +204,7 @@ fn start_cores(
     let rates: Arc<dyn SharedRates> = Arc::new(RateTable::default());
     let cluster = backend.member.as_ref().map(|member| member.http.clone());
     let metadata = std::mem::take(&mut backend.metadata);
+    let budget = super::disk::write_budget(&settings);
     let parts = hosts
         .iter()
         .zip(backend.channels.drain(..))
@@ -225,6 +226,7 @@ fn start_cores(
                 verifier: verifier.clone(),
                 host: Arc::clone(host),
                 hosts: hosts.clone(),
+                budget: budget.clone(),
                 cache_max: cluster
                     .as_ref()
                     .map(|_| cluster::cache_max(&settings, cores)),

@@ -3,29 +3,31 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::Instant;
-use vela_driver::Meter;
+use vela_driver::{Meter, Writes};
 use vela_http::WriteSample;
 use vela_log::block::Block;
+use vela_log::shard::WORTH_A_WRITE;
 
 #[derive(Default)]
 pub(super) struct WriteMeter {
-    /// The blocks in flight, each with the time of its submission. The shard bounds their number.
-    in_flight: VecDeque<(u64, Instant)>,
+    /// The blocks in flight, each with the time of its submission and its bytes. The shard bounds their number.
+    in_flight: VecDeque<(u64, Instant, usize)>,
     pub(super) sample: WriteSample,
-    slowest_us: Cell<u64>,
+    recent: Cell<Writes>,
 }
 
 impl WriteMeter {
-    /// How long the slowest write since the last call took, if any has ended.
-    pub(super) fn take_slowest_us(&self) -> Option<u64> {
-        Some(self.slowest_us.take()).filter(|us| *us > 0)
+    /// The writes that have ended since the last call.
+    pub(super) fn take_recent(&self) -> Writes {
+        self.recent.take()
     }
 }
 
 impl Meter for WriteMeter {
     fn submitted(&mut self, block: &Block) {
         let now = Instant::now();
-        self.in_flight.push_back((block.seq(), now));
+        self.in_flight
+            .push_back((block.seq(), now, block.bytes().len()));
         self.sample.waiting_since.get_or_insert(now);
         self.sample.records.record(block.header().records.into());
         self.sample.bytes.record(block.bytes().len() as u64);
@@ -33,10 +35,15 @@ impl Meter for WriteMeter {
 
     fn committed(&mut self, upto: u64) {
         let now = Instant::now();
-        while let Some((_, since)) = self.in_flight.pop_front_if(|(seq, _)| *seq <= upto) {
+        while let Some((_, since, bytes)) = self.in_flight.pop_front_if(|(seq, ..)| *seq <= upto) {
             let us = (now - since).as_micros() as u64;
             self.sample.micros.record(us);
-            self.slowest_us.set(self.slowest_us.get().max(us));
+            let recent = self.recent.get_mut();
+            recent.bytes += bytes as u64;
+            recent.short += u64::from(bytes < WORTH_A_WRITE);
+            recent.long += u64::from(bytes >= WORTH_A_WRITE);
+            recent.fastest_us = Some(recent.fastest_us.map_or(us, |it| it.min(us)));
+            recent.slowest_us = recent.slowest_us.max(Some(us));
         }
         self.sample.waiting_since = (!self.in_flight.is_empty()).then_some(now);
     }

@@ -114,7 +114,7 @@ impl Shard {
         } else {
             self.beat_at = cx.engine.sealing.end_turn(number, log, cx.now);
         }
-        while let Some(block) = log.next_write() {
+        while let Some(block) = log.next_write_within(cx.engine.sealing.window_bytes()) {
             effects.writes.push((number, block));
         }
         // The next owner of a draining shard finds these requests in its log.

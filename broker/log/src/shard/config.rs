@@ -32,7 +32,7 @@ pub struct ShardConfig {
     pub sort_bytes: usize,
     /// Idle memory kept for the next blocks, by all shards that share their buffers.
     pub pool_bytes: usize,
-    /// Blocks being written at once.
+    /// Blocks being written at once, whatever the window.
     pub in_flight: usize,
     /// If not 0, a block that is not full is sealed at most once between two multiples of so many milliseconds on the wall
     /// clock. The log is written on that beat, so more blocks would not be committed sooner.
@@ -49,7 +49,7 @@ impl ShardConfig {
 
     /// The most bytes of blocks that are written at once, which the write-ahead log has to accept.
     pub fn in_flight_bytes_max(&self) -> usize {
-        self.in_flight * self.block_len_max()
+        super::WRITE_WINDOW_MAX.max(self.in_flight * self.block_len_max())
     }
 }
 

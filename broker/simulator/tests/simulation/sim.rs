@@ -110,6 +110,7 @@ pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
     config.shard.cold_bytes = 1 << rng.range(8, 20);
     config.shard.outline_bytes = 1 << rng.range(8, 16);
     config.shard.cache_growth = rng.below(2) as usize * config.shard.cache_bytes;
+    config.write_pace = (rng.below(3) as usize * (32 << 10), rng.below(3) / 2 * 8);
     config
 }
 

@@ -22,9 +22,11 @@ impl Run {
             );
         }
         assert!(self.world.retained.bytes() >= 0);
-        for shard in 0..self.world.config.shards {
+        let config = &self.world.config;
+        for shard in 0..config.shards {
             assert!(
-                self.world.log_queue(shard) <= self.world.config.shard.in_flight,
+                self.world.log_queue(shard)
+                    <= config.shard.in_flight.max(config.write_pace.0 / 4096),
                 "more blocks are given out than may be"
             );
         }
