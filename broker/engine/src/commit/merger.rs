@@ -5,6 +5,7 @@
 
 mod catalogs;
 mod decisions;
+mod intake;
 mod small_sorts;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -98,6 +99,7 @@ pub(crate) struct Merger {
     /// entries of younger ones are consumed without being sorted.
     checks: [u64; 3],
 
+    intake: intake::Intake,
     sort: Slot,
     small_sorts: small_sorts::SmallSorts,
     /// The blocks of the sort under way, and the oldest block of the extents that it was not given.
@@ -488,6 +490,7 @@ impl Merger {
         };
         // A job that others wait for is not held to the rate.
         let rate = settings.segment_cleaning_bytes_per_second;
+        let rate = (self.intake).job_rate(rate, commits.log.sealed_bytes(), now.ms);
         let tables = commits.log.tables().all().iter().rev();
         let is_behind = tables.take_while(|table| table.level == 0).count() > 2 * FAN_IN;
         let is_awaited = is_pressed(commits)

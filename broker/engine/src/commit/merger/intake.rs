@@ -1,0 +1,40 @@
+//! How fast a shard's log grows, which sorts and merges have to keep up with.
+
+/// The rate is measured over at least so many milliseconds.
+const PERIOD_MS: u64 = 5000;
+
+#[derive(Debug, Default)]
+pub(super) struct Intake {
+    /// The time, and the log's bytes then.
+    since: Option<(u64, u64)>,
+    bytes_per_second: u64,
+}
+
+impl Intake {
+    /// The rate for a job: the configured one, or enough to gain on a log that has so many bytes by now.
+    pub(super) fn job_rate(&mut self, configured: u64, log_bytes: u64, now_ms: u64) -> u64 {
+        let (since_ms, before) = *self.since.get_or_insert((now_ms, log_bytes));
+        if now_ms >= since_ms + PERIOD_MS {
+            self.bytes_per_second = (log_bytes - before) * 1000 / (now_ms - since_ms);
+            self.since = Some((now_ms, log_bytes));
+        }
+        // The rate holds only while a job reads, which may be half of its time.
+        match (1..2 * self.bytes_per_second).contains(&configured) {
+            true => 4 * self.bytes_per_second,
+            false => configured,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_get_faster_only_while_the_log_grows_fast() {
+        let mut intake = Intake::default();
+        let rates = [(0, 0), (10, 10), (1010, 20), (1010, 21), (1010, 30)];
+        let rates = rates.map(|(bytes, second)| intake.job_rate(64, bytes, second * 1000));
+        assert_eq!(rates, [64, 64, 400, 400, 64]);
+    }
+}
