@@ -119,7 +119,9 @@ async fn load<H: Host>(
         let own = manifest.clone();
         let load = node
             .reads
-            .run(async move |files: Rc<Files<_>>| files.load(&own, packing).await);
+            .run_for(number, async move |files: Rc<Files<_>>| {
+                files.load(&own, packing).await
+            });
         let error = match node.loads.run_as(places, LOADS_MAX, load).await {
             Ok(found) => {
                 loaded = Some(found);
@@ -219,7 +221,9 @@ async fn sweep<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, needed: Needed) {
         let needed = Arc::clone(&needed);
         match node
             .writes
-            .run(async move |files: Rc<Files<_>>| files.sweep(&needed).await)
+            .run_for(shard.number, async move |files: Rc<Files<_>>| {
+                files.sweep(&needed).await
+            })
             .await
         {
             Ok(()) => return,

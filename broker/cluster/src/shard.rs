@@ -27,7 +27,7 @@ const SEGMENTS_MIN: usize = 8;
 const SEGMENTS_MAX: usize = 64;
 /// What the request for a segment costs a new owner, in bytes that it could read instead.
 const REQUEST_BYTES: u64 = 128 << 10;
-/// Sorts that a broker runs at once, and merges; those of further shards wait.
+/// Sorts that a broker runs at once, and merges, unless it has more threads for them; those of further shards wait.
 const SORTS_MAX: usize = 4;
 const MERGES_MAX: usize = 2;
 /// A sorted file has the size of so many segments.
@@ -224,7 +224,7 @@ pub(crate) fn call<H: Host>(node: &Rc<Node<H>>, number: u32, call: Call) {
                 let disk = shard.disk();
                 let done = node
                     .reads
-                    .run(|files| disk(files).run(work, Output::default()))
+                    .run_for(number, |files| disk(files).run(work, Output::default()))
                     .await;
                 shard.report(WalEvent::Done(Box::new(done)));
             })
@@ -234,6 +234,7 @@ pub(crate) fn call<H: Host>(node: &Rc<Node<H>>, number: u32, call: Call) {
                 Work::Job(Job::Sort(_), _) => (&node.sorts, SORTS_MAX),
                 _ => (&node.merges, MERGES_MAX),
             };
+            let most = most.max(node.writes.threads());
             limit.run(most, run_job(&node, &shard, job)).await;
         }),
         Call::Checkpoint { token, data } => node.spawn(async move |node| {
@@ -307,7 +308,7 @@ fn delete<H: Host>(node: &Rc<Node<H>>, state: &State, mut doomed: Vec<(File, u64
     }
     node.spawn(async move |node| {
         node.writes
-            .run(async move |files| files.delete(shard, &doomed).await)
+            .run_for(shard, async move |files| files.delete(shard, &doomed).await)
             .await
     });
 }
@@ -324,7 +325,7 @@ async fn read<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, token: u64, seq: u64
             .map_err(|error| WalError::Unavailable(format!("block {seq} in memory: {error}"))),
         None => disk(files).block(seq).await,
     };
-    let mut result = node.reads.run(read).await;
+    let mut result = node.reads.run_for(shard.number, read).await;
     // A segment that was dropped while it was being read is not damaged.
     if matches!(result, Err(WalError::Corrupt { .. })) && !shard.state.borrow().has_block(seq) {
         result = Err(WalError::Trimmed);
@@ -354,7 +355,7 @@ pub(crate) async fn upload<H: Host>(node: &Node<H>, shard: &Shard) -> Result<(),
                 .await?;
             Ok::<_, Error>((segments, namespaces.and_then(|it| it.after(first, &blocks))))
         };
-        let (segments, namespaces) = node.writes.run(put).await?;
+        let (segments, namespaces) = node.writes.run_for(number, put).await?;
         let mut state = shard.state.borrow_mut();
         state.pending.drain(..count);
         state.manifest.last += count as u64;
@@ -388,7 +389,7 @@ async fn put_checkpoint<H: Host>(
     };
     let checkpoint = StoredCheckpoint { segments, data };
     let put = async move |files: Rc<Files<_>>| files.put_checkpoint(number, name, checkpoint).await;
-    let stored = node.writes.run(put).await?;
+    let stored = node.writes.run_for(number, put).await?;
     // The manifest of a shard that is being handed over must stay as it is. The next owner sweeps the checkpoint.
     if shard.is_closed() {
         return Ok(());
@@ -448,7 +449,7 @@ async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
     };
     let done = node
         .writes
-        .run(move |files| disk(files).run(job, output))
+        .run_for(shard.number, move |files| disk(files).run(job, output))
         .await;
     shard.state.borrow_mut().jobs.retain(|it| *it != table);
     if let Done::Sorted(Ok(report)) | Done::Merged(Ok(report)) = &done {

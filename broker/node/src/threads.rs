@@ -17,13 +17,15 @@ use crate::{EtcdClient, Store};
 /// The journal leaves the store of `journalUrl` when a write has had no answer for so long, milliseconds.
 const DETOUR_TIMEOUT_MS: u64 = 500;
 
-/// Bytes of memory for what was read from the bucket.
+/// Bytes of memory that each thread has for what it has read from the bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Caches {
     /// For consumers.
     pub reads: usize,
     /// For sorts and merges.
     pub jobs: usize,
+    /// The number of threads of either kind.
+    pub threads: usize,
 }
 
 /// A node that is running. Its threads end with it.
@@ -155,18 +157,27 @@ fn launch<H: Host<Etcd = EtcdClient> + Send>(
     host: H,
     ended: impl FnOnce(End) + Send + 'static,
 ) -> Result<Running, String> {
-    let reads = lane("vela-reads", connect, settings, report, caches.reads, true)?;
+    let lanes = |name: &str, cache, gives_way| {
+        let one = |number| {
+            lane(
+                &format!("{name}-{number}"),
+                connect,
+                settings,
+                report,
+                cache,
+                gives_way,
+            )
+        };
+        let mut all = one(0)?;
+        (1..caches.threads).try_for_each(|number| one(number).map(|it| all.widen(it)))?;
+        Ok::<_, String>(all)
+    };
+    let reads = lanes("vela-reads", caches.reads, true)?;
     // Publishes wait for rounds, so they keep the priority of the cores.
-    let writes = lane(
-        "vela-uploads",
-        connect,
-        settings,
-        report,
-        caches.jobs,
-        false,
-    )?;
+    let writes = lanes("vela-uploads", caches.jobs, false)?;
     let (settings, report) = (settings.clone(), report.clone());
     spawn("vela-journal", move || {
+        vela_s3::spread_connections("vela-send", caches.threads)?;
         let etcd = EtcdClient::new(&settings).map_err(Error::Refused)?;
         let checker = EtcdClient::new(&settings).map_err(Error::Refused)?;
         tokio::spawn(checker.check_versions());

@@ -5,6 +5,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod amazon;
+mod carriers;
 mod keys;
 mod location;
 mod objects;
@@ -16,6 +17,7 @@ use vela_config::Settings;
 use vela_objects::{Client, Error};
 
 pub use self::amazon::JOURNAL_VARIABLES;
+pub use self::carriers::spread_connections;
 use self::location::Role;
 pub use self::location::prepare;
 pub use self::objects::{Objects, Report};

@@ -14,6 +14,8 @@ use object_store::client::{
 use object_store::{Certificate, ClientConfigKey, ClientOptions, PutPayload};
 use vela_net::Progress;
 
+use crate::carriers::carry;
+
 /// An upload reports its progress in steps of so many bytes.
 const STEP_BYTES: usize = 64 << 10;
 /// A pool is kept for at least this time, since a new one reads the system's certificates.
@@ -143,7 +145,10 @@ impl HttpService for Transport {
         let (head, body) = request.into_parts();
         let request = HttpRequest::from_parts(head, in_steps(body).await?);
         let pool = (self.pool()).map_err(|error| HttpError::new(HttpErrorKind::Connect, error))?;
-        let response = pool.execute(request).await.inspect_err(|error| {
+        let response = carry(async move { pool.execute(request).await }).await;
+        let response =
+            response.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?;
+        let response = response.inspect_err(|error| {
             // That kind is an orderly close, which says nothing about the other connections.
             if error.kind() != HttpErrorKind::Request {
                 self.connector.reconnect();

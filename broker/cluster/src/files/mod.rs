@@ -45,8 +45,8 @@ const DOWNLOADS_MAX: usize = 4;
 
 type Task<B> = Box<dyn FnOnce(Rc<Files<B>>) -> LocalBoxFuture<'static, ()> + Send>;
 
-/// The way to the [`Files`] of another thread. Whoever sends work bounds how much is under way.
-pub struct Lane<B>(mpsc::UnboundedSender<Task<B>>);
+/// The way to the [`Files`] of one or more other threads. Whoever sends work bounds how much is under way.
+pub struct Lane<B>(Vec<mpsc::UnboundedSender<Task<B>>>);
 
 /// The end of a [`Lane`], for [`Files::serve`].
 pub struct LaneEnd<B>(mpsc::UnboundedReceiver<Task<B>>);
@@ -55,19 +55,39 @@ impl<B: 'static> Lane<B> {
     /// A lane and its end.
     pub fn new() -> (Self, LaneEnd<B>) {
         let (sender, receiver) = mpsc::unbounded();
-        (Self(sender), LaneEnd(receiver))
+        (Self(vec![sender]), LaneEnd(receiver))
     }
 
-    /// Has `work` done over there. It is finished even if this future is dropped.
-    pub(crate) async fn run<T: Send + 'static, F: Future<Output = T> + 'static>(
+    /// Adds the threads of another lane.
+    pub fn widen(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    pub(crate) fn threads(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Has `work` done on the first thread. It is finished even if this future is dropped.
+    pub(crate) fn run<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
+        work: impl FnOnce(Rc<Files<B>>) -> F + Send + 'static,
+    ) -> impl Future<Output = T> {
+        self.run_for(0, work)
+    }
+
+    /// The same on the thread whose caches have this shard's files.
+    pub(crate) async fn run_for<T: Send + 'static, F: Future<Output = T> + 'static>(
+        &self,
+        shard: u32,
         work: impl FnOnce(Rc<Files<B>>) -> F + Send + 'static,
     ) -> T {
         let (reply, outcome) = oneshot::channel();
         let task: Task<B> =
             Box::new(|files| Box::pin(async { drop(reply.send(work(files).await)) }));
+        // By a hash, since a broker may own just every second shard.
+        let index = (shard.wrapping_mul(0x9e37_79b9) as usize * self.0.len()) >> 32;
         // The other thread ends only with the process.
-        let _ = self.0.unbounded_send(task);
+        let _ = self.0.get(index).map(|it| it.unbounded_send(task));
         match outcome.await {
             Ok(output) => output,
             Err(oneshot::Canceled) => std::future::pending().await,

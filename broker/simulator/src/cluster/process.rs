@@ -85,10 +85,15 @@ impl Process {
             rates: Arc::default(),
             handle: OnceCell::new(),
         });
-        let lane = |thread| {
+        let narrow = |thread| {
             let (lane, end) = Lane::new();
             let files = Files::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
             all.spawn(thread, files.serve(end));
+            lane
+        };
+        let lane = |thread| {
+            let mut lane = narrow(thread);
+            (1..config.cores).for_each(|_| lane.widen(narrow(thread)));
             lane
         };
         let bucket_url = if url.starts_with(DATABASE) {

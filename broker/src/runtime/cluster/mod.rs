@@ -136,6 +136,17 @@ pub(super) fn cache_max(settings: &Settings, cores: u16) -> u64 {
     read_cache(settings, cores) * 3 / 2 / u64::from(cores) + idle_blocks(settings, cores) as u64
 }
 
+/// Threads for the bucket's files: one of each kind for every core, as far as the budget gives each a whole cache.
+fn caches(settings: &Settings, cores: u16) -> Caches {
+    let all = share(settings, 16, 1, 4 << 20, FILE_CACHE_MAX * u64::from(cores));
+    let reads = all.min(to_usize(FILE_CACHE_MAX));
+    Caches {
+        reads,
+        jobs: (reads / 4).max(4 << 20),
+        threads: all / reads,
+    }
+}
+
 impl Member {
     /// Starts the node. It joins when the cores run.
     pub(super) fn start(
@@ -168,11 +179,7 @@ impl Member {
             pin_ms: cluster.grace_ms,
             salt: random_nonce() as u32,
         };
-        let reads = share(settings, 16, 1, 4 << 20, FILE_CACHE_MAX);
-        let caches = Caches {
-            reads,
-            jobs: (reads / 4).max(4 << 20),
-        };
+        let caches = caches(settings, topology.routing.cores());
         let (sender, joined) = sync_channel(2);
         let (maps, map) = Maps::new(hosts.to_vec());
         let host = NodeHost::new(
