@@ -17,7 +17,9 @@ use std::time::Duration;
 use glommio::io::{DmaFile, OpenOptions, ReadResult};
 use glommio::sync::Semaphore;
 use glommio::timer::sleep;
-use glommio::{GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares};
+use glommio::{
+    GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement, Shares,
+};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use vela_log::block::{PAGE, padded};
 use vela_store::file::{Dispatch, FileIo, OPEN_FOR, Task, TaskKind, Worker, plain_threads};
@@ -80,6 +82,8 @@ fn probe_ring() -> io::Result<()> {
 fn executor(core: u16) -> Option<LocalExecutor> {
     let builder = LocalExecutorBuilder::new(Placement::Unbound);
     let builder = builder.io_memory(IO_MEMORY).preempt_timer(PREEMPT);
+    // No thread for calls that block: the disk threads make those.
+    let builder = builder.blocking_thread_pool_placement(PoolPlacement::Custom(Vec::new()));
     let made = probe_ring().and_then(|()| builder.make().map_err(io_error));
     made.inspect_err(|error| {
         tracing::info!(core, "sorting and cold reads use plain file calls: {error}");
@@ -304,10 +308,6 @@ impl FileIo for DirectIo {
             );
         }
         Ok(())
-    }
-
-    async fn blocking<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> T {
-        glommio::executor().spawn_blocking(call).await
     }
 
     async fn pause(&self, time: Duration) {

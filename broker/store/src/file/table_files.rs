@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_channel::oneshot;
 use futures_util::future::join_all;
 use vela_log::sorted::{Disk, FileId, JobLimits, PageCache};
 use vela_log::wal::WalError;
@@ -22,6 +23,7 @@ use super::errors::wal_error;
 use super::recover::reserve_path;
 use super::segment::read_at;
 use super::shared::Shared;
+use super::threads::Job;
 use super::{Mirror, Operation};
 
 /// Files that a thread keeps open for reading: those that it has read last.
@@ -58,9 +60,6 @@ pub trait FileIo {
     /// Writes whole pages.
     async fn write(&self, file: &Self::Direct, offset: u64, data: &[u8]) -> io::Result<()>;
 
-    /// Makes a call that may block for long.
-    async fn blocking<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> T;
-
     /// Waits for another thread.
     async fn wait<T>(&self, answer: impl Future<Output = T>) -> T {
         answer.await
@@ -88,10 +87,6 @@ impl FileIo for PlainIo {
 
     async fn write(&self, file: &Infallible, _: u64, _: &[u8]) -> io::Result<()> {
         match *file {}
-    }
-
-    async fn blocking<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> T {
-        call()
     }
 
     async fn wait<T>(&self, answer: impl Future<Output = T>) -> T {
@@ -358,9 +353,16 @@ impl<F: FileIo> TableFiles<'_, F> {
 
     /// Syncs a file or a directory. The log has to know of every flush, see [`Shared::flushing`].
     async fn sync(&self, file: Arc<File>) -> io::Result<()> {
-        let log = self.log.clone();
-        let sync = move || log.map_or_else(|| file.sync_all(), |log| log.flush(&file));
-        self.worker.io.blocking(sync).await
+        let Some(log) = &self.log else {
+            return file.sync_all();
+        };
+        let (reply, outcome) = oneshot::channel();
+        log.send(Job::Flush(Arc::clone(log), file, reply));
+        self.worker
+            .io
+            .wait(outcome)
+            .await
+            .map_err(io::Error::other)?
     }
 
     async fn new_file(&self, file: FileId) -> io::Result<NewFile<F::Direct>> {

@@ -4,9 +4,13 @@
 //! nor the segment that it waits for. The logs bound the queues: writes by their byte budgets, reads by their limits,
 //! and all other jobs at one of a kind per log.
 
+use std::fs::File;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
+
+use futures_channel::oneshot;
 
 use super::background::Dispatch;
 use super::chores::{Chores, Priority};
@@ -26,6 +30,8 @@ pub(super) enum Job {
     Forget(PathBuf),
     /// The periodic sync of `--sync interval`.
     Sync(Weak<Shared>),
+    /// Syncs a file of a sort or a merge.
+    Flush(Arc<Shared>, Arc<File>, oneshot::Sender<io::Result<()>>),
     Housekeep(Arc<Chores>, Priority),
     /// The housekeeper's timer that was set for this time.
     Timer(Weak<Chores>, Instant),
@@ -39,6 +45,7 @@ impl Job {
             Self::Read(log, job) => reader().read(&log, &job),
             Self::Forget(path) => reader().forget(&path),
             Self::Sync(log) => log.upgrade().iter().for_each(|log| log.sync_on_timer()),
+            Self::Flush(log, file, reply) => drop(reply.send(log.flush(&file))),
             Self::Housekeep(chores, priority) => chores.take_turn(priority),
             Self::Timer(chores, at) => chores
                 .upgrade()
@@ -54,6 +61,7 @@ pub struct DiskThreads {
     writes: LaneId,
     reads: LaneId,
     syncs: LaneId,
+    flushes: LaneId,
     openings: LaneId,
     housekeeping: LaneId,
     reader: Arc<Mutex<BlockReader>>,
@@ -89,6 +97,7 @@ impl DiskThreads {
             writes: pool.lane(WRITERS),
             reads: pool.lane(1),
             syncs: pool.lane(1),
+            flushes: pool.lane(1),
             openings: pool.lane(1),
             housekeeping: pool.lane(1),
             reader: Arc::default(),
@@ -102,6 +111,7 @@ impl DiskThreads {
             Job::Write(..) => self.writes,
             Job::Read(..) | Job::Forget(_) => self.reads,
             Job::Sync(_) => self.syncs,
+            Job::Flush(..) => self.flushes,
             Job::Housekeep(_, Priority::Opening) => self.openings,
             Job::Housekeep(_, Priority::Background) | Job::Timer(..) => self.housekeeping,
         }
