@@ -279,6 +279,8 @@ pub(super) fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOpti
             }
             Sync::Never => SyncMode::Never,
         },
+        // Two segments may still have to reach the disk.
+        close_wait: Duration::from_secs(if settings.sync == Sync::Always { 1 } else { 5 }),
         nonce: random_nonce(),
         faults: SlowWrites::of(settings),
         ..FileOptions::default()

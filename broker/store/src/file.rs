@@ -1,4 +1,4 @@
-//! The embedded log of one shard: segment files that are written with direct IO and group commit.
+//! The embedded log of one shard: segment files that are written with group commit, and with direct IO if synced.
 //!
 //! `DATA/lane-N/` holds `00000001.seg` (blocks), `*.spare` (files that wait to become segments), `*.removing` (files
 //! that are being removed), `reserve`, `*.checkpoint`, `manifest` (ends of earlier epochs, dropped segments), and the

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Advice, fadvise};
+
 use super::super::regular;
 use super::errors::wal_error;
 use super::manifest::Manifest;
@@ -134,6 +136,10 @@ fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<FoundBloc
     let path = segment_path(dir, segment.id);
     let fail = |e: io::Error| wal_error("reading", &path, &e);
     let file = regular::open(&path).map_err(fail)?;
+    // After a failed sync the page cache may hold pages that the device does not have.
+    if let Err(error) = fadvise(&file, 0, None, Advice::DontNeed) {
+        tracing::debug!("{} is verified from the cache: {error}", path.display());
+    }
     let mut blocks = Vec::new();
     let mut offset = SEGMENT_HEADER_LEN as u64;
     while offset < segment.len {

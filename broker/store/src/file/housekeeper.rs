@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::checkpoints::Checkpoints;
@@ -54,6 +55,8 @@ pub(super) struct Housekeeper {
     waiting: Option<NextSegment>,
     /// Id and size of the newest segment, until the manifest has them.
     opened: Option<(u64, u64)>,
+    /// The first block of the newest segment.
+    newest_seq: u64,
     retry_at: Option<Instant>,
     /// Dropped segments that the manifest on disk does not list yet.
     to_drop: Vec<Hole>,
@@ -79,6 +82,7 @@ impl Housekeeper {
             checkpoints,
             waiting: None,
             opened: None,
+            newest_seq: 0,
             retry_at: None,
             to_drop: Vec::new(),
             pinned: Vec::new(),
@@ -185,6 +189,13 @@ impl Housekeeper {
         let shared = &self.shared;
         let header = shared.segment_header(next.id, next.first_seq);
         let dsync = shared.options.sync == SyncMode::Always;
+        // The page cache takes more than the disk, and receipts must not run ahead by more than two segments.
+        if !dsync
+            && shared.synced.load(Ordering::Acquire) + 1 < self.newest_seq
+            && let Err(error) = shared.sync_dirty()
+        {
+            return shared.report(Completion::OpenFailed { error });
+        }
         let opened = self.spares.take(next.block_len).and_then(|(path, len)| {
             let put = || put_in_service(&shared.dir, &path, &header, dsync);
             let file = shared
@@ -198,7 +209,7 @@ impl Housekeeper {
                 let id = next.id;
                 shared.report(Completion::Opened { id, len, file });
                 self.spares.opened(next.first_seq, len);
-                self.opened = Some((id, len));
+                (self.opened, self.newest_seq) = (Some((id, len)), next.first_seq);
             }
             Err(e) => {
                 let error = wal_error("making a segment in", &shared.dir, &e);

@@ -65,3 +65,17 @@ fn the_allocated_spare_is_zeroed_when_the_log_calms_down_and_no_segment_is() {
     drop(wal);
     assert_eq!(recover(data.path(), 2).unwrap().0, written);
 }
+
+#[test]
+fn unsynced_blocks_stay_within_two_segments() {
+    let sync = SyncMode::Interval(Duration::from_secs(3600));
+    let (_data, mut wal) = fresh(FileOptions { sync, ..small() });
+    for _ in 0..8 {
+        put(&mut wal, &[vec![0; 40_000]]);
+        let unsynced = wal
+            .segments()
+            .into_iter()
+            .filter(|it| it.last_seq > wal.synced());
+        assert!((1..=2).contains(&unsynced.count()));
+    }
+}
