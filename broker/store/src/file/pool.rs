@@ -19,18 +19,17 @@ const LINGER: Duration = Duration::from_secs(10);
 
 type Call = Box<dyn FnOnce() + Send>;
 
-/// Calls that begin in order, a bounded number at a time. They wait for those of no other lane.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct LaneId(usize);
+struct LaneId(usize);
 
-struct Lane {
+struct Queue {
     free: usize,
     waiting: VecDeque<Call>,
 }
 
 #[derive(Default)]
 struct State {
-    lanes: Vec<Lane>,
+    lanes: Vec<Queue>,
     /// Calls that have a place in their lanes.
     ready: VecDeque<(LaneId, Call)>,
     /// By due time and a serial number.
@@ -64,6 +63,7 @@ impl State {
 struct Threads {
     state: Mutex<State>,
     changed: Condvar,
+    name: &'static str,
     prepare: fn(),
 }
 
@@ -80,9 +80,7 @@ impl Threads {
         (state.idle, state.lingers_until) = (1, Some(Instant::now() + LINGER));
         drop(state);
         let (threads, thread) = (Arc::clone(self), std::thread::Builder::new());
-        let started = thread
-            .name("vela-disk".into())
-            .spawn(move || threads.serve());
+        let started = thread.name(self.name.into()).spawn(move || threads.serve());
         let mut state = self.lock();
         state.idle -= usize::from(started.is_err());
         state.is_refused &= started.is_err();
@@ -147,40 +145,56 @@ pub(super) struct Pool(Arc<Threads>);
 
 impl Pool {
     /// Each thread calls `prepare` first, and inherits the CPUs of this function's caller.
-    pub(super) fn start(prepare: fn()) -> io::Result<Self> {
+    pub(super) fn start(name: &'static str, prepare: fn()) -> io::Result<Arc<Self>> {
         let threads = Arc::new(Threads {
             state: Mutex::default(),
             changed: Condvar::new(),
+            name,
             prepare,
         });
         threads.keep_one_idle(threads.lock())?;
-        Ok(Self(threads))
+        Ok(Arc::new(Self(threads)))
     }
 
     /// A new lane for so many calls at a time.
-    pub(super) fn lane(&self, free: usize) -> LaneId {
+    pub(super) fn lane(self: &Arc<Self>, free: usize) -> Lane {
         let (lanes, waiting) = (&mut self.0.lock().lanes, VecDeque::new());
-        lanes.push(Lane { free, waiting });
-        LaneId(lanes.len() - 1)
+        lanes.push(Queue { free, waiting });
+        Lane {
+            pool: Arc::clone(self),
+            id: LaneId(lanes.len() - 1),
+        }
+    }
+}
+
+/// Calls that begin in order, a bounded number at a time. They wait for those of no other lane.
+pub(super) struct Lane {
+    pool: Arc<Pool>,
+    id: LaneId,
+}
+
+impl Lane {
+    pub(super) fn pool(&self) -> &Arc<Pool> {
+        &self.pool
     }
 
-    pub(super) fn run(&self, lane: LaneId, call: impl FnOnce() + Send + 'static) {
-        let is_ready = self.0.lock().advance(lane, Some(Box::new(call)));
+    pub(super) fn run(&self, call: impl FnOnce() + Send + 'static) {
+        let is_ready = self.pool.0.lock().advance(self.id, Some(Box::new(call)));
         if is_ready {
-            self.0.changed.notify_one();
+            self.pool.0.changed.notify_one();
         }
     }
 
-    pub(super) fn run_at(&self, at: Instant, lane: LaneId, call: impl FnOnce() + Send + 'static) {
-        let mut state = self.0.lock();
+    pub(super) fn run_at(&self, at: Instant, call: impl FnOnce() + Send + 'static) {
+        let mut state = self.pool.0.lock();
         state.serial += 1;
         let key = (at, state.serial);
-        state.timed.insert(key, (lane, Box::new(call)));
+        state.timed.insert(key, (self.id, Box::new(call)));
         let is_first = state.timed.keys().next() == Some(&key);
         drop(state);
         if is_first {
             // Any of them may be the one that stays idle.
-            self.0.changed.notify_all();
+            self.pool.0.changed.notify_all();
         }
     }
 }
@@ -200,12 +214,12 @@ mod tests {
 
     #[test]
     fn a_full_lane_holds_up_only_its_own_calls_and_spare_threads_end() {
-        let pool = Pool::start(|| {}).unwrap();
+        let pool = Pool::start("test", || {}).unwrap();
         let (wide, other) = (pool.lane(5), pool.lane(1));
         let ((began, begun), (release, hold)) = (unbounded(), bounded::<()>(0));
         for number in 0..6 {
             let (began, hold) = (began.clone(), hold.clone());
-            pool.run(wide, move || {
+            wide.run(move || {
                 began.send(number).unwrap();
                 hold.recv().unwrap_err();
             });
@@ -213,7 +227,7 @@ mod tests {
         let next = || begun.recv_timeout(LINGER).unwrap();
         assert_eq!((0..5).map(|_| next()).max(), Some(4));
         let soon = Instant::now() + Duration::from_millis(20);
-        pool.run_at(soon, other, move || began.send(100).unwrap());
+        other.run_at(soon, move || began.send(100).unwrap());
         assert_eq!(next(), 100);
         pool.0.lock().lingers_until = Some(soon);
         drop(release);

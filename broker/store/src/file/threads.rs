@@ -14,7 +14,7 @@ use futures_channel::oneshot;
 
 use super::background::Dispatch;
 use super::chores::{Chores, Priority};
-use super::pool::{LaneId, Pool};
+use super::pool::{Lane, Pool};
 use super::reader::{BlockReader, ReadJob};
 use super::shared::{Shared, WriteJob};
 use vela_log::wal::WalError;
@@ -57,13 +57,12 @@ impl Job {
 
 /// The lanes that write, read, sync and keep house for the logs of one core.
 pub struct DiskThreads {
-    pool: Arc<Pool>,
-    writes: LaneId,
-    reads: LaneId,
-    syncs: LaneId,
-    flushes: LaneId,
-    openings: LaneId,
-    housekeeping: LaneId,
+    writes: Lane,
+    reads: Lane,
+    syncs: Lane,
+    flushes: Lane,
+    openings: Lane,
+    housekeeping: Lane,
     reader: Arc<Mutex<BlockReader>>,
     pub(super) background: Dispatch,
 }
@@ -75,55 +74,54 @@ impl std::fmt::Debug for DiskThreads {
 }
 
 impl DiskThreads {
-    /// Starts the first thread. Each calls `prepare` first. They inherit the caller's CPU affinity, so a pinned core should
-    /// not call this. Cold reads, sorts and merges go to `background`.
+    /// Starts the first threads. Each writer calls `prepare_writer` first. They inherit the caller's CPU affinity, so a pinned
+    /// core should not call this. Cold reads, sorts and merges go to `background`.
     ///
     /// # Errors
     /// `Unavailable` if the system refuses a thread.
-    pub fn start(prepare: fn(), background: Dispatch) -> Result<Arc<Self>, WalError> {
-        let pool = Pool::start(prepare);
-        let pool =
-            pool.map_err(|e| WalError::Unavailable(format!("starting a helper thread: {e}")))?;
-        Ok(Self::on(Arc::new(pool), background))
+    pub fn start(prepare_writer: fn(), background: Dispatch) -> Result<Arc<Self>, WalError> {
+        let refused = |e| WalError::Unavailable(format!("starting a helper thread: {e}"));
+        let writers = Pool::start("vela-write", prepare_writer).map_err(refused)?;
+        let others = Pool::start("vela-disk", || {}).map_err(refused)?;
+        Ok(Self::on(&writers, &others, background))
     }
 
     /// Lanes for another core on the same threads.
     pub fn for_another_core(&self, background: Dispatch) -> Arc<Self> {
-        Self::on(Arc::clone(&self.pool), background)
+        Self::on(self.writes.pool(), self.reads.pool(), background)
     }
 
-    fn on(pool: Arc<Pool>, background: Dispatch) -> Arc<Self> {
+    fn on(writers: &Arc<Pool>, others: &Arc<Pool>, background: Dispatch) -> Arc<Self> {
         Arc::new(Self {
-            writes: pool.lane(WRITERS),
-            reads: pool.lane(1),
-            syncs: pool.lane(1),
-            flushes: pool.lane(1),
-            openings: pool.lane(1),
-            housekeeping: pool.lane(1),
+            writes: writers.lane(WRITERS),
+            reads: others.lane(1),
+            syncs: others.lane(1),
+            flushes: others.lane(1),
+            openings: others.lane(1),
+            housekeeping: others.lane(1),
             reader: Arc::default(),
             background,
-            pool,
         })
     }
 
-    fn lane_for(&self, job: &Job) -> LaneId {
+    fn lane_for(&self, job: &Job) -> &Lane {
         match job {
-            Job::Write(..) => self.writes,
-            Job::Read(..) | Job::Forget(_) => self.reads,
-            Job::Sync(_) => self.syncs,
-            Job::Flush(..) => self.flushes,
-            Job::Housekeep(_, Priority::Opening) => self.openings,
-            Job::Housekeep(_, Priority::Background) | Job::Timer(..) => self.housekeeping,
+            Job::Write(..) => &self.writes,
+            Job::Read(..) | Job::Forget(_) => &self.reads,
+            Job::Sync(_) => &self.syncs,
+            Job::Flush(..) => &self.flushes,
+            Job::Housekeep(_, Priority::Opening) => &self.openings,
+            Job::Housekeep(_, Priority::Background) | Job::Timer(..) => &self.housekeeping,
         }
     }
 
     pub(super) fn send(&self, job: Job) {
         let reader = Arc::clone(&self.reader);
-        self.pool.run(self.lane_for(&job), move || job.run(&reader));
+        self.lane_for(&job).run(move || job.run(&reader));
     }
 
     pub(super) fn send_at(&self, at: Instant, job: Job) {
         let reader = Arc::clone(&self.reader);
-        (self.pool).run_at(at, self.lane_for(&job), move || job.run(&reader));
+        self.lane_for(&job).run_at(at, move || job.run(&reader));
     }
 }
