@@ -71,7 +71,7 @@ const GAUGES: [Metric<Status, u64>; 10] = [
     ),
     (
         "vela_cluster_held_bytes_limit",
-        "The value of vela_cluster_held_bytes at which publishes wait",
+        "The value of vela_cluster_held_bytes at which floods wait; all publishes do at an eighth more",
         |it| it.held_bytes_max,
     ),
     (
