@@ -5,7 +5,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     data_dir: String = "./data".to_owned(),
     "dataDir";
 
-    /// When a publish or acknowledgement counts as done: on disk (always), on disk at the latest after syncIntervalMillis (interval), or handed to the kernel (never).
+    /// When a publish or acknowledgement counts as done: on disk (always), handed to the kernel and synced every syncIntervalMillis (interval), or handed to the kernel (never).
     sync: Sync = Sync::Always,
     "sync";
 
@@ -25,7 +25,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     core_ports: CorePorts = CorePorts::Off,
     "corePorts";
 
-    /// How long a lightly loaded connection's bytes may wait to be read together with others. 0: lowest latency, highest cost per message.
+    /// How long a lightly loaded connection's bytes may wait to be read together with others. 0: lowest latency, highest cost per message. Below the default, many busy shards do not wait to save writes either.
     tick_us: u64 = 2000,
     "tickUs" in 0..=10000 as "microseconds";
 

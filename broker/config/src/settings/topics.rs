@@ -150,7 +150,7 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     managed_ledger_max_size_per_ledger_mbytes: u64 = 2048,
     "managedLedgerMaxSizePerLedgerMbytes" in 1..=1048576 as "MiB";
 
-    /// Memory of the whole broker that caches log blocks for reads; while bufferMemory is short it gives way. auto: a fifth of bufferMemory, at most 64.
+    /// Memory of the whole broker that caches log blocks for reads; while bufferMemory is short it gives way. auto: 32 for each core and at least 64, within a fifth of bufferMemory; a single broker grows it to that fifth while consumers lag.
     managed_ledger_cache_size_mb: CacheSize = CacheSize::Auto,
     "managedLedgerCacheSizeMB" in 1..=1048576 as "MiB";
 
