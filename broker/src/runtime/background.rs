@@ -7,14 +7,15 @@
 use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::io;
-use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use glommio::io::{DmaFile, OpenOptions, ReadResult};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use glommio::io::{DmaFile, OpenOptions};
 use glommio::sync::Semaphore;
 use glommio::timer::sleep;
 use glommio::{
@@ -26,11 +27,10 @@ use vela_store::file::{Dispatch, FileIo, OPEN_FOR, Task, TaskKind, Worker, plain
 use vela_system::{Niceness, give_way_to_cores};
 
 use super::reactor::Kind;
+use super::read_window::{PIECE, ReadWindow};
 
 /// Cold reads that a core has under way at once, and as many of the log; the others wait.
 const READS_MAX: u64 = 8;
-/// Bytes that a core has the disk read at once. A receipt may wait behind them.
-const READ_BYTES_MAX: usize = 2 << 20;
 /// glommio 0.9 parks although tasks are ready if its preemption timer expires just before it runs them, which is common
 /// on a thread that shares its CPU. So that timer is out of reach. Jobs give way at each read and write instead.
 const PREEMPT: Duration = Duration::from_secs(3600);
@@ -129,7 +129,7 @@ fn serve_on(executor: &LocalExecutor, first: Task, tasks: &mut UnboundedReceiver
         ]
     });
     let (worker, running) = (
-        Rc::new(Worker::new(DirectIo::new())),
+        Rc::new(Worker::new(DirectIo::default())),
         Rc::new(Cell::new(0_usize)),
     );
     let spawn = |task: Task| {
@@ -178,26 +178,9 @@ fn serve_on(executor: &LocalExecutor, first: Task, tasks: &mut UnboundedReceiver
 }
 
 /// Direct IO on the thread's executor.
+#[derive(Default)]
 struct DirectIo {
-    /// glommio's own would let short reads pass a long one for ever.
-    read_bytes: tokio::sync::Semaphore,
-}
-
-impl DirectIo {
-    fn new() -> Self {
-        Self {
-            read_bytes: tokio::sync::Semaphore::new(READ_BYTES_MAX),
-        }
-    }
-}
-
-/// Whole pages, and the part of them that was asked for.
-struct Pages(ReadResult, Range<usize>);
-
-impl AsRef<[u8]> for Pages {
-    fn as_ref(&self) -> &[u8] {
-        self.0.get(self.1.clone()).unwrap_or_default()
-    }
+    window: ReadWindow,
 }
 
 /// glommio's own conversion loses the error's number.
@@ -254,7 +237,6 @@ fn is_known_device(file: &File) -> bool {
 
 impl FileIo for DirectIo {
     type Direct = DmaFile;
-    type Pages = Pages;
 
     async fn direct(&self, file: &File, write: bool) -> Option<DmaFile> {
         if !is_known_device(file) {
@@ -282,17 +264,29 @@ impl FileIo for DirectIo {
         opened.ok().filter(|file| file.alignment() <= PAGE as u64)
     }
 
-    async fn read(&self, file: &DmaFile, offset: u64, len: usize) -> io::Result<Pages> {
-        // Two reads may always be under way, and 16 at most.
-        let weight = len.clamp(READ_BYTES_MAX / 16, READ_BYTES_MAX / 2);
-        let place = self.read_bytes.acquire_many(weight as u32).await;
-        let _place = place.map_err(io::Error::other)?;
+    async fn read(&self, file: &DmaFile, offset: u64, len: usize) -> io::Result<Bytes> {
         // Whole pages: glommio may have taken the alignment from another device.
-        let skip = (offset % PAGE as u64) as usize;
-        let pages = file.read_at_aligned(offset - skip as u64, padded(skip + len));
-        let pages = pages.await.map_err(io_error)?;
-        let wanted = skip..pages.len().min(skip + len);
-        Ok(Pages(pages, wanted))
+        let mut skip = (offset % PAGE as u64) as usize;
+        let (start, all) = (offset - skip as u64, padded(skip + len));
+        let read = |at: usize| {
+            let bytes = PIECE.min(all - at);
+            self.window
+                .run(bytes, file.read_at_aligned(start + at as u64, bytes))
+        };
+        let mut pieces = stream::iter((0..all).step_by(PIECE)).map(read).buffered(4);
+        let mut data = Vec::with_capacity(len);
+        while let Some(piece) = pieces.try_next().await.map_err(io_error)? {
+            let end = piece.len().min(skip + len - data.len());
+            data.extend_from_slice(
+                piece
+                    .get(std::mem::take(&mut skip)..end)
+                    .unwrap_or_default(),
+            );
+            if piece.len() < PIECE {
+                break;
+            }
+        }
+        Ok(data.into())
     }
 
     async fn write(&self, file: &DmaFile, mut offset: u64, mut data: &[u8]) -> io::Result<()> {
@@ -324,13 +318,39 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_long_read_is_joined_from_its_pieces_and_ends_with_the_file() {
+        let Some(executor) = executor(0) else { return };
+        let (file, io) = (tempfile::NamedTempFile::new().unwrap(), DirectIo::default());
+        let bytes = Vec::from_iter((0..6 * PIECE).map(|n| (n % 251) as u8));
+        file.as_file().write_all_at(&bytes, 0).unwrap();
+        executor.run(async {
+            let Some(direct) = io.direct(file.as_file(), false).await else {
+                return;
+            };
+            for (at, len) in [
+                (5, 0),
+                (5, PIECE),
+                (PAGE + 1, 5 * PIECE),
+                (PIECE, 20 * PIECE),
+                (PAGE, 9 * PIECE),
+            ] {
+                let read = io.read(&direct, at as u64, len).await.unwrap();
+                assert!(
+                    bytes.get(at..bytes.len().min(at + len)) == Some(&read),
+                    "{len} at {at}"
+                );
+            }
+        });
+    }
+
     /// After a restore, a merge reads from the bucket and writes before anything is read from the disk.
     #[test]
     fn direct_io_works_if_the_first_file_is_a_new_one() {
         let Some(executor) = executor(0) else { return };
         let file = tempfile::NamedTempFile::new().unwrap();
         executor.run(async {
-            let io = DirectIo::new();
+            let io = DirectIo::default();
             if let Some(direct) = io.direct(file.as_file(), true).await {
                 io.write(&direct, 0, &[7; 2 * PAGE]).await.unwrap();
                 assert_eq!(

@@ -38,6 +38,7 @@ mod preflight;
 mod queues;
 mod raw;
 mod reactor;
+mod read_window;
 mod reading;
 pub(crate) mod repair;
 mod replication;

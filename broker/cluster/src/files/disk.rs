@@ -242,10 +242,7 @@ impl<B: Bucket + 'static> Disk for ShardDisk<B> {
         Box::pin(remains.read(&self.files, whole, range)).await
     }
 
-    async fn read_all(
-        &self,
-        ranges: &[(FileId, u64, usize)],
-    ) -> Result<Vec<impl AsRef<[u8]>>, WalError> {
+    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
         let read = |&(file, offset, len): &(FileId, u64, usize)| self.read(file, offset, len);
         try_join_all(ranges.iter().map(read)).await
     }

@@ -62,23 +62,23 @@ impl RangeRead {
         let rows: Vec<Row> = self.parts.iter().map_while(place).collect();
         let (mut runs, start) = (rows.chunk_by(are_near), self.entries.start());
         let ranges: Vec<_> = runs.clone().filter_map(range_of).collect();
-        let mut data = Vec::with_capacity(self.entries.bytes as usize);
-        let mut ends = Vec::with_capacity(self.entries.count as usize);
+        let mut entries = Entries::new(&self.entries, start, 0);
         for ranges in ranges.chunks(RANGES_MAX) {
-            for (bytes, (_, offset, _)) in disk.read_all(ranges).await?.iter().zip(ranges) {
-                for row in runs.next().unwrap_or_default() {
+            for (buffer, (_, offset, _)) in disk.read_all(ranges).await?.iter().zip(ranges) {
+                let of_row = |row: &Row| {
                     let at = (u64::from(row.offset) - offset) as usize;
-                    let records = bytes.as_ref().get(at..at + row.len as usize);
-                    for entry in entries_of(row, records.unwrap_or_default()) {
-                        if entry.at.entry == start.entry + ends.len() as i64 {
-                            data.extend_from_slice(entry.data);
-                            ends.push(data.len() as u32);
-                        }
-                    }
-                }
+                    entries_of(
+                        row,
+                        buffer.get(at..at + row.len as usize).unwrap_or_default(),
+                    )
+                };
+                let stored = runs.next().into_iter().flatten().flat_map(of_row);
+                let next = stored.zip(entries.end().entry..);
+                let next = next.map_while(|(it, entry)| (it.at.entry == entry).then_some(it.data));
+                entries.extend(&Vec::from_iter(next), Some(buffer));
             }
         }
-        Ok(Entries::unsorted(start, data, ends))
+        Ok(entries)
     }
 }
 

@@ -109,11 +109,8 @@ pub trait Disk {
     /// Reads `len` bytes at `offset`; fewer only at the end of the file. `Corrupt` if the file does not exist.
     async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError>;
 
-    /// [`Self::read`] of a few ranges at once, for a query. The bytes are only lent, so direct IO need not copy them.
-    async fn read_all(
-        &self,
-        ranges: &[(FileId, u64, usize)],
-    ) -> Result<Vec<impl AsRef<[u8]>>, WalError> {
+    /// [`Self::read`] of a few ranges at once, for a query. Each keeps no memory beyond its own alive.
+    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
         let mut all = Vec::with_capacity(ranges.len());
         for &(file, offset, len) in ranges {
             all.push(self.read(file, offset, len).await?);

@@ -6,11 +6,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::index::Page;
 use super::records::entries_of;
-use super::{Disk, FileId, PageCache, Question, REMOVED, Reply, Row, Table, salvage};
+use super::{Disk, Entries, FileId, PageCache, Question, REMOVED, Reply, Row, Table, salvage};
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
@@ -74,111 +72,6 @@ pub enum Found {
     Schedule(Reply),
     /// For [`Target::Entry`], and only from [`Work`](super::Work): these entries around it are damaged or missing.
     Lost(Range<Position>, WalError),
-}
-
-/// Consecutive, verified entries of one ledger.
-#[derive(Clone, Debug)]
-pub struct Entries {
-    /// The position of the first.
-    pub start: Position,
-    /// Bytes of all earlier entries of the ledger.
-    pub before: u64,
-    /// The broker had stored all of them by this time, milliseconds since 1970.
-    pub stored_ms: u64,
-    data: Bytes,
-    /// Where each entry ends in `data`.
-    ends: Vec<u32>,
-    /// Bytes that removed entries had beyond theirs in `data`. They count as spread evenly over all entries.
-    missing: u64,
-}
-
-impl Entries {
-    /// Entries of a piece from `start` on, with so many bytes of the piece before them.
-    pub(super) fn of<'a>(
-        row: &Row,
-        start: Position,
-        skipped: usize,
-        entries: impl Iterator<Item = &'a [u8]>,
-    ) -> Self {
-        let (mut data, mut ends) = (Vec::new(), Vec::new());
-        for entry in entries {
-            data.extend_from_slice(entry);
-            ends.push(data.len() as u32);
-        }
-        data.shrink_to_fit();
-        Self {
-            start,
-            before: row.before + skipped as u64,
-            stored_ms: row.stored_ms,
-            data: data.into(),
-            ends,
-            missing: 0,
-        }
-    }
-
-    /// Entries of the log, which has no sizes or times of them. `ends` says where each ends in `data`.
-    pub(crate) fn unsorted(start: Position, mut data: Vec<u8>, ends: Vec<u32>) -> Self {
-        data.shrink_to_fit();
-        Self {
-            start,
-            before: 0,
-            stored_ms: 0,
-            data: data.into(),
-            ends,
-            missing: 0,
-        }
-    }
-
-    /// The position after the last one.
-    pub fn end(&self) -> Position {
-        Position::new(self.start.ledger, self.start.entry + self.ends.len() as i64)
-    }
-
-    /// Bytes of memory.
-    pub(crate) fn memory(&self) -> usize {
-        self.data.len() + self.ends.capacity() * size_of::<u32>()
-    }
-
-    #[inline]
-    fn range(&self, at: Position) -> Option<Range<usize>> {
-        let index = usize::try_from(at.entry - self.start.entry).ok()?;
-        let end = self
-            .ends
-            .get(index)
-            .filter(|_| at.ledger == self.start.ledger)?;
-        let start = index.checked_sub(1).and_then(|index| self.ends.get(index));
-        Some(start.map_or(0, |start| *start as usize)..*end as usize)
-    }
-
-    /// One of the entries, as published.
-    #[inline]
-    pub fn get(&self, at: Position) -> Option<Bytes> {
-        self.range(at).map(|range| self.data.slice(range))
-    }
-
-    /// Bytes of all entries of the ledger before this one.
-    pub fn bytes_before(&self, at: Position) -> Option<u64> {
-        self.range(at)?;
-        Some(self.before + self.bytes_of((at.entry - self.start.entry) as usize))
-    }
-
-    /// Bytes of the first `count` entries as published.
-    fn bytes_of(&self, count: usize) -> u64 {
-        let end = count.checked_sub(1).and_then(|last| self.ends.get(last));
-        end.map_or(0, |end| {
-            u64::from(*end) + self.missing * count as u64 / self.ends.len() as u64
-        })
-    }
-
-    /// The entry that has this byte of the ledger, if it is one of these.
-    pub fn with_byte(&self, byte: u64) -> Option<Position> {
-        let byte = byte.checked_sub(self.before)?;
-        let index = (0..self.ends.len()).find(|index| byte < self.bytes_of(index + 1))?;
-        Some(Position::new(
-            self.start.ledger,
-            self.start.entry + index as i64,
-        ))
-    }
 }
 
 /// What one table has of a topic.
@@ -352,50 +245,40 @@ fn memory(row: &Row) -> usize {
 /// Reads consecutive pieces. Returns the intact entries around `wanted`, which is in the first.
 async fn read(disk: &impl Disk, rows: &[Row], wanted: Position) -> Result<Entries, WalError> {
     let first = rows.first().copied().unwrap_or_default();
-    let (mut start, mut before) = (first.start(), first.before);
-    let mut data = Vec::with_capacity(
-        rows.iter()
-            .map(|row| memory(row).min(row.bytes as usize))
-            .sum(),
-    );
-    let mut ends = Vec::with_capacity(rows.iter().map(|row| row.count.min(row.len) as usize).sum());
+    let mut entries = Entries::new(&first, first.start(), 0);
     let (ranges, mut fetched) = (ranges_of(rows), Vec::new());
     for ranges in ranges.chunks(RANGES_MAX) {
         fetched.extend(disk.read_all(ranges).await?);
     }
-    'pieces: for (range, bytes) in rows.chunk_by(adjoin).zip(fetched) {
-        let mut bytes = bytes.as_ref();
-        for row in range {
-            let piece = bytes.split_off(..bytes.len().min(row.len as usize));
+    for (run, buffer) in rows.chunk_by(adjoin).zip(fetched) {
+        let (mut rest, mut found) = (&buffer[..], Vec::<&[u8]>::new());
+        for row in run {
+            let piece = rest.split_off(..rest.len().min(row.len as usize));
             for entry in entries_of(row, piece.unwrap_or_default()) {
-                if entry.at.entry != start.entry + ends.len() as i64 {
+                if entry.at.entry != entries.end().entry + found.len() as i64 {
                     // An entry before this one is damaged.
                     if entry.at > wanted {
-                        break 'pieces;
+                        break;
                     }
-                    (start, before) = (entry.at, before + data.len() as u64);
-                    data.clear();
-                    ends.clear();
+                    entries.start = entry.at;
+                    entries.before += found.drain(..).map(|it| it.len() as u64).sum::<u64>();
                 }
-                data.extend_from_slice(entry.data);
-                ends.push(data.len() as u32);
+                found.push(entry.data);
             }
         }
+        // The stand-in for a removed entry is not in the buffer.
+        entries.extend(
+            &found,
+            run.iter().all(|it| it.removed == 0).then_some(&buffer),
+        );
     }
-    let is_whole = ends.len() == rows.iter().map(|row| row.count as usize).sum::<usize>();
-    let published = match is_whole && rows.iter().any(|row| row.removed > 0) {
-        true => rows.iter().map(|row| u64::from(row.bytes)).sum(),
-        false => 0_u64,
-    };
-    let entries = Entries {
-        start,
-        before,
-        missing: published.saturating_sub(data.len() as u64),
-        stored_ms: rows.iter().map(|row| row.stored_ms).max().unwrap_or(0),
-        data: data.into(),
-        ends,
-    };
-    if entries.range(wanted).is_none() {
+    entries.stored_ms = rows.iter().map(|row| row.stored_ms).max().unwrap_or(0);
+    let is_whole =
+        entries.start == first.start() && Some(entries.end()) == rows.last().map(Row::end);
+    if is_whole && rows.iter().any(|row| row.removed > 0) {
+        entries.set_published_bytes(rows.iter().map(|row| u64::from(row.bytes)).sum());
+    }
+    if !(entries.start..entries.end()).contains(&wanted) {
         let what = format!("entry {wanted} does not match its checksum");
         return Err(disk.damage(first.file, first.offset.into(), &what));
     }

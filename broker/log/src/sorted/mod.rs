@@ -14,6 +14,7 @@
 
 mod cache;
 mod disk;
+mod entries;
 mod entry_cache;
 mod index;
 mod lookup;
@@ -31,10 +32,11 @@ mod writer;
 
 pub use self::cache::{COLD_READS_MAX, ColdCache};
 pub use self::disk::{Disk, FileId, complete};
+pub use self::entries::Entries;
 pub(crate) use self::entry_cache::EntryCache;
 pub use self::index::{PageCache, Row, Rows};
 pub(crate) use self::lookup::RANGES_MAX;
-pub use self::lookup::{Entries, Found, Query, Target};
+pub use self::lookup::{Found, Query, Target};
 pub use self::merge::{CountJob, Floors, MergeJob};
 pub use self::purge::{Acknowledged, REMOVED};
 pub use self::records::{DATA_HEADER_LEN, DataHeader, StoredEntry, entries_of, entry_at};

@@ -101,7 +101,10 @@ pub fn entry_at(bytes: &[u8], salt: u32) -> Option<(StoredEntry<'_>, usize)> {
 /// The intact entries of a piece, given the bytes of its range. In a segment other records may stand between them.
 ///
 /// Removed entries are [`REMOVED`]. If any other is missing, the two kinds cannot be told apart, and both are left out.
-pub fn entries_of<'a>(row: &Row, bytes: &'a [u8]) -> impl Iterator<Item = StoredEntry<'a>> {
+pub fn entries_of<'a>(
+    row: &Row,
+    bytes: &'a [u8],
+) -> impl Iterator<Item = StoredEntry<'a>> + use<'a> {
     match row.removed {
         0 => Vec::new().into_iter().chain(records_of(*row, bytes)),
         _ => with_removed(row, bytes)

@@ -43,7 +43,9 @@ pub(super) async fn read(disk: &impl Disk, row: &Row, wanted: Position) -> Resul
             .zip(wanted.entry..)
             .map_while(|((at, data), entry)| (at.entry == entry).then_some(*data));
         let skipped = before.map(|(_, data)| data.len()).sum();
-        return Ok(Found::Entries(Entries::of(row, wanted, skipped, run)));
+        let mut entries = Entries::new(row, wanted, skipped);
+        entries.extend(&Vec::from_iter(run), None);
+        return Ok(Found::Entries(entries));
     }
     let start = before.next_back().map_or(row.start(), |(at, _)| {
         Position::new(at.ledger, at.entry + 1)

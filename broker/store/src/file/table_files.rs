@@ -48,14 +48,12 @@ const BURST: Duration = Duration::from_millis(20);
 pub trait FileIo {
     /// A file that is open for direct IO.
     type Direct;
-    /// What such a read brings.
-    type Pages: AsRef<[u8]>;
 
     /// Opens a file once more, for direct IO. `None` where that is not possible.
     async fn direct(&self, file: &File, write: bool) -> Option<Self::Direct>;
 
     /// Up to `len` bytes at any offset: fewer only at the end of the file.
-    async fn read(&self, file: &Self::Direct, offset: u64, len: usize) -> io::Result<Self::Pages>;
+    async fn read(&self, file: &Self::Direct, offset: u64, len: usize) -> io::Result<Bytes>;
 
     /// Writes whole pages.
     async fn write(&self, file: &Self::Direct, offset: u64, data: &[u8]) -> io::Result<()>;
@@ -75,7 +73,6 @@ pub struct PlainIo;
 
 impl FileIo for PlainIo {
     type Direct = Infallible;
-    type Pages = Bytes;
 
     async fn direct(&self, _: &File, _: bool) -> Option<Infallible> {
         None
@@ -101,21 +98,6 @@ impl FileIo for PlainIo {
 enum Reading<D> {
     Direct(D),
     Plain(File),
-}
-
-/// The bytes of a read.
-enum Fetched<P> {
-    Direct(P),
-    Owned(Bytes),
-}
-
-impl<P: AsRef<[u8]>> AsRef<[u8]> for Fetched<P> {
-    fn as_ref(&self) -> &[u8] {
-        match self {
-            Self::Direct(pages) => pages.as_ref(),
-            Self::Owned(bytes) => bytes,
-        }
-    }
 }
 
 /// A file that is open for reading: its shard and id, and when it was opened.
@@ -245,39 +227,6 @@ impl<F: FileIo> TableFiles<'_, F> {
             .mirror()?
             .read_remote(file, offset..offset + len as u64)?;
         Some(self.worker.io.wait(read).await)
-    }
-
-    async fn fetch(
-        &self,
-        file: FileId,
-        offset: u64,
-        len: usize,
-    ) -> Result<Fetched<F::Pages>, WalError> {
-        self.keep_to_rate(len).await;
-        self.check(Operation::ReadRange, file)?;
-        if let Some(read) = self.read_remote(file, offset, len).await {
-            return read.map(Fetched::Owned);
-        }
-        let read = async {
-            match &*self.worker.open((self.shard, file), &self.dir).await? {
-                Reading::Direct(direct) => self
-                    .worker
-                    .io
-                    .read(direct, offset, len)
-                    .await
-                    .map(Fetched::Direct),
-                Reading::Plain(plain) => read_at(plain, offset, len).map(Fetched::Owned),
-            }
-        };
-        let read = read.await;
-        // The file may have left the disk meanwhile, and been recycled.
-        if let Some(read) = self.read_remote(file, offset, len).await {
-            return read.map(Fetched::Owned);
-        }
-        read.map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound => self.damage(file, 0, "the file does not exist"),
-            _ => wal_error("reading", &self.path(file), &e),
-        })
     }
 
     /// [`Self::check_room`], after a wait if files are leaving the disk.
@@ -426,16 +375,29 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
     }
 
     async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
-        Ok(match self.fetch(file, offset, len).await? {
-            Fetched::Direct(pages) => Bytes::copy_from_slice(pages.as_ref()),
-            Fetched::Owned(bytes) => bytes,
+        self.keep_to_rate(len).await;
+        self.check(Operation::ReadRange, file)?;
+        if let Some(read) = self.read_remote(file, offset, len).await {
+            return read;
+        }
+        let read = async {
+            match &*self.worker.open((self.shard, file), &self.dir).await? {
+                Reading::Direct(direct) => self.worker.io.read(direct, offset, len).await,
+                Reading::Plain(plain) => read_at(plain, offset, len),
+            }
+        };
+        let read = read.await;
+        // The file may have left the disk meanwhile, and been recycled.
+        if let Some(read) = self.read_remote(file, offset, len).await {
+            return read;
+        }
+        read.map_err(|e| match e.kind() {
+            io::ErrorKind::NotFound => self.damage(file, 0, "the file does not exist"),
+            _ => wal_error("reading", &self.path(file), &e),
         })
     }
 
-    async fn read_all(
-        &self,
-        ranges: &[(FileId, u64, usize)],
-    ) -> Result<Vec<impl AsRef<[u8]>>, WalError> {
+    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
         // A remote read begins when it is made, and not when it is awaited.
         let begin = |&(file, offset, len): &(FileId, u64, usize)| {
             self.mirror()?
@@ -449,14 +411,11 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
                 .zip(begun)
                 .map(|((file, offset, len), remote)| async move {
                     match remote {
-                        Some(read) => self.worker.io.wait(read).await.map(Fetched::Owned),
-                        None => self.fetch(file, offset, len).await,
+                        Some(read) => Ok(Bytes::copy_from_slice(&self.worker.io.wait(read).await?)),
+                        None => self.read(file, offset, len).await,
                     }
                 });
-        join_all(reads)
-            .await
-            .into_iter()
-            .collect::<Result<Vec<_>, _>>()
+        join_all(reads).await.into_iter().collect()
     }
 
     async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
