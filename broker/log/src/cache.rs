@@ -5,6 +5,7 @@ use std::collections::hash_map::Entry;
 use std::mem::size_of;
 use std::ops::Range;
 
+use roaring::RoaringBitmap;
 use rustc_hash::FxHashMap;
 
 use super::Position;
@@ -25,6 +26,8 @@ pub(super) const SLOT_COST: usize = 2 * size_of::<(u64, Slot)>() + 2 * size_of::
 const SLOTS_MIN: usize = 1024;
 /// The cache loses one byte of its growth for so many that are committed.
 const RELAX_PART: usize = 8;
+/// Blocks that are remembered as read. A full set is cleared.
+const READ_BACK_MAX: u64 = 16_384;
 
 /// The topic and position of an entry, and the offset of its record in the block.
 type IndexEntry = (TopicId, Position, u32);
@@ -143,6 +146,8 @@ pub struct BlockCache {
     bytes_max: usize,
     /// What it may take beyond that at present.
     growth: usize,
+    /// The low bits of the numbers of blocks that were read from the disk.
+    read_back: RoaringBitmap,
 }
 
 impl BlockCache {
@@ -155,6 +160,7 @@ impl BlockCache {
             pinned_bytes: 0,
             bytes_max,
             growth: 0,
+            read_back: RoaringBitmap::new(),
         }
     }
 
@@ -287,9 +293,16 @@ impl BlockCache {
         self.queue.retain(|seq| self.slots.contains_key(seq));
     }
 
-    /// Makes room for a block that had to be read back, until the cache has grown by `most`.
-    pub(super) fn grow(&mut self, bytes: usize, most: usize) {
-        self.growth = most.min(self.growth + bytes);
+    /// Adds a block from the disk. If it was read before, the cache grows by its size, up to `growth_max` in all. A single
+    /// pass over a backlog gains nothing from more memory.
+    pub(super) fn insert_read(&mut self, block: Block, growth_max: usize) {
+        if self.read_back.len() >= READ_BACK_MAX {
+            self.read_back.clear();
+        }
+        if growth_max > 0 && !self.read_back.insert(block.seq() as u32) {
+            self.growth = growth_max.min(self.growth + SLOT_COST + block.retained());
+        }
+        self.insert(block, false);
     }
 
     fn relax(&mut self, bytes: usize) {

@@ -171,7 +171,7 @@ fn many_lagging_topics_share_whole_blocks_in_a_cache_that_grows() {
     let mut shard = Lagging::new(config, 200, 4000, &[1000]);
     let bytes: usize = (0..200).map(|topic| shard.consume(topic)).sum();
     assert!(
-        (4..=8).contains(&shard.whole_blocks),
+        (4..=16).contains(&shard.whole_blocks),
         "{}",
         shard.whole_blocks
     );

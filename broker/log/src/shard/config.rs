@@ -20,7 +20,7 @@ pub struct ShardConfig {
     pub budget_bytes: usize,
     /// Memory for committed blocks.
     pub cache_bytes: usize,
-    /// What that may grow by while blocks have to be read back.
+    /// What that may grow by while blocks have to be read back again and again.
     pub cache_growth: usize,
     /// Memory for entries that were read without their blocks.
     pub cold_bytes: usize,

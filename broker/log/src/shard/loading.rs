@@ -345,8 +345,7 @@ impl ShardLog {
         loading.has_salvaged |= result.as_ref().is_ok_and(Block::is_salvaged);
         match result {
             Ok(block) if block.seq() == seq => {
-                self.cache.grow(block.retained(), self.config.cache_growth);
-                self.cache.insert(block, false);
+                self.cache.insert_read(block, self.config.cache_growth);
             }
             Ok(_) | Err(WalError::Corrupt { .. }) => drop(loading.bad.insert(seq, Bad::Corrupt)),
             Err(WalError::Trimmed | WalError::Absent) => drop(loading.bad.insert(seq, Bad::Gone)),
