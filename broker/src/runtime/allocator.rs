@@ -1,24 +1,24 @@
 //! Makes glibc's allocator give freed memory back to the kernel. Other allocators are left as they are.
 #![allow(unsafe_code)]
 
-/// The working size above which the defaults waste too little to matter.
+/// The working size above which huge pages waste too little to matter, and the thresholds grow no more.
 const SMALL: u64 = 1 << 30;
 
 /// Fits the allocator to a broker that is to stay within `working_size` bytes.
 ///
 /// By default, one large allocation raises glibc's thresholds for good: the heap of each thread then keeps up to
 /// 64 MiB free at its top, which not even [`trim`] returns, and a vector of up to 32 MiB is copied when it grows.
+/// Until then they are so low that most buffers of a read get new pages from the kernel.
 pub(super) fn tune(working_size: u64) {
-    if working_size > SMALL {
-        return;
-    }
     // With huge pages, each thread's stack and heap would take 2 MiB at least.
-    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+    if working_size <= SMALL
+        && let Err(error) = rustix::thread::disable_transparent_huge_pages(true)
+    {
         tracing::debug!("transparent huge pages stay as they are: {error}");
     }
     #[cfg(target_env = "gnu")]
     for option in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
-        let bytes = i32::try_from(working_size / 64).unwrap_or(i32::MAX);
+        let bytes = i32::try_from(working_size.min(SMALL) / 64).unwrap_or(i32::MAX);
         // SAFETY: `mallopt` takes no pointer, and both values of a threshold are valid for any thread that reads it.
         if unsafe { libc::mallopt(option, bytes) } == 0 {
             tracing::debug!(option, bytes, "the allocator keeps its threshold");
