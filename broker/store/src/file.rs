@@ -68,7 +68,7 @@ use self::pending::{Pending, Writer};
 pub use self::restore::{RestoredShard, has_offloaded};
 pub(super) use self::rewrite::Rewrite;
 pub use self::rewrite::keep;
-use self::segment::{SEGMENT_HEADER_LEN, STEP, SegmentFile, SegmentHeader};
+use self::segment::{SEGMENT_HEADER_LEN, SegmentFile, SegmentHeader};
 use self::shared::{Attachment, Completion, Shared, WriteJob};
 use self::spares::{BUSY_AFTER, Demand, Spares};
 pub use self::stored::{Offloaded, StoredFiles};
@@ -83,9 +83,6 @@ use vela_log::wal::{FileWrite, Recovery, Segment, Space, Wake, WalError, WalEven
 
 /// The newest blocks, whose offsets are kept from writing. The reader scans the segments of older ones.
 const OFFSETS_MAX: u64 = 65_536;
-/// The longest write that is left to the log's caller while another block is pending, in bytes. A longer one means that
-/// the core is busy, and then a writer thread gets a CPU sooner than the kernel worker behind a synced write of the ring.
-const HANDED_MAX: usize = 32 << 10;
 
 /// A segment that was not dropped.
 #[derive(Debug)]
@@ -132,7 +129,7 @@ pub struct FileWal {
     pending: Pending,
     /// The last block whose commit was reported as an event.
     reported: u64,
-    /// Whether the log's caller carries out short writes.
+    /// Whether the log's caller carries out writes.
     caller_writes: bool,
     /// Writes that the caller has not taken yet.
     handed: Vec<FileWrite>,
@@ -337,20 +334,10 @@ impl FileWal {
         }
     }
 
-    /// The log's caller gets the writes that are one short call.
+    /// The log's caller gets the writes that are one call.
     fn writer_for(&self, job: &WriteJob) -> Writer {
-        // The size of a lone block does not mean that the core is busy.
-        let max = if self.pending.len() == 1 {
-            STEP
-        } else {
-            HANDED_MAX
-        };
-        let max = if std::env::var_os("X_RING").is_some() {
-            usize::MAX
-        } else {
-            max
-        };
-        match self.caller_writes && job.file.takes_concurrent_writes() && job.bytes.len() <= max {
+        let is_one_call = !self.shared.writes_in_pieces(&job.bytes);
+        match self.caller_writes && job.file.takes_concurrent_writes() && is_one_call {
             true => Writer::Caller,
             false => Writer::Thread,
         }

@@ -103,7 +103,7 @@ pub struct FileOptions {
     pub nonce: u64,
     /// How long closing waits for writes and for other jobs, which a slow disk may hold up.
     pub close_wait: Duration,
-    /// Leave short writes to the log's caller ([`Wal::take_writes`](vela_log::wal::Wal::take_writes)).
+    /// Leave writes to the log's caller ([`Wal::take_writes`](vela_log::wal::Wal::take_writes)).
     pub hand_out: bool,
     /// The shards on the same disk.
     pub neighbours: Arc<Neighbours>,

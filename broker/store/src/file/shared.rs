@@ -267,6 +267,16 @@ impl Shared {
             .map(|it| it.load(Ordering::Relaxed))
     }
 
+    /// Whether a block in one write would keep the short writes of other shards from the disk.
+    pub(super) fn writes_in_pieces(&self, block: &[u8]) -> bool {
+        block.len() > STEP
+            && self.options.sync == SyncMode::Always
+            && self
+                .options
+                .neighbours
+                .would_wait_for(self.shard, Instant::now())
+    }
+
     /// Writes a block on the calling thread and reports the outcome.
     pub(super) fn write(&self, job: WriteJob) {
         let WriteJob {
@@ -275,9 +285,8 @@ impl Shared {
             offset,
             bytes,
         } = job;
-        let neighbours = &self.options.neighbours;
         let result = self.fault(Operation::Write { seq }).and_then(|()| {
-            match bytes.len() > STEP && neighbours.would_wait_for(self.shard, Instant::now()) {
+            match self.writes_in_pieces(&bytes) {
                 true => file.write_in_pieces(&bytes, offset),
                 false => file.write(&bytes, offset),
             }

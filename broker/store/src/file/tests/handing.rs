@@ -5,18 +5,25 @@ use super::*;
 /// A log that hands out its writes, with a committed block 1, which has opened the segment.
 fn with_ring(sync: SyncMode) -> (TempDir, FileWal) {
     let (data, mut wal) = fresh(FileOptions {
-        hand_out: true,
+        neighbours: Arc::new(Neighbours::new(2)),
         segment_bytes: 2 << 20,
         sync,
         ..small()
     });
-    put(&mut wal, &[vec![0; 300 << 10]]);
+    put(&mut wal, &[vec![0; 10]]);
+    wal.caller_writes = true;
     (data, wal)
 }
 
 /// The numbers of the blocks that are handed out, when blocks of these sizes in KiB are submitted in a row.
-fn handed(sync: SyncMode, sizes: &[usize]) -> Vec<u64> {
+fn handed(sync: SyncMode, has_neighbour: bool, sizes: &[usize]) -> Vec<u64> {
     let (_data, mut wal) = with_ring(sync);
+    if has_neighbour {
+        wal.shared
+            .options
+            .neighbours
+            .note_short_write(1, Instant::now());
+    }
     for kib in sizes {
         // With its header it has exactly that size.
         submit(&mut wal, &[vec![1; (kib << 10) - 100]]);
@@ -27,14 +34,14 @@ fn handed(sync: SyncMode, sizes: &[usize]) -> Vec<u64> {
 }
 
 #[test]
-fn a_lone_block_may_be_longer_than_one_after_another() {
-    assert_eq!(handed(SyncMode::Always, &[256, 36, 32]), [2, 4]);
-    assert_eq!(handed(SyncMode::Always, &[260, 4]), [3]);
+fn only_a_long_block_beside_short_writes_of_another_shard_takes_a_thread() {
+    assert_eq!(handed(SyncMode::Always, false, &[260, 256, 4]), [2, 3, 4]);
+    assert_eq!(handed(SyncMode::Always, true, &[260, 256, 4]), [3, 4]);
 }
 
 #[test]
 fn writes_that_are_not_synced_go_to_the_ring_too() {
-    assert_eq!(handed(SyncMode::Never, &[4]), [2]);
+    assert_eq!(handed(SyncMode::Never, true, &[4, 260]), [2, 3]);
 }
 
 /// A log whose blocks 2 and 3 are with the ring.
