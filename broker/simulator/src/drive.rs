@@ -99,7 +99,7 @@ impl World {
     pub fn run_until_idle(&mut self) {
         for _ in 0..1_000_000 {
             let steps = self.steps();
-            if steps.is_empty() {
+            if steps.is_empty() && !self.outwait_write_interval() {
                 return;
             }
             for step in steps {
@@ -109,6 +109,15 @@ impl World {
             }
         }
         panic!("the world does not come to rest");
+    }
+
+    /// Lets time pass if a block may be waiting for the interval of [`WorldConfig::write_pace`](crate::WorldConfig::write_pace).
+    fn outwait_write_interval(&mut self) -> bool {
+        let soon = self.now.ms + 1..=self.now.ms + self.config.write_pace.1;
+        let writing = self.cores.iter().filter(|it| !it.engine.is_quiet());
+        let wakeups = writing.filter_map(|it| it.engine.next_wakeup());
+        let due = wakeups.filter(|at| soon.contains(at)).min();
+        due.map(|at| self.advance(at - self.now.ms)).is_some()
     }
 
     /// Whether a listed step is still possible after the steps before it.

@@ -193,11 +193,8 @@ fn start_cores(
     startup: admin::Startup,
 ) -> Result<(Cores<Message>, Acceptor<Message>, Web), StartError> {
     let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
-    let (settings, cores, intake) = (
-        dynamic.settings(),
-        routing.cores(),
-        Arc::clone(&backend.intake),
-    );
+    let (settings, cores) = (dynamic.settings(), routing.cores());
+    let intake = Arc::clone(&backend.intake);
     let (service, topology) = ports.lookups(routing);
     let handshakes = handshakes(ports, &intake, cores)?;
     let acceptor = Acceptor::new(Arc::clone(&post), &settings, handshakes);

@@ -61,6 +61,19 @@ pub struct Process {
     handle: OnceCell<Handle>,
 }
 
+/// A lane with one end for each core. The thread serves them all.
+fn lane(link: &Link, cores: u16, all: &Threads, thread: &Arc<Thread>) -> Lane<Link> {
+    let narrow = || {
+        let (lane, end) = Lane::new();
+        let files = Files::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
+        all.spawn(thread, files.serve(end));
+        lane
+    };
+    let mut lane = narrow();
+    (1..cores).for_each(|_| lane.widen(narrow()));
+    lane
+}
+
 impl Process {
     pub(super) fn start(
         machine: &Machine,
@@ -85,17 +98,6 @@ impl Process {
             rates: Arc::default(),
             handle: OnceCell::new(),
         });
-        let narrow = |thread| {
-            let (lane, end) = Lane::new();
-            let files = Files::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
-            all.spawn(thread, files.serve(end));
-            lane
-        };
-        let lane = |thread| {
-            let mut lane = narrow(thread);
-            (1..config.cores).for_each(|_| lane.widen(narrow(thread)));
-            lane
-        };
         let bucket_url = if url.starts_with(DATABASE) {
             String::new()
         } else {
@@ -107,8 +109,8 @@ impl Process {
         let stores = Stores {
             etcd: link.clone(),
             journal: link.open(journal_url).unwrap(),
-            reads: lane(&own[1]),
-            writes: lane(&own[2]),
+            reads: lane(&link, config.cores, all, &own[1]),
+            writes: lane(&link, config.cores, all, &own[2]),
         };
         let node = vela_cluster::Config {
             name,

@@ -109,10 +109,6 @@ impl Pending {
         self.unplaced
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.blocks.len()
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }
