@@ -68,6 +68,9 @@ tables! {
     TopicPolicies = "topic-policies/", Topic;
     /// `TENANT/NAMESPACE/TOPIC`: the schemas of both domains.
     Schema = "schema/", Path;
+    /// `TENANT/NAMESPACE/TOPIC/NAME`: one version of a schema. It is deleted after the key that
+    /// refers to it.
+    SchemaVersion = "schema-version/", BelowPath;
     /// `TENANT/NAMESPACE/TOPIC/SUBSCRIPTION`: a durable subscription of a scalable topic.
     ScalableSubscription = "scalable-subscription/", BelowPath;
     /// `TENANT/NAMESPACE/TOPIC/SEGMENT/SUBSCRIPTION`, without a value: a stream subscription has
