@@ -11,15 +11,14 @@ use vela_base::format::Format;
 use vela_bucket::format::{Binding, CHECKPOINT, File, Metadata};
 use vela_bucket::{Error, Restore, choose, take_over};
 use vela_config::Settings;
-use vela_log::LedgerIds;
 use vela_log::sorted::{FileId, complete};
 use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
+use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_s3::local;
 use vela_store::file::RestoredShard;
 use vela_store::lock::Vacancy;
 use vela_store::meta::{self, Contents, Versioned};
-use vela_store::reshard::LEDGER_FLOOR;
 
 use crate::source::writer;
 use crate::{Progress, StoredPoint, connect, run};
@@ -222,7 +221,7 @@ fn contents(metadata: Metadata, restore: &Restore) -> Contents {
         revision: 0,
     };
     let first = restore.first_ledger;
-    let marks = (0..count as u32).map(|shard| (LedgerIds::key(shard), first.div_ceil(count)));
+    let marks = (0..count as u32).map(|shard| (Table::Ledgers.key(shard), first.div_ceil(count)));
     for (key, number) in marks.chain([(LEDGER_FLOOR.to_owned(), first)]) {
         let (value, version) = (number.to_string().into(), 1);
         contents.entries.insert(key, Versioned { value, version });

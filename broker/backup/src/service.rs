@@ -14,6 +14,7 @@ use vela_bucket::format::{Binding, Catalog, Writer};
 use vela_bucket::object::{CHUNK_BYTES, OBJECT_BYTES};
 use vela_bucket::{Applicant, Backup, Client, Config, End, Error, Fence, Source, Volume, claim};
 use vela_config::Settings;
+use vela_metadata::Table;
 use vela_s3::{Objects, Report, local};
 use vela_store::file::{Mirror, Remote, RemoteRead};
 use vela_store::lock::{DataDir, FormatFile};
@@ -307,7 +308,7 @@ async fn become_writer(
                 url: broker.report.status().url,
                 writer: Writer {
                     interval_ms: config.interval_ms,
-                    ledger_end: broker.metadata("ledgers/").await?.1,
+                    ledger_end: broker.metadata(Table::Ledgers.all()).await?.1,
                     ..writer.clone()
                 },
             };

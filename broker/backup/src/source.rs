@@ -16,15 +16,14 @@ use tokio::sync::{Notify, oneshot};
 use vela_base::format::Format;
 use vela_bucket::format::{Binding, CHECKPOINT, Entry, File, Metadata, Run, Shard, Writer};
 use vela_bucket::{Directory, Error, Snapshot, Source, Status};
-use vela_log::LedgerIds;
 use vela_log::sorted::FileId;
 use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
+use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_s3::{Report, blocking, local};
 use vela_store::file::{Mirror, StoredSnapshot, random_nonce};
 use vela_store::lock::{self, FormatFile};
 use vela_store::meta::{MetaReply, MetaRequest, MetaService};
-use vela_store::reshard::LEDGER_FLOOR;
 
 /// The least time between two rounds, when the disk asks for them sooner than the interval does.
 const ROUND_GAP: Duration = Duration::from_millis(100);
@@ -83,7 +82,7 @@ fn ledger_end(metadata: &Metadata, shards: u32) -> u64 {
         let value = &metadata.entries.get(index.ok()?)?.value;
         std::str::from_utf8(value).ok()?.parse::<u64>().ok()
     };
-    let reserved = (0..shards).filter_map(|shard| number(&LedgerIds::key(shard)));
+    let reserved = (0..shards).filter_map(|shard| number(&Table::Ledgers.key(shard)));
     let ends = reserved.map(|end| end.saturating_mul(shards.into()));
     ends.chain(number(LEDGER_FLOOR)).max().unwrap_or(0)
 }

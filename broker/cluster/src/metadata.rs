@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use vela_metadata::Table;
 
 use crate::etcd::{Check, Entry, Etcd, EtcdError, Op};
 use crate::format::{APPLIED, BROKERS, LOCK, META, key};
@@ -22,8 +23,6 @@ pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 20;
 pub(crate) const KEYS_MAX: usize = 1_000_000;
 /// Bytes of those keys and their values.
 pub(crate) const BYTES_MAX: u64 = 256 << 20;
-/// The keys of admin calls under way, which the admin API bounds. A deletion needs one, so they always have room.
-const INTENT: &str = "intent/";
 /// Changes that one broker has under way; further ones are refused.
 const CHANGES_MAX: usize = 1024;
 /// How long a change waits for brokers that renew their lease and do not report, milliseconds.
@@ -232,7 +231,8 @@ fn check_room(replica: &Replica, key: &str, value: &[u8]) -> Result<(), Metadata
     if key.len() + value.len() > ENTRY_BYTES_MAX {
         Err(MetadataError::TooLarge(ENTRY_BYTES_MAX))
     } else if is_full
-        && !key.starts_with(INTENT)
+        // A deletion needs an intent, and the admin API bounds their number.
+        && !Table::Intent.has(key)
         && before.is_none_or(|before| value.len() > before)
     {
         Err(MetadataError::Unavailable(format!(

@@ -1,9 +1,10 @@
 //! The end of `policyGraceMinutes`. It is stored before any core acts on it, so no restart suspends a policy again.
 
 use bytes::Bytes;
+use vela_metadata::Table;
 
 use crate::context::{Context, MetadataRequest, MetadataToken};
-use crate::metadata::grace::{GRACE, GRACE_OVER};
+use crate::metadata::grace::GRACE_OVER;
 use crate::time::Now;
 
 /// Between two requests to store the end, milliseconds.
@@ -36,7 +37,7 @@ impl Grace {
             self.ends_ms = Some(now.ms + RETRY_MS);
             cx.effects.metadata.push(MetadataRequest {
                 token: MetadataToken::Grace,
-                key: GRACE.to_owned(),
+                key: Table::Grace.all().to_owned(),
                 value: Some(Bytes::from_static(GRACE_OVER)),
                 expected: None,
             });

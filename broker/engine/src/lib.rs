@@ -85,6 +85,7 @@ pub use vela_base::rates::SharedRates;
 use vela_log::block::Block;
 use vela_log::sorted::Done;
 use vela_log::wal::{OffloadState, Segment, Space, WalError};
+use vela_metadata::Table;
 
 /// One core's broker.
 pub struct Engine {
@@ -250,16 +251,16 @@ impl Engine {
 
     /// A key of the metadata store has changed.
     pub fn metadata_changed(&mut self, key: &str, value: Option<&Bytes>) {
-        if key.starts_with(schema::SCHEMA) {
+        if Table::Schema.has(key) {
             return self.schemas.changed(key, value);
         }
         if self.member_changed(key, value) || self.scalable_changed(key, value) {
             return;
         }
-        if key.starts_with(metadata::NAMESPACE) {
+        if Table::Namespace.has(key) {
             self.peers.limits_changed(&mut self.cx);
         }
-        if let (Some(namespace), None) = (key.strip_prefix(metadata::NAMESPACE), value) {
+        if let (Some(namespace), None) = (Table::Namespace.name(key), value) {
             self.host.common.namespaces.forget(namespace);
         }
         let topic = metadata::partitioned_topic(key);
@@ -382,12 +383,9 @@ impl Engine {
 
 /// The topics that a changed policy with this key concerns. A resource group and the grace period may concern any.
 fn scope_of(key: &str) -> Scope {
-    match (
-        key.strip_prefix(metadata::NAMESPACE),
-        key.strip_prefix(metadata::TOPIC_POLICIES),
-    ) {
+    match (Table::Namespace.name(key), Table::TopicPolicies.topic(key)) {
         (Some(namespace), _) => Scope::namespace(namespace),
-        (_, Some(topic)) => Scope::topic(&topic.replacen('/', "://", 1)),
+        (_, Some(topic)) => Scope::topic(&topic),
         _ => Scope::all(),
     }
 }

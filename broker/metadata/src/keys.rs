@@ -1,4 +1,5 @@
-//! The kinds of keys: what each is named after, and with what it is deleted.
+//! The kinds of keys: what each is named after, who keeps it in memory, whether it is copied, and
+//! with what it is deleted.
 
 use std::fmt::Display;
 
@@ -28,8 +29,28 @@ pub enum KeyOwner {
     BelowPath,
 }
 
+/// Where the keys of a table take memory, and so whether they are charged.
+#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+pub enum KeyResidence {
+    /// A start loads them into the replica of each core. They are charged.
+    Cores,
+    /// They are read on demand, but all at once. They are charged.
+    Listed,
+    /// They are read one by one. They are charged only in a cluster, which has all keys in memory,
+    /// and with a backup, which reads them at once.
+    Disk,
+}
+
+/// What `vela migrate` and `vela copy` do with the keys of a table.
+#[derive(Eq, PartialEq)]
+enum OnCopy {
+    Copied,
+    /// They are true only of the source.
+    LeftBehind,
+}
+
 macro_rules! tables {
-    ($($(#[$doc:meta])* $name:ident = $prefix:expr, $owner:ident;)*) => {
+    ($($(#[$doc:meta])* $name:ident = $prefix:expr, $owner:ident, $residence:ident, $copy:ident;)*) => {
         /// A kind of key. Each is described by what follows its prefix, and by its value.
         #[derive(Copy, Clone, Eq, PartialEq, Debug)]
         pub enum Table {
@@ -53,51 +74,66 @@ macro_rules! tables {
                     $(Self::$name => KeyOwner::$owner,)*
                 }
             }
+
+            /// Where its keys take memory.
+            pub const fn residence(self) -> KeyResidence {
+                match self {
+                    $(Self::$name => KeyResidence::$residence,)*
+                }
+            }
+
+            const fn on_copy(self) -> OnCopy {
+                match self {
+                    $(Self::$name => OnCopy::$copy,)*
+                }
+            }
         }
     };
 }
 
 tables! {
     /// `TENANT`: a JSON document.
-    Tenant = "tenant/", Tenant;
+    Tenant = "tenant/", Tenant, Cores, Copied;
     /// `TENANT/NAMESPACE`: its policies.
-    Namespace = "namespace/", Namespace;
+    Namespace = "namespace/", Namespace, Cores, Copied;
     /// `DOMAIN/TENANT/NAMESPACE/TOPIC`: the number of partitions, and properties.
-    Partitioned = "partitioned/", Topic;
+    Partitioned = "partitioned/", Topic, Cores, Copied;
     /// `DOMAIN/TENANT/NAMESPACE/TOPIC`: the policies of a topic and its partitions.
-    TopicPolicies = "topic-policies/", Topic;
+    TopicPolicies = "topic-policies/", Topic, Cores, Copied;
     /// `TENANT/NAMESPACE/TOPIC`: the schemas of both domains.
-    Schema = "schema/", Path;
+    Schema = "schema/", Path, Disk, Copied;
     /// `TENANT/NAMESPACE/TOPIC/NAME`: one version of a schema. It is deleted after the key that
     /// refers to it.
-    SchemaVersion = "schema-version/", BelowPath;
+    SchemaVersion = "schema-version/", BelowPath, Disk, Copied;
     /// `TENANT/NAMESPACE/TOPIC/SUBSCRIPTION`: a durable subscription of a scalable topic.
-    ScalableSubscription = "scalable-subscription/", BelowPath;
+    ScalableSubscription = "scalable-subscription/", BelowPath, Cores, Copied;
     /// `TENANT/NAMESPACE/TOPIC/SEGMENT/SUBSCRIPTION`, without a value: a stream subscription has
     /// acknowledged all of a sealed segment.
-    Drained = "scalable-drained/", BelowPath;
+    Drained = "scalable-drained/", BelowPath, Cores, Copied;
     /// `TENANT/NAMESPACE/TOPIC`: the layout of a scalable topic.
-    Scalable = "scalable/", Path;
+    Scalable = "scalable/", Path, Cores, Copied;
     /// `SCOPE/`: an admin call that has begun and not ended.
-    Intent = "intent/", Call;
+    Intent = "intent/", Call, Cores, Copied;
     /// `BROKER-CORE-NUMBER`: a member of a V5 group in a cluster, for as long as it is connected.
-    Member = "member/", Broker;
+    Member = "member/", Broker, Cores, LeftBehind;
     /// `NAME`: the rates that namespaces share.
-    ResourceGroup = "resource-group/", Broker;
+    ResourceGroup = "resource-group/", Broker, Cores, Copied;
     /// `CLUSTER/NAME`: a list of brokers.
-    FailureDomain = "failure-domain/", BelowCluster;
+    FailureDomain = "failure-domain/", BelowCluster, Listed, Copied;
     /// `CLUSTER`: where its clients are to go.
-    ClusterMigration = "cluster-migration/", Cluster;
+    ClusterMigration = "cluster-migration/", Cluster, Listed, Copied;
     /// `CLUSTER`: its URLs and credentials.
-    Cluster = "cluster/", Cluster;
+    Cluster = "cluster/", Cluster, Listed, Copied;
     /// `NAME`: a setting that was changed at run time.
-    DynamicSetting = vela_config::DYNAMIC, Broker;
+    DynamicSetting = vela_config::DYNAMIC, Broker, Listed, Copied;
     /// `SHARD`: the end of the reserved ledger ids.
-    Ledgers = "ledgers/", Broker;
+    Ledgers = "ledgers/", Broker, Listed, LeftBehind;
     /// One key: the values of the guarded settings.
-    Settings = vela_config::record::KEY, Broker;
+    Settings = vela_config::record::KEY, Broker, Listed, Copied;
     /// One key: the state of the grace period of policies.
-    Grace = "policy-grace", Broker;
+    Grace = "policy-grace", Broker, Cores, Copied;
+    /// One key: a start has opened all shards, and created the first tenants and namespaces.
+    Bootstrapped = "furnished", Broker, Listed, Copied;
 }
 
 impl Table {
@@ -106,6 +142,12 @@ impl Table {
         Self::ALL
             .iter()
             .find_map(|table| Some((*table, table.name(key)?)))
+    }
+
+    /// The tables that a start loads into the replica of each core.
+    pub fn loaded() -> impl Iterator<Item = Table> {
+        let all = Self::ALL.iter().copied();
+        all.filter(|table| table.residence() == KeyResidence::Cores)
     }
 
     /// The key with this name.
@@ -136,6 +178,25 @@ impl Table {
     /// Whether a key is of this table.
     pub fn has(self, key: &str) -> bool {
         self.name(key).is_some()
+    }
+}
+
+/// A key of [`Table::Ledgers`]: all ids assigned before the last resharding are below its value.
+pub const LEDGER_FLOOR: &str = "ledgers/floor";
+
+/// Whether a copy of the installation gets this key. It gets those of a later release.
+pub fn is_copied(key: &str) -> bool {
+    Table::of(key).is_none_or(|(table, _)| table.on_copy() == OnCopy::Copied)
+}
+
+/// The tenant that a key is charged to. `None` if only super users or the broker write it.
+pub fn charged_tenant(key: &str) -> Option<&str> {
+    let (table, name) = Table::of(key)?;
+    let mut parts = name.split('/');
+    match table.owner() {
+        KeyOwner::Broker | KeyOwner::Cluster | KeyOwner::BelowCluster | KeyOwner::Tenant => None,
+        KeyOwner::Call | KeyOwner::Namespace | KeyOwner::Path | KeyOwner::BelowPath => parts.next(),
+        KeyOwner::Topic => parts.nth(1),
     }
 }
 
@@ -201,6 +262,31 @@ mod tests {
             assert_eq!(Table::of(&key), Some((*table, "a/b")));
             assert_eq!(Table::ALL.iter().filter(|it| it.has(&key)).count(), 1);
         }
+    }
+
+    #[test]
+    fn a_key_is_charged_to_the_tenant_that_can_write_it() {
+        for key in [
+            "namespace/t/n",
+            "partitioned/persistent/t/n/x",
+            "schema-version/t/n/x/1",
+            "intent/t/n/",
+        ] {
+            assert_eq!(charged_tenant(key), Some("t"), "{key}");
+        }
+        for key in ["tenant/t", "failure-domain/t/d", "unknown/t/n"] {
+            assert_eq!(charged_tenant(key), None, "{key}");
+        }
+    }
+
+    #[test]
+    fn a_copy_gets_unknown_keys_but_no_ledger_ids_or_members() {
+        assert!(is_copied("namespace/t/n") && is_copied("unknown/t"));
+        assert!(
+            !["ledgers/0", LEDGER_FLOOR, "member/1-0-0"]
+                .into_iter()
+                .any(is_copied)
+        );
     }
 
     #[test]

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use vela_cluster::etcd::{Check, Entry, Etcd, EtcdError, Op};
 use vela_cluster::format::META;
-use vela_config::record::{self, Allowance, Profile, Record, Values};
-use vela_config::{DYNAMIC, Settings};
+use vela_config::Settings;
+use vela_config::record::{Allowance, Profile, Record, Values};
+use vela_metadata::Table;
 use vela_objects::Error;
 
 use crate::EtcdClient;
@@ -64,7 +65,8 @@ fn change(
 }
 
 async fn attempt(etcd: &impl Etcd, decide: Decide<'_>) -> Result<Result<(), String>, EtcdError> {
-    let (key, prefix) = (format!("{META}{}", record::KEY), format!("{META}{DYNAMIC}"));
+    let [key, prefix] =
+        [Table::Settings, Table::DynamicSetting].map(|it| format!("{META}{}", it.all()));
     let setting = |entry: Entry| {
         let text = String::from_utf8_lossy(&entry.value?).into_owned();
         Some((entry.key.strip_prefix(&prefix)?.to_owned(), text))

@@ -10,6 +10,7 @@ use vela_log::memory::Kept;
 use vela_log::recover::recover_shard_packing;
 use vela_log::wal::{Recovery, Space, Wal, WalError};
 use vela_log::{LedgerIds, Record, ShardLog, ShardState};
+use vela_metadata::Table;
 
 use super::replay::Replay;
 use super::{Core, Shard, World};
@@ -36,7 +37,7 @@ impl World {
                 self.shards[shard as usize].wal.next_seq(),
                 self.config.shard,
             );
-            let key = LedgerIds::key(shard);
+            let key = Table::Ledgers.key(shard);
             let stored = self.metadata(&key);
             let (ids, mark) =
                 LedgerIds::begin(shard, self.config.shards, stored.as_deref(), 1, RESERVED);

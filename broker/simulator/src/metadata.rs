@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use vela_driver::metadata::{Change, Reply, Request, Transport};
 use vela_engine::{CoreId, Metadata};
+use vela_metadata::Table;
 
 use super::World;
 
@@ -54,7 +55,9 @@ impl Store {
         self.changes = vec![VecDeque::new(); cores.into()];
         let mut metadata = Metadata::default();
         for (key, (value, _)) in &self.entries {
-            metadata.apply(key, Some(value));
+            if Table::loaded().any(|table| table.has(key)) {
+                metadata.apply(key, Some(value));
+            }
         }
         metadata
     }

@@ -6,6 +6,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use vela_base::counted;
 use vela_cluster::restore::{Request, Restored};
 use vela_config::Settings;
+use vela_metadata::Table;
 use vela_node::copy::At;
 
 use super::backup::{self, time};
@@ -178,7 +179,7 @@ fn list(settings: &Settings) -> Result<bool, Box<dyn Error>> {
 
 fn in_place(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     let request = Request {
-        name_key: Some(format!("{}{}", vela_http::CLUSTER, settings.cluster_name)),
+        name_key: Some(Table::Cluster.key(&settings.cluster_name)),
         force: flags.get_flag("force"),
         salvage: flags.get_flag("salvage"),
         ..Request::default()

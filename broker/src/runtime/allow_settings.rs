@@ -4,7 +4,8 @@ use std::error::Error;
 use std::path::Path;
 
 use vela_config::Settings;
-use vela_config::record::{self, Allowance};
+use vela_config::record::Allowance;
+use vela_metadata::Table;
 use vela_store::meta::Meta;
 
 use super::migrate::of_command;
@@ -28,8 +29,8 @@ pub(crate) fn allow_settings(
     }
     let data = open_directory(Path::new(&settings.data_dir), 1)?;
     let mut meta = open_metadata(&data)?;
-    let stored = meta.get(record::KEY)?.map(|it| it.value);
+    let stored = meta.get(Table::Settings.all())?.map(|it| it.value);
     let record = allowance.apply(stored.as_deref(), wall_ms())?;
-    meta.put(record::KEY, record.into(), None)?;
+    meta.put(Table::Settings.all(), record.into(), None)?;
     Ok(())
 }

@@ -10,9 +10,10 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use vela_config::record::{self, Profile, Record};
-use vela_config::{self as config, Settings};
-use vela_engine::{Metadata, RoutingTable, metadata as keys};
+use vela_config::Settings;
+use vela_config::record::{Profile, Record};
+use vela_engine::{Metadata, RoutingTable};
+use vela_metadata::Table;
 use vela_store::file::Mirror;
 use vela_store::lock::DataDir;
 use vela_store::meta::{Meta, MetaError, MetaService, RedbMeta};
@@ -21,8 +22,6 @@ use vela_store::meta::{Meta, MetaError, MetaService, RedbMeta};
 const NAMESPACES: [&str; 3] = ["public/default", "public/functions", "pulsar/system"];
 /// The tenants of those namespaces.
 const TENANTS: [&str; 2] = ["public", "pulsar"];
-/// The metadata key which records that they were created.
-pub(super) const BOOTSTRAPPED: &str = "furnished";
 /// Metadata requests of all cores that may wait.
 const META_REQUESTS: usize = 1024;
 
@@ -79,14 +78,17 @@ pub(super) fn open_metadata(
         path: dir.to_path_buf(),
         cause,
     })?;
-    let used = meta.get(BOOTSTRAPPED).map_err(fail)?.is_some();
+    let used = meta.get(Table::Bootstrapped.all()).map_err(fail)?.is_some();
     let mut overrides = BTreeMap::new();
-    for (key, found) in meta.list(config::DYNAMIC).map_err(fail)? {
-        let name = key.strip_prefix(config::DYNAMIC).unwrap_or_default();
+    for (key, found) in meta.list(Table::DynamicSetting.all()).map_err(fail)? {
+        let name = Table::DynamicSetting.name(&key).unwrap_or_default();
         let text = String::from_utf8_lossy(&found.value);
         overrides.insert(name.to_owned(), text.into_owned());
     }
-    let stored = meta.get(record::KEY).map_err(fail)?.map(|it| it.value);
+    let stored = meta
+        .get(Table::Settings.all())
+        .map_err(fail)?
+        .map(|it| it.value);
     let record = Record::admit(stored.as_deref(), &overrides, settings, profile);
     let record = record.map_err(|cause| StartError::DataDir {
         path: dir.to_path_buf(),
@@ -97,7 +99,7 @@ pub(super) fn open_metadata(
         record.as_deref().or(stored.as_deref()).unwrap_or_default(),
     );
     if let Some(record) = record {
-        match meta.put(record::KEY, record.into(), None) {
+        match meta.put(Table::Settings.all(), record.into(), None) {
             // Only a running broker can make room.
             Err(error @ MetaError::Full(_)) => {
                 tracing::warn!("the settings are not recorded until the next start: {error}");
@@ -145,20 +147,8 @@ fn load_metadata(
     let has_messages = topics().any(|topic| topic.bytes > 0);
     let retaining = grace::begin(meta, has_messages).map_err(fail)?;
     let mut metadata = Metadata::default();
-    for prefix in [
-        keys::TENANT,
-        keys::NAMESPACE,
-        keys::RESOURCE_GROUP,
-        keys::PARTITIONED,
-        keys::TOPIC_POLICIES,
-        keys::scalable::SCALABLE,
-        keys::scalable::SUBSCRIPTION,
-        keys::scalable::DRAINED,
-        keys::MEMBER,
-        keys::INTENT,
-        keys::grace::GRACE,
-    ] {
-        for (key, found) in meta.list(prefix).map_err(fail)? {
+    for table in Table::loaded() {
+        for (key, found) in meta.list(table.all()).map_err(fail)? {
             metadata.apply(&key, Some(&found.value));
         }
     }
@@ -174,7 +164,7 @@ fn load_metadata(
 /// Gives a new data directory the cluster, tenants and namespaces of a Pulsar standalone. They are not recreated if
 /// they are deleted later.
 fn bootstrap(meta: &mut RedbMeta, cluster: &str) -> Result<(), MetaError> {
-    if meta.get(BOOTSTRAPPED)?.is_some() {
+    if meta.get(Table::Bootstrapped.all())?.is_some() {
         return Ok(());
     }
     for (key, value) in first_keys(cluster) {
@@ -189,15 +179,15 @@ fn bootstrap(meta: &mut RedbMeta, cluster: &str) -> Result<(), MetaError> {
 /// The metadata of a new data directory or cluster, in the order in which it is to be written.
 pub(super) fn first_keys(cluster: &str) -> Vec<(String, Bytes)> {
     let tenant = serde_json::json!({ "adminRoles": [], "allowedClusters": [cluster] }).to_string();
-    let mut keys = vec![(format!("{}{cluster}", vela_http::CLUSTER), "{}".to_owned())];
+    let mut keys = vec![(Table::Cluster.key(cluster), "{}".to_owned())];
     for namespace in NAMESPACES {
-        keys.push((format!("{}{namespace}", keys::NAMESPACE), "{}".to_owned()));
+        keys.push((Table::Namespace.key(namespace), "{}".to_owned()));
     }
     for name in TENANTS {
-        keys.push((format!("{}{name}", keys::TENANT), tenant.clone()));
+        keys.push((Table::Tenant.key(name), tenant.clone()));
     }
     // Written last, so that the next start continues here if this one is interrupted.
-    keys.push((BOOTSTRAPPED.to_owned(), "1".to_owned()));
+    keys.push((Table::Bootstrapped.all().to_owned(), "1".to_owned()));
     keys.into_iter()
         .map(|(key, value)| (key, value.into()))
         .collect()

@@ -6,11 +6,12 @@ use std::path::Path;
 use jiff::Timestamp;
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
+use vela_metadata::keys::LEDGER_FLOOR;
 use vela_node::copy::{self, At, Copied, Destination, NewCluster, Source};
 use vela_store::file::FileWal;
 use vela_store::lock::Filling;
 use vela_store::meta::{self, Contents, Versioned};
-use vela_store::reshard::{LEDGER_FLOOR, Progress};
+use vela_store::reshard::Progress;
 
 use super::migrate::{copied_keys, of_command, open_cluster};
 use super::reshard::copy_options;

@@ -1,6 +1,6 @@
 //! Settings that change while the broker runs.
 //!
-//! A value that is set over HTTP is kept in the metadata store under [`config::DYNAMIC`]. The metadata thread notifies
+//! A value that is set over HTTP is kept in the metadata store under [`Table::DynamicSetting`]. The metadata thread notifies
 //! [`Dynamic`] of the change, then every core; each core takes the settings from here and hands them to its engine.
 
 use super::gauge::BufferLimits;
@@ -9,10 +9,11 @@ use crate::logging;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use vela_base::invariant::invariant;
-use vela_config::{self as config, BufferSize, CacheSize, Settings, definition};
+use vela_config::{BufferSize, CacheSize, Settings, definition};
 use vela_engine as engine;
 use vela_http::Configuration;
 use vela_limiter::Account;
+use vela_metadata::Table;
 use vela_system::capacity;
 
 /// Bytes of the read cache for each core, before it grows.
@@ -99,7 +100,7 @@ impl Dynamic {
 
     /// The metadata of a key changed. Called on the metadata thread, in the order of the changes.
     pub(super) fn changed(&self, key: &str, value: Option<&[u8]>) {
-        let Some(name) = key.strip_prefix(config::DYNAMIC) else {
+        let Some(name) = Table::DynamicSetting.name(key) else {
             return;
         };
         let settings = {

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use vela_engine::Metadata;
-use vela_engine::metadata::NAMESPACE;
-use vela_engine::metadata::grace::{self, GRACE, GRACE_OVER, GRACE_RUNNING};
+use vela_engine::metadata::grace::{self, GRACE_OVER, GRACE_RUNNING};
 use vela_engine::name::TopicName;
 use vela_log::ShardState;
+use vela_metadata::Table;
 use vela_store::meta::{Meta, MetaError};
 
 const RETENTION: &str = "retention_policies";
@@ -57,7 +57,7 @@ pub(super) fn begin(
     has_messages: bool,
 ) -> Result<BTreeSet<String>, MetaError> {
     let mut retaining = BTreeSet::new();
-    if meta.get(GRACE)?.is_some() {
+    if meta.get(Table::Grace.all())?.is_some() {
         return Ok(retaining);
     }
     // Earlier versions kept the last ledger of a quiet topic for ever, whatever its policies said.
@@ -66,8 +66,8 @@ pub(super) fn begin(
     } else {
         GRACE_OVER
     };
-    for (key, found) in meta.list(NAMESPACE)? {
-        let namespace = key.strip_prefix(NAMESPACE).unwrap_or_default();
+    for (key, found) in meta.list(Table::Namespace.all())? {
+        let namespace = Table::Namespace.name(&key).unwrap_or_default();
         let policies: Value = serde_json::from_slice(&found.value).unwrap_or_default();
         for policy in HARMLESS {
             let is_set = |value: &&Value| value.as_object().is_none_or(|map| !map.is_empty());
@@ -86,7 +86,7 @@ pub(super) fn begin(
         }
     }
     // Written last, so that the next start repeats all this if this one is interrupted.
-    meta.put(GRACE, Bytes::from_static(state), None)?;
+    meta.put(Table::Grace.all(), Bytes::from_static(state), None)?;
     Ok(retaining)
 }
 

@@ -5,28 +5,16 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, PoisonError};
 
 use vela_config::Settings;
-use vela_engine::metadata::{self as keys, footprint};
-use vela_engine::schema::SCHEMA;
+use vela_engine::metadata::footprint;
 use vela_limiter::{Account, Charge, Kind};
+use vela_metadata::keys::{KeyResidence, Table};
 use vela_store::meta::{Meta, MetaError};
-
-/// The keys that every start reads.
-const LOADED: [&str; 8] = [
-    keys::TENANT,
-    keys::NAMESPACE,
-    keys::RESOURCE_GROUP,
-    keys::PARTITIONED,
-    keys::TOPIC_POLICIES,
-    keys::scalable::SCALABLE,
-    keys::scalable::SUBSCRIPTION,
-    keys::scalable::DRAINED,
-];
 
 /// See the module.
 pub(super) struct MetaCharges {
     account: Account,
-    /// A cluster has all schemas in memory, and a backup reads them at once. Otherwise they stay on the disk.
-    has_schemas: bool,
+    /// A cluster has all keys in memory, and a backup reads them at once.
+    has_all_keys: bool,
     hasher: RandomState,
     /// By the hash of the key.
     charges: Mutex<BTreeMap<u64, Charge>>,
@@ -36,21 +24,23 @@ impl MetaCharges {
     pub(super) fn new(account: Account, settings: &Settings) -> Self {
         Self {
             account,
-            has_schemas: settings.storage_url.is_some(),
+            has_all_keys: settings.storage_url.is_some(),
             hasher: RandomState::new(),
             charges: Mutex::default(),
         }
     }
 
+    fn is_charged(&self, table: Table) -> bool {
+        match table.residence() {
+            KeyResidence::Cores | KeyResidence::Listed => true,
+            KeyResidence::Disk => self.has_all_keys,
+        }
+    }
+
     /// Charges what a data directory has. A cluster announces all its keys as changes.
     pub(super) fn load(&self, meta: &impl Meta) -> Result<(), MetaError> {
-        let schemas = self.has_schemas.then_some(SCHEMA);
-        for prefix in LOADED
-            .into_iter()
-            .chain([vela_http::CLUSTER])
-            .chain(schemas)
-        {
-            for (key, found) in meta.list(prefix)? {
+        for table in Table::ALL.iter().filter(|table| self.is_charged(**table)) {
+            for (key, found) in meta.list(table.all())? {
                 self.changed(&key, Some(found.value.len()));
             }
         }
@@ -62,9 +52,32 @@ impl MetaCharges {
         let hash = self.hasher.hash_one(key);
         let mut charges = self.charges.lock().unwrap_or_else(PoisonError::into_inner);
         charges.remove(&hash);
-        if let Some(length) = length.filter(|_| self.has_schemas || !key.starts_with(SCHEMA)) {
+        let is_charged = Table::of(key).is_none_or(|(table, _)| self.is_charged(table));
+        if let Some(length) = length.filter(|_| is_charged) {
             let (owner, bytes) = (footprint::owner(key), footprint::bytes(key, length));
             charges.insert(hash, self.account.charge(Kind::Metadata, owner, bytes));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use vela_store::meta::MemoryMeta;
+
+    #[test]
+    fn a_start_charges_the_same_keys_as_their_writes_did() {
+        let [running, started] =
+            [(); 2].map(|()| MetaCharges::new(Account::default(), &Settings::default()));
+        let mut meta = MemoryMeta::default();
+        for key in Table::ALL.iter().map(|table| table.key("t/n/x")) {
+            meta.put(&key, "{}".into(), None).unwrap();
+            running.changed(&key, Some(2));
+        }
+        started.load(&meta).unwrap();
+        let count = |it: &MetaCharges| it.charges.lock().unwrap().len();
+        assert_eq!(count(&started), count(&running));
     }
 }

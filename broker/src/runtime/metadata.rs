@@ -8,10 +8,10 @@ use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Notify;
 use vela_base::invariant::broken;
-use vela_config as config;
 use vela_driver::metadata::{Change, IN_FLIGHT_MAX, Reply, Request, Transport};
 use vela_engine::{MetadataRequest, MetadataToken};
 use vela_log::wal::Wake;
+use vela_metadata::Table;
 use vela_store::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
 
 /// Changes that may wait for a core. When a core lags further, the metadata thread blocks.
@@ -79,7 +79,7 @@ impl Subscribers {
     ) {
         self.dynamic.changed(key, value.map(AsRef::as_ref));
         self.charges.changed(key, value.map(Bytes::len));
-        if key.starts_with(vela_http::CLUSTER) {
+        if Table::Cluster.has(key) {
             self.clusters_changed.notify_one();
         }
         for (sender, wake) in &self.cores {
@@ -269,7 +269,7 @@ impl Transport for MetaChannel {
             return;
         }
         for change in self.changes.try_iter() {
-            apply(match change.key.starts_with(config::DYNAMIC) {
+            apply(match Table::DynamicSetting.has(&change.key) {
                 // These are the newest settings, so later notifications may change nothing more.
                 true => Change::Settings(self.shared.subscribers.dynamic.engine()),
                 false => Change::Key(&change.key, change.value.as_ref()),
@@ -301,7 +301,10 @@ mod tests {
     /// A store, the channels of two cores, and the numbers of the cores as they are woken.
     fn shared() -> (Arc<SharedMeta>, Vec<MetaChannel>, impl Fn() -> u8) {
         let service = MetaService::spawn(Box::new(MemoryMeta::default()), 16).unwrap();
-        let dynamic = Arc::new(Dynamic::new(config::Settings::default(), BTreeMap::new()));
+        let dynamic = Arc::new(Dynamic::new(
+            vela_config::Settings::default(),
+            BTreeMap::new(),
+        ));
         let (sender, woken) = bounded(16);
         let wakes = [0, 1].map(|core| {
             let sender = sender.clone();

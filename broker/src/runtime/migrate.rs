@@ -8,13 +8,13 @@ use vela_base::format::Format;
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::import::{EXISTS, check_metadata};
 use vela_config::Settings;
-use vela_config::record::{self, Record};
-use vela_engine::metadata::MEMBER;
+use vela_config::record::Record;
 use vela_engine::name::shard_of_stored;
+use vela_metadata::keys::{Table, is_copied};
 use vela_node::copy::NewCluster;
 use vela_store::lock::AUTH_FOLDER;
 use vela_store::meta::Meta;
-use vela_store::reshard::{LEDGER_KEYS, Plan, staging};
+use vela_store::reshard::{Plan, staging};
 
 use super::reshard::{log_progress, open_directory, open_metadata};
 
@@ -36,9 +36,14 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     };
     let bucket = vela_backup::offloaded(&own, &data)?;
     let keys = meta.list("")?.into_iter().map(|(key, it)| (key, it.value));
-    let has_only_folder = meta.get(record::KEY)?.is_none() && path.join(AUTH_FOLDER).is_dir();
-    let implied =
-        has_only_folder.then(|| (record::KEY.into(), Record::of_bootstrap().encode().into()));
+    let has_only_folder =
+        meta.get(Table::Settings.all())?.is_none() && path.join(AUTH_FOLDER).is_dir();
+    let implied = has_only_folder.then(|| {
+        (
+            Table::Settings.all().into(),
+            Record::of_bootstrap().encode().into(),
+        )
+    });
     let metadata = &copied_keys(keys.chain(implied), true);
 
     let record = open_cluster(settings, data.format(), None, metadata)?;
@@ -85,9 +90,8 @@ pub(super) fn copied_keys(
     keys: impl Iterator<Item = (String, Bytes)>,
     is_cluster: bool,
 ) -> Vec<(String, Bytes)> {
-    let is_copied = |key: &str| !key.starts_with(LEDGER_KEYS) && !key.starts_with(MEMBER);
     let mut keys = Vec::from_iter(keys.filter(|(key, _)| is_copied(key)));
-    if let Some((_, value)) = keys.iter_mut().find(|(key, _)| key == record::KEY) {
+    if let Some((_, value)) = keys.iter_mut().find(|(key, _)| Table::Settings.has(key)) {
         *value = Record::for_copy(value, is_cluster).into();
     }
     keys.sort();
@@ -105,7 +109,7 @@ pub(super) fn open_cluster(
     // Tenants and policies name their cluster, and would not apply under another name.
     let names = metadata
         .iter()
-        .filter_map(|(key, _)| key.strip_prefix(vela_http::CLUSTER));
+        .filter_map(|(key, _)| Table::Cluster.name(key));
     let (names, name) = (Vec::from_iter(names), settings.cluster_name.as_str());
     if !names.contains(&name) {
         return Err(format!(

@@ -13,8 +13,9 @@ use vela_config::Settings;
 use vela_engine::admin::{Request, Responder};
 use vela_engine::message::CoreId;
 use vela_engine::{Now, RoutingTable};
-use vela_http::{Broker, CLUSTER};
+use vela_http::Broker;
 use vela_limiter::Account;
+use vela_metadata::Table;
 use vela_remote::{Done, Host, Replication};
 use vela_store::meta::{MetaReply, MetaRequest};
 
@@ -88,14 +89,14 @@ impl Host for ReplicationHost {
     fn clusters(&self, done: Done<Vec<(String, Bytes)>>) {
         let done = |result| match result {
             Ok(MetaReply::List(rows)) => {
-                let named = rows
-                    .into_iter()
-                    .map(|(key, it)| (key.replacen(CLUSTER, "", 1), it.value));
+                let named = rows.into_iter().filter_map(|(key, it)| {
+                    Some((Table::Cluster.name(&key)?.to_owned(), it.value))
+                });
                 done(Ok(named.collect()));
             }
             other => done(Err(error_text(other))),
         };
-        let prefix = CLUSTER.to_owned();
+        let prefix = Table::Cluster.all().to_owned();
         self.broker
             .metadata(MetaRequest::List { prefix }, Box::new(done));
     }

@@ -21,6 +21,7 @@ use vela_log::{
     RecoverError, ShardConfig, ShardLog, ShardState, recover::recover_shard_packing,
     shard::READS_MAX,
 };
+use vela_metadata::Table;
 use vela_store::file::{
     Faults, FileOptions, FileWal, Mirror, Neighbours, Operation, PlainIo, SyncMode, Worker,
     random_nonce, shard_dir,
@@ -315,7 +316,7 @@ pub(super) fn reserve_ids(meta: &mut RedbMeta, shards: &mut [OpenShard]) -> Resu
         ..
     } in shards.iter_mut().filter(|shard| shard.wal.is_ok())
     {
-        let key = LedgerIds::key(*number);
+        let key = Table::Ledgers.key(*number);
         let stored = meta.get(&key)?;
         let newest = state.last_ledger() + 1;
         let floor = match stored {

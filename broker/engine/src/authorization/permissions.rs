@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use vela_metadata::Table;
 
-use crate::metadata::{NAMESPACE, TENANT, TOPIC_POLICIES, topic_policies_key};
+use crate::metadata::topic_policies_key;
 use crate::name::TopicName;
 
 /// The field of a namespace's document that holds the next two.
@@ -104,15 +105,15 @@ impl Permissions {
     pub fn apply(&mut self, key: &str, value: Option<&[u8]>) {
         let document =
             || -> Value { serde_json::from_slice(value.unwrap_or_default()).unwrap_or_default() };
-        let changed = if let Some(tenant) = key.strip_prefix(TENANT) {
+        let changed = if let Some(tenant) = Table::Tenant.name(key) {
             replace(
                 &mut self.admins,
                 tenant,
                 texts(document().get("adminRoles")),
             )
-        } else if let Some(name) = key.strip_prefix(NAMESPACE) {
+        } else if let Some(name) = Table::Namespace.name(key) {
             replace(&mut self.namespaces, name, Namespace::read(&document()))
-        } else if key.starts_with(TOPIC_POLICIES) {
+        } else if Table::TopicPolicies.has(key) {
             let by_name = fields(document().get(DESTINATION_AUTH))
                 .map(|(name, by_role)| (name.clone(), Grants::read(Some(by_role))))
                 .collect();

@@ -8,7 +8,7 @@ use crate::name::TopicName;
 
 /// Keys of admin calls that have begun and not ended: `intent/SCOPE`, a JSON document. The engine reads only its field
 /// `closed`, a [`ClosedTopic`].
-pub const INTENT: &str = "intent/";
+pub const INTENT: &str = vela_metadata::Table::Intent.all();
 
 /// A topic that is being deleted, or its new partitions until they have their subscriptions.
 #[derive(Clone, Debug, Serialize, Deserialize)]

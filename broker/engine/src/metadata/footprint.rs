@@ -1,10 +1,9 @@
 //! What a key of the metadata store is charged, to whom, and whether it may grow.
 
 use vela_limiter::{Account, Kind, OutOfMemory, Owner};
+use vela_metadata::keys::{self, Table};
 
-use super::{INTENT, NAMESPACE, PARTITIONED, TOPIC_POLICIES, scalable};
 use crate::cost;
-use crate::schema::SCHEMA;
 
 /// What a key takes beside its text and its value, in bytes.
 const ENTRY: u64 = 128;
@@ -14,11 +13,7 @@ const PLAIN_POLICIES: usize = 2048;
 
 /// The tenant that a key belongs to. All keys that only super users write have one owner.
 pub fn owner(key: &str) -> Owner {
-    let after = |prefixes: &[&str]| prefixes.iter().find_map(|it| key.strip_prefix(it));
-    let of_topic = || Some(after(&[PARTITIONED, TOPIC_POLICIES])?.split_once('/')?.1);
-    let path = after(&[NAMESPACE, SCHEMA, INTENT]).or_else(of_topic);
-    let path = path.or_else(|| after(&scalable::PREFIXES));
-    cost::owner_of(path.unwrap_or_default())
+    cost::owner_of(keys::charged_tenant(key).unwrap_or_default())
 }
 
 /// The charge of a key with a value of this length.
@@ -36,11 +31,11 @@ pub fn admit(
     before: Option<usize>,
     value: &[u8],
 ) -> Result<(), OutOfMemory> {
-    let is_setting = key.starts_with(vela_config::DYNAMIC) || key == vela_config::record::KEY;
+    let is_setting = Table::DynamicSetting.has(key) || Table::Settings.has(key);
     if is_setting || before >= Some(value.len()) {
         return Ok(());
     }
-    let is_plain = before.is_some() && key.starts_with(NAMESPACE) && value.len() <= PLAIN_POLICIES;
+    let is_plain = before.is_some() && Table::Namespace.has(key) && value.len() <= PLAIN_POLICIES;
     let owner = if is_plain { Owner::BROKER } else { owner(key) };
     account.admit(Kind::Metadata, owner, needed(key, value))
 }
@@ -52,7 +47,7 @@ pub fn has_room(account: &Account, key: &str, value: &[u8]) -> bool {
 
 /// The versions of a schema are not parsed together.
 fn needed(key: &str, value: &[u8]) -> u64 {
-    let tree = if key.starts_with(SCHEMA) {
+    let tree = if Table::Schema.has(key) || Table::SchemaVersion.has(key) {
         0
     } else {
         cost::json_tree(value)

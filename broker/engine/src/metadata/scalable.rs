@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use vela_metadata::Table;
 
 use super::{Metadata, set};
 use crate::layout::scalable::{ScalableTopic, Segment};
@@ -28,17 +29,17 @@ pub const MAX_SUBSCRIPTION_NAME: usize = 2048;
 
 /// The key of the record of a topic, or of the topic of a segment.
 pub fn record_key(topic: &TopicName) -> String {
-    format!("{SCALABLE}{}", topic.path())
+    Table::Scalable.key(topic.path())
 }
 
 /// The key of a subscription. With an empty name it is the prefix of all of the topic.
 pub fn subscription_key(topic: &TopicName, subscription: &str) -> String {
-    format!("{SUBSCRIPTION}{}/{subscription}", topic.path())
+    Table::ScalableSubscription.key(format_args!("{}/{subscription}", topic.path()))
 }
 
 /// The key that says that a subscription has drained a segment. With an empty name it is the prefix of all of the segment.
 pub fn drained_key(topic: &TopicName, segment: u64, subscription: &str) -> String {
-    format!("{DRAINED}{}/{segment}/{subscription}", topic.path())
+    Table::Drained.key(format_args!("{}/{segment}/{subscription}", topic.path()))
 }
 
 /// Why a topic with `count` subscriptions cannot have one more of this name, if it cannot.
@@ -118,13 +119,13 @@ pub(crate) fn parse_key(key: &str) -> Option<(&str, Item<'_>)> {
         let (end, _) = rest.match_indices('/').nth(2)?;
         Some((rest.get(..end)?, rest.get(end + 1..)?))
     }
-    if let Some(path) = key.strip_prefix(SCALABLE) {
+    if let Some(path) = Table::Scalable.name(key) {
         return Some((path, Item::Record));
     }
-    if let Some(rest) = key.strip_prefix(SUBSCRIPTION) {
+    if let Some(rest) = Table::ScalableSubscription.name(key) {
         return split(rest).map(|(path, name)| (path, Item::Subscription(name)));
     }
-    let (path, rest) = split(key.strip_prefix(DRAINED)?)?;
+    let (path, rest) = split(Table::Drained.name(key)?)?;
     let (id, name) = rest.split_once('/')?;
     Some((path, Item::Drained(id.parse().ok()?, name)))
 }

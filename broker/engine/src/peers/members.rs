@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_base::invariant::broken;
 use vela_limiter::FixedShares;
+use vela_metadata::Table;
 use vela_proto::ServerError;
 
 use crate::cluster::{BrokerId, ClusterMap};
@@ -21,7 +22,6 @@ use crate::cost::owner_of;
 use crate::layout::groups::{Groups, MAX_MEMBERS, too_many};
 use crate::layout::{GroupName, Member, Share};
 use crate::message::{ClientRef, ToSession};
-use crate::metadata::MEMBER;
 use crate::name::shard_of_stored;
 use crate::time::Now;
 
@@ -207,7 +207,7 @@ impl Members {
             None => {
                 self.locals.take(owner_of(&name.topic), 1);
                 let number = cx.next_id();
-                let key = format!("{MEMBER}{}-{}-{number}", map.me, cx.core);
+                let key = Table::Member.key(format_args!("{}-{}-{number}", map.me, cx.core));
                 let newest = others.get(&member.name).map_or(0, |rank| rank.0);
                 Ok((key, newest.saturating_add(1)))
             }

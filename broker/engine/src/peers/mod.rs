@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_base::invariant::broken;
+use vela_metadata::Table;
 use vela_proto::ServerError;
 
 use self::calls::{Calls, Purpose};
@@ -25,7 +26,6 @@ use crate::message::{
     ClientRef, ForPeers, ListScope, OwnerLookup, SessionRef, ShardId, ToSession, ToShard,
     TopicExists,
 };
-use crate::metadata;
 use crate::name::TopicName;
 use crate::schema::registry::{post_request, refuse_request};
 use crate::time::Now;
@@ -98,7 +98,7 @@ impl Engine {
 
     /// A key of the metadata store has changed. True if it was that of a group's member, which nothing else uses.
     pub(crate) fn member_changed(&mut self, key: &str, value: Option<&Bytes>) -> bool {
-        if self.cx.cluster.is_none() || !key.starts_with(metadata::MEMBER) {
+        if self.cx.cluster.is_none() || !Table::Member.has(key) {
             return false;
         }
         let members = &mut self.peers.members;

@@ -7,7 +7,8 @@ use vela_limiter::Reason;
 use vela_log::block::Block;
 use vela_log::sorted::Work;
 use vela_log::wal::{Segment, Space, WalError};
-use vela_log::{LedgerIds, REMEDY, TopicId};
+use vela_log::{REMEDY, TopicId};
+use vela_metadata::Table;
 use vela_proto::ServerError;
 
 use super::damage::Place;
@@ -140,7 +141,7 @@ impl Shard {
         }
         if let Some(mark) = log.ids.wanted() {
             self.requests += 1;
-            let (token, key) = (MetadataToken::LedgerIds(number), LedgerIds::key(number));
+            let (token, key) = (MetadataToken::LedgerIds(number), Table::Ledgers.key(number));
             effects.metadata.push(MetadataRequest {
                 token,
                 key,

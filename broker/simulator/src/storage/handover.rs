@@ -8,6 +8,7 @@ use vela_log::memory::{Kept, MemoryDisk, MemoryWal};
 use vela_log::recover::recover_shard_packing;
 use vela_log::wal::Wal as _;
 use vela_log::{LedgerIds, ShardLog};
+use vela_metadata::Table;
 
 use super::{Shard, SimulatedWal, wal_options};
 use crate::World;
@@ -29,7 +30,7 @@ impl World {
         assert_eq!(wal.keep_only(state.tables.files()), None);
         let number = wal.shard();
         let mut log = ShardLog::new(number, epoch, wal.next_seq(), self.config.shard);
-        let key = LedgerIds::key(number);
+        let key = Table::Ledgers.key(number);
         let stored = self.metadata(&key);
         let mark;
         (log.ids, mark) = LedgerIds::begin(number, self.config.shards, stored.as_deref(), 1, 64);

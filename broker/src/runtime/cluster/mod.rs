@@ -16,10 +16,11 @@ use vela_cluster::{Config, End, Handle};
 use vela_config::endpoints::authority;
 use vela_config::record::Profile;
 use vela_config::{ClusterSettings, Settings};
-use vela_engine::metadata::grace::{GRACE, GRACE_OVER};
+use vela_engine::metadata::grace::GRACE_OVER;
 use vela_http::Topology;
 use vela_limiter::{Account, MemoryLimiter};
 use vela_log::ShardConfig;
+use vela_metadata::Table;
 use vela_node::Caches;
 use vela_s3::Report;
 use vela_store::file::random_nonce;
@@ -102,7 +103,7 @@ pub(super) fn find(
         );
     }
     let mut keys = first_keys(&settings.cluster_name);
-    keys.push((GRACE.to_owned(), GRACE_OVER.into()));
+    keys.push((Table::Grace.all().to_owned(), GRACE_OVER.into()));
     let read = vela_node::read_cluster(settings, keys, waits(stop));
     let (record, report) = read.map_err(StartError::Cluster)?;
     Ok(Found {

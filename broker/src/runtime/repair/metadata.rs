@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::super::bootstrap::{BOOTSTRAPPED, RECORD_COPY};
+use super::super::bootstrap::RECORD_COPY;
 use super::scalable::ScalableLogs;
-use vela_config::record::{self, Record};
-use vela_engine::metadata::grace::{GRACE, GRACE_OVER};
+use vela_config::record::Record;
+use vela_engine::metadata::PartitionedTopic;
+use vela_engine::metadata::grace::GRACE_OVER;
 use vela_engine::metadata::scalable::record_key;
-use vela_engine::metadata::{NAMESPACE, PARTITIONED, PartitionedTopic, TENANT};
 use vela_engine::name::TopicName;
-use vela_log::{LedgerIds, TopicState};
+use vela_log::TopicState;
+use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_store::file::keep;
 use vela_store::lock::AUTH_FOLDER;
 use vela_store::meta::{self, Contents, Inspection, MetaError, Versioned};
 use vela_store::repair::{Checked, LOST_AND_FOUND};
-use vela_store::reshard::LEDGER_FLOOR;
 
 /// Ledger ids that are left out after a store was lost: topics that are deleted by now may have had them.
 const LEDGERS_SKIPPED: i64 = 1 << 24;
@@ -57,7 +57,7 @@ impl Metadata {
 
     /// False if no start has opened all shards yet.
     pub(super) fn has_had_logs(&self) -> bool {
-        self.found.contents.is_none() || self.has(BOOTSTRAPPED)
+        self.found.contents.is_none() || self.has(Table::Bootstrapped.all())
     }
 
     fn has(&self, key: &str) -> bool {
@@ -83,7 +83,7 @@ impl Metadata {
             let has_record = self.has(&record_key(&name));
             self.scalable.learn(&name, &topic, has_record);
             if let Ok(index) = u32::try_from(name.partition()) {
-                let key = format!("{PARTITIONED}{}", name.base().replacen("://", "/", 1));
+                let key = Table::Partitioned.topic_key(name.base());
                 let count = self.partitions.entry(key).or_default();
                 *count = (index + 1).max(*count);
             }
@@ -108,14 +108,14 @@ impl Metadata {
             return Some(std::fs::read(copy).unwrap_or_default());
         }
         let has_keys = self.file.with_file_name(AUTH_FOLDER).is_dir();
-        (has_keys && !self.has(record::KEY)).then(|| Record::of_bootstrap().encode())
+        (has_keys && !self.has(Table::Settings.all())).then(|| Record::of_bootstrap().encode())
     }
 
     /// The namespaces that a repair makes.
     fn missing_namespaces(&self) -> impl Iterator<Item = &String> {
         let wanted = |name: &&String| self.is_incomplete() || *name == LOST_AND_FOUND;
         let namespaces = self.namespaces.iter().filter(wanted);
-        namespaces.filter(|name| !self.has(&format!("{NAMESPACE}{name}")))
+        namespaces.filter(|name| !self.has(&Table::Namespace.key(name)))
     }
 
     pub(super) fn report(&self) -> Vec<String> {
@@ -180,16 +180,16 @@ impl Metadata {
         }
         self.scalable.complete(contents, super::wall_ms());
         if let Some(stored) = self.settings_record() {
-            contents.entries.remove(record::KEY);
-            add(contents, record::KEY.to_owned(), stored);
+            contents.entries.remove(Table::Settings.all());
+            add(contents, Table::Settings.all().to_owned(), stored);
         }
-        add(contents, GRACE.to_owned(), GRACE_OVER);
+        add(contents, Table::Grace.all().to_owned(), GRACE_OVER);
         let mut take = |key: &str| {
             let entry = contents.entries.remove(key)?;
             std::str::from_utf8(&entry.value).ok()?.parse::<i64>().ok()
         };
         let mut floor = self.ledger.max(take(LEDGER_FLOOR).unwrap_or(0));
-        for reserved in (0..shards).filter_map(|shard| take(&LedgerIds::key(shard))) {
+        for reserved in (0..shards).filter_map(|shard| take(&Table::Ledgers.key(shard))) {
             floor = floor.max(reserved.saturating_mul(shards.into()));
         }
         let floor = floor.saturating_add(LEDGERS_SKIPPED);
@@ -212,11 +212,8 @@ pub(crate) fn namespace_keys(namespace: &str, cluster: &str) -> [(String, Bytes)
     let keep_all =
         json!({ "retention_policies": { "retentionTimeInMinutes": -1, "retentionSizeInMB": -1 } });
     [
-        (format!("{TENANT}{tenant}"), info.to_string().into()),
-        (
-            format!("{NAMESPACE}{namespace}"),
-            keep_all.to_string().into(),
-        ),
+        (Table::Tenant.key(tenant), info.to_string().into()),
+        (Table::Namespace.key(namespace), keep_all.to_string().into()),
     ]
 }
 

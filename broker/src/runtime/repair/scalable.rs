@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use vela_engine::metadata::scalable::{
-    DRAINED, Registration, record_key, subscription_key, subscription_refusal,
+    Registration, record_key, subscription_key, subscription_refusal,
 };
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{FoundLog, ScalableTopic};
 use vela_log::TopicState;
+use vela_metadata::Table;
 use vela_store::meta::Contents;
 
 use super::metadata::add;
@@ -119,7 +120,7 @@ impl ScalableLogs {
     /// Brings the keys of a lost or outdated store up to the logs.
     pub(super) fn complete(&self, contents: &mut Contents, now_ms: u64) {
         // A cursor may have gone back since. Sealed segments set their marks again.
-        contents.entries.retain(|key, _| !key.starts_with(DRAINED));
+        contents.entries.retain(|key, _| !Table::Drained.has(key));
         for logs in self.0.values() {
             let key = record_key(&logs.name);
             match logs.verdict(Some(contents), now_ms) {

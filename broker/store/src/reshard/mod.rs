@@ -29,7 +29,8 @@ use super::meta::{Meta, MetaError};
 use bytes::Bytes;
 use vela_log::sorted::complete;
 use vela_log::wal::{Recovery, WalError};
-use vela_log::{LedgerIds, Position, RecoverError};
+use vela_log::{Position, RecoverError};
+use vela_metadata::keys::{LEDGER_FLOOR, Table};
 
 /// Why resharding stopped. The data directory has lost nothing.
 #[derive(Debug, thiserror::Error)]
@@ -241,7 +242,7 @@ fn retire_ledger_ids(
 ) -> Result<(), MetaError> {
     let unreserved = ledger_floor(meta, epoch)?;
     let (mut floor, mut keys) = (newest.saturating_add(1), Vec::new());
-    for key in (0..shards).map(LedgerIds::key) {
+    for key in (0..shards).map(|shard| Table::Ledgers.key(shard)) {
         let reserved = number(meta, &key)?;
         floor = floor.max(reserved.map_or(unreserved, |end| end.saturating_mul(shards.into())));
         keys.extend(reserved.map(|_| key));
@@ -249,11 +250,6 @@ fn retire_ledger_ids(
     meta.put(LEDGER_FLOOR, floor.to_string().into(), None)?;
     keys.iter().try_for_each(|key| meta.delete(key, None))
 }
-
-/// What the keys about ledger ids in the metadata store begin with.
-pub const LEDGER_KEYS: &str = "ledgers/";
-/// Key of the metadata store: all ledger ids assigned before the last resharding are below this one.
-pub const LEDGER_FLOOR: &str = "ledgers/floor";
 
 /// The lowest ledger id that a shard without a reservation may assign in `epoch`.
 ///

@@ -273,12 +273,14 @@ fn opening_completes_a_switch_from_any_point() {
 #[test]
 fn ledger_ids_go_on_just_above_all_that_were_reserved() {
     let mut meta = MemoryMeta::default();
-    meta.put(&LedgerIds::key(0), "500".into(), None).unwrap();
-    meta.put(&LedgerIds::key(1), "100".into(), None).unwrap();
+    meta.put(&Table::Ledgers.key(0), "500".into(), None)
+        .unwrap();
+    meta.put(&Table::Ledgers.key(1), "100".into(), None)
+        .unwrap();
     for shards in [2, 2, 64] {
         retire_ledger_ids(&mut meta, shards, 7, 9).unwrap();
         assert_eq!(
-            (ledger_floor(&meta, 10), meta.get(&LedgerIds::key(0))),
+            (ledger_floor(&meta, 10), meta.get(&Table::Ledgers.key(0))),
             (Ok(1000), Ok(None))
         );
     }

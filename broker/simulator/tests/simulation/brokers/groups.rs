@@ -1,8 +1,8 @@
 //! V5 groups whose members are connected to different brokers.
 
 use vela_engine::Metadata;
-use vela_engine::metadata::MEMBER;
 use vela_engine::name::TopicName;
+use vela_metadata::Table;
 use vela_proto::{self as proto, base_command::Type};
 
 use vela_simulator::brokers::Brokers;
@@ -71,13 +71,13 @@ fn members_at_all_brokers_share_the_segments_and_a_dead_broker_loses_its_own() {
     cluster.take_over(0, 2);
     assert_eq!(update(&mut cluster, &mut a), [0, 2, 4]);
     assert_eq!(update(&mut cluster, &mut c), [1, 3, 5]);
-    assert_eq!(cluster.keys(MEMBER), 2);
+    assert_eq!(cluster.keys(Table::Member.all()), 2);
 
     a.say(&mut cluster, &leave(2, 1));
     assert_eq!(update(&mut cluster, &mut c), [0, 1, 2, 3, 4, 5]);
     cluster.worlds[late].cut(c.client.peer);
     cluster.settle();
-    assert_eq!(cluster.keys(MEMBER), 0);
+    assert_eq!(cluster.keys(Table::Member.all()), 0);
 }
 
 #[test]
@@ -88,13 +88,13 @@ fn a_member_that_comes_back_through_another_broker_replaces_itself() {
     update(&mut cluster, &mut before);
     let mut again = member(&mut cluster, 0, "a", &[0, 2, 4]);
     b.expect_silence(&mut cluster);
-    assert_eq!(cluster.keys(MEMBER), 2);
+    assert_eq!(cluster.keys(Table::Member.all()), 2);
     b.say(&mut cluster, &leave(2, 1));
     assert_eq!(update(&mut cluster, &mut again), [0, 1, 2, 3, 4, 5]);
     before.expect_silence(&mut cluster);
     cluster.worlds[2].cut(before.client.peer);
     again.expect_silence(&mut cluster);
-    assert_eq!(cluster.keys(MEMBER), 1);
+    assert_eq!(cluster.keys(Table::Member.all()), 1);
 }
 
 #[test]
