@@ -31,6 +31,8 @@ pub enum Feature {
     /// The format itself in each restore point of a backup and in a second file of a directory, so that a restore and a
     /// repair keep it.
     FormatCopies,
+    /// Versions of a schema in keys of their own, which outlast a deletion of the schema.
+    SchemaKeys,
 }
 
 impl Feature {
@@ -45,6 +47,7 @@ impl Feature {
             Self::Replication => 6,
             Self::ScalableTopics => 9,
             Self::FormatCopies => 10,
+            Self::SchemaKeys => 11,
         })
     }
 }
@@ -57,7 +60,7 @@ impl Format {
     /// Older data rises to this format by itself. Only `vela upgrade` goes beyond it.
     pub const AUTOMATIC: Self = Self(9);
     /// The format of new installations, and the last that this version reads.
-    pub const NEWEST: Self = Self(10);
+    pub const NEWEST: Self = Self(11);
 
     /// Whether data of this format may have the feature.
     #[inline]

@@ -65,6 +65,8 @@ pub enum MetadataError {
     Conflict(u64),
     /// Key and value have more than so many bytes.
     TooLarge(usize),
+    /// The cluster has as many keys or bytes as it may have.
+    Exhausted(String),
     /// Too many changes are under way.
     Crowded,
     /// The change was refused, or its outcome is unknown.
@@ -235,7 +237,7 @@ fn check_room(replica: &Replica, key: &str, value: &[u8]) -> Result<(), Metadata
         && !Table::Intent.has(key)
         && before.is_none_or(|before| value.len() > before)
     {
-        Err(MetadataError::Unavailable(format!(
+        Err(MetadataError::Exhausted(format!(
             "the cluster has {} keys of metadata with {} bytes, and the limits are {KEYS_MAX} and {BYTES_MAX}: delete \
              schemas, partitioned topics or policies of topics",
             replica.metadata.len(),

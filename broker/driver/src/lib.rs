@@ -68,6 +68,7 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
             effects.work.clear();
             effects.metadata.clear();
             effects.metadata_reads.clear();
+            effects.metadata_lists.clear();
             effects.released.clear();
             return false;
         }

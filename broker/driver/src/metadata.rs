@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_base::invariant::subtract;
-use vela_engine::{Engine, MetadataRequest, MetadataToken, Now, Settings};
+use vela_engine::{Engine, MetadataRequest, MetadataToken, Now, Settings, ShardId, WriteError};
 
 /// Metadata requests that one core may have in flight. Further requests fail at once.
 pub const IN_FLIGHT_MAX: usize = 4096;
@@ -17,15 +17,19 @@ pub enum Request {
     Write(MetadataRequest),
     /// Reads a key: the engine's token, and the key.
     Read(u64, String),
+    /// Lists keys: the shard that asks, its token, and what the keys begin with.
+    List(ShardId, u64, String),
 }
 
-/// The result of a [`Request`], or the text of the store's error.
+/// The result of a [`Request`], or the store's error.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply {
     /// `Ok(false)`: the key had another version than expected, or there was nothing to delete.
-    Write(MetadataToken, Result<bool, String>),
+    Write(MetadataToken, Result<bool, WriteError>),
     /// The key's value and version, if the key exists.
     Read(u64, Result<Option<(Bytes, u64)>, String>),
+    /// The keys.
+    List(ShardId, u64, Result<Vec<String>, String>),
 }
 
 /// A change in the store. All cores receive all changes, in the same order.
@@ -67,19 +71,28 @@ impl<T: Transport> Client<T> {
 
     pub(crate) fn carry_out(&mut self, engine: &mut Engine, now: Now) -> bool {
         let effects = engine.effects();
-        if effects.metadata.is_empty() && effects.metadata_reads.is_empty() {
+        if effects.metadata.is_empty()
+            && effects.metadata_reads.is_empty()
+            && effects.metadata_lists.is_empty()
+        {
             return false;
         }
         let reads = take(&mut effects.metadata_reads);
+        let lists = take(&mut effects.metadata_lists);
         for request in take(&mut effects.metadata) {
             let token = request.token;
             if let Err(error) = self.send(Request::Write(request)) {
-                engine.metadata_done(token, Err(error), now);
+                engine.metadata_done(token, Err(WriteError::Failed(error)), now);
             }
         }
         for (token, key) in reads {
             if let Err(error) = self.send(Request::Read(token, key)) {
                 engine.metadata_read(token, Err(error), now);
+            }
+        }
+        for (shard, token, prefix) in lists {
+            if let Err(error) = self.send(Request::List(shard, token, prefix)) {
+                engine.metadata_listed(shard, token, Err(error), now);
             }
         }
         true
@@ -114,6 +127,7 @@ impl<T: Transport> Client<T> {
             match reply {
                 Reply::Write(token, result) => engine.metadata_done(token, result, now),
                 Reply::Read(token, result) => engine.metadata_read(token, result, now),
+                Reply::List(shard, token, keys) => engine.metadata_listed(shard, token, keys, now),
             }
         }
         any

@@ -83,6 +83,8 @@ pub enum MetadataToken {
     Key(u64),
     /// No requester: the end of the grace period is requested until it is announced.
     Grace,
+    /// No requester: the deletion of a copy whose schema was erased while it was written.
+    Leftover,
 }
 
 /// A change of the metadata store that the engine asks for.
@@ -96,6 +98,28 @@ pub struct MetadataRequest {
     pub value: Option<Bytes>,
     /// The version that must be there, 0 = the key must be absent, `None` = any.
     pub expected: Option<u64>,
+}
+
+impl MetadataRequest {
+    pub(crate) fn deletion(token: MetadataToken, key: String) -> Self {
+        Self {
+            token,
+            key,
+            value: None,
+            expected: None,
+        }
+    }
+}
+
+/// Why a [`MetadataRequest`] has no success.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum WriteError {
+    /// The change is beyond a limit of the store. Its client must get a code that it does not retry.
+    #[error("{0}")]
+    Refused(String),
+    /// The change may or may not be stored, and another attempt may succeed.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// What the runtime has to do. Every list is drained by the runtime at the end of a turn; its bound is what one turn can produce.
@@ -135,6 +159,9 @@ pub struct Effects {
     pub admin: Vec<(Responder, Answer)>,
     /// Metadata to read: token, key. Answered by [`Engine::metadata_read`](super::Engine::metadata_read).
     pub metadata_reads: Vec<(u64, String)>,
+    /// Keys of metadata to list: shard, token, prefix. Answered by
+    /// [`Engine::metadata_listed`](super::Engine::metadata_listed).
+    pub metadata_lists: Vec<(ShardId, u64, String)>,
     /// Shards that have left this core, and the core to attach each to.
     pub detached: Vec<(CoreId, ShardParts)>,
     /// Shards that have drained for another broker, and are dropped. The outcome of a sort or merge that still runs

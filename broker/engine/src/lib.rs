@@ -62,7 +62,9 @@ use bytes::Bytes;
 
 pub use self::commit::{ShardHealth, ShardStats, TableStats};
 pub use self::compaction::unclaimed_views;
-pub use self::context::{ConnId, Context, Counters, Effects, MetadataRequest, MetadataToken};
+pub use self::context::{
+    ConnId, Context, Counters, Effects, MetadataRequest, MetadataToken, WriteError,
+};
 pub use self::contract::{Buffers, CoreEngine, EngineStats, NetworkEffects, Output, ReadRule};
 use self::host::Host;
 use self::layout::groups::Groups;
@@ -218,23 +220,29 @@ impl Engine {
     }
 
     /// The answer to a metadata request: `Ok(false)` = the expected version was not there.
-    pub fn metadata_done(&mut self, token: MetadataToken, result: Result<bool, String>, now: Now) {
+    pub fn metadata_done(
+        &mut self,
+        token: MetadataToken,
+        result: Result<bool, WriteError>,
+        now: Now,
+    ) {
+        let error = result.as_ref().err().map(WriteError::to_string);
         let cx = &mut self.cx;
         match token {
             MetadataToken::Partitions(id) => self.sessions.metadata_done(cx, id, result, now),
             MetadataToken::Schema(id) => self.schemas.store_done(cx, id, result, now),
             MetadataToken::Deletion(shard, id) => self.host.notify(cx, shard, now, |shard, cx| {
-                shard.metadata_deleted(cx, id, result.err())
+                shard.metadata_deleted(cx, id, error)
             }),
             MetadataToken::LedgerIds(shard) => self.host.notify(cx, shard, now, |shard, _| {
                 shard.ids_reserved(result == Ok(true))
             }),
             MetadataToken::Member(id) => {
                 let members = &mut self.peers.members;
-                members.written(cx, &mut self.groups, id, result.err(), now);
+                members.written(cx, &mut self.groups, id, error, now);
             }
-            MetadataToken::Key(id) => key_writes::done(cx, id, result.err()),
-            MetadataToken::Grace => {}
+            MetadataToken::Key(id) => key_writes::done(cx, id, error),
+            MetadataToken::Grace | MetadataToken::Leftover => {}
         }
     }
 
@@ -249,9 +257,22 @@ impl Engine {
         self.schemas.read_done(&mut self.cx, token, result, now);
     }
 
+    /// The keys of metadata that begin with the prefix that a shard has asked for.
+    pub fn metadata_listed(
+        &mut self,
+        shard: ShardId,
+        token: u64,
+        keys: Result<Vec<String>, String>,
+        now: Now,
+    ) {
+        self.host.notify(&mut self.cx, shard, now, |shard, cx| {
+            shard.metadata_listed(cx, token, keys)
+        });
+    }
+
     /// A key of the metadata store has changed.
     pub fn metadata_changed(&mut self, key: &str, value: Option<&Bytes>) {
-        if Table::Schema.has(key) {
+        if Table::Schema.has(key) || Table::SchemaVersion.has(key) {
             return self.schemas.changed(key, value);
         }
         if self.member_changed(key, value) || self.scalable_changed(key, value) {

@@ -13,11 +13,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 use std::collections::HashMap;
-use vela_engine::metadata::TOPIC_POLICIES;
 use vela_engine::name::TopicName;
 use vela_engine::schema::{
-    Put, Schema, SchemaError, SchemaId, SchemaRules, SchemaType, StoredSchema, Strategy, Versions,
+    Put, Schema, SchemaError, SchemaId, SchemaRecord, SchemaRules, SchemaType, StoredSchema,
+    Strategy, Versions,
 };
+use vela_metadata::Table;
 
 /// Attempts of a conditional write that conflicts with other writers.
 const TRIES: usize = 8;
@@ -44,13 +45,41 @@ type PathParams = Path<HashMap<String, String>>;
 
 /// The schema versions of the topic that a path names.
 struct TopicSchemas {
-    id: SchemaId,
     namespace: String,
-    versions: Versions,
+    record: SchemaRecord,
     /// The version of the key in the metadata store; 0 if it is absent.
     stored: u64,
 }
 
+fn unreadable(error: SchemaError) -> ApiError {
+    response::internal(&error.to_string()).into()
+}
+
+/// The record of a schema, and its version in the store.
+pub(super) async fn read_record(
+    store: &StoreClient,
+    id: SchemaId,
+) -> Result<(SchemaRecord, u64), ApiError> {
+    let found = store.get(id.key()).await?;
+    let (value, stored) = found.map(|it| (it.value, it.version)).unwrap_or_default();
+    Ok((SchemaRecord::read(id, value).map_err(unreadable)?, stored))
+}
+
+/// One version of a schema, also a deleted one.
+pub(super) async fn read_version(
+    store: &StoreClient,
+    record: &SchemaRecord,
+    version: u64,
+) -> Result<Option<StoredSchema>, ApiError> {
+    let Some(key) = record.key_of(version) else {
+        return Ok(record.versions().get(version).cloned());
+    };
+    let found = store.get(key).await?;
+    let found = found.map(|it| SchemaRecord::read_version(version, it.value));
+    found.transpose().map_err(unreadable)
+}
+
+/// Reads the record, which has the newest version.
 async fn load(
     store: &StoreClient,
     path: &HashMap<String, String>,
@@ -59,27 +88,60 @@ async fn load(
     let namespace = format!("{}/{}", part("tenant"), part("namespace"));
     let full = format!("persistent://{namespace}/{}", part("topic"));
     let name = TopicName::parse(&full).map_err(|_| response::failed("Topic name is not valid"))?;
-    let id = SchemaId::of(&name);
-    let found = store.get(id.key()).await?;
-    let stored = found.as_ref().map_or(0, |found| found.version);
-    let versions = match found {
-        Some(found) => {
-            Versions::read(found.value).map_err(|error| response::internal(&error.to_string()))?
-        }
-        None => Versions::default(),
-    };
+    let (record, stored) = read_record(store, SchemaId::of(&name)).await?;
     Ok(TopicSchemas {
-        id,
         namespace,
-        versions,
+        record,
         stored,
     })
 }
 
+/// Reads all versions since the last deletion.
+async fn load_all(
+    store: &StoreClient,
+    path: &HashMap<String, String>,
+) -> Result<TopicSchemas, ApiError> {
+    let mut found = load(store, path).await?;
+    while let Some((version, _)) = found.record.missing() {
+        let stored = read_version(store, &found.record, version).await?;
+        found.record.fill(stored);
+    }
+    Ok(found)
+}
+
 /// Stores the versions. Returns false if another writer has changed them since they were loaded.
-async fn save(store: &StoreClient, found: &TopicSchemas) -> Result<bool, ApiError> {
-    let (key, value) = (found.id.key(), found.versions.write());
-    Ok(store.put(key, value, Some(found.stored)).await?)
+async fn save(api: &ApiState, found: &TopicSchemas, to: &Versions) -> Result<bool, ApiError> {
+    let change = found.record.change(to, found.stored, api.format());
+    // A deletion only moves versions to other keys.
+    let store = match to.latest().is_none() && !change.copies.is_empty() {
+        true => api.store.admitted(),
+        false => api.store.clone(),
+    };
+    for (key, value) in change.copies {
+        store.put(key, value, None).await?;
+    }
+    let id = found.record.id();
+    let is_stored = store
+        .put(id.key(), change.record, Some(found.stored))
+        .await?;
+    if !is_stored {
+        delete_leftovers(&store, id).await?;
+    }
+    Ok(is_stored)
+}
+
+/// Deletes the versions of erased records. A producer may have begun a new record meanwhile.
+async fn delete_leftovers(store: &StoreClient, id: &SchemaId) -> Result<(), ApiError> {
+    let prefix = id.version_prefix();
+    let names = store.names(&prefix).await?;
+    let (record, stored) = read_record(store, id.clone()).await?;
+    for name in names {
+        let key = format!("{prefix}{name}");
+        if record.is_leftover(&key, stored) {
+            store.delete(key).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The policies of the topic's namespace; 404 if there is no such namespace.
@@ -95,7 +157,7 @@ async fn namespace_of(
 /// The compatibility strategy of the topic, else of its namespace, else of the broker.
 async fn strategy(api: &ApiState, found: &TopicSchemas) -> Result<Strategy, ApiError> {
     let namespace = namespace_of(&api.store, found).await?;
-    let key = format!("{TOPIC_POLICIES}persistent/{}", found.id.as_str());
+    let key = Table::TopicPolicies.topic_key(&format!("persistent://{}", found.record.id()));
     let own = api.store.document(key).await?.unwrap_or_default();
     let own = own.get("schemaCompatibilityStrategy");
     if let Some(own) = own.and_then(Value::as_str).and_then(Strategy::from_name) {
@@ -112,7 +174,7 @@ fn not_found() -> ApiError {
 
 fn shown(stored: &StoredSchema) -> Result<Value, ApiError> {
     let data = stored.schema.to_text();
-    let data = data.map_err(|error| response::internal(&error.to_string()))?;
+    let data = data.map_err(unreadable)?;
     let properties = Value::from_iter(stored.schema.properties.clone());
     Ok(json!({
         "version": stored.version,
@@ -125,7 +187,7 @@ fn shown(stored: &StoredSchema) -> Result<Value, ApiError> {
 
 async fn newest(api: ApiState, Path(path): PathParams) -> ApiResult {
     let found = load(&api.store, &path).await?;
-    let stored = found.versions.latest().ok_or_else(not_found)?;
+    let stored = found.record.versions().latest().ok_or_else(not_found)?;
     Ok(response::value(&shown(stored)?))
 }
 
@@ -135,23 +197,23 @@ async fn version(api: ApiState, Path(path): PathParams) -> ApiResult {
         return Ok(response::internal(&format!("For input string: \"{text}\"")));
     };
     let found = load(&api.store, &path).await?;
-    let stored = found.versions.get(number).ok_or_else(not_found)?;
-    Ok(response::value(&shown(stored)?))
+    let stored = read_version(&api.store, &found.record, number).await?;
+    Ok(response::value(&shown(&stored.ok_or_else(not_found)?)?))
 }
 
 async fn all(api: ApiState, Path(path): PathParams) -> ApiResult {
-    let found = load(&api.store, &path).await?;
-    let all = found.versions.all().iter().map(shown);
+    let found = load_all(&api.store, &path).await?;
+    let all = found.record.versions().all().iter().map(shown);
     let all = all.collect::<Result<Vec<Value>, _>>()?;
     Ok(response::value(&json!({ "getSchemaResponses": all })))
 }
 
 /// Pulsar's storage locations of the versions. Schemas have no ledgers here, so a version stands in as its ledger id.
 async fn metadata(api: ApiState, Path(path): PathParams) -> ApiResult {
-    let found = load(&api.store, &path).await?;
+    let found = load_all(&api.store, &path).await?;
     let location = |stored: &StoredSchema| json!({ "ledgerId": stored.version, "entryId": 0, "version": stored.version });
-    let info = location(found.versions.latest().ok_or_else(not_found)?);
-    let index: Vec<Value> = found.versions.all().iter().map(location).collect();
+    let info = location(found.record.versions().latest().ok_or_else(not_found)?);
+    let index: Vec<Value> = found.record.versions().all().iter().map(location).collect();
     Ok(response::value(&json!({ "info": info, "index": index })))
 }
 
@@ -223,17 +285,17 @@ fn refused(error: &SchemaError) -> Response {
 async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiResult {
     let uploaded = admitted(&api, &body)?;
     for _ in 0..TRIES {
-        let mut found = load(&api.store, &path).await?;
+        let found = load_all(&api.store, &path).await?;
         let strategy = strategy(&api, &found).await?;
-        let now = wall_ms();
-        let fits = uploaded.check(&found.versions, strategy);
-        let put = fits.and_then(|()| found.versions.put(uploaded.schema.clone(), strategy, now));
+        let (mut versions, now) = (found.record.versions().clone(), wall_ms());
+        let fits = uploaded.check(&versions, strategy);
+        let put = fits.and_then(|()| versions.put(uploaded.schema.clone(), strategy, now));
         let put = match put {
             Ok(put) => put,
             Err(error) => return Ok(refused(&error)),
         };
         let done = json!({ "version": { "version": put.version() } });
-        if matches!(put, Put::Exists(_)) || save(&api.store, &found).await? {
+        if matches!(put, Put::Exists(_)) || save(&api, &found, &versions).await? {
             return Ok(response::value(&done));
         }
     }
@@ -242,17 +304,19 @@ async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiRes
 
 async fn remove(api: ApiState, Path(path): PathParams, params: Params) -> ApiResult {
     for _ in 0..TRIES {
-        let mut found = load(&api.store, &path).await?;
+        let found = load(&api.store, &path).await?;
         // A deletion is stored too. A schema that has outlived its namespace can still be deleted.
         if found.stored == 0 {
             namespace_of(&api.store, &found).await?;
         }
         if params.flag("force") {
-            api.store.delete(found.id.key()).await?;
+            api.store.delete(found.record.id().key()).await?;
+            delete_leftovers(&api.store, found.record.id()).await?;
             return Ok(response::value(&json!({ "version": -1 })));
         }
-        let number = found.versions.delete();
-        if save(&api.store, &found).await? {
+        let mut versions = found.record.versions().clone();
+        let number = versions.delete();
+        if save(&api, &found, &versions).await? {
             return Ok(response::value(&json!({ "version": number })));
         }
     }
@@ -261,11 +325,11 @@ async fn remove(api: ApiState, Path(path): PathParams, params: Params) -> ApiRes
 
 async fn compatibility(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiResult {
     let uploaded = admitted(&api, &body)?;
-    let found = load(&api.store, &path).await?;
+    let found = load_all(&api.store, &path).await?;
     let strategy = strategy(&api, &found).await?;
-    let checked = found.versions.validate(&uploaded.schema);
-    let checked = checked.and_then(|()| uploaded.check(&found.versions, strategy));
-    match checked.and_then(|()| found.versions.check(&uploaded.schema, strategy)) {
+    let checked = found.record.versions().validate(&uploaded.schema);
+    let checked = checked.and_then(|()| uploaded.check(found.record.versions(), strategy));
+    match checked.and_then(|()| found.record.versions().check(&uploaded.schema, strategy)) {
         Ok(()) => {
             let mut response = response::value(&json!({
                 "schemaCompatibilityStrategy": strategy.name(), "compatibility": true,
@@ -280,8 +344,8 @@ async fn compatibility(api: ApiState, Path(path): PathParams, body: RequestBody)
 /// Responds with the version of a schema, or -1 if it has none.
 async fn find(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiResult {
     let schema = admitted(&api, &body)?.schema;
-    let found = load(&api.store, &path).await?;
-    let version = found.versions.find(&schema).map(Value::from);
+    let found = load_all(&api.store, &path).await?;
+    let version = found.record.versions().find(&schema).map(Value::from);
     let version = version.unwrap_or_else(|| (-1).into());
     Ok(response::value(&json!({ "version": version })))
 }

@@ -28,7 +28,7 @@ struct Question {
 
 #[derive(Default)]
 pub(crate) struct Schemas {
-    /// A version that the source has deleted maps to none, for its number may mean another schema in the target.
+    /// A version that the source has erased maps to none, for its number may mean another schema in the target.
     known: Vec<(Version, Option<Version>)>,
     question: Option<Question>,
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use vela_driver::metadata::{Change, Reply, Request, Transport};
-use vela_engine::{CoreId, Metadata};
+use vela_engine::{CoreId, Metadata, WriteError};
 use vela_metadata::Table;
 
 use super::World;
@@ -81,6 +81,11 @@ impl Store {
     fn run(&mut self, request: Request) -> Reply {
         match request {
             Request::Read(token, key) => Reply::Read(token, Ok(self.entries.get(&key).cloned())),
+            Request::List(shard, token, prefix) => {
+                let keys = self.entries.range(prefix.clone()..).map(|it| it.0.clone());
+                let keys = keys.take_while(|key| key.starts_with(&prefix));
+                Reply::List(shard, token, Ok(keys.collect()))
+            }
             Request::Write(write) => {
                 let version = self.entries.get(&write.key).map_or(0, |entry| entry.1);
                 let done = write.expected.is_none_or(|expected| expected == version)
@@ -125,14 +130,17 @@ impl World {
 
     /// Runs until a write reaches the metadata store, which answers it with an error.
     pub fn fail_next_write(&mut self, error: &str) {
+        self.end_next_write(WriteError::Failed(error.into()));
+    }
+
+    /// The same with an error of either kind.
+    pub fn end_next_write(&mut self, error: WriteError) {
         self.run_except(|step| *step == super::Step::Metadata);
         let Some((core, Request::Write(write))) = self.metadata.requests.pop_front() else {
             panic!("no write waits for the metadata store");
         };
         let channel = &mut self.cores[usize::from(core)].driver.metadata.transport;
-        channel
-            .replies
-            .push(Reply::Write(write.token, Err(error.into())));
+        channel.replies.push(Reply::Write(write.token, Err(error)));
         self.poll_storage(core);
     }
 

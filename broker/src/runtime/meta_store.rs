@@ -113,6 +113,7 @@ fn error(request: MetaRequest, error: MetadataError) -> MetaError {
             key: key.chars().take(80).collect(),
             max,
         },
+        (MetadataError::Exhausted(text), _) => MetaError::Exhausted(text),
         (MetadataError::Crowded, _) => MetaError::Backpressure,
         (MetadataError::Unavailable(text), _) => MetaError::Unavailable(text),
         (MetadataError::Closed, _) => MetaError::Closed,

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Notify;
 use vela_base::invariant::broken;
 use vela_driver::metadata::{Change, IN_FLIGHT_MAX, Reply, Request, Transport};
-use vela_engine::{MetadataRequest, MetadataToken};
+use vela_engine::{MetadataRequest, MetadataToken, ShardId, WriteError};
 use vela_log::wal::Wake;
 use vela_metadata::Table;
 use vela_store::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
@@ -175,20 +175,24 @@ pub(super) struct MetaChannel {
 }
 
 impl MetaChannel {
-    /// Sends a request. `reply` runs on the metadata thread.
-    fn submit(
-        &self,
-        request: MetaRequest,
-        reply: impl FnOnce(MetaResult) -> Reply + Send + 'static,
-    ) -> Result<(), MetaError> {
+    /// The callback of a request. `reply` runs on the metadata thread.
+    fn callback(&self, reply: impl FnOnce(MetaResult) -> Reply + Send + 'static) -> Callback {
         let (core, wake) = (self.reply_sender.clone(), Arc::clone(&self.wake));
-        self.shared.service.request(request, move |result| {
+        Box::new(move |result| {
             // The channel is disconnected if the core has stopped, and then the reply is not needed.
             if let Err(TrySendError::Full(_)) = core.try_send(reply(result)) {
                 broken!("a core has more than {IN_FLIGHT_MAX} metadata requests in flight");
             }
             wake();
         })
+    }
+
+    fn submit(
+        &self,
+        request: MetaRequest,
+        reply: impl FnOnce(MetaResult) -> Reply + Send + 'static,
+    ) -> Result<(), MetaError> {
+        self.shared.service.request(request, self.callback(reply))
     }
 
     fn write(&self, request: MetadataRequest) -> Result<(), MetaError> {
@@ -222,7 +226,10 @@ impl MetaChannel {
             let result = match result {
                 Ok(MetaReply::Version(_) | MetaReply::Deleted) => Ok(true),
                 Err(MetaError::Conflict { .. } | MetaError::Absent(_)) => Ok(false),
-                other => Err(error_text(other)),
+                Err(error @ (MetaError::TooLarge { .. } | MetaError::Exhausted(_))) => {
+                    Err(WriteError::Refused(error.to_string()))
+                }
+                other => Err(WriteError::Failed(error_text(other))),
             };
             Reply::Write(request.token, result)
         })
@@ -236,6 +243,17 @@ impl MetaChannel {
             };
             Reply::Read(token, result)
         })
+    }
+
+    fn list(&self, shard: ShardId, token: u64, prefix: String) -> Result<(), MetaError> {
+        let done = self.callback(move |result| {
+            let keys = match result {
+                Ok(MetaReply::List(found)) => Ok(found.into_iter().map(|(key, _)| key).collect()),
+                other => Err(error_text(other)),
+            };
+            Reply::List(shard, token, keys)
+        });
+        self.shared.service.list_keys(prefix, done)
     }
 }
 
@@ -255,6 +273,7 @@ impl Transport for MetaChannel {
         let sent = match request {
             Request::Write(request) => self.write(request),
             Request::Read(token, key) => self.read(token, key),
+            Request::List(shard, token, prefix) => self.list(shard, token, prefix),
         };
         sent.map_err(|error| error.to_string())
     }

@@ -1,5 +1,6 @@
 //! `vela migrate`: copies a data directory into a new cluster. The directory stays usable.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::Path;
 
@@ -10,6 +11,7 @@ use vela_cluster::import::{EXISTS, check_metadata};
 use vela_config::Settings;
 use vela_config::record::Record;
 use vela_engine::name::shard_of_stored;
+use vela_engine::schema::{SchemaId, SchemaRecord};
 use vela_metadata::keys::{Table, is_copied};
 use vela_node::copy::NewCluster;
 use vela_store::lock::AUTH_FOLDER;
@@ -36,6 +38,7 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     };
     let bucket = vela_backup::offloaded(&own, &data)?;
     let keys = meta.list("")?.into_iter().map(|(key, it)| (key, it.value));
+    let keys = split_schemas(keys, data.format()).into_iter();
     let has_only_folder =
         meta.get(Table::Settings.all())?.is_none() && path.join(AUTH_FOLDER).is_dir();
     let implied = has_only_folder.then(|| {
@@ -75,6 +78,27 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
         metadata.len(),
         path.display()
     ))
+}
+
+/// A schema that has not changed since `vela upgrade` has all versions in its record, which may be
+/// too large for a cluster.
+fn split_schemas(
+    keys: impl Iterator<Item = (String, Bytes)>,
+    format: Format,
+) -> BTreeMap<String, Bytes> {
+    let mut all = BTreeMap::new();
+    for (key, mut value) in keys {
+        let record =
+            SchemaId::from_key(&key).and_then(|id| SchemaRecord::read(id, value.clone()).ok());
+        // No record of the new cluster has the version 1, so that series is free.
+        let change = record.map(|it| it.change(it.versions(), 1, format));
+        if let Some(change) = change.filter(|it| !it.copies.is_empty()) {
+            all.extend(change.copies);
+            value = change.record;
+        }
+        all.insert(key, value);
+    }
+    all
 }
 
 /// The settings of a cluster for a command, to which no client connects.

@@ -62,6 +62,9 @@ pub enum MetaError {
         /// The limit.
         max: usize,
     },
+    /// A cluster has as many keys or bytes as it may have.
+    #[error("the metadata store is full: {0}")]
+    Exhausted(String),
     /// Storage failed; whether the change happened is unknown.
     #[error("the metadata store is not available: {0}")]
     Unavailable(String),

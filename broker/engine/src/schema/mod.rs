@@ -1,14 +1,16 @@
 //! Schemas: validation, compatibility, and the versions of a topic's schema.
 //!
-//! Everything but [`registry`] is pure, so a REST handler uses [`Versions`] as a core does. The versions of a topic are
-//! one value of the metadata store, under [`SchemaId::key`], changed by compare-and-set.
+//! Everything but [`registry`] is pure, so a REST handler uses [`Versions`] and [`SchemaRecord`] as
+//! a core does.
 
 pub mod avro;
+mod cache;
 mod check;
 mod json;
 mod key_value;
 mod native;
 mod policy;
+mod record;
 pub mod registry;
 pub(super) mod request;
 mod versions;
@@ -16,21 +18,22 @@ mod versions;
 use std::fmt;
 
 use bytes::Bytes;
+use vela_metadata::Table;
 use vela_proto as proto;
 
 pub use self::policy::{SchemaPolicy, SchemaRules, Strategy};
+pub use self::record::{SchemaChange, SchemaRecord};
 pub use self::versions::{Put, StoredSchema, Versions};
 use super::name::TopicName;
 
-/// Keys of schemas: `schema/TENANT/NAMESPACE/TOPIC`, by the name of the partitioned topic; the value is read by
-/// [`Versions::read`].
-pub const SCHEMA: &str = "schema/";
+/// What the keys of [`Table::Schema`] begin with.
+pub const SCHEMA: &str = Table::Schema.all();
 
 /// Largest schema, bytes: definition and properties together.
 pub const MAX_SCHEMA: usize = 1 << 20;
 /// Most versions that a topic's schema may have since it was last deleted.
 pub const MAX_VERSIONS: usize = 1000;
-/// Most bytes of all versions of a topic: they are one value of the metadata store.
+/// Most bytes of those versions, which a check has in memory together.
 pub const MAX_ALL_VERSIONS: usize = 4_000_000;
 
 /// The name under which a topic's schemas are kept: one for all partitions of a topic, persistent or not.
@@ -50,14 +53,25 @@ impl SchemaId {
         &self.0
     }
 
-    /// The schema's key in the metadata store.
+    /// The key of its [`SchemaRecord`].
     pub fn key(&self) -> String {
-        format!("{SCHEMA}{}", self.0)
+        Table::Schema.key(self)
     }
 
-    /// The id that a key of the metadata store is for.
+    /// What the keys of its earlier versions begin with.
+    pub fn version_prefix(&self) -> String {
+        Table::SchemaVersion.below(self)
+    }
+
+    /// The id that the key of a version is for.
+    fn from_version_key(key: &str) -> Option<SchemaId> {
+        let (id, _) = Table::SchemaVersion.name(key)?.rsplit_once('/')?;
+        Some(SchemaId(id.to_owned()))
+    }
+
+    /// The id that the key of a record is for.
     pub fn from_key(key: &str) -> Option<SchemaId> {
-        key.strip_prefix(SCHEMA).map(|id| SchemaId(id.to_owned()))
+        Table::Schema.name(key).map(|id| SchemaId(id.to_owned()))
     }
 
     /// The shard whose core coordinates the schema: a function of the name alone.

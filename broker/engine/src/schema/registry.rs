@@ -7,19 +7,22 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use vela_base::format::Feature;
 use vela_limiter::{Charge, FixedShares, Kind, Owner};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
+use super::cache::SchemaCache;
 use super::request::{Decided, Requester, SchemaQuery, SchemaRequest};
 use super::{
-    Put, Schema, SchemaError, SchemaId, SchemaPolicy, Versions, read_version, version_bytes,
+    Put, Schema, SchemaChange, SchemaError, SchemaId, SchemaPolicy, SchemaRecord, StoredSchema,
+    Versions, read_version, version_bytes,
 };
-use crate::context::{Context, MetadataRequest, MetadataToken};
+use crate::context::{Context, MetadataRequest, MetadataToken, WriteError};
 use crate::cost;
 use crate::message::{ToSession, ToShard};
 use crate::reply;
 use crate::time::Now;
-use vela_base::invariant::{broken, subtract};
+use vela_base::invariant::broken;
 
 /// Requests that wait on one core; more are refused.
 const MAX_WAITING: usize = 4096;
@@ -30,22 +33,30 @@ const MAX_KEPT: usize = 32 << 20;
 /// Attempts at a compare-and-set that conflicts with other changes.
 const MAX_TRIES: u32 = 8;
 
-/// The cached value of the metadata store for an id.
-#[derive(Debug)]
-struct Cached {
-    versions: Versions,
-    /// The value's version in the store, 0 if it is absent; `None` if only a change notification was seen.
-    stored: Option<u64>,
-    size: usize,
-    used: u64,
-}
-
+/// What an id waits for.
 #[derive(Debug)]
 enum State {
-    /// The value is being read. `stale`: it has changed meanwhile.
-    Reading { stale: bool },
-    /// A new version is being stored. `versions` is the value once that succeeds.
-    Storing { versions: Versions, version: u64 },
+    /// The record is being read.
+    Reading {
+        /// It has changed meanwhile.
+        stale: bool,
+        /// The copies of a change that has lost against another.
+        copied: Vec<String>,
+    },
+    /// An earlier version is being read: its number and its key.
+    Fetching(u64, String),
+    Storing(NewVersion),
+}
+
+/// A version that is being stored, one write after another.
+#[derive(Debug)]
+struct NewVersion {
+    version: u64,
+    change: SchemaChange,
+    /// The copies that are stored.
+    copied: usize,
+    /// The old record's version in the store.
+    expected: u64,
 }
 
 /// The requests for one id, in order.
@@ -62,22 +73,21 @@ struct Busy {
 /// The registry of one core.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
-    known: BTreeMap<SchemaId, Cached>,
+    cache: SchemaCache,
     busy: BTreeMap<SchemaId, Busy>,
     tokens: BTreeMap<u64, SchemaId>,
     next_token: u64,
-    kept: usize,
     /// The cached versions.
     charge: Charge,
     waiting: FixedShares<MAX_WAITING>,
     waiting_bytes: FixedShares<MAX_WAITING_BYTES>,
-    clock: u64,
 }
 
 /// What a request needs, given the cached versions.
 enum Decision {
     Answer(Decided),
-    Schema(Box<proto::Schema>, u64),
+    Schema(Option<StoredSchema>),
+    Fetch(u64, String),
     Store(Versions, u64),
 }
 
@@ -92,8 +102,7 @@ impl Registry {
             );
             return answer(cx, &request, Err((ServerError::ServiceNotReady, text)));
         }
-        // A tenant's consumers need their schemas even while it gets nothing else.
-        let asker = Owner::consumers_of(cost::tenant_of(request.id.as_str()));
+        let asker = asker(&request.id);
         if let Err(cause) = cx
             .account
             .admit(Kind::Consumers, asker, request.parsed_bytes())
@@ -119,34 +128,37 @@ impl Registry {
         mut tries: u32,
         now: Now,
     ) {
-        self.clock += 1;
         while let Some((request, _)) = waiting.front() {
-            let Some(known) = self.known.get_mut(&id) else {
-                return self.read(cx, id, waiting, tries);
+            let Some(known) = self.cache.get(&id) else {
+                return self.read(cx, id, Vec::new(), waiting, tries);
             };
-            known.used = self.clock;
-            match decide(cx, request, &known.versions, now) {
+            match decide(cx, request, &known.record, now) {
                 Decision::Store(versions, version) => {
                     let Some(expected) = known.stored else {
-                        // A compare-and-set needs the value's version in the store.
-                        self.forget(&id);
-                        return self.read(cx, id, waiting, tries);
+                        // A compare-and-set needs the record's version in the store.
+                        return self.read(cx, id, Vec::new(), waiting, tries);
                     };
                     if tries < MAX_TRIES {
-                        let (key, value) = (id.key(), Some(versions.write()));
-                        let state = State::Storing { versions, version };
-                        let token = self.wait(id, state, waiting, tries + 1);
-                        return cx.effects.metadata.push(MetadataRequest {
-                            token: MetadataToken::Schema(token),
-                            key,
-                            value,
-                            expected: Some(expected),
-                        });
+                        let format = cx.format.unwrap_or_default();
+                        let change = known.record.change(&versions, expected, format);
+                        let new = NewVersion {
+                            version,
+                            change,
+                            copied: 0,
+                            expected,
+                        };
+                        return self.store(cx, id, new, waiting, tries + 1);
                     }
                     let text = "The topic's schema keeps changing; try again".to_owned();
                     answer(cx, request, Err((ServerError::ServiceNotReady, text)));
                 }
-                Decision::Schema(schema, version) => answer_schema(cx, request, *schema, version),
+                Decision::Fetch(version, key) => {
+                    let token =
+                        self.wait(id, State::Fetching(version, key.clone()), waiting, tries);
+                    cx.effects.metadata_reads.push((token, key));
+                    break;
+                }
+                Decision::Schema(found) => answer_schema(cx, request, found),
                 Decision::Answer(decided) => answer(cx, request, decided),
             }
             self.done(waiting.pop_front());
@@ -176,10 +188,39 @@ impl Registry {
         self.next_token
     }
 
-    fn read(&mut self, cx: &mut Context, id: SchemaId, waiting: Waiting, tries: u32) {
-        let key = id.key();
-        let token = self.wait(id, State::Reading { stale: false }, waiting, tries);
+    fn read(
+        &mut self,
+        cx: &mut Context,
+        id: SchemaId,
+        copied: Vec<String>,
+        waiting: Waiting,
+        tries: u32,
+    ) {
+        let (key, stale) = (id.key(), false);
+        let token = self.wait(id, State::Reading { stale, copied }, waiting, tries);
         cx.effects.metadata_reads.push((token, key));
+    }
+
+    /// Makes the next write of a new version.
+    fn store(
+        &mut self,
+        cx: &mut Context,
+        id: SchemaId,
+        new: NewVersion,
+        waiting: Waiting,
+        tries: u32,
+    ) {
+        let ((key, value), expected) = match new.change.copies.get(new.copied) {
+            Some(copy) => (copy.clone(), None),
+            None => ((id.key(), new.change.record.clone()), Some(new.expected)),
+        };
+        let token = self.wait(id, State::Storing(new), waiting, tries);
+        cx.effects.metadata.push(MetadataRequest {
+            token: MetadataToken::Schema(token),
+            key,
+            value: Some(value),
+            expected,
+        });
     }
 
     /// An id stays busy with its token until the store answers it.
@@ -198,21 +239,43 @@ impl Registry {
         let Some((id, busy)) = self.take(token) else {
             return broken!("the metadata store answers schema request {token}, which is unknown");
         };
-        let (waiting, tries) = (busy.waiting, busy.tries);
-        if matches!(busy.state, State::Reading { stale: true }) {
-            return self.read(cx, id, waiting, tries);
-        }
-        let (value, stored) = match result {
-            Ok(Some((value, stored))) => (value, stored),
-            Ok(None) => (Bytes::new(), 0),
-            Err(text) => return self.fail(cx, waiting, &text),
-        };
-        match Versions::read(value) {
-            Ok(versions) => self.keep(id.clone(), versions, Some(stored)),
-            Err(error) => {
-                tracing::error!(schema = %id, %error, "a schema of the metadata store cannot be read");
-                return self.fail(cx, waiting, &error.to_string());
+        let (mut waiting, tries) = (busy.waiting, busy.tries);
+        let read = match (busy.state, result) {
+            (_, Err(text)) => return self.fail(cx, waiting, ServerError::MetadataError, &text),
+            (State::Reading { stale, copied }, _) if stale => {
+                return self.read(cx, id, copied, waiting, tries);
             }
+            (State::Reading { copied, .. }, Ok(found)) => {
+                let (value, stored) = found.unwrap_or_default();
+                SchemaRecord::read(id.clone(), value).map(|record| {
+                    let leftovers = copied
+                        .into_iter()
+                        .filter(|it| record.is_leftover(it, stored));
+                    let delete = |key| MetadataRequest::deletion(MetadataToken::Leftover, key);
+                    cx.effects.metadata.extend(leftovers.map(delete));
+                    self.cache.keep(record, Some(stored));
+                })
+            }
+            (State::Fetching(version, key), Ok(found)) => {
+                let found = found.map(|(value, _)| SchemaRecord::read_version(version, value));
+                found.transpose().map(|found| match waiting.front() {
+                    Some((request, _)) if matches!(request.query, SchemaQuery::Get(_)) => {
+                        answer_schema(cx, request, found);
+                        self.done(waiting.pop_front());
+                    }
+                    _ => self.cache.fill(&id, &key, found),
+                })
+            }
+            (State::Storing(_), _) => return broken!("write {token} is answered as a read"),
+        };
+        if let Err(error) = read {
+            tracing::error!(schema = %id, %error, "a schema of the metadata store cannot be read");
+            return self.fail(
+                cx,
+                waiting,
+                ServerError::IncompatibleSchema,
+                &error.to_string(),
+            );
         }
         self.work(cx, id, waiting, tries, now);
     }
@@ -222,123 +285,112 @@ impl Registry {
         &mut self,
         cx: &mut Context,
         token: u64,
-        result: Result<bool, String>,
+        result: Result<bool, WriteError>,
         now: Now,
     ) {
         let Some((id, busy)) = self.take(token) else {
             return broken!("the metadata store answers schema request {token}, which is unknown");
         };
         let (mut waiting, tries) = (busy.waiting, busy.tries);
-        match (result, busy.state) {
-            (Ok(true), State::Storing { versions, version }) => {
-                // If the change notification has arrived, the cache has this value or a newer one.
-                let old = self.known.get(&id);
-                if old.is_none_or(|known| known.stored.is_some()) {
-                    self.keep(id.clone(), versions, None);
+        let State::Storing(mut new) = busy.state else {
+            return broken!("read {token} is answered as a write");
+        };
+        let decided = match result {
+            Ok(true) if new.copied < new.change.copies.len() => {
+                new.copied += 1;
+                return self.store(cx, id, new, waiting, tries);
+            }
+            Ok(true) => {
+                // If the change notification has arrived, the cache has this record or a newer one.
+                if self.cache.get(&id).is_some_and(|it| it.stored.is_some()) {
+                    self.cache.remove(&id);
                 }
-                if let Some(request) = waiting.pop_front() {
-                    answer(cx, &request.0, Ok(Some(version)));
-                    self.done(Some(request));
+                Ok(Some(new.version))
+            }
+            Ok(false) => {
+                let copied = new.change.copies.into_iter().map(|(key, _)| key);
+                return self.read(cx, id, copied.collect(), waiting, tries);
+            }
+            Err(WriteError::Refused(text)) => {
+                let mut text = format!("The schema cannot be stored: {text}");
+                if let Err(too_old) = cx.format.unwrap_or_default().require(Feature::SchemaKeys) {
+                    text = format!("{text}. A key for each version {too_old}");
                 }
-                self.work(cx, id, waiting, 0, now);
+                Err((ServerError::IncompatibleSchema, text))
             }
-            (Ok(_), _) => {
-                self.forget(&id);
-                self.work(cx, id, waiting, tries, now);
+            Err(WriteError::Failed(text)) => {
+                self.cache.remove(&id);
+                return self.fail(cx, waiting, ServerError::MetadataError, &text);
             }
-            (Err(text), _) => {
-                // The value may or may not have been stored.
-                self.forget(&id);
-                self.fail(cx, waiting, &text);
-            }
+        };
+        if let Some((request, _)) = waiting.front() {
+            answer(cx, request, decided);
         }
+        self.done(waiting.pop_front());
+        self.work(cx, id, waiting, 0, now);
     }
 
-    fn fail(&mut self, cx: &mut Context, waiting: Waiting, text: &str) {
+    fn fail(&mut self, cx: &mut Context, waiting: Waiting, code: ServerError, text: &str) {
         for request in waiting {
-            answer(
-                cx,
-                &request.0,
-                Err((ServerError::MetadataError, text.into())),
-            );
+            answer(cx, &request.0, Err((code, text.into())));
             self.done(Some(request));
         }
     }
 
     /// A key of the store was changed, by this core or any other writer.
     pub(crate) fn changed(&mut self, key: &str, value: Option<&Bytes>) {
+        if let (Some(id), None) = (SchemaId::from_version_key(key), value) {
+            // No producer may get a version that is erased.
+            self.cache.remove(&id);
+        }
         let Some(id) = SchemaId::from_key(key) else {
             return;
         };
         if let Some(busy) = self.busy.get_mut(&id)
-            && let State::Reading { stale } = &mut busy.state
+            && let State::Reading { stale, .. } = &mut busy.state
         {
             *stale = true;
         }
-        if self.known.contains_key(&id) {
-            let value = value.cloned().unwrap_or_default();
-            match Versions::read(value) {
-                Ok(versions) => self.keep(id, versions, None),
-                Err(_) => self.forget(&id),
+        if self.cache.get(&id).is_some() {
+            match SchemaRecord::read(id.clone(), value.cloned().unwrap_or_default()) {
+                Ok(record) => self.cache.keep(record, None),
+                Err(_) => drop(self.cache.remove(&id)),
             }
         }
     }
 
-    fn keep(&mut self, id: SchemaId, versions: Versions, stored: Option<u64>) {
-        self.forget(&id);
-        let size = versions.size() + 2 * id.as_str().len();
-        self.kept += size;
-        let cached = Cached {
-            versions,
-            stored,
-            size,
-            used: self.clock,
-        };
-        self.known.insert(id, cached);
-    }
-
-    fn forget(&mut self, id: &SchemaId) {
-        if let Some(gone) = self.known.remove(id) {
-            subtract!(self.kept, gone.size, "bytes of cached schemas");
-        }
-    }
-
-    /// Keeps the cache within its limit, which gives way to other state as buffers do, and charges it.
+    /// Keeps the cache within its limit, which gives way to other state as buffers do, and charges
+    /// it. Busy ids stay, because their changes must be noticed.
     pub(crate) fn shrink(&mut self, cx: &Context) {
-        if self.kept > 0 {
+        if self.cache.bytes() > 0 {
             let limit = cx.account.part(16 * u64::from(cx.cores), MAX_KEPT as u64);
-            self.evict(cx.account.left_for_buffers(limit) as usize);
+            let limit = cx.account.left_for_buffers(limit) as usize;
+            self.cache.evict(limit, |id| self.busy.contains_key(id));
         }
-        if self.charge.bytes() != self.kept as u64 {
-            self.charge = cx
-                .account
-                .charge(Kind::Schemas, Owner::BROKER, self.kept as u64);
-        }
-    }
-
-    /// Above `limit`, evicts the least recently used versions, down to half of it. Those of busy ids stay, because
-    /// their changes must be noticed.
-    fn evict(&mut self, limit: usize) {
-        if self.kept <= limit {
-            return;
-        }
-        let known = self
-            .known
-            .iter()
-            .filter(|(id, _)| !self.busy.contains_key(id));
-        let mut by_use: Vec<_> = known.map(|(id, known)| (known.used, id.clone())).collect();
-        by_use.sort_unstable();
-        for (_, id) in by_use {
-            if self.kept <= limit / 2 {
-                break;
-            }
-            self.forget(&id);
+        let bytes = self.cache.bytes() as u64;
+        if self.charge.bytes() != bytes {
+            self.charge = cx.account.charge(Kind::Schemas, Owner::BROKER, bytes);
         }
     }
 }
 
+/// Who is charged for a request. A tenant's consumers need their schemas even while it gets nothing
+/// else.
+fn asker(id: &SchemaId) -> Owner {
+    Owner::consumers_of(cost::tenant_of(id.as_str()))
+}
+
 /// Decides a request.
-fn decide(cx: &Context, request: &SchemaRequest, versions: &Versions, now: Now) -> Decision {
+fn decide(cx: &Context, request: &SchemaRequest, record: &SchemaRecord, now: Now) -> Decision {
+    let versions = record.versions();
+    if let (Some(_), Some((version, key))) = (request.schema(), record.missing()) {
+        // What has been read cannot be evicted until the rest is there.
+        let bytes = versions.size() as u64;
+        return match cx.account.admit(Kind::Consumers, asker(&request.id), bytes) {
+            Ok(()) => Decision::Fetch(version, key),
+            Err(cause) => Decision::Answer(Err(cost::refusal(cause))),
+        };
+    }
     let mut policy = policy(cx, &request.id);
     if let SchemaQuery::Replicate(_) = request.query {
         policy.auto_update |= !cx.metadata.schema_rules(&request.id).binds_replicators;
@@ -370,22 +422,11 @@ fn decide(cx: &Context, request: &SchemaRequest, versions: &Versions, now: Now) 
         }
     };
     match &request.query {
-        SchemaQuery::Get(version) => {
-            let found = match version {
-                Some(version) => versions.get(*version),
-                None => versions.latest(),
-            };
-            match found {
-                Some(found) => {
-                    let schema = Box::new(found.schema.to_wire(&request.id));
-                    Decision::Schema(schema, found.version)
-                }
-                None => {
-                    let which =
-                        version.map_or(String::new(), |v| format!(" of version {}", v as i64));
-                    let text = format!("Topic {} has no schema{which}", request.id);
-                    Decision::Answer(Err((ServerError::TopicNotFound, text)))
-                }
+        SchemaQuery::Get(None) => Decision::Schema(versions.latest().cloned()),
+        SchemaQuery::Get(Some(version)) => {
+            match (versions.get(*version), record.key_of(*version)) {
+                (None, Some(key)) => Decision::Fetch(*version, key),
+                (found, _) => Decision::Schema(found.cloned()),
             }
         }
         SchemaQuery::Bring(schema) | SchemaQuery::Replicate(schema) => bring(schema),
@@ -453,7 +494,16 @@ fn answer(cx: &mut Context, request: &SchemaRequest, decided: Decided) {
     }
 }
 
-fn answer_schema(cx: &mut Context, request: &SchemaRequest, schema: proto::Schema, version: u64) {
+fn answer_schema(cx: &mut Context, request: &SchemaRequest, found: Option<StoredSchema>) {
+    let Some(found) = found else {
+        let which = match request.query {
+            SchemaQuery::Get(Some(version)) => format!(" of version {}", version as i64),
+            _ => String::new(),
+        };
+        let text = format!("Topic {} has no schema{which}", request.id);
+        return answer(cx, request, Err((ServerError::TopicNotFound, text)));
+    };
+    let (schema, version) = (found.schema.to_wire(&request.id), found.version);
     let Requester::Session {
         session,
         request_id,

@@ -67,7 +67,7 @@ impl SchemaRequest {
         self.schema().map_or(0, Schema::size)
     }
 
-    fn schema(&self) -> Option<&Schema> {
+    pub(super) fn schema(&self) -> Option<&Schema> {
         match &self.query {
             SchemaQuery::Bring(schema)
             | SchemaQuery::Replicate(schema)

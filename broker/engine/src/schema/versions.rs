@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use vela_base::format::Feature;
 
 use super::{
     MAX_ALL_VERSIONS, MAX_VERSIONS, Schema, SchemaError, SchemaPolicy, SchemaType, Strategy, check,
@@ -26,7 +27,7 @@ pub struct StoredSchema {
 pub enum Put {
     /// The schema exists with this version.
     Exists(u64),
-    /// The schema was added with this version. The caller must store [`Versions::write`].
+    /// The schema was added with this version. The caller must store the change.
     Added(u64),
 }
 
@@ -39,9 +40,9 @@ impl Put {
     }
 }
 
-/// The versions of a topic's schema, which are one value of the metadata store; [`Versions::default`] if there is none.
+/// The versions of a topic's schema since its last deletion: those that new ones are checked against.
 ///
-/// A deletion drops all versions and uses up a number. Numbers are never reused, unless the key itself is deleted.
+/// A deletion uses up a number. Numbers are never reused, unless the schema's key is deleted.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
 pub struct Versions {
     next: u64,
@@ -80,20 +81,21 @@ struct Pair {
     value: String,
 }
 
+pub(super) fn unreadable(cause: impl std::fmt::Display) -> SchemaError {
+    SchemaError::Invalid(format!("The stored schemas cannot be read: {cause}"))
+}
+
 impl Versions {
     /// Reads a value of the metadata store.
     ///
     /// # Errors
     /// The value is damaged, or from a newer broker.
     pub fn read(value: Bytes) -> Result<Versions, SchemaError> {
-        let bad = |what: String| {
-            SchemaError::Invalid(format!("The stored schemas cannot be read: {what}"))
-        };
-        let document = Document::decode(value).map_err(|e| bad(e.to_string()))?;
+        let document = Document::decode(value).map_err(unreadable)?;
         let mut all = Vec::with_capacity(document.versions.len());
         for entry in document.versions {
             let kind = SchemaType::from_number(entry.kind)
-                .ok_or_else(|| bad(format!("there is no type {}", entry.kind)))?;
+                .ok_or_else(|| unreadable(format!("there is no type {}", entry.kind)))?;
             let properties = entry.properties.into_iter();
             all.push(StoredSchema {
                 version: entry.version,
@@ -108,7 +110,7 @@ impl Versions {
         }
         let ordered = all.is_sorted_by(|a, b| a.version < b.version);
         if !ordered || all.last().is_some_and(|last| last.version >= document.next) {
-            return Err(bad("its versions are out of order".into()));
+            return Err(unreadable("its versions are out of order"));
         }
         Ok(Versions {
             next: document.next,
@@ -116,9 +118,16 @@ impl Versions {
         })
     }
 
-    /// The value to store.
+    /// A value with all versions.
     pub fn write(&self) -> Bytes {
-        let versions = self.all.iter().map(|stored| Entry {
+        Self::encode(self.next, &self.all).into()
+    }
+
+    pub(super) fn encode<'a>(
+        next: u64,
+        all: impl IntoIterator<Item = &'a StoredSchema>,
+    ) -> Vec<u8> {
+        let versions = all.into_iter().map(|stored| Entry {
             version: stored.version,
             kind: stored.schema.kind as i32,
             data: stored.schema.data.clone(),
@@ -135,10 +144,21 @@ impl Versions {
             fingerprint: stored.fingerprint,
         });
         let document = Document {
-            next: self.next,
+            next,
             versions: versions.collect(),
         };
-        document.encode_to_vec().into()
+        document.encode_to_vec()
+    }
+
+    /// The number that the next version or deletion gets.
+    pub(super) fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// Adds an earlier version that was stored apart.
+    pub(super) fn insert(&mut self, stored: StoredSchema) {
+        let at = self.all.partition_point(|it| it.version < stored.version);
+        self.all.insert(at, stored);
     }
 
     /// All versions since the last deletion, oldest first.
@@ -153,7 +173,8 @@ impl Versions {
 
     /// A version by its number.
     pub fn get(&self, version: u64) -> Option<&StoredSchema> {
-        self.all.iter().find(|stored| stored.version == version)
+        let at = self.all.binary_search_by_key(&version, |it| it.version);
+        self.all.get(at.ok()?)
     }
 
     /// The version of this schema, if it has one.
@@ -232,8 +253,9 @@ impl Versions {
         let bytes = self.size() + schema.size() + 128;
         if self.all.len() >= MAX_VERSIONS || bytes > MAX_ALL_VERSIONS {
             return Err(SchemaError::TooMany(format!(
-                "The topic has {} versions of its schema, and would have {bytes} bytes of them; the limits are {MAX_VERSIONS} and {MAX_ALL_VERSIONS}. Delete its schema to begin anew",
-                self.all.len()
+                "The topic has {} versions of its schema, and would have {bytes} bytes of them; the limits are {MAX_VERSIONS} and {MAX_ALL_VERSIONS}. Delete its schema to begin anew; from format {} on, stored messages keep their versions",
+                self.all.len(),
+                Feature::SchemaKeys.format()
             )));
         }
         let version = self.next;

@@ -349,7 +349,7 @@ fn check_producer(producer: &proto::CommandProducer) -> Result<(), Failure> {
         let text = format!(
             "Producer metadata takes {size} bytes, at most {MAX_PRODUCER_METADATA} are taken"
         );
-        return Err((ServerError::MetadataError, text));
+        return Err((ServerError::NotAllowedError, text));
     }
     if let Some(epoch) = producer.topic_epoch
         && i64::try_from(epoch).is_err()

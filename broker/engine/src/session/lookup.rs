@@ -5,7 +5,7 @@ use vela_proto::{self as proto, BaseCommand, CommandLookupTopic, ServerError};
 use super::{Connection, Failure, Session, Sessions, addresses, layouts};
 use crate::TOO_MANY;
 use crate::admin::transactions::COORDINATORS;
-use crate::context::{Context, MetadataRequest, MetadataToken};
+use crate::context::{Context, MetadataRequest, MetadataToken, WriteError};
 use crate::cost;
 use crate::layout::ordinary;
 use crate::message::{ForPeers, Lookup, OwnerLookup, ShardId, ToShard, TopicExists};
@@ -276,7 +276,7 @@ impl Sessions {
         &mut self,
         cx: &mut Context,
         token: u64,
-        result: Result<bool, String>,
+        result: Result<bool, WriteError>,
         now: Now,
     ) {
         let Some((session, lookup, base, count)) = self.creations.remove(&token) else {
@@ -296,7 +296,8 @@ impl Sessions {
                 },
                 "The topic is being created; ask again".to_owned(),
             )),
-            (Err(text), _) => Err((ServerError::MetadataError, text)),
+            (Err(WriteError::Refused(text)), _) => Err((ServerError::NotAllowedError, text)),
+            (Err(WriteError::Failed(text)), _) => Err((ServerError::MetadataError, text)),
         };
         if is_current(session, lookup, &base) {
             session.lookups.remove(&lookup);

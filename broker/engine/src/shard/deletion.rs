@@ -7,21 +7,27 @@
 
 use vela_base::invariant::{broken, subtract};
 use vela_log::Record;
+use vela_metadata::keys::{self, KeySet, Table};
 
 use super::{Shard, ShardContext};
 use crate::admin::{Answer, Responder};
 use crate::context::{Context, MetadataRequest, MetadataToken};
 use crate::keys::TopicKey;
 use crate::limits::JobGuard;
-use crate::metadata;
-use crate::name::{Domain, TopicName};
-use crate::schema::SchemaId;
+use crate::name::TopicName;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::compaction;
+
+/// Keys of one table that a deletion asks the store to delete at once. The others wait.
+const KEYS_AT_ONCE: usize = 8;
 
 /// A deletion that waits for the metadata store.
 pub(super) struct Deletion {
     topic: TopicKey,
+    /// What is left to delete, in order.
+    sets: std::vec::IntoIter<KeySet>,
+    /// What is left of the current set.
+    keys: Vec<String>,
     /// Requests that the store has not answered.
     requests: usize,
     /// The store's error, if one of them failed.
@@ -31,17 +37,24 @@ pub(super) struct Deletion {
     _job: JobGuard,
 }
 
-/// The keys of a topic in the metadata store: its schemas and its own policies. What partitions have in common belongs
-/// to the partitioned topic, and likewise with segments. Schemas have the same name in both domains, and belong to the
-/// persistent topic.
-fn metadata_keys(cx: &Context, name: &TopicName) -> Vec<String> {
+/// The keys of a topic in the metadata store. What partitions have in common belongs to the
+/// partitioned topic, and likewise with segments.
+fn metadata_keys(cx: &Context, name: &TopicName) -> Vec<KeySet> {
     if name.partition() >= 0 || cx.metadata.is_scalable(name) {
         return Vec::new();
     }
-    let schemas = (name.domain() == Domain::Persistent).then(|| SchemaId::of(name).key());
-    let policies = cx.metadata.topic_policy(name);
-    let policies = policies.map(|_| metadata::topic_policies_key(name));
-    schemas.into_iter().chain(policies).collect()
+    let mut sets = keys::of_topic(name.base());
+    sets.retain(
+        |(KeySet::One(key) | KeySet::Below(key))| match Table::of(key).map(|it| it.0) {
+            // These would be of a topic of another kind that has taken the name.
+            Some(
+                Table::Partitioned | Table::Scalable | Table::ScalableSubscription | Table::Drained,
+            ) => false,
+            Some(Table::TopicPolicies) => cx.metadata.topic_policy(name).is_some(),
+            _ => true,
+        },
+    );
+    sets
 }
 
 impl Shard {
@@ -73,23 +86,49 @@ impl Shard {
         let (id, _job) = (cx.engine.next_id(), cx.common.limits.deletions.begin());
         let deletion = Deletion {
             topic,
-            requests: keys.len(),
+            sets: keys.into_iter(),
+            keys: Vec::new(),
+            requests: 0,
             error: None,
             responders,
             _job,
         };
+        self.delete_keys(cx, id, deletion);
+    }
+
+    /// Makes the next requests of a deletion, or removes the topic if no key is left.
+    fn delete_keys(&mut self, cx: &mut ShardContext<'_>, id: u64, mut deletion: Deletion) {
+        let (shard, effects) = (deletion.topic.shard, &mut cx.engine.effects);
+        if deletion.keys.is_empty() {
+            match deletion.sets.next() {
+                None => return self.remove_topic(cx, deletion.topic, deletion.responders),
+                Some(KeySet::One(key)) => deletion.keys.push(key),
+                Some(KeySet::Below(prefix)) => {
+                    deletion.requests += 1;
+                    effects.metadata_lists.push((shard, id, prefix));
+                }
+            }
+        }
+        let later = deletion.keys.len().saturating_sub(KEYS_AT_ONCE);
+        for key in deletion.keys.drain(later..) {
+            deletion.requests += 1;
+            let token = MetadataToken::Deletion(shard, id);
+            effects.metadata.push(MetadataRequest::deletion(token, key));
+        }
         self.deletions.insert(id, deletion);
-        let token = MetadataToken::Deletion(topic.shard, id);
-        let request = |key| MetadataRequest {
-            token,
-            key,
-            value: None,
-            expected: None,
-        };
-        cx.engine
-            .effects
-            .metadata
-            .extend(keys.into_iter().map(request));
+    }
+
+    /// The metadata store has listed keys for a deletion.
+    pub(crate) fn metadata_listed(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        id: u64,
+        mut keys: Result<Vec<String>, String>,
+    ) {
+        if let (Some(deletion), Ok(keys)) = (self.deletions.get_mut(&id), &mut keys) {
+            deletion.keys.append(keys);
+        }
+        self.metadata_deleted(cx, id, keys.err());
     }
 
     /// The metadata store has answered a request of a deletion. A key that did not exist counts as deleted.
@@ -108,8 +147,8 @@ impl Shard {
             self.deletions.insert(id, deletion);
             return;
         }
-        let Some(text) = deletion.error else {
-            return self.remove_topic(cx, deletion.topic, deletion.responders);
+        let Some(text) = deletion.error.take() else {
+            return self.delete_keys(cx, id, deletion);
         };
         // An inactive topic is tried again after another period.
         let topic = &mut self.topics[deletion.topic];

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use vela_cluster::files::packed;
 use vela_cluster::{BucketWal, Handle, MetadataError, MetadataReply, MetadataRequest};
 use vela_driver::metadata::{Change, Reply, Request, Transport};
-use vela_engine::MetadataToken;
+use vela_engine::{MetadataToken, WriteError};
 use vela_log::block::Block;
 use vela_log::sorted::{Done, FileId, Work};
 use vela_log::wal::{Segment, Space, Wal, WalError, WalEvent};
@@ -170,6 +170,17 @@ impl Channel {
     }
 }
 
+fn written(outcome: Result<MetadataReply, MetadataError>) -> Result<bool, WriteError> {
+    match outcome {
+        Ok(_) => Ok(true),
+        Err(MetadataError::Conflict(_)) => Ok(false),
+        Err(error @ (MetadataError::TooLarge(_) | MetadataError::Exhausted(_))) => {
+            Err(WriteError::Refused(format!("{error:?}")))
+        }
+        Err(error) => Err(WriteError::Failed(format!("{error:?}"))),
+    }
+}
+
 impl Transport for Channel {
     fn send(&mut self, request: Request) -> Result<(), String> {
         let (replies, core) = (self.replies.0.clone(), self.core.clone());
@@ -189,11 +200,7 @@ impl Transport for Channel {
                 }
                 (token, value) => {
                     let (key, expected) = (write.key, write.expected);
-                    let done = move |outcome| match outcome {
-                        Ok(_) => answer(Reply::Write(token, Ok(true))),
-                        Err(MetadataError::Conflict(_)) => answer(Reply::Write(token, Ok(false))),
-                        Err(error) => answer(Reply::Write(token, Err(format!("{error:?}")))),
-                    };
+                    let done = move |outcome| answer(Reply::Write(token, written(outcome)));
                     self.node.metadata(
                         MetadataRequest::Change {
                             key,
@@ -204,6 +211,16 @@ impl Transport for Channel {
                     );
                 }
             },
+            Request::List(shard, token, prefix) => {
+                let keys = |outcome| match outcome {
+                    Ok(MetadataReply::Found(found)) => {
+                        Ok(found.into_iter().map(|it| it.0).collect())
+                    }
+                    other => Err(format!("{other:?}")),
+                };
+                let done = move |outcome| answer(Reply::List(shard, token, keys(outcome)));
+                self.node.metadata(MetadataRequest::List(prefix), done);
+            }
             Request::Read(token, key) => {
                 self.node
                     .metadata(MetadataRequest::Get(key), move |outcome| {

@@ -262,10 +262,7 @@ fn metadata_of_a_producer_and_its_epoch_are_bounded() {
             producer.topic_epoch = Some(u64::MAX);
         }
         client.say(&mut world, &command);
-        let expected = match large {
-            true => ServerError::MetadataError,
-            false => ServerError::NotAllowedError,
-        };
+        let expected = ServerError::NotAllowedError;
         assert_eq!(client.error(&mut world, request).0, expected);
     }
 }

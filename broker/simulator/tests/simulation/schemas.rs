@@ -1,6 +1,7 @@
 //! Schemas over the protocol, on two cores, with a metadata store that answers when the test lets it.
 
 mod compatibility;
+mod keys;
 mod metadata_store;
 mod versions;
 

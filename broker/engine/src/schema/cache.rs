@@ -1,0 +1,86 @@
+//! The schemas that a core keeps in memory.
+
+use std::collections::BTreeMap;
+
+use vela_base::invariant::subtract;
+
+use super::{SchemaId, SchemaRecord, StoredSchema};
+
+#[derive(Debug)]
+pub(super) struct CachedRecord {
+    pub(super) record: SchemaRecord,
+    /// The record's version in the store, 0 if it is absent; `None` after a change notification.
+    pub(super) stored: Option<u64>,
+    size: usize,
+    used: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct SchemaCache {
+    known: BTreeMap<SchemaId, CachedRecord>,
+    bytes: usize,
+    clock: u64,
+}
+
+impl SchemaCache {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Looks an id up, which counts as a use.
+    pub(super) fn get(&mut self, id: &SchemaId) -> Option<&CachedRecord> {
+        let known = self.known.get_mut(id)?;
+        self.clock += 1;
+        known.used = self.clock;
+        Some(known)
+    }
+
+    /// Stores a record with the versions that were read for its predecessor.
+    pub(super) fn keep(&mut self, mut record: SchemaRecord, stored: Option<u64>) {
+        let id = record.id().clone();
+        if let Some(old) = self.remove(&id) {
+            record.inherit(&old.record);
+        }
+        let size = record.versions().size() + 2 * id.as_str().len();
+        self.bytes += size;
+        let cached = CachedRecord {
+            record,
+            stored,
+            size,
+            used: self.clock,
+        };
+        self.known.insert(id, cached);
+    }
+
+    /// Adds the version that was read from `key`, unless the record has changed and misses another.
+    pub(super) fn fill(&mut self, id: &SchemaId, key: &str, found: Option<StoredSchema>) {
+        if let Some(mut known) = self.remove(id) {
+            if known.record.missing().is_some_and(|it| it.1 == key) {
+                known.record.fill(found);
+            }
+            self.keep(known.record, known.stored);
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: &SchemaId) -> Option<CachedRecord> {
+        let gone = self.known.remove(id)?;
+        subtract!(self.bytes, gone.size, "bytes of cached schemas");
+        Some(gone)
+    }
+
+    /// Above `limit`, evicts the least recently used ids, down to half of it.
+    pub(super) fn evict(&mut self, limit: usize, stays: impl Fn(&SchemaId) -> bool) {
+        if self.bytes <= limit {
+            return;
+        }
+        let known = self.known.iter().filter(|(id, _)| !stays(id));
+        let mut by_use: Vec<_> = known.map(|(id, known)| (known.used, id.clone())).collect();
+        by_use.sort_unstable();
+        for (_, id) in by_use {
+            if self.bytes <= limit / 2 {
+                break;
+            }
+            self.remove(&id);
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! How the versions of a schema lie in the metadata store.
+//!
+//! The *record* has the newest version, and one compare-and-set of it commits each change. Before
+//! that, the versions that leave the record are copied to keys of their own, `SERIES-NUMBER`. A copy
+//! is of a version that is committed already, so writers that race or repeat store the same bytes.
+//! The *series* is the store's version of the record at the first copy: a late writer cannot touch
+//! a schema that was erased and made anew.
+//!
+//! Before [`Feature::SchemaKeys`] the record has all versions, and a deletion drops them.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message;
+use vela_base::format::{Feature, Format};
+
+use super::versions::unreadable;
+use super::{MAX_VERSIONS, SchemaError, SchemaId, StoredSchema, Versions};
+
+/// The fields of a record after those of [`Versions`]. All are 0 until a version has its own key.
+#[derive(Clone, PartialEq, Message)]
+struct KeyRange {
+    #[prost(uint64, tag = "3")]
+    series: u64,
+    /// The versions below this are deleted.
+    #[prost(uint64, tag = "4")]
+    first: u64,
+    /// The versions below this have keys of their own.
+    #[prost(uint64, tag = "5")]
+    end: u64,
+}
+
+/// The record of a schema, and those of its earlier versions that have been read.
+#[derive(Clone, Debug)]
+pub struct SchemaRecord {
+    id: SchemaId,
+    versions: Versions,
+    series: u64,
+    /// The versions that `versions` lacks. All below its end have keys of their own.
+    unread: Range<u64>,
+}
+
+/// The writes of one change.
+#[derive(Clone, Debug)]
+pub struct SchemaChange {
+    /// Keys and values to store first, in any order and without a condition.
+    pub copies: Vec<(String, Bytes)>,
+    /// The new record, to store last and only if the old one is unchanged.
+    pub record: Bytes,
+}
+
+impl SchemaRecord {
+    /// Reads the value of [`SchemaId::key`], which is empty if the key is absent.
+    ///
+    /// # Errors
+    /// The value is damaged.
+    pub fn read(id: SchemaId, value: Bytes) -> Result<Self, SchemaError> {
+        let KeyRange { series, first, end } = KeyRange::decode(&*value).map_err(unreadable)?;
+        let versions = Versions::read(value)?;
+        let own = versions
+            .all()
+            .first()
+            .map_or(versions.next(), |it| it.version);
+        if first > end || end > own || end - first > MAX_VERSIONS as u64 {
+            return Err(unreadable(format!(
+                "it names the versions {first} to {end}"
+            )));
+        }
+        Ok(Self {
+            id,
+            versions,
+            series,
+            unread: first..end,
+        })
+    }
+
+    /// Reads the value of [`Self::key_of`].
+    ///
+    /// # Errors
+    /// The value is damaged.
+    pub fn read_version(version: u64, value: Bytes) -> Result<StoredSchema, SchemaError> {
+        let found = Versions::read(value)?.get(version).cloned();
+        found.ok_or_else(|| unreadable(format!("the key of version {version} has another")))
+    }
+
+    /// The schema's id.
+    pub fn id(&self) -> &SchemaId {
+        &self.id
+    }
+
+    /// Always has the newest version. A check needs all, so nothing may be [missing](Self::missing).
+    pub fn versions(&self) -> &Versions {
+        &self.versions
+    }
+
+    /// Where an earlier version is, deleted or not. The key is absent for the number of a deletion.
+    pub fn key_of(&self, version: u64) -> Option<String> {
+        (version < self.unread.end).then(|| format!("{}{version}", self.prefix(self.series)))
+    }
+
+    /// The next version that [`Self::versions`] lacks, and its key.
+    pub fn missing(&self) -> Option<(u64, String)> {
+        Some((self.unread.start, self.key_of(self.unread.start)?))
+    }
+
+    /// Takes the [missing](Self::missing) version; `None` if it has been erased meanwhile.
+    pub fn fill(&mut self, found: Option<StoredSchema>) {
+        if let Some((_, stored)) = self.unread.next().zip(found) {
+            self.versions.insert(stored);
+        }
+    }
+
+    /// Takes missing versions from an earlier state of the record.
+    pub(super) fn inherit(&mut self, old: &Self) {
+        while self.series == old.series
+            && !self.unread.is_empty()
+            && let Some(stored) = old.versions.get(self.unread.start)
+        {
+            self.fill(Some(stored.clone()));
+        }
+    }
+
+    /// The writes that make `to` the schema's versions. `stored` is the record's version in the store.
+    pub fn change(&self, to: &Versions, stored: u64, format: Format) -> SchemaChange {
+        let (series, end) = (
+            self.series_at(stored),
+            to.latest().map_or(to.next(), |it| it.version),
+        );
+        let copy = |it: &StoredSchema| {
+            let key = format!("{}{}", self.prefix(series), it.version);
+            (key, Versions::encode(it.version + 1, [it]).into())
+        };
+        let leaves = |it: &&StoredSchema| (self.unread.end..end).contains(&it.version);
+        let mut leaving = self.versions.all().iter().filter(leaves).peekable();
+        // A record with a series proves the format, of which this broker may not have heard yet.
+        if self.series == 0 && (leaving.peek().is_none() || !format.allows(Feature::SchemaKeys)) {
+            return SchemaChange {
+                copies: Vec::new(),
+                record: to.write(),
+            };
+        }
+        let first = to.all().first().map_or(end, |it| it.version);
+        let first = first.max(end.saturating_sub(MAX_VERSIONS as u64));
+        let mut record = Versions::encode(to.next(), to.latest());
+        record.extend(KeyRange { series, first, end }.encode_to_vec());
+        SchemaChange {
+            copies: leaving.map(copy).collect(),
+            record: record.into(),
+        }
+    }
+
+    /// Whether no record will ever name this key, which existed before this one was read.
+    pub fn is_leftover(&self, key: &str, stored: u64) -> bool {
+        !key.starts_with(&self.prefix(self.series_at(stored)))
+    }
+
+    fn series_at(&self, stored: u64) -> u64 {
+        match self.series {
+            0 => stored,
+            series => series,
+        }
+    }
+
+    fn prefix(&self, series: u64) -> String {
+        format!("{}{series}-", self.id.version_prefix())
+    }
+}

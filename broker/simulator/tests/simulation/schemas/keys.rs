@@ -1,0 +1,228 @@
+//! Versions in keys of their own: each readable entry has its schema, and no key outlives its topic.
+
+use vela_codec::entry::Entry;
+use vela_engine::WriteError;
+use vela_engine::admin::TopicRequest;
+use vela_engine::name::TopicName;
+use vela_engine::schema::SchemaRecord;
+use vela_log::Format;
+use vela_metadata::Table;
+use vela_simulator::rng::{Rng, seeds};
+
+use super::*;
+
+const TOPIC: &str = "persistent://public/default/t";
+
+fn id() -> SchemaId {
+    SchemaId::of(&TopicName::parse(TOPIC).unwrap())
+}
+
+/// Schemas that may all follow each other.
+fn numbered(n: u64) -> proto::Schema {
+    avro(&[&format!("f{n}:int?")])
+}
+
+fn set_format(world: &mut World, format: Format) {
+    for core in 0..world.config.cores {
+        let now = world.now;
+        world.engine_mut(core).format_raised(format, now);
+    }
+}
+
+/// A topic with so many versions, each with a producer of its number.
+fn with_versions(count: u64, format: Format) -> Scene {
+    let mut scene = Scene::new(world(), 0);
+    set_format(&mut scene.world, format);
+    for n in 0..count {
+        assert_eq!(scene.open(TOPIC, n, Some(numbered(n))), Ok(version(n)));
+    }
+    scene
+}
+
+fn crash(scene: &mut Scene, format: Format) {
+    scene.world.crash(|_, _| Kept::Nothing);
+    set_format(&mut scene.world, format);
+    scene.client = Client::connect(&mut scene.world, 0);
+}
+
+fn keys(world: &World) -> Vec<String> {
+    let all = world.versioned_metadata().keys();
+    all.filter(|it| Table::Schema.has(it) || Table::SchemaVersion.has(it))
+        .cloned()
+        .collect()
+}
+
+/// Deletes the schema as the admin API does. `goes_on` runs before each write.
+fn delete_schema(world: &mut World, mut goes_on: impl FnMut(&mut World) -> bool) {
+    let read = |world: &World| {
+        world
+            .versioned_metadata()
+            .get(&id().key())
+            .cloned()
+            .unwrap_or_default()
+    };
+    let (value, stored) = read(world);
+    let record = SchemaRecord::read(id(), value).unwrap();
+    let mut versions = record.versions().clone();
+    versions.delete();
+    let change = record.change(&versions, stored, Format::NEWEST);
+    for (key, value) in change.copies {
+        if !goes_on(world) {
+            return;
+        }
+        world.put_metadata(&key, &value);
+    }
+    if goes_on(world) && read(world).1 == stored {
+        world.put_metadata(&id().key(), &change.record);
+    }
+}
+
+/// Publishes a schema's definition, under the version that the schema gets.
+fn publish(scene: &mut Scene, schema: proto::Schema) {
+    let definition = schema.schema_data.clone();
+    let metadata = proto::MessageMetadata {
+        producer_name: "p".into(),
+        schema_version: Some(scene.open(TOPIC, 1, Some(schema)).unwrap()),
+        ..Default::default()
+    };
+    scene
+        .client
+        .send_metadata(&mut scene.world, metadata, &definition);
+    scene.client.receipt(&mut scene.world);
+    scene.client.close_producer(&mut scene.world, 1);
+}
+
+/// Checks that each readable entry names the schema that it was written with. Returns their number.
+fn check_entries(scene: &mut Scene) -> usize {
+    let mut reader = Client::connect(&mut scene.world, 1);
+    reader.subscribe_with(&mut scene.world, say::subscribe(TOPIC, "s", true, 1, 1));
+    reader.flow(&mut scene.world, 1, 1000);
+    reader.settle(&mut scene.world);
+    scene.world.cut(reader.peer);
+    for message in &reader.inbox {
+        let entry = Entry::parse(&message.rest).unwrap();
+        let version = entry.decode_metadata().unwrap().schema_version;
+        let found = scene.get(TOPIC, version.clone()).schema;
+        let found = found.map(|it| it.schema_data);
+        assert_eq!(found.as_deref(), Some(entry.payload), "{version:?}");
+    }
+    reader.inbox.len()
+}
+
+#[test]
+fn each_entry_keeps_its_schema_through_an_upgrade_deletions_and_crashes() {
+    for seed in seeds(60) {
+        println!("seed {seed}");
+        let (mut rng, mut format) = (Rng::new(seed), Format::AUTOMATIC);
+        let mut scene = with_versions(0, format);
+        for round in 0..16 {
+            assert_eq!(check_entries(&mut scene), round);
+            if rng.one_in(3) {
+                format = Format::NEWEST;
+                set_format(&mut scene.world, format);
+            }
+            let rival = Client::connect(&mut scene.world, 1);
+            let schema = Some(numbered(rng.below(20)));
+            rival.say(&mut scene.world, &producer(TOPIC, 1, 1, schema));
+            let deletes = format == Format::NEWEST && rng.one_in(3);
+            let mut goes_on = |world: &mut World| {
+                (0..rng.below(24)).for_each(|_| world.random_step(&mut rng));
+                !rng.one_in(3)
+            };
+            if deletes {
+                delete_schema(&mut scene.world, &mut goes_on);
+            }
+            if !goes_on(&mut scene.world) {
+                crash(&mut scene, format);
+            }
+            publish(&mut scene, numbered(rng.below(20)));
+            assert!(format == Format::NEWEST || keys(&scene.world).len() == 1);
+        }
+        scene
+            .world
+            .expect_done(TOPIC, TopicRequest::Delete { force: true });
+        assert_eq!(keys(&scene.world), [""; 0]);
+    }
+}
+
+#[test]
+fn a_crash_after_any_write_of_a_conversion_keeps_all_numbers() {
+    for requests in 0..7 {
+        let mut scene = with_versions(4, Format::AUTOMATIC);
+        set_format(&mut scene.world, Format::NEWEST);
+        scene
+            .client
+            .say(&mut scene.world, &producer(TOPIC, 4, 50, Some(numbered(4))));
+        for _ in 0..requests {
+            scene.world.run_except(|step| *step == Step::Metadata);
+            scene.world.apply(Step::Metadata, usize::MAX);
+        }
+        crash(&mut scene, Format::NEWEST);
+        for n in (0..5).rev() {
+            assert_eq!(scene.open(TOPIC, n, Some(numbered(n))), Ok(version(n)));
+        }
+        assert_eq!(keys(&scene.world).len(), 5);
+    }
+}
+
+#[test]
+fn deleted_versions_are_served_by_number_and_bind_no_new_one() {
+    let mut scene = with_versions(2, Format::NEWEST);
+    delete_schema(&mut scene.world, |_| true);
+    scene.world.run_until_idle();
+    assert!(scene.get(TOPIC, None).schema.is_none());
+    assert_eq!(scene.create(TOPIC, of(SchemaType::String)), Ok(version(3)));
+    assert_eq!(scene.create(TOPIC, numbered(0)), Err(REFUSED));
+    let found = [0, 1, 2, 3, 4].map(|n| scene.get(TOPIC, Some(version(n))).schema.is_some());
+    assert_eq!(found, [true, true, false, true, false]);
+}
+
+#[test]
+fn a_writer_deletes_its_copy_of_a_schema_that_was_erased_meanwhile() {
+    let mut scene = with_versions(1, Format::NEWEST);
+    scene
+        .client
+        .say(&mut scene.world, &producer(TOPIC, 1, 50, Some(numbered(1))));
+    while !scene.world.stores(&id().key()) {
+        scene.world.run_steps(1);
+    }
+    assert_eq!(keys(&scene.world).len(), 2);
+    scene.world.delete_metadata(&id().key());
+    assert_eq!(
+        outcome(scene.client.next(&mut scene.world).command, 50),
+        Ok(version(0))
+    );
+    assert_eq!(keys(&scene.world), [id().key()]);
+}
+
+#[test]
+fn a_client_retries_a_failed_write_and_not_a_refused_one() {
+    let retried = ServerError::MetadataError;
+    for (error, of_schema, of_partitions) in [
+        (WriteError::Failed("no leader".into()), retried, retried),
+        (
+            WriteError::Refused("too large".into()),
+            REFUSED,
+            ServerError::NotAllowedError,
+        ),
+    ] {
+        let mut scene = with_versions(0, Format::NEWEST);
+        scene.get(TOPIC, None);
+        let (world, client) = (&mut scene.world, &mut scene.client);
+        client.say(world, &producer(TOPIC, 1, 50, Some(numbered(0))));
+        world.end_next_write(error.clone());
+        assert!(
+            client
+                .expect_error(world, 50, of_schema)
+                .contains(&error.to_string())
+        );
+
+        let policy = r#"{"autoTopicCreationOverride":
+            {"allowAutoTopicCreation":true,"topicType":"partitioned","defaultNumPartitions":2}}"#;
+        world.apply_metadata(NAMESPACE, policy);
+        client.say(world, &say::partitioned_metadata("new", 51, Some(true)));
+        world.end_next_write(error);
+        let answer = client.next(world).command.partition_metadata_response;
+        assert_eq!(answer.unwrap().error(), of_partitions);
+    }
+}
