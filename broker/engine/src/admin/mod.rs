@@ -288,29 +288,34 @@ pub enum TopicRequest {
 impl TopicRequest {
     /// Whether the request may be repeated when its answer is lost, because that changes nothing.
     pub fn only_reads(&self) -> bool {
-        use SubscriptionRequest::{Analyze, Peek, Properties, Scheduled};
-        matches!(
-            self,
+        match self {
             Self::Clients
-                | Self::Stats { .. }
-                | Self::InternalStats
-                | Self::Usage
-                | Self::LastMessageId
-                | Self::CompactionStatus
-                | Self::OffloadStatus
-                | Self::Properties
-                | Self::Subscriptions
-                | Self::MessageIdByTime(_)
-                | Self::Examine { .. }
-                | Self::Entry(_)
-                | Self::BacklogSize(_)
-                | Self::Transaction(_)
-                | Self::Unreadable(_)
-                | Self::Subscription {
-                    request: Peek(_) | Analyze(_) | Properties | Scheduled { .. },
-                    ..
-                }
-        )
+            | Self::Stats { .. }
+            | Self::InternalStats
+            | Self::Usage
+            | Self::LastMessageId
+            | Self::CompactionStatus
+            | Self::OffloadStatus
+            | Self::Properties
+            | Self::Subscriptions
+            | Self::MessageIdByTime(_)
+            | Self::Examine { .. }
+            | Self::Entry(_)
+            | Self::BacklogSize(_) => true,
+            Self::Delete { .. }
+            | Self::Unload
+            | Self::Terminate
+            | Self::Compact
+            | Self::Offload(_)
+            | Self::Truncate
+            | Self::Trim
+            | Self::SetProperties(_)
+            | Self::ClearBacklog
+            | Self::ExpireAll { .. } => false,
+            // These may write, but a repetition changes nothing more.
+            Self::Transaction(_) | Self::Unreadable(_) => true,
+            Self::Subscription { request, .. } => request.only_reads(),
+        }
     }
 }
 
@@ -390,4 +395,42 @@ pub enum SubscriptionRequest {
     SetProperties(Vec<(String, String)>),
     /// [`Answer::Properties`].
     Properties,
+}
+
+impl SubscriptionRequest {
+    fn only_reads(&self) -> bool {
+        match self {
+            Self::Peek(_)
+            | Self::Analyze(_)
+            | Self::Scheduled { .. }
+            | Self::IsReplicated
+            | Self::Properties => true,
+            Self::Create { .. }
+            | Self::Delete { .. }
+            | Self::Skip(_)
+            | Self::SkipAll
+            | Self::SkipIds(_)
+            | Self::ResetToTime(_)
+            | Self::ResetTo(_)
+            | Self::ExpireBefore(_)
+            | Self::ExpireTo(_)
+            | Self::SetReplicated(_)
+            | Self::SetProperties(_) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_replication_of_a_subscription_is_read_again_but_not_set_again() {
+        let about = |request| TopicRequest::Subscription {
+            name: "s".into(),
+            request,
+        };
+        assert!(about(SubscriptionRequest::IsReplicated).only_reads());
+        assert!(!about(SubscriptionRequest::SetReplicated(true)).only_reads());
+    }
 }
