@@ -1,7 +1,6 @@
 //! What is known of an idle topic without its state: enough for metrics, and to tell whether a policy has work for it.
 
-use crate::replicators::target_of;
-use crate::{AckState, LedgerInfo, Ledgers, Position, TopicState};
+use crate::{AckState, CursorRole, CursorState, LedgerInfo, Ledgers, Position, TopicState};
 
 /// The cursor that keeps a topic's entries until they are compacted.
 pub const COMPACTION_CURSOR: &str = "__compaction";
@@ -81,7 +80,21 @@ pub struct Summary {
 impl Summary {
     /// Whether a topic can be left alone: it is no compacted view and no coordinator, and has no open transaction.
     pub fn may_idle(state: &TopicState) -> bool {
-        let transactions = state.transactions.as_deref();
+        let TopicState {
+            transactions,
+            // Nothing has to watch these: the summary tells a policy when they need work.
+            id: _,
+            name: _,
+            created_ms: _,
+            ledgers: _,
+            cursors: _,
+            next_cursor: _,
+            terminated: _,
+            properties: _,
+            sequences: _,
+            next_index: _,
+        } = state;
+        let transactions = transactions.as_deref();
         state.is_served()
             && transactions
                 .is_none_or(|it| it.coordinator.last() == 0 && it.participant.open().is_empty())
@@ -89,30 +102,33 @@ impl Summary {
 
     /// The summary of a state.
     pub fn of(state: &TopicState) -> Self {
-        let ledgers = &state.ledgers;
+        let TopicState {
+            ledgers,
+            cursors,
+            terminated,
+            sequences,
+            // No policy or metric of an idle topic depends on these.
+            id: _,
+            name: _,
+            created_ms: _,
+            next_cursor: _,
+            properties: _,
+            next_index: _,
+            transactions: _,
+        } = state;
         let mut this = Summary {
             ledgers: ledgers.ledgers().len() as u64,
             bytes: ledgers.bytes(),
             is_oldest_passed: ledgers.trimmable(state.slowest()).is_some(),
-            is_terminated: state.terminated.is_some(),
-            has_sequences: state.sequences.expiring().next().is_some(),
+            is_terminated: terminated.is_some(),
+            has_sequences: sequences.expiring().next().is_some(),
             ever_had_entries: ledgers.ever_had_entries(),
             ..Summary::default()
         };
-        let mut slowest = Position::LATEST;
-        for cursor in state.cursors.values() {
-            let bytes = backlog_size(&cursor.acks, ledgers, ledgers.end());
-            let backlog = cursor.acks.backlog(ledgers, ledgers.end());
-            let replicates = target_of(&cursor.name, &cursor.properties).is_some();
-            this.cursors += u64::from(!replicates);
-            this.is_behind |= replicates && backlog > 0;
-            this.backlog += backlog;
-            this.backlog_bytes = this.backlog_bytes.max(bytes);
-            match cursor.name == COMPACTION_CURSOR {
-                true => (this.is_compacted, this.uncompacted_bytes) = (true, bytes),
-                false => slowest = slowest.min(cursor.acks.mark_delete()),
-            }
-        }
+        let holders = cursors
+            .values()
+            .filter_map(|it| this.add_cursor(it, ledgers));
+        let slowest = holders.min().unwrap_or(Position::LATEST);
         if let Some(first) = ledgers.next(slowest) {
             let held = || ledgers.starting_at(first.ledger);
             this.is_held = true;
@@ -137,34 +153,81 @@ impl Summary {
         this
     }
 
+    /// Counts a cursor. Returns its mark-delete position, if TTL and quotas apply to its backlog.
+    fn add_cursor(&mut self, cursor: &CursorState, ledgers: &Ledgers) -> Option<Position> {
+        let CursorState {
+            acks,
+            name: _,
+            properties: _,
+        } = cursor;
+        let bytes = backlog_size(acks, ledgers, ledgers.end());
+        let backlog = acks.backlog(ledgers, ledgers.end());
+        self.backlog += backlog;
+        self.backlog_bytes = self.backlog_bytes.max(bytes);
+        match cursor.role() {
+            CursorRole::Durable | CursorRole::Reader => self.cursors += 1,
+            CursorRole::Replicator => self.is_behind |= backlog > 0,
+            CursorRole::Compaction => {
+                self.cursors += 1;
+                (self.is_compacted, self.uncompacted_bytes) = (true, bytes);
+                return None;
+            }
+        }
+        Some(acks.mark_delete())
+    }
+
     /// The fields in their stored order.
     #[inline]
     fn fields(&mut self) -> ([&mut bool; 7], [&mut u64; 15]) {
+        let Self {
+            is_held,
+            is_oldest_passed,
+            is_terminated,
+            is_compacted,
+            has_sequences,
+            ever_had_entries,
+            is_behind,
+            cursors,
+            ledgers,
+            bytes,
+            backlog,
+            backlog_bytes,
+            held_bytes,
+            held_since_ms,
+            uncompacted_bytes,
+            newest_entries,
+            newest_bytes,
+            newest_opened_ms,
+            oldest_bytes,
+            oldest_closed_ms,
+            closed_sort,
+            closed_block,
+        } = self;
         let flags = [
-            &mut self.is_held,
-            &mut self.is_oldest_passed,
-            &mut self.is_terminated,
-            &mut self.is_compacted,
-            &mut self.has_sequences,
-            &mut self.ever_had_entries,
-            &mut self.is_behind,
+            is_held,
+            is_oldest_passed,
+            is_terminated,
+            is_compacted,
+            has_sequences,
+            ever_had_entries,
+            is_behind,
         ];
         let numbers = [
-            &mut self.cursors,
-            &mut self.ledgers,
-            &mut self.bytes,
-            &mut self.backlog,
-            &mut self.backlog_bytes,
-            &mut self.held_bytes,
-            &mut self.held_since_ms,
-            &mut self.uncompacted_bytes,
-            &mut self.newest_entries,
-            &mut self.newest_bytes,
-            &mut self.newest_opened_ms,
-            &mut self.oldest_bytes,
-            &mut self.oldest_closed_ms,
-            &mut self.closed_sort,
-            &mut self.closed_block,
+            cursors,
+            ledgers,
+            bytes,
+            backlog,
+            backlog_bytes,
+            held_bytes,
+            held_since_ms,
+            uncompacted_bytes,
+            newest_entries,
+            newest_bytes,
+            newest_opened_ms,
+            oldest_bytes,
+            oldest_closed_ms,
+            closed_sort,
+            closed_block,
         ];
         (flags, numbers)
     }

@@ -12,11 +12,11 @@ use vela_proto::ServerError;
 use super::ack::{UNCHECKED_WORDS, WIDE_SET};
 use super::deferred::{DEFERRED_MAX, Deferred};
 use super::dispatcher::Dispatcher;
-use super::{Log, Subscription, view_position};
+use super::{Log, Subscription, roles, view_position};
 use crate::commit::CommitLog;
-use crate::compaction::{SUBSCRIPTION, Unread, View, ViewEntry, ViewReader, intersect};
+use crate::compaction::{Unread, View, ViewEntry, ViewReader, intersect};
 use crate::message::{AckedId, Refusal};
-use vela_log::{self as log, Position, TopicState};
+use vela_log::{self as log, CursorRole, Position, TopicState};
 
 /// Entries that a cursor catches up over in one step.
 const CATCH_UP_MAX: usize = 4096;
@@ -67,7 +67,7 @@ impl Compacted {
 impl Subscription {
     /// Whether this is the compactor's subscription, which retains uncompacted entries. No policy moves or deletes it.
     pub(crate) fn is_compaction(&self) -> bool {
-        self.cursor.is_some() && self.name == SUBSCRIPTION
+        self.role == CursorRole::Compaction
     }
 
     /// Whether the active consumer reads the compacted view.
@@ -321,7 +321,7 @@ impl Subscription {
     /// Keeps the view unacknowledged. To be called before entries are removed from the backlog. A connected consumer
     /// without `readCompacted` does not need that.
     pub(crate) fn keep_view(&mut self, log: &mut Log<'_>) {
-        if log.view.is_none() || self.is_compaction() || self.is_replicator() {
+        if log.view.is_none() || !roles::of_applications(self.role) {
             return;
         }
         if !self.consumers.is_empty() && !self.reads_compacted() {

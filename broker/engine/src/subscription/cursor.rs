@@ -3,7 +3,7 @@
 //! During a seek nothing is dispatched or acknowledged, and new consumers wait.
 
 use super::delayed::bookmark;
-use super::{Log, Subscription, properties};
+use super::{Log, Subscription, properties, roles};
 use crate::commit::CommitLog;
 use crate::context::Context;
 use crate::message::{ClientRef, OpenConsumer};
@@ -121,7 +121,7 @@ impl Subscription {
         to: Position,
         now: Now,
     ) -> Option<u64> {
-        self.cursor.filter(|_| !self.is_compaction())?;
+        self.cursor.filter(|_| roles::with_backlog(self.role))?;
         // A seek in progress decides the position of the cursor.
         if self.resetting || to <= self.mark_delete(log.state) {
             return None;

@@ -131,6 +131,63 @@ fn is_too_much(account: &Account, kind: Kind, charge: &Charge, bytes: usize) -> 
         && (bytes > MUCH_BYTES || is_exhausted(account, kind))
 }
 
+/// The bytes of the entries in flight, and of those that wait. Frees a part of the leftovers.
+#[inline]
+fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
+    let Subscription {
+        pending_acks,
+        dispatcher,
+        uncounted,
+        replay,
+        delayed,
+        memory,
+        compacted,
+        // These are charged as acknowledgments.
+        cursor: _,
+        own: _,
+        // The footprint of the topic has these.
+        name: _,
+        own_properties: _,
+        // Their sessions are charged for these.
+        consumers: _,
+        waiting: _,
+        // These are small, and part of the fixed cost.
+        role: _,
+        read: _,
+        hint: _,
+        replay_hint: _,
+        view_position: _,
+        unreadable: _,
+        throttle: _,
+        max_unacked: _,
+        blocked: _,
+        stopped: _,
+        counted: _,
+        sent_to_departed: _,
+        resetting: _,
+        reset_for: _,
+        dropped: _,
+        flowed: _,
+        advanced: _,
+        expired: _,
+        oldest: _,
+        orphaned_until: _,
+        idle_since: _,
+        awaits_mark: _,
+        replicator: _,
+    } = sub;
+    let in_flight = pending_acks.bytes()
+        + dispatcher.bytes()
+        + uncounted.bytes()
+        + replay.len() * POSITION_BYTES;
+    // A pause would not free these, and they have bounds of their own.
+    let waiting = delayed.charged_bytes()
+        + memory.leftovers.free_some() * POSITION_BYTES
+        + dispatcher.kept_bytes()
+        + compacted.as_ref().map_or(0, |it| it.bytes());
+    (in_flight, waiting)
+}
+
 /// Updates the charges and the pause. True if the subscription may read further than before.
 pub(crate) fn measure(
     sub: &mut Subscription,
@@ -139,15 +196,7 @@ pub(crate) fn measure(
     topic: &TopicName,
 ) -> bool {
     let cursor = sub.acks(state).bytes();
-    let in_flight = sub.pending_acks.bytes()
-        + sub.dispatcher.bytes()
-        + sub.uncounted.bytes()
-        + sub.replay.len() * POSITION_BYTES;
-    // A pause would not free these, and they have bounds of their own.
-    let waiting = sub.delayed.charged_bytes()
-        + sub.memory.leftovers.free_some() * POSITION_BYTES
-        + sub.dispatcher.kept_bytes()
-        + sub.compacted.as_ref().map_or(0, |it| it.bytes());
+    let (in_flight, waiting) = delivery_bytes(sub);
     let mut through = Position::LATEST;
     if sub.memory.charges.is_some() || cursor + in_flight + waiting >= CHARGED_BYTES {
         let charges = sub.memory.charges.get_or_insert_with(|| {

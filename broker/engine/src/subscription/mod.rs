@@ -22,6 +22,7 @@ pub(crate) mod recall;
 pub(crate) mod redeliveries;
 pub(crate) mod replicator;
 pub(crate) mod reservations;
+pub(crate) mod roles;
 pub(crate) mod single;
 pub(crate) mod skip;
 pub(crate) mod sticky;
@@ -51,7 +52,7 @@ use crate::keys::ConsumerKey;
 use crate::message::{ClientKey, ClientRef, OpenConsumer, SubType};
 use crate::metadata::MaxUnacked;
 use crate::meter::{Meter, Times};
-use vela_log::{AckState, CursorId, Position, ReadHint, TopicState};
+use vela_log::{AckState, CursorId, CursorRole, Position, ReadHint, TopicState};
 
 /// How long a non-durable subscription waits for its consumer to reconnect after a seek, in milliseconds.
 pub(crate) const ORPHAN_MS: u64 = 60_000;
@@ -71,6 +72,7 @@ pub(crate) struct Log<'a> {
 /// A cursor and the consumers that read from it.
 pub(crate) struct Subscription {
     pub(crate) name: String,
+    pub(crate) role: CursorRole,
     /// The durable cursor; `None` = the cursor is `own`.
     pub(crate) cursor: Option<CursorId>,
     /// The cursor of a non-durable subscription.
@@ -138,9 +140,15 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    pub(crate) fn new(name: &str, cursor: Option<CursorId>, mark_delete: Position) -> Self {
+    pub(crate) fn new(
+        name: &str,
+        role: CursorRole,
+        cursor: Option<CursorId>,
+        mark_delete: Position,
+    ) -> Self {
         Subscription {
             name: name.to_owned(),
+            role,
             cursor,
             own: AckState::new(mark_delete),
             own_properties: Vec::new(),
@@ -190,6 +198,54 @@ impl Subscription {
     /// The target cluster, if the subscription is a replicator.
     pub(crate) fn replicates_to(&self) -> Option<&str> {
         self.replicator.as_ref().map(|it| &*it.cluster)
+    }
+
+    /// Whether a subscription without consumers would lose something if its topic were unloaded.
+    pub(crate) fn is_busy(&self) -> bool {
+        let Subscription {
+            role,
+            resetting,
+            awaits_mark,
+            waiting,
+            // Only a reader or a seek uses these.
+            own: _,
+            own_properties: _,
+            orphaned_until: _,
+            reset_for: _,
+            // The residence of the topic asks about these, or keeps them in its notes.
+            consumers: _,
+            throttle: _,
+            replicator: _,
+            idle_since: _,
+            // A load restores these from the log and the policies.
+            name: _,
+            cursor: _,
+            delayed: _,
+            compacted: _,
+            view_position: _,
+            max_unacked: _,
+            // Statistics begin anew.
+            sent_to_departed: _,
+            dropped: _,
+            flowed: _,
+            advanced: _,
+            expired: _,
+            oldest: _,
+            // Dispatch begins anew with the next consumer.
+            dispatcher: _,
+            pending_acks: _,
+            read: _,
+            replay: _,
+            uncounted: _,
+            memory: _,
+            hint: _,
+            replay_hint: _,
+            unreadable: _,
+            blocked: _,
+            stopped: _,
+            counted: _,
+        } = self;
+        !roles::stored(*role) || *resetting || *awaits_mark || !waiting.is_empty()
     }
 
     /// Restarts reading after the mark-delete position, with nothing in flight.
@@ -243,7 +299,7 @@ impl Subscription {
     /// Messages and bytes delivered since the topic was loaded, to its present consumers and to those that left.
     /// A replicator has counters of its own.
     pub(crate) fn delivered(&self) -> (u64, u64) {
-        if self.is_replicator() {
+        if !roles::visible(self.role) {
             return (0, 0);
         }
         self.consumers

@@ -3,14 +3,14 @@
 use std::ops::Add;
 
 use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
-use vela_log::MARK_PREFIX;
+use vela_log::{MARK_PREFIX, TopicState};
 
 use super::Topic;
 use super::admin::properties;
 use super::produce::marks;
 use crate::cost;
 use crate::name::TopicName;
-use crate::subscription::{self, Subscription};
+use crate::subscription::{self, Subscription, roles};
 
 /// What the parts of a [`Size`] are charged as.
 const KINDS: [Kind; 3] = [Kind::Topics, Kind::Properties, Kind::ProducerNames];
@@ -75,14 +75,73 @@ impl Size {
     }
 
     fn whole(topic: &Topic) -> Self {
-        let own = Self::topic(&topic.name) + Self::properties(properties::bytes(&topic.state));
-        let subs = topic.subs.values().map(|sub| Self::of(topic, sub));
-        let names = topic
-            .state
-            .sequences
+        let Topic {
+            name,
+            state,
+            subs,
+            // Their sessions are charged for these.
+            producers: _,
+            producer_names: _,
+            access: _,
+            // The cost of a subscription, or of the name of a producer, includes these.
+            sub_names: _,
+            replicators: _,
+            end_announced: _,
+            inactive_producers: _,
+            // These have charges or bounds of their own.
+            reads: _,
+            compaction: _,
+            transactions: _,
+            replicated_subscriptions: _,
+            // These have a fixed size.
+            key: _,
+            confirmed: _,
+            dirty: _,
+            deleting: _,
+            deleted: _,
+            terminated: _,
+            has_ended: _,
+            markers: _,
+            limits: _,
+            retention: _,
+            quota: _,
+            rate: _,
+            group: _,
+            has_relative_rate: _,
+            in_grace: _,
+            unused_since: _,
+            offload_before: _,
+            residence: _,
+            footprint: _,
+            counters: _,
+            writes: _,
+        } = topic;
+        let subs = subs.values(roles::any).map(|sub| Self::of(topic, sub));
+        subs.fold(Self::topic(name) + Self::stored(state), Add::add)
+    }
+
+    fn stored(state: &TopicState) -> Self {
+        let TopicState {
+            sequences,
+            // Those that clients have set are counted below.
+            properties: _,
+            // These are counted with the topic and its subscriptions.
+            name: _,
+            cursors: _,
+            // These have charges or bounds of their own.
+            ledgers: _,
+            transactions: _,
+            // These have a fixed size.
+            id: _,
+            created_ms: _,
+            next_cursor: _,
+            terminated: _,
+            next_index: _,
+        } = state;
+        let names = sequences
             .iter()
             .map(|(_, it)| Self::producer_name(&it.name));
-        subs.chain(names).fold(own, Add::add)
+        names.fold(Self::properties(properties::bytes(state)), Add::add)
     }
 }
 

@@ -9,6 +9,7 @@ use super::lifetime::{readers, retention};
 use crate::commit::CommitLog;
 use crate::context::Context;
 use crate::message::Refusal;
+use crate::subscription::roles;
 use crate::time::Now;
 
 /// The error of a SEND that a bug has kept out of the topic's index.
@@ -96,7 +97,7 @@ impl Topic {
             .change(&mut commits.checkpoint)
             .trim(through_ledger);
         self.clamp_confirmed();
-        for sub in self.subs.values_mut().filter(|sub| sub.cursor.is_none()) {
+        for sub in self.subs.values_mut(roles::readers) {
             sub.own.trimmed(&self.state.ledgers);
         }
     }

@@ -51,6 +51,7 @@ use crate::name::{Domain, TopicName};
 use crate::subscription::consumers::ConsumerAccount;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::replicator::Replicator;
+use crate::subscription::roles::{self, SubscriptionTable};
 use crate::subscription::{Log, Subscription};
 use crate::time::Now;
 use crate::timers::{Timer, Timers, TopicTimer};
@@ -92,7 +93,7 @@ pub(crate) struct Topic {
     /// It is terminated, or has migrated to another cluster.
     has_ended: bool,
 
-    subs: Table<SubscriptionKey, Subscription>,
+    subs: SubscriptionTable,
     sub_names: BTreeMap<String, SubscriptionKey>,
     /// The subscriptions that are replicators.
     replicators: Vec<SubscriptionKey>,
@@ -144,15 +145,19 @@ struct Counters {
 
 impl Topic {
     pub(crate) fn new(name: TopicName, state: TopicState, key: TopicKey) -> Self {
-        let (mut subs, mut sub_names) = (Table::default(), BTreeMap::new());
+        let (mut subs, mut sub_names) = (SubscriptionTable::default(), BTreeMap::new());
         for (id, cursor) in &state.cursors {
-            let mut sub = Subscription::new(&cursor.name, Some(*id), cursor.acks.mark_delete());
+            let mut sub = Subscription::new(
+                &cursor.name,
+                cursor.role(),
+                Some(*id),
+                cursor.acks.mark_delete(),
+            );
             bookmark::load(&mut sub, &state);
             sub.replicator = target_of(&cursor.name, &cursor.properties).map(Replicator::loaded);
             sub_names.insert(cursor.name.clone(), subs.insert(sub));
         }
-        let replicators = subs.iter().filter(|(_, sub)| sub.is_replicator());
-        let replicators = replicators.map(|(key, _)| key).collect();
+        let replicators = subs.keys(roles::replicators);
         Topic {
             key,
             confirmed: state.ledgers.last().unwrap_or(state.ledgers.end()),
@@ -207,7 +212,7 @@ impl Topic {
 
     /// Connected producers and consumers, without the pump.
     pub(crate) fn client_counts(&self) -> (usize, usize) {
-        let subs = self.subs.values().filter(|sub| !sub.is_replicator());
+        let subs = self.subs.values(roles::visible);
         let consumers = subs.map(|sub| sub.consumers.len());
         (self.producers.len(), consumers.sum())
     }
@@ -241,7 +246,7 @@ impl Topic {
     fn subscriptions<'a>(
         &'a mut self,
         commits: &'a mut CommitLog,
-    ) -> (&'a mut Table<SubscriptionKey, Subscription>, Log<'a>) {
+    ) -> (&'a mut SubscriptionTable, Log<'a>) {
         let log = Log {
             confirmed: self.readable(),
             state: self.state.change(&mut commits.checkpoint),
@@ -310,7 +315,7 @@ impl Topic {
         } else {
             Disconnect::End
         };
-        for sub in self.subs.keys() {
+        for sub in self.subs.keys(roles::any) {
             self.disconnect_consumers(cx, sub, None, why);
         }
     }
@@ -319,7 +324,7 @@ impl Topic {
     pub(crate) fn tear_down(&mut self, cx: &mut TopicContext<'_>) {
         self.deleted = true;
         self.close_clients(cx, false);
-        for sub in self.subs.keys() {
+        for sub in self.subs.keys(roles::any) {
             self.remove_subscription(cx, sub);
         }
         reads::cancel(self, cx, reads::Cancelled::Deleted);
@@ -331,7 +336,7 @@ impl Topic {
         let text = format!("Topic {} is moving: come again", self.name);
         access::refuse_queued(self, cx, ServerError::ServiceNotReady, &text);
         self.drain_producers(cx);
-        for sub in self.subs.keys() {
+        for sub in self.subs.keys(roles::any) {
             for (client, open) in std::mem::take(&mut self.subs[sub].waiting) {
                 let error = (ServerError::ServiceNotReady, text.clone());
                 cx.clients
@@ -351,7 +356,7 @@ impl Topic {
     /// Removes the topic from the limits of its core, and fails the reads that are left. It has no clients any more.
     pub(crate) fn leave_core(&mut self, cx: &mut TopicContext<'_>) {
         reads::cancel(self, cx, reads::Cancelled::Moving);
-        for sub in self.subs.keys() {
+        for sub in self.subs.keys(roles::any) {
             self.release_limits(cx, sub);
         }
         rate::remove(self, cx);
@@ -368,7 +373,7 @@ impl Topic {
     ) -> Result<(Vec<ConsumerAccount>, u64), String> {
         footprint::audit(self)?;
         let (mut accounts, mut unacked) = (Vec::new(), 0);
-        for sub in self.subs.values() {
+        for sub in self.subs.values(roles::any) {
             let wrong = |error: &str| format!("{} of {}: {error}", sub.name, self.name);
             sub.audit().map_err(|error| wrong(&error))?;
             if !busy && limits.dispatch.has_lost(sub) {

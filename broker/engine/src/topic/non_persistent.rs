@@ -25,7 +25,7 @@ use crate::subscription::content::{Content, Hashed, content};
 use crate::subscription::dispatcher::{Candidate, Choice};
 use crate::subscription::permits::Permits;
 use crate::subscription::replicator::dispatch::{Verdict, judge};
-use crate::subscription::{Subscription, prepare};
+use crate::subscription::{Subscription, prepare, roles};
 use crate::time::Now;
 
 /// The id of every entry.
@@ -90,7 +90,7 @@ fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
     let partition = topic.name.partition();
     let hashed = match topic
         .subs
-        .values()
+        .values(roles::any)
         .all(|sub| sub.dispatcher.hashed() == Hashed::Nothing)
     {
         true => Hashed::Nothing,
@@ -110,7 +110,7 @@ fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
         key_hash,
     };
     let mut data = None;
-    for sub in topic.subs.values_mut() {
+    for sub in topic.subs.values_mut(roles::any) {
         let stays = |cluster| !matches!(judge(frame.rest(), cluster), Verdict::Travels { .. });
         if !sub.dispatcher.wants(key_hash) || sub.replicates_to().is_some_and(stays) {
             continue;

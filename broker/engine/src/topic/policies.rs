@@ -8,6 +8,7 @@ use crate::keys::SubscriptionKey;
 use crate::metadata::global::is_events_topic;
 use crate::metadata::{NamespacePolicy, SubTypes, TopicPolicy};
 use crate::name::{Domain, TopicName};
+use crate::subscription::roles;
 
 /// Limits and switches of a topic. 0 = no limit.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
@@ -127,7 +128,7 @@ impl Topic {
         super::segment::configure(self, cx);
         rate::configure(self, cx);
         self.has_relative_rate = false;
-        for key in self.subs.keys() {
+        for key in self.subs.keys(roles::any) {
             self.configure_subscription(cx, key);
             let sub = &mut self.subs[key];
             if sub.consumers.is_empty() {

@@ -9,6 +9,7 @@ use super::{Topic, TopicContext, compaction};
 use crate::admin::{CompactionStatus, OffloadStatus};
 use crate::keys::SubscriptionKey;
 use crate::limits::nanos;
+use crate::subscription::roles;
 use crate::timers::Check;
 
 /// How long after its last use a topic stays for somebody to fetch a status, milliseconds.
@@ -63,19 +64,64 @@ pub(crate) fn seconds(ms: u64) -> u32 {
 pub(crate) fn has_clients(topic: &Topic) -> bool {
     !topic.producers.is_empty()
         || !topic.access.queue.is_empty()
-        || topic.subs.values().any(|sub| !sub.consumers.is_empty())
+        || topic
+            .subs
+            .values(roles::any)
+            .any(|sub| !sub.consumers.is_empty())
 }
 
 /// Whether a topic without clients has something under way that only its memory knows of.
 pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
-    let mut subs = topic.subs.values();
+    let Topic {
+        dirty,
+        deleting,
+        deleted,
+        reads,
+        state,
+        confirmed,
+        terminated,
+        subs,
+        residence,
+        // `has_clients` asks about these.
+        producers: _,
+        producer_names: _,
+        access: _,
+        // The calls below ask about these.
+        compaction: _,
+        transactions: _,
+        replicated_subscriptions: _,
+        replicators: _,
+        offload_before: _,
+        quota: _,
+        rate: _,
+        // `take_notes` keeps these.
+        inactive_producers: _,
+        unused_since: _,
+        // Statistics and caches begin anew.
+        counters: _,
+        writes: _,
+        markers: _,
+        end_announced: _,
+        // A load restores these from the log and the policies.
+        name: _,
+        key: _,
+        has_ended: _,
+        sub_names: _,
+        limits: _,
+        retention: _,
+        group: _,
+        has_relative_rate: _,
+        in_grace: _,
+        footprint: _,
+    } = topic;
     let stays_until = |used: u64| used + lingers_ms(topic, cx);
-    topic.dirty
-        || topic.deleting
-        || !topic.reads.is_empty()
-        || topic.state.ledgers.last() > Some(topic.confirmed)
-        || topic.terminated != topic.state.terminated.is_some()
-        || !Summary::may_idle(&topic.state)
+    *dirty
+        || *deleting
+        || *deleted
+        || !reads.is_empty()
+        || state.ledgers.last() > Some(*confirmed)
+        || *terminated != state.terminated.is_some()
+        || !Summary::may_idle(state)
         || compaction::is_running(topic)
         || super::replicated_subscriptions::is_busy(topic)
         || super::replication::is_searching(topic)
@@ -83,11 +129,9 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
             offload::status(topic, &cx.commits.offload),
             OffloadStatus::Running
         )
-        || subs.any(|sub| {
-            sub.cursor.is_none() || sub.resetting || sub.awaits_mark || !sub.waiting.is_empty()
-        })
+        || subs.values(roles::any).any(|sub| sub.is_busy())
         || is_in_debt(topic, cx)
-        || topic.residence.used_ms.map(stays_until) > Some(cx.now.ms)
+        || residence.used_ms.map(stays_until) > Some(cx.now.ms)
 }
 
 fn is_in_debt(topic: &Topic, cx: &TopicContext<'_>) -> bool {
@@ -103,7 +147,7 @@ fn lingers_ms(topic: &Topic, cx: &TopicContext<'_>) -> u64 {
         || compaction::status(topic) != CompactionStatus::NotRun
         || quota::refuses_producers(topic);
     let mut seconds = u32::from(topic.rate.is_some());
-    if (topic.subs.values()).any(|sub| sub.throttle.is_some() && sub.delivered().0 > 0) {
+    if (topic.subs.values(roles::any)).any(|sub| sub.throttle.is_some() && sub.delivered().0 > 0) {
         let rates = cx.engine.consumer_rates(&topic.name);
         let own = cx.engine.metadata.topic_policy(&topic.name);
         let named = own
@@ -117,7 +161,7 @@ fn lingers_ms(topic: &Topic, cx: &TopicContext<'_>) -> u64 {
 
 fn expiring(topic: &Topic) -> impl Iterator<Item = SubscriptionKey> {
     let keys = topic.sub_names.values().copied();
-    keys.filter(|key| !topic.subs[*key].is_compaction() && !topic.subs[*key].is_replicator())
+    keys.filter(|key| roles::durable(topic.subs[*key].role))
 }
 
 fn first_held(topic: &Topic) -> Option<Position> {

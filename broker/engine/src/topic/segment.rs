@@ -22,6 +22,7 @@ use crate::message::SubType;
 use crate::metadata::footprint;
 use crate::metadata::scalable::{self, Registration};
 use crate::name::TopicName;
+use crate::subscription::roles;
 use crate::time::Now;
 use crate::timers::TopicTimer;
 use crate::{cost, key_writes};
@@ -265,7 +266,7 @@ fn is_retained(cx: &Context, name: &TopicName, is_subscribed: bool, now: Now) ->
 pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsage {
     configure(topic, cx);
     let (name, inbound) = (&topic.name, &topic.counters.inbound);
-    let (messages_out, bytes_out) = (topic.subs.values().map(|sub| sub.delivered()))
+    let (messages_out, bytes_out) = (topic.subs.values(roles::any).map(|sub| sub.delivered()))
         .fold(topic.counters.delivered_to_deleted, |sum, own| {
             (sum.0 + own.0, sum.1 + own.1)
         });
@@ -274,7 +275,7 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsag
     let is_needed = !topic.terminated
         || transactions::is_in_use(topic)
         || topic.view().is_some_and(|view| view.entries > 0)
-        || (topic.subs.iter()).any(|(key, sub)| {
+        || (topic.subs.iter(roles::any)).any(|(key, sub)| {
             !terminate::is_finished(topic, key)
                 && (sub.cursor.is_some()
                     || readers::keeps_segment(topic, sub, cx.commits, age_ms, cx.now))
@@ -284,7 +285,7 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsag
     let minutes = inactive::expiration_minutes(cx.engine, name);
     let expired = topic
         .subs
-        .values()
+        .values(roles::any)
         .filter(|sub| inactive::has_expired(sub, minutes, cx.now));
     SegmentUsage {
         traffic: [

@@ -201,21 +201,36 @@ pub(crate) fn encode_unnamed(out: &mut Vec<u8>, topic: &TopicState) {
 
 /// Encodes the fields between a topic's name and its ledgers.
 fn put_head(out: &mut Vec<u8>, topic: &TopicState) {
-    put_u64(out, topic.created_ms);
-    match topic.terminated {
+    let TopicState {
+        created_ms,
+        terminated,
+        properties,
+        ledgers,
+        // The caller has encoded these.
+        id: _,
+        name: _,
+        // `end_topic` encodes these.
+        cursors: _,
+        next_cursor: _,
+        sequences: _,
+        next_index: _,
+        transactions: _,
+    } = topic;
+    put_u64(out, *created_ms);
+    match *terminated {
         Some(at) => {
             out.push(1);
             put_position(out, at);
         }
         None => out.push(0),
     }
-    put_len(out, topic.properties.len());
-    for (key, value) in &topic.properties {
+    put_len(out, properties.len());
+    for (key, value) in properties {
         put_text(out, key);
         put_blob(out, value);
     }
-    put_u64(out, topic.ledgers.base());
-    put_len(out, topic.ledgers.ledgers().len());
+    put_u64(out, ledgers.base());
+    put_len(out, ledgers.ledgers().len());
 }
 
 fn put_ledgers(out: &mut Vec<u8>, topic: &TopicState) {
@@ -240,8 +255,7 @@ fn end_topic(sink: &mut impl Sink, topic: &TopicState, version: u32) {
     put_len(sink.now(), topic.cursors.len());
     for (id, cursor) in &topic.cursors {
         put_u32(sink.now(), *id);
-        put_cursor(sink.now(), cursor);
-        cursor.acks.encode(sink, version);
+        put_cursor(sink, cursor, version);
     }
     let out = sink.now();
     put_u32(out, topic.sequences.next());
@@ -256,14 +270,20 @@ fn end_topic(sink: &mut impl Sink, topic: &TopicState, version: u32) {
     Transactions::encode(topic.transactions.as_deref(), version, sink);
 }
 
-/// Encodes the fields before a cursor's acknowledgments.
-fn put_cursor(out: &mut Vec<u8>, cursor: &CursorState) {
-    put_text(out, &cursor.name);
-    put_len(out, cursor.properties.len());
-    for (key, value) in &cursor.properties {
+fn put_cursor(sink: &mut impl Sink, cursor: &CursorState, version: u32) {
+    let CursorState {
+        name,
+        properties,
+        acks,
+    } = cursor;
+    let out = sink.now();
+    put_text(out, name);
+    put_len(out, properties.len());
+    for (key, value) in properties {
         put_text(out, key);
         put_text(out, value);
     }
+    acks.encode(sink, version);
 }
 
 #[cfg(test)]

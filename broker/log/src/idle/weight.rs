@@ -3,7 +3,7 @@
 //! Extents and [large](super::large) bitmaps do not count: packing does not shrink them, and they have their own bounds.
 
 use super::large::{LARGE_BYTES, bitmap_bytes};
-use crate::{Record, TopicState};
+use crate::{CursorState, Record, TopicState};
 
 /// A loaded topic without subscriptions and texts.
 pub const TOPIC_BYTES: usize = 3072;
@@ -21,19 +21,38 @@ pub fn loaded_bytes(state: &TopicState) -> usize {
 
 /// The memory of a topic in a replay.
 pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
-    let cursors = state
-        .cursors
-        .values()
-        .map(|it| cursor(&it.name, &it.properties));
-    let properties = state.properties.iter().map(|(key, it)| property(key, it));
-    let producers = state.sequences.iter().map(|(_, it)| producer(&it.name));
+    let TopicState {
+        name,
+        ledgers,
+        cursors,
+        properties,
+        sequences,
+        // `bitmap_bytes` counts these, and the acknowledgments.
+        transactions: _,
+        // These have a fixed size.
+        id: _,
+        created_ms: _,
+        next_cursor: _,
+        terminated: _,
+        next_index: _,
+    } = state;
+    let cursors = cursors.values().map(|it| {
+        let CursorState {
+            name,
+            properties,
+            acks: _,
+        } = it;
+        cursor(name, properties)
+    });
+    let properties = properties.iter().map(|(key, it)| property(key, it));
+    let producers = sequences.iter().map(|(_, it)| producer(&it.name));
     let bitmaps = Some(bitmap_bytes(state)).filter(|it| *it < LARGE_BYTES);
     let parts: usize = cursors
         .chain(properties)
         .chain(producers)
         .chain(bitmaps)
         .sum();
-    TOPIC_BYTES + 2 * state.name.len() + ITEM_BYTES * state.ledgers.ledgers().len() + parts
+    TOPIC_BYTES + 2 * name.len() + ITEM_BYTES * ledgers.ledgers().len() + parts
 }
 
 /// What a record may add to [`unpacked_bytes`], apart from bitmaps.

@@ -1,13 +1,13 @@
 //! What keeps most of a topic's entries from being deleted.
 
-use vela_log::Position;
 use vela_log::summary::{Summary, backlog_size};
+use vela_log::{CursorRole, Position};
 
 use crate::admin::diagnosis::{Cause, Keeper};
 use crate::commit::CommitLog;
 use crate::context::Context;
 use crate::name::TopicName;
-use crate::subscription::Subscription;
+use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::Topic;
 use crate::topic::lifetime::readers;
@@ -21,7 +21,7 @@ pub(super) fn of(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> 
     if ledgers.bytes() + view < WORTH_FREEING {
         return None;
     }
-    let durable = topic.subs.values().filter(|sub| sub.cursor.is_some());
+    let durable = topic.subs.values(roles::stored);
     let slowest = durable.min_by_key(|sub| sub.mark_delete(state));
     let purged = slowest.map_or(0, |sub| purged_bytes(topic, sub, commits, cx, now));
     let bytes = ledgers.bytes().saturating_sub(purged);
@@ -101,12 +101,12 @@ fn purged_bytes(
 
 fn of_subscription(sub: &Subscription) -> Keeper {
     let name = sub.name.clone();
-    match sub.replicates_to() {
-        Some(cluster) => Keeper::Replicator(Some(cluster.to_owned())),
-        None if sub.cursor.is_none() => Keeper::Reader(name),
-        None if sub.is_compaction() => Keeper::Compaction,
-        None if sub.delayed.next_time().is_some() => Keeper::Delayed(name),
-        None => Keeper::Subscription(Some(name)),
+    match sub.role {
+        CursorRole::Replicator => Keeper::Replicator(sub.replicates_to().map(str::to_owned)),
+        CursorRole::Reader => Keeper::Reader(name),
+        CursorRole::Compaction => Keeper::Compaction,
+        CursorRole::Durable if sub.delayed.next_time().is_some() => Keeper::Delayed(name),
+        CursorRole::Durable => Keeper::Subscription(Some(name)),
     }
 }
 

@@ -10,9 +10,9 @@ use crate::admin::{
 };
 use crate::commit::CommitLog;
 use crate::keys::{SubscriptionKey, TopicKey};
-use crate::subscription::Subscription;
 use crate::subscription::consumers::Consumer;
 use crate::subscription::waiting::Waiting;
+use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::lifetime::backlog_size::backlog_size;
 use crate::topic::lifetime::quota;
@@ -45,7 +45,7 @@ impl PageBudget {
 
 /// Messages and bytes delivered since the topic was loaded, to its present subscriptions and to deleted ones.
 pub(super) fn delivered(topic: &Topic) -> (u64, u64) {
-    let subs = topic.subs.values().map(Subscription::delivered);
+    let subs = topic.subs.values(roles::any).map(Subscription::delivered);
     subs.fold(topic.counters.delivered_to_deleted, |sum, each| {
         (sum.0 + each.0, sum.1 + each.1)
     })
@@ -68,7 +68,7 @@ pub(crate) fn take_traffic(topic: &mut Topic, now: Now) -> Totals {
 pub(crate) fn reset(topic: &mut Topic, now: Now) {
     topic.counters = Counters::default();
     report::reset(topic);
-    for sub in topic.subs.values_mut() {
+    for sub in topic.subs.values_mut(roles::any) {
         sub.sent_to_departed = (0, 0);
         (sub.flowed, sub.advanced, sub.expired) = Default::default();
     }
@@ -142,7 +142,7 @@ pub(crate) fn of_topic(
             return (metrics, Some(name.clone()));
         }
         let sub = &mut topic.subs[*key];
-        if sub.is_replicator() {
+        if !roles::visible(sub.role) {
             budget.take(topic.state.ledgers.ledgers().len() / LEDGERS);
             continue;
         }

@@ -9,10 +9,10 @@ use crate::admin::{
     SubscriptionStats, TopicStats,
 };
 use crate::message::AccessMode;
-use crate::subscription::Subscription;
 use crate::subscription::consumers::Consumer;
 use crate::subscription::sticky::Mode;
 use crate::subscription::waiting::Waiting;
+use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::lifetime::backlog_size::backlog_size;
 use crate::topic::lifetime::offload;
@@ -57,7 +57,7 @@ pub(super) fn of_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSta
         .fold(0.0, |sum, each| sum + each.drop_rate);
     let mut subscriptions = BTreeMap::new();
     let persistent = topic.is_persistent();
-    for sub in topic.subs.values_mut().filter(|it| !it.is_replicator()) {
+    for sub in topic.subs.values_mut(roles::visible) {
         let acks = sub.acks(&topic.state);
         let ledgers = &topic.state.ledgers;
         let waiting = Waiting::of(sub, &topic.state);
@@ -120,7 +120,7 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
         opened_ms: ledger.opened_ms,
         offloaded: cx.commits.offload.has_left(ledger),
     });
-    let cursors = topic.subs.iter().map(|(_, sub)| {
+    let cursors = topic.subs.iter(roles::any).map(|(_, sub)| {
         let acks = sub.acks(&topic.state);
         let mark_delete = sub.mark_delete(&topic.state);
         let at = sub.read.max(mark_delete);
@@ -262,7 +262,7 @@ fn of_consumer(consumer: &mut Consumer, unacked: u64, now: Now) -> ConsumerStats
 
 /// The entries to read for statistics with the age of each backlog.
 pub(super) fn oldest_entries(topic: &Topic) -> AdminRead {
-    let first = topic.subs.values().filter_map(|sub| {
+    let first = topic.subs.values(roles::any).filter_map(|sub| {
         let position = super::metrics::first_of_backlog(sub, &topic.state)?;
         (position <= topic.confirmed).then(|| (sub.name.clone(), (position, None)))
     });

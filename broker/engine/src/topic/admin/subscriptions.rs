@@ -6,8 +6,8 @@ use super::{read, read_entry};
 use crate::admin::{Answer, CursorTarget, Responder, SubscriptionRequest};
 use crate::cost;
 use crate::keys::SubscriptionKey;
-use crate::subscription::Subscription;
 use crate::subscription::content::stored_messages;
+use crate::subscription::{Subscription, roles};
 use crate::topic::consume::cursor::{self, Disconnect};
 use crate::topic::footprint::Size;
 use crate::topic::reads::{self, AdminRead, AfterSearch, AgeSearch, BacklogScan, LookAhead, Skip};
@@ -20,7 +20,7 @@ const WITHIN_MAX: u32 = 64 * 1024;
 /// The names of a topic's subscriptions. Replicators are none.
 pub(super) fn names(topic: &Topic) -> Vec<String> {
     let all = topic.sub_names.iter();
-    let shown = all.filter(|(_, key)| !topic.subs[**key].is_replicator());
+    let shown = all.filter(|(_, key)| roles::visible(topic.subs[**key].role));
     shown.map(|(name, _)| name.clone()).collect()
 }
 
@@ -257,11 +257,11 @@ fn create(
 /// Acknowledges everything on every subscription of an application.
 pub(super) fn clear_backlogs(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
     let mut answer = Answer::Done;
-    for key in topic.subs.keys() {
+    for key in topic.subs.keys(roles::of_applications) {
         let sub = &topic.subs[key];
         if sub.resetting {
             answer = busy(&sub.name);
-        } else if is_selected(sub, None) {
+        } else {
             cursor::advance(topic, cx, key, Position::LATEST);
         }
     }
@@ -270,9 +270,7 @@ pub(super) fn clear_backlogs(topic: &mut Topic, cx: &mut TopicContext<'_>, respo
 
 /// Whether a request applies to a subscription. Any consumer may send one without a name, so that spares replicators.
 fn is_selected(sub: &Subscription, only: Option<&str>) -> bool {
-    only.map_or(!sub.is_compaction() && !sub.is_replicator(), |name| {
-        name == sub.name
-    })
+    only.map_or(roles::of_applications(sub.role), |name| name == sub.name)
 }
 
 /// Begins to search the start of one subscription's backlog, or of all, for entries from before a time.
@@ -285,7 +283,7 @@ pub(super) fn expire_before(
 ) {
     let subs = topic
         .subs
-        .values()
+        .values(roles::any)
         .filter(|sub| is_selected(sub, only.as_deref()));
     let from = subs.map(|sub| sub.mark_delete(&topic.state)).min();
     let search = AgeSearch::new(topic, cx, from.unwrap_or(topic.confirmed), before_ms);

@@ -14,6 +14,7 @@ use crate::admin::{CompactionStats, CompactionStatus};
 use crate::commit::CommitLog;
 use crate::compaction::{Meters, SUBSCRIPTION, View, delete_companion, is_companion};
 use crate::keys::SubscriptionKey;
+use crate::subscription::roles;
 use crate::time::Now;
 
 /// The state of a topic that has a view, or was asked to make one.
@@ -87,7 +88,7 @@ pub(crate) fn companion(topic: &Topic) -> Option<TopicId> {
 fn load_view<'a>(topic: &mut Topic, find: impl FnOnce(&str) -> Option<&'a TopicState>) {
     if let Some(view) = subscription(topic).and_then(|_| View::load(&topic.state, find)) {
         topic.compaction.get_or_insert_default().view = Some(view);
-        for sub in topic.subs.values_mut() {
+        for sub in topic.subs.values_mut(roles::any) {
             sub.load_view_position(&topic.state);
         }
     }
@@ -175,7 +176,7 @@ pub(crate) fn discard_view(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         }
         delete_companion(cx.commits, view.companion);
     }
-    for sub in topic.subs.values_mut() {
+    for sub in topic.subs.values_mut(roles::any) {
         sub.leave_view(cx.commits, state);
     }
     topic.mark_dirty(cx.dirty);
@@ -195,7 +196,7 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         return;
     };
     let (mut moved, mut again) = (false, false);
-    for sub in subs.values_mut() {
+    for sub in subs.values_mut(roles::any) {
         sub.meet_view(log.state, view);
         if !sub.lags() {
             continue;

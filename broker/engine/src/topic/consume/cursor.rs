@@ -6,8 +6,8 @@ use vela_proto::ServerError;
 use crate::admin::CursorTarget;
 use crate::keys::SubscriptionKey;
 use crate::message::SeekTarget;
-use crate::subscription::Subscription;
 use crate::subscription::ack::MAX_WORDS;
+use crate::subscription::{Subscription, roles};
 use crate::topic::commands::ConsumerRequest;
 use crate::topic::reads::{self, AfterSearch};
 use crate::topic::{Topic, TopicContext, replicated_subscriptions};
@@ -211,7 +211,7 @@ pub(crate) fn discard_backlogs(
 ) {
     let (subs, mut log) = topic.subscriptions(cx.commits);
     let (to, mut moved) = (to.min(log.confirmed), Vec::new());
-    for (key, sub) in subs.iter_mut() {
+    for (key, sub) in subs.iter_mut(roles::with_backlog) {
         if let Some(entries) = sub.expire(cx.engine, &mut log, to, cx.now) {
             count(sub, entries);
             moved.push(key);

@@ -10,7 +10,7 @@ use crate::metadata::Rate;
 use crate::output_pool::Recipient;
 use crate::subscription::content::stored_batch_size;
 use crate::subscription::delayed::{self, Rule};
-use crate::subscription::{Log, Subscription, memory, recall, redeliveries};
+use crate::subscription::{Log, Subscription, memory, recall, redeliveries, roles};
 use crate::timers::{Timer, Timers, TopicTimer};
 use crate::topic::compaction::view_of;
 use crate::topic::produce::terminate;
@@ -71,14 +71,18 @@ impl Topic {
             reading::dispatch(self, cx, &which);
         }
         if !self.is_persistent() {
-            return self.subs.values_mut().for_each(non_persistent::end_pass);
+            return self
+                .subs
+                .values_mut(roles::any)
+                .for_each(non_persistent::end_pass);
         }
         let (rule, now) = (self.delay_rule(cx), cx.now);
         let (mut again, mut trims, mut releases) = (false, false, false);
         let readable = self.readable();
         let state = self.state.change(&mut cx.commits.checkpoint);
-        for (key, sub) in self.subs.iter_mut() {
-            if !which(key) || sub.resetting || sub.consumers.is_empty() || sub.is_replicator() {
+        for (key, sub) in self.subs.iter_mut(roles::any) {
+            if !which(key) || sub.resetting || sub.consumers.is_empty() || !roles::visible(sub.role)
+            {
                 continue;
             }
             let key = (self.key, key);
@@ -153,7 +157,7 @@ impl Topic {
             messages,
             bytes: inbound.bytes.total(),
         };
-        let subs = self.subs.iter().map(|(key, _)| key);
+        let subs = self.subs.iter(roles::any).map(|(key, _)| key);
         cx.limits
             .dispatch
             .follow_publishes(self.key, subs, totals, cx.now);

@@ -6,7 +6,7 @@ pub(super) mod failover;
 pub(super) mod stats;
 
 use vela_base::invariant::{broken, subtract};
-use vela_log::{CursorId, Position, Record};
+use vela_log::{CursorId, CursorRole, Position, Record};
 use vela_proto::ServerError;
 
 use self::cursor::Disconnect;
@@ -24,7 +24,7 @@ use crate::schema::request::SchemaQuery;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::dispatcher::Dispatcher;
 use crate::subscription::joining::Admission;
-use crate::subscription::{ORPHAN_MS, Subscription, properties};
+use crate::subscription::{ORPHAN_MS, Subscription, properties, roles};
 use crate::timers::TopicTimer;
 
 /// The dispatcher that a subscription gets if this is its first consumer.
@@ -192,7 +192,7 @@ impl Topic {
         }
         let limit = cx.engine.settings.max_same_address_consumers_per_topic;
         let from = host(&open.address);
-        let subs = self.subs.values().filter(|sub| !sub.is_replicator());
+        let subs = self.subs.values(roles::visible);
         let consumers = subs.flat_map(|sub| sub.consumers.iter());
         let same = consumers.filter(|(_, each)| host(&each.address) == from);
         if limit > 0 && is_reached(same.count(), limit) {
@@ -258,7 +258,10 @@ impl Topic {
             }
         };
         // A consumer may define the schema of a topic that is empty and unused. An AUTO_CONSUME consumer is no use.
-        let mut consumers = self.subs.values().flat_map(|sub| sub.consumers.iter());
+        let mut consumers = self
+            .subs
+            .values(roles::any)
+            .flat_map(|sub| sub.consumers.iter());
         let idle = self.producers.is_empty()
             && self.state.ledgers.entries() == 0
             && (self.is_persistent() || self.counters.entries_added == 0)
@@ -287,7 +290,7 @@ impl Topic {
         if open.durable && self.is_persistent() {
             return self.create_durable(cx, &open.subscription, mark_delete, &open.properties);
         }
-        let mut sub = Subscription::new(&open.subscription, None, mark_delete);
+        let mut sub = Subscription::new(&open.subscription, CursorRole::Reader, None, mark_delete);
         sub.own_properties.clone_from(&open.properties);
         self.insert_subscription(cx, sub)
     }
@@ -301,7 +304,8 @@ impl Topic {
         properties: &[(String, String)],
     ) -> SubscriptionKey {
         let cursor = self.create_cursor(cx, name, mark_delete, properties);
-        self.insert_subscription(cx, Subscription::new(name, Some(cursor), mark_delete))
+        let sub = Subscription::new(name, CursorRole::named(name), Some(cursor), mark_delete);
+        self.insert_subscription(cx, sub)
     }
 
     pub(super) fn create_cursor(
@@ -345,9 +349,11 @@ impl Topic {
         let name = sub.name.clone();
         let key = self.subs.insert(sub);
         self.sub_names.insert(name, key);
-        match self.subs[key].is_replicator() {
-            true => self.replicators.push(key),
-            false => cx.clients.subscriptions += 1,
+        match self.subs[key].role {
+            CursorRole::Replicator => self.replicators.push(key),
+            CursorRole::Durable | CursorRole::Reader | CursorRole::Compaction => {
+                cx.clients.subscriptions += 1
+            }
         }
         key
     }
@@ -376,14 +382,14 @@ impl Topic {
                 bookmark::renew(sub, cx.commits, state);
             }
             sub.rewind(sub.mark_delete(&self.state));
-            match sub.cursor {
-                _ if sub.is_replicator() => {
+            match sub.role {
+                CursorRole::Replicator => {
                     subtract!(cx.clients.pumps, 1, "readers of replicators");
                     self.mark_dirty(cx.dirty);
                 }
-                None if waits => self.await_reconnect(cx, key, cx.now.ms + ORPHAN_MS),
-                None => return self.remove_subscription(cx, key),
-                Some(_) => {}
+                CursorRole::Reader if waits => self.await_reconnect(cx, key, cx.now.ms + ORPHAN_MS),
+                CursorRole::Reader => return self.remove_subscription(cx, key),
+                CursorRole::Durable | CursorRole::Compaction => {}
             }
         } else {
             sub.unblock(cx.engine, None);

@@ -16,11 +16,12 @@ use crate::context::Context;
 use crate::metadata::InactivePolicy;
 use crate::name::{Domain, TopicName};
 use crate::settings::Settings;
-use crate::subscription::Subscription;
+use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::reads::PendingRead;
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext, replicated_subscriptions};
+use vela_log::CursorRole;
 
 fn default_policy(settings: &Settings) -> InactivePolicy {
     InactivePolicy {
@@ -74,8 +75,10 @@ fn is_unused(topic: &Topic, caught_up: bool) -> bool {
         return false;
     }
     // Compaction and replicators keep a topic only by their backlogs.
-    let is_internal = |sub: &Subscription| {
-        sub.is_replicator() || (sub.is_compaction() && sub.consumers.is_empty())
+    let is_internal = |sub: &Subscription| match sub.role {
+        CursorRole::Durable | CursorRole::Reader => false,
+        CursorRole::Compaction => sub.consumers.is_empty(),
+        CursorRole::Replicator => true,
     };
     let has_caught_up = |sub: &Subscription| {
         let acks = sub.acks(&topic.state);
@@ -86,10 +89,10 @@ fn is_unused(topic: &Topic, caught_up: bool) -> bool {
     };
     topic.subs.is_empty()
         || (!topic.is_persistent() && topic.subscription_count() == 0)
-        || ((caught_up || topic.subs.values().all(is_internal))
+        || ((caught_up || topic.subs.values(roles::any).all(is_internal))
             && topic.is_persistent()
             && !topic.reads.iter().any(PendingRead::is_request)
-            && topic.subs.values().all(has_caught_up))
+            && topic.subs.values(roles::any).all(has_caught_up))
 }
 
 /// Decides whether a topic has been unused for long enough.
@@ -119,11 +122,7 @@ pub(crate) fn expiration_minutes(cx: &Context, name: &TopicName) -> u32 {
 
 /// Whether a subscription is durable, and has had no consumer for more than so many minutes; 0 = forever.
 pub(crate) fn has_expired(sub: &Subscription, minutes: u32, now: Now) -> bool {
-    let is_idle = sub.cursor.is_some()
-        && !sub.is_compaction()
-        && !sub.is_replicator()
-        && sub.consumers.is_empty()
-        && !expects_consumers(sub);
+    let is_idle = roles::durable(sub.role) && sub.consumers.is_empty() && !expects_consumers(sub);
     let idle_ms = sub
         .idle_since
         .map_or(0, |since| now.ms.saturating_sub(since));
@@ -137,7 +136,7 @@ pub(super) fn expire_subscriptions(topic: &mut Topic, cx: &mut TopicContext<'_>)
     if minutes == 0 || cx.engine.metadata.is_scalable(&topic.name) {
         return;
     }
-    for key in topic.subs.keys() {
+    for key in topic.subs.keys(roles::durable) {
         let sub = &mut topic.subs[key];
         if !topic.replicators.is_empty()
             && replicated_subscriptions::is_replicated(&topic.state, sub)

@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::limits::JobGuard;
 use crate::message::Replicator;
 use crate::metadata::Quotas;
-use crate::subscription::Subscription;
+use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::clients::OpenError;
 use crate::topic::consume::cursor;
@@ -82,10 +82,7 @@ pub(super) fn evicts_at(topic: &Topic, kind: QuotaKind) -> Option<u64> {
 
 /// The durable subscription that is furthest behind, and its mark-delete position, if it has a backlog.
 pub(crate) fn slowest_subscription(topic: &Topic) -> Option<(&Subscription, Position)> {
-    let durable = topic
-        .subs
-        .values()
-        .filter(|sub| sub.cursor.is_some() && !sub.is_compaction());
+    let durable = topic.subs.values(roles::with_backlog);
     let slowest = durable
         .map(|sub| (sub, sub.mark_delete(&topic.state)))
         .min_by_key(|(_, at)| *at);

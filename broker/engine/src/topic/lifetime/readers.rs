@@ -11,13 +11,13 @@ use crate::admin::QuotaKind;
 use crate::commit::CommitLog;
 use crate::commit::full_disk::PATIENCE_MS;
 use crate::metadata::Retention;
-use crate::subscription::Subscription;
+use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::Topic;
 
 /// The subscriptions that are not durable.
 pub(crate) fn of(topic: &Topic) -> impl Iterator<Item = &Subscription> {
-    topic.subs.values().filter(|sub| sub.cursor.is_none())
+    topic.subs.values(roles::readers)
 }
 
 /// The strictest of the topic's limits. A retention that keeps nothing is the default, and sets none.

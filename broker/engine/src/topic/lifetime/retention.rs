@@ -10,6 +10,7 @@ use crate::commit::CommitLog;
 use crate::context::Context;
 use crate::metadata::Retention;
 use crate::name::TopicName;
+use crate::subscription::roles;
 use crate::time::Now;
 use crate::topic::ledgers::roll_policy;
 use crate::topic::{Topic, TopicContext};
@@ -116,7 +117,8 @@ pub(crate) fn consumed(topic: &Topic, cx: &Context) -> Position {
 pub(crate) fn purgeable(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> Position {
     let (retention, ledgers) = (applied(cx, &topic.name), &topic.state.ledgers);
     // A change of the retention, or a seek, may still be on its way.
-    if topic.retention != Some(retention) || topic.subs.values().any(|sub| sub.resetting) {
+    if topic.retention != Some(retention) || topic.subs.values(roles::any).any(|sub| sub.resetting)
+    {
         return Position::EARLIEST;
     }
     let read = readers::passed(topic, commits.disk.purges_unread(now.ms), now);

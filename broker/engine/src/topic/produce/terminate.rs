@@ -16,6 +16,7 @@ use crate::commit::{BROKEN, Response};
 use crate::keys::SubscriptionKey;
 use crate::layout::scalable::MANAGED;
 use crate::message::{ClientEvent, ClientRef};
+use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, migration, segment};
 
 /// Terminates a topic, and answers with its last position once that is committed. A repeat gets the same answer.
@@ -132,7 +133,7 @@ pub(crate) fn announce_end(topic: &mut Topic, cx: &mut TopicContext<'_>, sub: Su
 
 /// Notifies, once, each subscription that has reached the end by other means than an ACK.
 pub(crate) fn announce_ends(topic: &mut Topic, cx: &mut TopicContext<'_>) {
-    for sub in topic.subs.keys() {
+    for sub in topic.subs.keys(roles::any) {
         segment::review_mark(topic, cx, sub);
         if !is_finished(topic, sub) {
             topic.end_announced.remove(&sub);

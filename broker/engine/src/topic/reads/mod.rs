@@ -107,16 +107,23 @@ pub(super) enum Cancelled {
 
 impl PendingRead {
     fn is_from_client(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Self::LastMessageId(..)
-                | Self::FindTime(_, AfterSearch::Seek(_) | AfterSearch::Rollback(_))
-        )
+            | Self::FindTime(_, AfterSearch::Seek(_) | AfterSearch::Rollback(_)) => true,
+            Self::FindTime(_, AfterSearch::MessageId(_) | AfterSearch::Reset(..))
+            | Self::Admin(..)
+            | Self::Ttl(..)
+            | Self::Quota(_)
+            | Self::Updates => false,
+        }
     }
 
     /// Whether a client or the admin API waits for it.
     pub(super) fn is_request(&self) -> bool {
-        !matches!(self, Self::Ttl(..) | Self::Quota(_) | Self::Updates)
+        match self {
+            Self::LastMessageId(..) | Self::FindTime(..) | Self::Admin(..) => true,
+            Self::Ttl(..) | Self::Quota(_) | Self::Updates => false,
+        }
     }
 }
 

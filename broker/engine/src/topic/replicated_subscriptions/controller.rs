@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 use vela_log::{CursorId, Position};
 
 use super::follow::Goal;
-use super::is_eligible;
 use super::marker::Marker;
 use super::round::{RequestId, Round};
 use super::snapshots::Snapshots;
 use super::store::{self, Store};
 use crate::keys::SubscriptionKey;
 use crate::limits::JobGuard;
+use crate::subscription::roles;
 use crate::timers::TopicTimer;
 use crate::topic::{Topic, TopicContext, replication};
 
@@ -224,7 +224,7 @@ impl Controller {
         );
         let (subs, mut log) = topic.subscriptions(cx.commits);
         let (mut is_consumed, mut moved) = (false, false);
-        for sub in subs.values_mut().filter(|sub| is_eligible(sub)) {
+        for sub in subs.values_mut(roles::durable) {
             let (ledgers, cursor) = (&log.state.ledgers, sub.view_mark_delete(log.state));
             // Trimmed messages may still be in the compacted view.
             let is_behind = cursor < message

@@ -7,6 +7,7 @@ use super::marker::{Marker, Positions};
 use super::round::{RequestId, Round, Step};
 use super::snapshots::Snapshot;
 use super::store;
+use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, replication};
 
 /// Begins a round if there are new messages, or continues the open one. True if the timer is needed again.
@@ -55,7 +56,7 @@ fn consumed(this: &Controller, topic: &Topic) -> Option<Position> {
 
 /// Whether all replicators have passed the last request.
 fn is_delivered(this: &Controller, topic: &Topic) -> bool {
-    let mut replicators = topic.subs.values().filter(|sub| sub.is_replicator());
+    let mut replicators = topic.subs.values(roles::replicators);
     // A crash may have lost it.
     let at = this
         .stored

@@ -26,7 +26,7 @@ use super::{Topic, TopicContext, replication};
 use crate::admin::Answer;
 use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::message::Replicator;
-use crate::subscription::Subscription;
+use crate::subscription::{Subscription, roles};
 
 /// Runs `work` with the topic's controller, which is loaded or created if need be.
 fn with<T>(
@@ -138,7 +138,7 @@ pub(super) fn is_replicated(state: &TopicState, sub: &Subscription) -> bool {
 
 /// Whether a subscription is durable and belongs to an application.
 fn is_eligible(sub: &Subscription) -> bool {
-    sub.cursor.is_some() && !sub.is_compaction() && !sub.is_replicator()
+    roles::durable(sub.role)
 }
 
 fn is_member(topic: &Topic, key: SubscriptionKey) -> bool {

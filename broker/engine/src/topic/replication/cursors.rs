@@ -1,8 +1,8 @@
 //! Creating and deleting a topic's replicators, as the lists of clusters say.
 
 use vela_config::ReplicationStart;
-use vela_log::Position;
 use vela_log::replicators::{TARGET_PROPERTY, target_of};
+use vela_log::{CursorRole, Position};
 
 use super::{find, reading};
 use crate::admin::SubscriptionRequest;
@@ -87,7 +87,7 @@ fn create(topic: &mut Topic, cx: &mut TopicContext<'_>, cluster: &str) {
     ];
     let cursor =
         (topic.is_persistent()).then(|| topic.create_cursor(cx, &name, start, &properties));
-    let mut sub = Subscription::new(&name, cursor, start);
+    let mut sub = Subscription::new(&name, CursorRole::Replicator, cursor, start);
     sub.replicator = Some(Replicator::created(cluster));
     topic.insert_subscription(cx, sub);
     topic.mark_dirty(cx.dirty);

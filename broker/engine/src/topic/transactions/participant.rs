@@ -15,7 +15,7 @@ use crate::admin::transactions::{
 };
 use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::message::{NamedTransaction, Refusal, TransactionalAck};
-use crate::subscription::reservations;
+use crate::subscription::{reservations, roles};
 use crate::timers::TopicTimer;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::produce::terminate;
@@ -256,7 +256,7 @@ pub(super) fn finish(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, d
     let mut held = reservations::held_by(part, txn);
     let subs = topic
         .subs
-        .iter()
+        .iter(roles::any)
         .filter_map(|(key, sub)| Some((key, held.remove(&sub.cursor?)?)));
     let held: Vec<_> = subs.collect();
     // Before the end: a crash in between leaves the transaction open, and it is told the outcome again.
