@@ -13,6 +13,7 @@ use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::OnceLock;
+use vela_metadata::policy::{self, Policy, PolicyError, PolicyLevel};
 
 /// An admin call reserves at most this multiple of its body for what it reads from it. A [`document`]
 /// that would take more than that and [`DOCUMENT_BYTES`], gets 413.
@@ -139,13 +140,40 @@ pub(super) fn documents(
     Ok((known, lease))
 }
 
-/// An integer, or as in Pulsar a string that holds one. Otherwise 400.
-pub(super) fn integer(value: Given<'_>, what: &str) -> Result<i64, ApiError> {
-    let number = match value.scalar() {
-        Some(Value::Number(number)) => number.as_i64(),
-        Some(Value::String(text)) => text.trim().parse().ok(),
-        _ => None,
+/// What to store for a policy of the namespace or topic `owner`; `None` removes it. Members that
+/// the policy does not have take no memory.
+pub(super) fn policy(
+    value: Given<'_>,
+    policy: &Policy,
+    level: PolicyLevel,
+    owner: &str,
+) -> Result<Option<Value>, ApiError> {
+    let tree = match policy.members().zip(value.object()) {
+        Some((names, object)) => names
+            .filter_map(|name| Some((name, object.member(name)?)))
+            .map(|(name, member)| document(member, name).map(|tree| (name, tree)))
+            .collect(),
+        None => document(value, policy.name(level)),
     };
+    Ok(policy.parse(level, owner, tree?)?)
+}
+
+impl From<PolicyError> for ApiError {
+    fn from(error: PolicyError) -> Self {
+        match error {
+            PolicyError::Malformed(text) => malformed(&text).into(),
+            PolicyError::Invalid(text) => response::invalid(&text),
+            PolicyError::Precondition(text) => response::failed(&text),
+            PolicyError::UnknownType => {
+                response::page_of(StatusCode::INTERNAL_SERVER_ERROR, "Request failed.").into()
+            }
+        }
+    }
+}
+
+/// An integer in any [spelling](policy::integer) that Pulsar takes. Otherwise 400.
+pub(super) fn integer(value: Given<'_>, what: &str) -> Result<i64, ApiError> {
+    let number = value.scalar().as_ref().and_then(policy::integer);
     number.ok_or_else(|| malformed(&format!("{what} must be a whole number, not {value}")).into())
 }
 
@@ -158,13 +186,7 @@ pub(super) fn number(fields: &Object<'_>, name: &str, default: i64) -> Result<i6
 
 /// A boolean; as in Pulsar, any number but 0 is true. Otherwise 400.
 pub(super) fn boolean(value: Given<'_>, what: &str) -> Result<bool, ApiError> {
-    let truth = match value.scalar() {
-        Some(Value::Bool(truth)) => Some(truth),
-        Some(Value::Number(number)) => Some(number.as_f64() != Some(0.0)),
-        Some(Value::String(text)) if text.eq_ignore_ascii_case("true") => Some(true),
-        Some(Value::String(text)) if text.eq_ignore_ascii_case("false") => Some(false),
-        _ => None,
-    };
+    let truth = value.scalar().as_ref().and_then(policy::boolean);
     truth.ok_or_else(|| malformed(&format!("{what} must be true or false, not {value}")).into())
 }
 

@@ -19,9 +19,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::authorization::permissions::AUTH_POLICIES;
+use vela_engine::metadata::NAMESPACE;
 use vela_engine::metadata::cluster_list::OF_NAMESPACE;
-use vela_engine::metadata::{AutoCreation, NAMESPACE};
 use vela_engine::name::TopicName;
+use vela_metadata::policy::{AutoCreation, namespace};
 
 /// Bundles of a namespace whose document has none.
 const BUNDLES: u64 = 4;
@@ -49,60 +50,6 @@ pub(super) fn routes() -> Routes {
             put(UnloadNamespace, unload_bundle),
         )
 }
-
-/// All fields of the policies document that are kept.
-pub(super) const FIELDS: [&str; 50] = [
-    "auth_policies",
-    "replication_clusters",
-    "allowed_clusters",
-    "bundles",
-    "backlog_quota_map",
-    "clusterDispatchRate",
-    "topicDispatchRate",
-    "subscriptionDispatchRate",
-    "replicatorDispatchRate",
-    "clusterSubscribeRate",
-    "persistence",
-    "deduplicationEnabled",
-    "autoTopicCreationOverride",
-    "autoSubscriptionCreationOverride",
-    "scalableTopicAutoScalePolicy",
-    "publishMaxMessageRate",
-    "latency_stats_sample_rate",
-    "message_ttl_in_seconds",
-    "subscription_expiration_time_minutes",
-    "retention_policies",
-    "deleted",
-    "encryption_required",
-    "delayed_delivery_policies",
-    "inactive_topic_policies",
-    "subscription_auth_mode",
-    "max_producers_per_topic",
-    "max_consumers_per_topic",
-    "max_consumers_per_subscription",
-    "max_unacked_messages_per_consumer",
-    "max_unacked_messages_per_subscription",
-    "max_subscriptions_per_topic",
-    "compaction_threshold",
-    "offload_threshold",
-    "offload_threshold_in_seconds",
-    "offload_deletion_lag_ms",
-    "max_topics_per_namespace",
-    "schema_auto_update_compatibility_strategy",
-    "schema_compatibility_strategy",
-    "is_allow_auto_update_schema",
-    "is_allow_auto_update_schema_with_replicator",
-    "schema_validation_enforced",
-    "offload_policies",
-    "deduplicationSnapshotIntervalSeconds",
-    "subscription_types_enabled",
-    "allowed_topic_property_keys_for_metrics",
-    "properties",
-    "resource_group_name",
-    "migrated",
-    "dispatcherPauseOnAckStatePersistentEnabled",
-    "entryFilters",
-];
 
 /// The defaults of the policies document.
 fn defaults(cluster: &str) -> Policies {
@@ -142,11 +89,10 @@ pub(super) async fn auto_creation(
     topic: &TopicName,
 ) -> Result<AutoCreation, ApiError> {
     let stored = api.store.namespace_of(topic).await?;
-    let policy = AutoCreation::read(&Value::Object(stored));
-    Ok(AutoCreation::in_force(
-        policy,
-        &vela_engine::Settings::from(&*api.settings()),
-    ))
+    let settings = api.settings();
+    let most = u32::try_from(settings.max_num_partitions_per_partitioned_topic).unwrap_or(0);
+    let applied = namespace::applied(&stored, &settings);
+    Ok(applied.auto_creation.capped(most))
 }
 
 async fn list(api: ApiState, Path(tenant): Path<String>) -> ApiResult {
@@ -164,8 +110,7 @@ async fn policies(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResu
     let stored = api.store.policies(&tenant, &name).await?;
     let mut all = defaults(&api.cluster);
     all.insert("bundles".into(), bundles_json(&stored));
-    all.extend(stored);
-    all.retain(|field, value| FIELDS.contains(&field.as_str()) && !value.is_null());
+    all.extend(namespace::shown(stored, &api.cluster));
     show_with_permissions(&api, &format!("{tenant}/{name}"), all).await
 }
 
@@ -178,14 +123,14 @@ async fn create(
     let body = body.json()?;
     let (mut stored, _lease) = match body.is_null() {
         true => (Policies::new(), api.bodies.empty(api.owner())),
-        false => body::documents(&api, body, &FIELDS, "policies")?,
+        false => body::documents(&api, body, &namespace::fields(), "policies")?,
     };
     if !response::is_name(&tenant) || !response::is_name(&name) {
         return Err(response::failed("Namespace name is not valid"));
     }
-    stored.retain(|_, value| !value.is_null());
     stored.remove("deleted");
     let name = format!("{tenant}/{name}");
+    namespace::parse(&name, &mut stored, &api.cluster)?;
     let turn = Turn::take(&api, Scope::named(&name)).await?;
     let Some(owner) = api.store.tenant(&tenant).await? else {
         return Err(not_found("Tenant does not exist"));

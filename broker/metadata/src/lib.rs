@@ -1,7 +1,50 @@
-//! The model of the metadata store: its keys, and the policies in its documents. Engine and admin API both ask it.
+//! The model of the metadata store: its keys, and the policies in its documents. Engine and admin
+//! API both ask it.
 //!
 //! This crate is internal: any release may change its API.
 
+pub mod cluster_list;
 pub mod keys;
+pub mod policy;
+
+use serde_json::Value;
 
 pub use self::keys::Table;
+
+/// The JSON object that a key holds. A change keeps the fields that this version does not know.
+pub type Document = serde_json::Map<String, Value>;
+
+/// Sets or removes a field, and returns its old value.
+pub fn set_field(document: &mut Document, field: &str, value: Option<Value>) -> Option<Value> {
+    match value {
+        Some(value) => document.insert(field.to_owned(), value),
+        None => document.remove(field),
+    }
+}
+
+/// The same for a member of a field that is an object. The field is removed with its last member.
+pub fn set_member(
+    document: &mut Document,
+    field: &str,
+    member: &str,
+    value: Option<Value>,
+) -> Option<Value> {
+    let mut members = match document.remove(field) {
+        Some(Value::Object(members)) => members,
+        _ => Document::new(),
+    };
+    let old = set_field(&mut members, member, value);
+    if !members.is_empty() {
+        document.insert(field.to_owned(), members.into());
+    }
+    old
+}
+
+/// The members of a field that is an object.
+fn members<'a>(
+    document: &'a Document,
+    field: &str,
+) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
+    let object = document.get(field).and_then(Value::as_object);
+    object.into_iter().flatten()
+}

@@ -3,7 +3,7 @@
 use super::Plan;
 use crate::ApiState;
 use crate::core_client::unexpected;
-use crate::namespaces::{FIELDS, Policies};
+use crate::namespaces::Policies;
 use crate::response::ApiError;
 use crate::store_client::document;
 use crate::topic_list::{DOMAINS, TopicList};
@@ -17,6 +17,7 @@ use vela_engine::metadata::TOPIC_POLICIES;
 use vela_engine::name::TopicName;
 use vela_engine::watch::is_system_topic;
 use vela_log::summary::COMPACTION_CURSOR;
+use vela_metadata::policy::namespace;
 use vela_remote::{RemoteCluster, encode, topic_path};
 
 /// Topics that are copied at once. The others wait.
@@ -27,15 +28,6 @@ const NOT_COPIED: [&str; 4] = [
     "migrated",
     "offload_policies",
     "resource_group_name",
-];
-/// Policies that have a value for each cluster.
-const BY_CLUSTER: [&str; 6] = [
-    "clusterDispatchRate",
-    "clusterSubscribeRate",
-    "publishMaxMessageRate",
-    "replicatorDispatchRate",
-    "subscriptionDispatchRate",
-    "topicDispatchRate",
 ];
 
 /// Why a migration cannot go on.
@@ -129,22 +121,10 @@ impl<'a> Copier<'a> {
         Ok(self.create(&path, policies.into()).await?)
     }
 
-    async fn policies_for(
-        &self,
-        cluster: &str,
-        mut policies: Policies,
-    ) -> Result<Policies, ApiError> {
-        policies.retain(|field, _| {
-            FIELDS.contains(&field.as_str()) && !NOT_COPIED.contains(&field.as_str())
-        });
+    async fn policies_for(&self, cluster: &str, policies: Policies) -> Result<Policies, ApiError> {
+        let mut policies = namespace::moved(policies, &self.api.cluster, cluster);
+        policies.retain(|field, _| !NOT_COPIED.contains(&field.as_str()));
         policies.insert("replication_clusters".into(), json!([cluster]));
-        for field in BY_CLUSTER {
-            if let Some(Value::Object(rates)) = policies.get_mut(field)
-                && let Some(own) = rates.remove(&*self.api.cluster)
-            {
-                rates.insert(cluster.into(), own);
-            }
-        }
         let mut of_topics = Policies::new();
         for domain in DOMAINS {
             let prefix = format!("{TOPIC_POLICIES}{domain}/{}/", self.name);

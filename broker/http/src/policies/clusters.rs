@@ -1,12 +1,10 @@
 //! The routes for the clusters of a namespace and of a topic. Their rules are in [`lists`].
 
-use super::scope::PolicyScope;
-use super::topic::{change_topic_policies, topic_policies};
-use super::{NO_NAMESPACE, NamespacePath, set_field};
+use super::change::{change_locked_topic, topic_policies};
+use super::{NO_NAMESPACE, NamespacePath};
 use crate::body::{self, RequestBody};
 use crate::geo::lists::{self, ALLOWED};
 use crate::geo::{events, remote_topics};
-use crate::namespaces::Policies;
 use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, scalable};
@@ -16,6 +14,9 @@ use axum::response::IntoResponse;
 use serde_json::{Value, json};
 use vela_engine::metadata::cluster_list::{OF_NAMESPACE, OF_TOPIC};
 use vela_engine::name::TopicName;
+use vela_metadata::policy::PolicySources;
+use vela_metadata::policy::topic::PolicyScope;
+use vela_metadata::{Document, set_field};
 
 pub(super) async fn replication(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
     let stored = api.store.policies(&tenant, &name).await?;
@@ -46,7 +47,7 @@ pub(super) async fn set_replication(
         )
         .await?;
     }
-    let change = |policies: &mut Policies| {
+    let change = |policies: &mut Document| {
         policies.insert(OF_NAMESPACE.to_owned(), json!(clusters));
         lists::confirm(&api, policies, OF_NAMESPACE);
     };
@@ -81,7 +82,7 @@ pub(super) async fn set_allowed(
         )));
     }
     lists::check_narrowing(&api, &format!("{tenant}/{name}/"), &clusters).await?;
-    let change = |policies: &mut Policies| set_field(policies, ALLOWED, Some(&json!(clusters)));
+    let change = |policies: &mut Document| _ = policies.insert(ALLOWED.into(), json!(clusters));
     api.store
         .change_policies(&tenant, &name, NO_NAMESPACE, change)
         .await?;
@@ -109,11 +110,12 @@ pub(super) async fn set_of_topic(
     let changing = api.changes.lock().await?;
     check_of_topic(api, topic, list).await?;
     let before = lists::targets_of_topic(api, topic).await?;
-    let change = |own: &mut Policies| {
-        set_field(own, OF_TOPIC, list);
+    let change = |own: &mut Document, _: &PolicySources<'_>| {
+        set_field(own, OF_TOPIC, list.cloned());
         lists::confirm(api, own, OF_TOPIC);
+        Ok(())
     };
-    let done = change_topic_policies(api, target, scope, change).await?;
+    let done = change_locked_topic(api, target, scope, change).await?;
     let after = lists::targets_of_topic(api, topic).await?;
     drop(changing);
     lists::warn_if_foreign(api, topic.base(), &lists::names(list));

@@ -1,31 +1,40 @@
-//! The properties of a namespace, and two policies with irregular routes: anti-affinity and the dispatcher pause.
+//! The properties of a namespace, and its anti-affinity group.
 
-use super::inert::warn_if_inert;
-use super::{NamespacePath, store_field, update_policies};
+use super::change::change_namespace;
+use super::{NO_NAMESPACE, NamespacePath, inert};
 use crate::body::{self, RequestBody};
-use crate::namespaces::Policies;
-use crate::permissions::take;
 use crate::response;
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
-use serde_json::{Map, Value};
+use serde_json::Value;
+use vela_metadata::{Document, set_field};
+
+const PROPERTIES: &str = "properties";
+
+fn take(stored: &mut Document) -> Document {
+    match stored.remove(PROPERTIES) {
+        Some(Value::Object(properties)) => properties,
+        _ => Document::new(),
+    }
+}
 
 async fn change_properties(
     api: &ApiState,
     tenant: &str,
     name: &str,
-    change: impl Fn(&mut Map<String, Value>),
+    change: impl Fn(&mut Document),
 ) -> ApiResult {
-    let change = |policies: &mut Policies| {
-        let mut properties = take(policies, "properties");
+    let change = |stored: &mut Document| {
+        let mut properties = take(stored);
         change(&mut properties);
-        policies.insert("properties".into(), Value::Object(properties));
+        stored.insert(PROPERTIES.into(), Value::Object(properties));
+        Ok(())
     };
-    update_policies(api, tenant, name, change).await
+    change_namespace(api, &format!("{tenant}/{name}"), NO_NAMESPACE, change).await
 }
 
 pub(super) async fn properties(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
-    let properties = take(&mut api.store.policies(&tenant, &name).await?, "properties");
+    let properties = take(&mut api.store.policies(&tenant, &name).await?);
     Ok(response::value(&Value::Object(properties)))
 }
 
@@ -36,7 +45,7 @@ pub(super) async fn set_properties(
 ) -> ApiResult {
     let body = body.json()?;
     let given = body::string_map(body)?;
-    let change = |properties: &mut Map<String, Value>| {
+    let change = |properties: &mut Document| {
         let given = given.iter();
         properties.extend(given.map(|(key, value)| (key.clone(), Value::from(value.as_str()))));
     };
@@ -47,14 +56,14 @@ pub(super) async fn remove_properties(
     api: ApiState,
     Path((tenant, name)): NamespacePath,
 ) -> ApiResult {
-    change_properties(&api, &tenant, &name, Map::clear).await
+    change_properties(&api, &tenant, &name, Document::clear).await
 }
 
 pub(super) async fn property(
     api: ApiState,
     Path((tenant, name, key)): Path<(String, String, String)>,
 ) -> ApiResult {
-    let properties = take(&mut api.store.policies(&tenant, &name).await?, "properties");
+    let properties = take(&mut api.store.policies(&tenant, &name).await?);
     Ok(response::text_of(properties.get(&key)))
 }
 
@@ -62,7 +71,7 @@ pub(super) async fn set_property(
     api: ApiState,
     Path((tenant, name, key, value)): Path<(String, String, String, String)>,
 ) -> ApiResult {
-    let change = |properties: &mut Map<String, Value>| {
+    let change = |properties: &mut Document| {
         properties.insert(key.clone(), Value::from(value.as_str()));
     };
     change_properties(&api, &tenant, &name, change).await
@@ -73,8 +82,8 @@ pub(super) async fn remove_property(
     api: ApiState,
     Path((tenant, name, key)): Path<(String, String, String)>,
 ) -> ApiResult {
-    let before = take(&mut api.store.policies(&tenant, &name).await?, "properties");
-    let change = |properties: &mut Map<String, Value>| {
+    let before = take(&mut api.store.policies(&tenant, &name).await?);
+    let change = |properties: &mut Document| {
         properties.remove(&key);
     };
     change_properties(&api, &tenant, &name, change).await?;
@@ -103,8 +112,13 @@ pub(super) async fn set_affinity(
             "anti-affinity-group can't be empty or longer than 4096 bytes",
         ));
     }
-    let done = store_field(&api, &tenant, &name, AFFINITY, Some(text.into())).await?;
-    warn_if_inert(&api, &format!("{tenant}/{name}"), AFFINITY);
+    let name = format!("{tenant}/{name}");
+    let done = store_affinity(&api, &name, Some(text)).await?;
+    let reason = match api.peers {
+        Some(_) => "each shard has topics of all namespaces",
+        None => "there is one broker",
+    };
+    inert::warn(&name, AFFINITY, reason);
     Ok(done)
 }
 
@@ -112,23 +126,13 @@ pub(super) async fn remove_affinity(
     api: ApiState,
     Path((tenant, name)): NamespacePath,
 ) -> ApiResult {
-    store_field(&api, &tenant, &name, AFFINITY, None).await
+    store_affinity(&api, &format!("{tenant}/{name}"), None).await
 }
 
-pub(super) const PAUSE: &str = "dispatcherPauseOnAckStatePersistentEnabled";
-
-pub(super) async fn pause(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
-    let stored = api.store.policies(&tenant, &name).await?;
-    Ok(response::value(stored.get(PAUSE).unwrap_or(&false.into())))
-}
-
-pub(super) async fn set_pause(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
-    let done = store_field(&api, &tenant, &name, PAUSE, Some(true.into())).await?;
-    let policy = "dispatcherPauseOnAckStatePersistent";
-    warn_if_inert(&api, &format!("{tenant}/{name}"), policy);
-    Ok(done)
-}
-
-pub(super) async fn remove_pause(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
-    store_field(&api, &tenant, &name, PAUSE, Some(false.into())).await
+async fn store_affinity(api: &ApiState, name: &str, group: Option<&str>) -> ApiResult {
+    let change = |stored: &mut Document| {
+        set_field(stored, AFFINITY, group.map(Value::from));
+        Ok(())
+    };
+    change_namespace(api, name, NO_NAMESPACE, change).await
 }

@@ -1,13 +1,13 @@
 //! The form of an event: Pulsar's `PulsarEvent` in Avro, under a key that names the topic.
 
 use crate::namespaces::Policies;
-use crate::policies::portable;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use vela_client::SchemaInfo;
 use vela_client::schema::SchemaType;
 use vela_engine::name::TopicName;
 use vela_engine::schema::avro::{Avro, AvroError};
+use vela_metadata::policy::events;
 
 /// The schema that Pulsar 5.0 registers for `__change_events`.
 const DEFINITION: &[u8] = include_bytes!("pulsar_event.avsc");
@@ -36,7 +36,7 @@ pub(super) fn encode(topic: &TopicName, policies: &Policies) -> Result<Vec<u8>, 
             "tenant": topic.tenant(),
             "namespace": topic.namespace().rsplit('/').next(),
             "topic": topic.base().rsplit('/').next(),
-            "policies": portable::export(policies),
+            "policies": events::export(policies),
         },
     }))?;
     avro.decode_plain(&bytes).map(|_| bytes)
@@ -66,8 +66,11 @@ impl Event {
             ["domain", "tenant", "namespace", "topic"].map(|part| event.get(part)?.as_str());
         let name = format!("{}://{}/{}/{}", domain?, tenant?, namespace?, local?);
         let topic = TopicName::parse(&name).ok()?;
+        let refused = |policy: &str| {
+            tracing::warn!(%topic, policy, "a global policy of another cluster is not valid here, and is left out");
+        };
         let policies = match value.get("actionType")?.as_str()? {
-            "INSERT" | "UPDATE" => portable::import(&topic, given),
+            "INSERT" | "UPDATE" => events::import(topic.as_str(), given, refused),
             "DELETE" => Policies::new(),
             _ => return None,
         };

@@ -1,0 +1,117 @@
+//! The routes that the table of policies gives a namespace.
+
+use super::change::change_namespace;
+use super::inert::warn_if_inert;
+use super::{NO_NAMESPACE, NamespacePath, answer};
+use crate::audit::Actor;
+use crate::body::{self, RequestBody};
+use crate::params::Params;
+use crate::partitioned::check_default_partitions;
+use crate::response;
+use crate::routes::Operation::{ManageBroker, ManagePolicies, SetDelayedDelivery};
+use crate::routes::{Methods, get};
+use crate::{ApiResult, ApiState};
+use axum::extract::Path;
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use serde_json::Value;
+use vela_metadata::Document;
+use vela_metadata::policy::PolicyLevel::Namespace;
+use vela_metadata::policy::{self, Policy, PolicyPlace, namespace};
+
+pub(super) fn methods(policy: &'static Policy, place: &'static PolicyPlace) -> Methods {
+    let (read, change) = match () {
+        () if policy.is(&policy::DELAYED) => (ManagePolicies, SetDelayedDelivery),
+        () if policy.is(&policy::BOOKIE_AFFINITY) => (ManageBroker, ManageBroker),
+        () => (ManagePolicies, ManagePolicies),
+    };
+    let methods = get(read, move |api, path, params| {
+        show(policy, place, api, path, params)
+    });
+    let set = move |api, actor, path, params, body| set(policy, api, actor, path, params, body);
+    let methods = match place.is_put {
+        true => methods.put(change, set),
+        false => methods.post(change, set),
+    };
+    match place.is_removable {
+        true => methods.delete(change, move |api, path| remove(policy, api, path)),
+        false => methods.delete(change, move || no_bundle(place.name)),
+    }
+}
+
+async fn show(
+    policy: &Policy,
+    place: &PolicyPlace,
+    api: ApiState,
+    Path((tenant, name)): NamespacePath,
+    params: Params,
+) -> ApiResult {
+    let stored = api.store.policies(&tenant, &name).await?;
+    let own = policy.stored(Namespace, &stored, &api.cluster);
+    let forced = policy.forced(&api.settings());
+    let forced = forced.as_ref().filter(|_| params.flag("applied"));
+    Ok(answer(&api, policy, place, forced.or(own.as_deref())))
+}
+
+async fn set(
+    policy: &Policy,
+    api: ApiState,
+    actor: Actor,
+    Path((tenant, name)): NamespacePath,
+    params: Params,
+    body: RequestBody,
+) -> ApiResult {
+    let name = format!("{tenant}/{name}");
+    let value = match policy.is(&policy::DISPATCHER_PAUSE) {
+        true => Some(true.into()),
+        false => body::policy(body.json()?, policy, Namespace, &name)?,
+    };
+    if policy.is(&policy::AUTO_CREATION) {
+        check_default_partitions(&api, value.as_ref())?;
+    }
+    let param = policy::REPLICATOR_SCHEMAS.name(Namespace);
+    if policy.is(&policy::SCHEMA_UPDATES) && params.get(param).is_some() {
+        let on = params.flag(param).into();
+        store(&api, &name, &policy::REPLICATOR_SCHEMAS, Some(&on)).await?;
+    }
+    let done = store(&api, &name, policy, value.as_ref()).await?;
+    if value.is_some() {
+        warn_if_inert(&api, &name, policy, Namespace);
+    }
+    if policy.is(&policy::AUTH_MODE) {
+        actor.log("policies", &name, policy.name(Namespace), value.as_ref());
+    }
+    Ok(match policy.is(&policy::OFFLOAD_SECONDS) {
+        true => StatusCode::OK.into_response(),
+        false => done,
+    })
+}
+
+pub(super) async fn remove(
+    policy: &Policy,
+    api: ApiState,
+    Path((tenant, name)): NamespacePath,
+) -> ApiResult {
+    // As in Pulsar, the document goes on to show this switch.
+    let left = policy.is(&policy::DISPATCHER_PAUSE).then_some(false.into());
+    store(&api, &format!("{tenant}/{name}"), policy, left.as_ref()).await
+}
+
+/// DELETE of a policy that cannot be removed. As in Pulsar, its name is taken for a bundle's.
+async fn no_bundle(name: &str) -> ApiResult {
+    Err(response::failed(&format!("Invalid bundle range: {name}")))
+}
+
+pub(super) async fn store(
+    api: &ApiState,
+    name: &str,
+    policy: &Policy,
+    value: Option<&Value>,
+) -> ApiResult {
+    let absent = match policy.is(&policy::RETENTION) {
+        true => "Namespace policies does not exist",
+        false => NO_NAMESPACE,
+    };
+    let set = |stored: &mut Document| namespace::set(stored, policy, &api.cluster, value.cloned());
+    change_namespace(api, name, absent, set).await
+}

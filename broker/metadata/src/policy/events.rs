@@ -1,0 +1,92 @@
+//! A topic's global policies as Pulsar's `TopicPolicies`, in which they travel between clusters.
+
+use serde_json::{Value, json};
+
+use super::PolicyLevel::Topic;
+use super::topic::{SUBSCRIPTION_RATES, TOPIC_QUOTAS};
+use super::{DELAYED, Policy, PolicyPlace, SUBSCRIPTION_RATE};
+use crate::cluster_list::{CONFIRMED, OF_TOPIC};
+use crate::{Document, members, set_field, set_member};
+
+/// The members of [`DELAYED`], each of which is a field of an event.
+const OF_DELAYED: [(&str, &str); 3] = [
+    ("active", "delayedDeliveryEnabled"),
+    ("tickTime", "delayedDeliveryTickTimeMillis"),
+    (
+        "maxDeliveryDelayInMillis",
+        "delayedDeliveryMaxDelayInMillis",
+    ),
+];
+const OF_SUBSCRIPTIONS: &str = "subscriptionPolicies";
+
+/// The policies that travel, with their places in the document and in an event.
+fn travelling() -> impl Iterator<Item = (&'static Policy, &'static PolicyPlace, PolicyPlace)> {
+    let global = Policy::all(Topic).filter(|(policy, _)| policy.has_global_form);
+    global.map(|(policy, place)| {
+        let field = policy.event.unwrap_or(place.field);
+        (policy, place, PolicyPlace { field, ..*place })
+    })
+}
+
+/// Pulsar's form of stored policies. Fields that its schema lacks are ignored by the encoder.
+pub fn export(stored: &Document) -> Document {
+    let mut all = stored.clone();
+    for (policy, place, in_event) in travelling() {
+        place.set(&mut all, "", None);
+        let value = policy.stored(Topic, stored, "").map(|it| it.into_owned());
+        match value {
+            Some(value) if policy.is(&DELAYED) => {
+                for (member, field) in OF_DELAYED {
+                    set_field(&mut all, field, value.get(member).cloned());
+                }
+            }
+            value => _ = in_event.set(&mut all, "", value),
+        }
+    }
+    let rates = members(stored, SUBSCRIPTION_RATES);
+    let rates = rates.map(|(name, rate)| (name.as_str(), json!({ "dispatchRate": rate })));
+    all.insert(OF_SUBSCRIPTIONS.to_owned(), rates.collect());
+    all.insert("isGlobal".to_owned(), true.into());
+    // Pulsar's own events never lack these, and its code relies on that.
+    if let Some(Value::Object(offload)) = all.get_mut("offloadPolicies") {
+        let extra = offload.entry("managedLedgerExtraConfigurations");
+        extra.or_insert(json!({}));
+    }
+    all.entry(TOPIC_QUOTAS).or_insert(json!({}));
+    all.entry("subscriptionTypesEnabled").or_insert(json!([]));
+    // The list of an earlier version must not come into force elsewhere either.
+    if !stored.contains_key(CONFIRMED) {
+        all.remove(OF_TOPIC);
+    }
+    all
+}
+
+/// The stored form of Pulsar's policies for a topic. One that its route would refuse is left out,
+/// and `refused` gets its name.
+pub fn import(topic: &str, given: &Document, refused: impl Fn(&str)) -> Document {
+    let accepted = |policy: &Policy, value: Option<&Value>| {
+        let value = value.filter(|it| **it != json!([]))?;
+        let member = |name| Some((name, value.get(name)?.clone()));
+        let known = match policy.members().filter(|_| value.is_object()) {
+            Some(names) => names.filter_map(member).collect(),
+            None => value.clone(),
+        };
+        let parsed = policy.parse(Topic, topic, known);
+        parsed.inspect_err(|_| refused(policy.name(Topic))).ok()?
+    };
+    let delayed = OF_DELAYED.map(|(member, field)| Some((member, given.get(field)?.clone())));
+    let delayed: Value = delayed.into_iter().flatten().collect();
+    let mut stored = Document::new();
+    for (policy, place, in_event) in travelling() {
+        let value = match policy.is(&DELAYED) {
+            true => delayed.get("active").and(Some(&delayed)),
+            false => in_event.get(given, ""),
+        };
+        place.set(&mut stored, "", accepted(policy, value));
+    }
+    for (name, own) in members(given, OF_SUBSCRIPTIONS) {
+        let rate = accepted(&SUBSCRIPTION_RATE, own.get("dispatchRate"));
+        set_member(&mut stored, SUBSCRIPTION_RATES, name, rate);
+    }
+    stored
+}

@@ -1,0 +1,203 @@
+//! The document of a namespace.
+
+use std::borrow::Cow;
+
+use serde_json::{Value, json};
+use vela_config::{Settings, Strategy};
+
+use super::PolicyLevel::Namespace;
+use super::row::FieldPart;
+use super::values::{BYTES_MEMBER, LAG_MEMBER, SECONDS_MEMBER};
+use super::{AppliedPolicies, Policy, PolicyError, PolicyPlace, PolicySet, rules, shape};
+use super::{OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS, OLD_STRATEGY};
+use crate::Document;
+
+/// A field that clients do not see: the policies that wait for the end of the grace period.
+pub const SUSPENDED: &str = "suspended_policies";
+
+/// The fields of Pulsar's document that have no row.
+const OTHER_FIELDS: [&str; 9] = [
+    "allowed_clusters",
+    "auth_policies",
+    "bundles",
+    "deleted",
+    "latency_stats_sample_rate",
+    "migrated",
+    "properties",
+    "resource_group_name",
+    "scalableTopicAutoScalePolicy",
+];
+
+/// A namespace has each of these twice: as a policy, and as a member of [`OFFLOAD`].
+static THRESHOLDS: [(&Policy, &str); 3] = [
+    (&OFFLOAD_BYTES, BYTES_MEMBER),
+    (&OFFLOAD_SECONDS, SECONDS_MEMBER),
+    (&OFFLOAD_LAG, LAG_MEMBER),
+];
+
+/// The fields that clients see, and may give to a new namespace.
+pub fn fields() -> Vec<&'static str> {
+    let visible = Policy::all(Namespace).filter(|(policy, _)| !policy.is_hidden);
+    let fields = visible.map(|(_, place)| place.field);
+    fields.chain(OTHER_FIELDS).collect()
+}
+
+/// Brings the policies in the document of the new namespace `name` into their normal form. Other
+/// fields, and the values for other clusters, stay as they are.
+///
+/// # Errors
+/// The route of a policy would refuse its value. But admin clients send whole documents, so a
+/// negative limit is taken as not set, and an inert policy only needs the right type.
+pub fn parse(name: &str, document: &mut Document, cluster: &str) -> Result<(), PolicyError> {
+    document.retain(|_, value| !value.is_null());
+    for (policy, place) in Policy::all(Namespace) {
+        let field = document.get(place.field);
+        if place.part != FieldPart::All && field.is_some_and(|it| !it.is_object()) {
+            return Err(shape::no_object(place.field));
+        }
+        let given = place.set(document, cluster, None).unwrap_or_default();
+        let value = policy.normal_form(given, place.field)?;
+        let value = value.filter(|it| !it.is_number() || (policy.acts)(it));
+        if let (Some(value), None) = (&value, policy.inert) {
+            policy.check(Namespace, name, value)?;
+        }
+        place.set(document, cluster, value);
+    }
+    if let Some(given) = replace(document, &OFFLOAD, cluster, None) {
+        let merged = with_thresholds(Some(Cow::Owned(given)), document);
+        set(document, &OFFLOAD, cluster, merged.map(Cow::into_owned))?;
+    }
+    Ok(())
+}
+
+/// The values in force on those topics of a namespace that have no policies of their own.
+pub fn applied(document: &Document, settings: &Settings) -> AppliedPolicies {
+    let own = PolicySet::read(Namespace, document, &settings.cluster_name);
+    AppliedPolicies::of(settings).with(Some(&own), None)
+}
+
+/// A stored document as clients see it, with each policy as it is enforced.
+pub fn shown(mut document: Document, cluster: &str) -> Document {
+    let fields = fields();
+    document.retain(|field, value| fields.contains(&field.as_str()) && !value.is_null());
+    for (policy, place) in Policy::all(Namespace) {
+        let value = policy.stored(Namespace, &document, cluster);
+        if !matches!(value, Some(Cow::Borrowed(_))) {
+            let value = value.map(Cow::into_owned);
+            place.set(&mut document, cluster, value);
+        }
+    }
+    document
+}
+
+/// The document that gives a namespace on the cluster `to` the policies that it has on `from`.
+pub fn moved(document: Document, from: &str, to: &str) -> Document {
+    let mut document = shown(document, from);
+    for (_, place) in Policy::all(Namespace).filter(|it| it.1.part == FieldPart::Cluster) {
+        if let Some(own) = place.set(&mut document, from, None) {
+            place.set(&mut document, to, Some(own));
+        }
+    }
+    document
+}
+
+/// The policies of a stored document that delete nothing until they are set again.
+pub fn dormant<'a>(
+    document: &'a Document,
+    cluster: &'a str,
+) -> impl Iterator<Item = (&'static PolicyPlace, &'a Value)> {
+    Policy::all(Namespace).filter_map(move |(policy, place)| {
+        let value = place.get(document, cluster)?;
+        policy.shape.is_dormant(value).then_some((place, value))
+    })
+}
+
+/// The name of a policy in [`SUSPENDED`].
+pub fn suspended_name(policy: &Policy) -> &'static str {
+    match policy.place(Namespace) {
+        Some(place) if place.part != FieldPart::Named => place.field,
+        _ => policy.name(Namespace),
+    }
+}
+
+fn replace(
+    document: &mut Document,
+    policy: &Policy,
+    cluster: &str,
+    value: Option<Value>,
+) -> Option<Value> {
+    policy.place(Namespace)?.set(document, cluster, value)
+}
+
+/// Sets a policy to what [`Policy::parse`] has returned, and ends its suspension.
+///
+/// # Errors
+/// A quota would exceed the retention.
+pub fn set(
+    document: &mut Document,
+    policy: &Policy,
+    cluster: &str,
+    value: Option<Value>,
+) -> Result<(), PolicyError> {
+    if let Some(value) = &value {
+        let other = |other: &Policy| other.stored(Namespace, document, cluster);
+        rules::within_retention(policy, Namespace, value, other)?;
+    }
+    if let Some(Value::Array(names)) = document.get_mut(SUSPENDED) {
+        names.retain(|name| name != suspended_name(policy));
+    }
+    // As in Pulsar, the form of a threshold that was set last counts.
+    for (threshold, member) in THRESHOLDS {
+        if policy.is(threshold)
+            && let Some(mut all) = replace(document, &OFFLOAD, cluster, None).map(Cow::Owned)
+        {
+            shape::put(&mut all, member, value.clone());
+            replace(document, &OFFLOAD, cluster, Some(all.into_owned()));
+        } else if policy.is(&OFFLOAD)
+            && let Some(number) = value.as_ref().and_then(|all| all.get(member))
+        {
+            replace(document, threshold, cluster, Some(number.clone()));
+        }
+    }
+    replace(document, policy, cluster, value);
+    Ok(())
+}
+
+/// A negative size or age in a field of its own stands for a threshold that is not set.
+pub(super) fn with_thresholds<'a>(
+    mut all: Option<Cow<'a, Value>>,
+    document: &Document,
+) -> Option<Cow<'a, Value>> {
+    for (threshold, member) in THRESHOLDS {
+        let own = threshold.stored(Namespace, document, "");
+        if let Some(own) = own.filter(|it| it.is_u64() || threshold.is(&OFFLOAD_LAG)) {
+            let all = all.get_or_insert_with(|| Cow::Owned(json!({})));
+            shape::put(all, member, Some(own.into_owned()));
+        }
+    }
+    all
+}
+
+pub(super) fn or_old_strategy<'a>(
+    strategy: Option<Cow<'a, Value>>,
+    document: &Document,
+) -> Option<Cow<'a, Value>> {
+    strategy.or_else(|| {
+        let old = OLD_STRATEGY.stored(Namespace, document, "")?;
+        Some(Cow::Owned(old_strategy(old.as_str()?)?.name().into()))
+    })
+}
+
+pub(super) fn old_strategy(name: &str) -> Option<Strategy> {
+    Some(match name {
+        "AutoUpdateDisabled" => Strategy::AlwaysIncompatible,
+        "Backward" => Strategy::Backward,
+        "Forward" => Strategy::Forward,
+        "Full" => Strategy::Full,
+        "AlwaysCompatible" => Strategy::AlwaysCompatible,
+        "BackwardTransitive" => Strategy::BackwardTransitive,
+        "ForwardTransitive" => Strategy::ForwardTransitive,
+        "FullTransitive" => Strategy::FullTransitive,
+        _ => return None,
+    })
+}
