@@ -6,6 +6,7 @@ from harness.regions import Region, new_name
 from rawpulsar import frames
 from scalable_topic import ScalableTopic
 from stored_jobs import attach, reject_one
+from stored_schemas import store_schemas
 from transacting import COORDINATORS, begin
 
 
@@ -13,6 +14,7 @@ def tour(region: Region, remote: Region) -> None:
     """The regions are joined. A tour has names of its own, so it may be repeated."""
     for visit in use_cursors, use_producers, use_compaction, use_transactions, use_partitions, use_scalable_topics:
         visit(region, new_topic(region, keeps_all=False))
+    store_schemas(region.broker, new_name())
     use_replication(region, remote)
     use_administration(region, remote)
 

@@ -1,6 +1,6 @@
 """Makes a bucket, and a data directory with offloaded files, that later versions must open whole.
 
-    target/tools/venv/bin/python tests/python/stored_bucket.py path/to/vela tests/data/bucket-10
+    target/tools/venv/bin/python tests/python/stored_bucket.py path/to/vela tests/data/bucket-11
 
 continues the directory of format 4 with a `file://` bucket. It writes `data.tar.gz` with the folders `data` and `bucket`, as
 a broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -20,6 +20,7 @@ from rawpulsar import RawConnection
 from stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
 from stored_jobs import reject, store_jobs
 from stored_scalable import store_scalable
+from stored_schemas import store_schemas
 from stored_topics import UNLOADING, catalogs, store
 from transacting import sending
 
@@ -73,6 +74,7 @@ def write(binary: Path, target: Path) -> None:
         broker.stop()
         left |= fill(broker.start(), "third") | transact(broker, "logged") | reject(broker, "logged")
         store_scalable(broker)
+        store_schemas(broker)
         for kind in ("seg", "sorted"):
             eventually(lambda kind=kind: any(folder.glob(f"data/lane-*/*.{kind}.offloaded")), f"a .{kind} file is offloaded")
         filled = time.monotonic()

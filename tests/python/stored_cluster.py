@@ -1,6 +1,6 @@
 """Makes the bucket and the etcd keys of a cluster that later versions must open whole.
 
-    target/tools/venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-10
+    target/tools/venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-11
 
 migrates the directory of format 4 and continues it. It writes `data.tar.gz` with the folders `bucket` and `rows` and `etcd.json`, as a
 broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -21,6 +21,7 @@ from stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
 from stored_jobs import reject, store_jobs
 from stored_regions import store_regions
 from stored_scalable import store_scalable
+from stored_schemas import store_schemas
 from stored_topics import UNLOADING, load_again, store
 
 BEFORE = Path(__file__).parents[1] / "data" / "format-4"
@@ -96,6 +97,7 @@ def write(binary: Path, target: Path) -> None:
         broker.stop()
         left |= fill(broker.start(), "fourth") | load_again(broker, stored) | reject(broker, "logged")
         store_scalable(broker)
+        store_schemas(broker)
         store_regions(broker)
         broker.call("PUT", "/admin/v2/namespaces/public/last")
         broker.kill()

@@ -1,6 +1,6 @@
 """Makes a data directory that later versions must open whole, and says what is in it.
 
-    target/tools/venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-10
+    target/tools/venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-11
 
 writes `data.tar.gz`, what a broker left behind that was killed, and `expected.json`, what its clients had been promised."""
 
@@ -18,6 +18,7 @@ from harness.polling import eventually
 from sorting import tables
 from stored_jobs import reject, store_jobs
 from stored_scalable import store_scalable
+from stored_schemas import store_schemas
 from stored_topics import UNLOADING, catalogs, load_again, riddle, store
 
 NAMESPACE = "/admin/v2/namespaces/public/default"
@@ -171,6 +172,7 @@ def write(binary: Path, target: Path) -> None:
         stored = store(broker.start(), "loaded", lambda: catalogs(data))
         left |= fill(broker, "second") | load_again(broker, stored) | reject(broker, "logged")
         store_scalable(broker)
+        store_schemas(broker)
         broker.kill()
         target.mkdir(parents=True, exist_ok=True)
         with tarfile.open(target / "data.tar.gz", "w:gz") as archive:

@@ -24,6 +24,7 @@ CLUSTER_5 = STORED[0].with_name("cluster-5")
 CLUSTER_6 = STORED[0].with_name("cluster-6")
 CLUSTER_7 = STORED[0].with_name("cluster-7")
 CLUSTER_10 = STORED[0].with_name("cluster-10")
+CLUSTER_11 = STORED[0].with_name("cluster-11")
 
 
 @pytest.fixture(scope="module")
@@ -150,8 +151,8 @@ def rows(minio):
 
 
 @pytest.mark.parametrize("etcd", ["kept", pytest.param("lost", marks=pytest.mark.long)])
-@pytest.mark.parametrize("made", [CLUSTER_3, CLUSTER_4, pytest.param(CLUSTER_5, marks=pytest.mark.long), CLUSTER_6, CLUSTER_7, CLUSTER_10],
-                         ids=lambda path: path.name)
+@pytest.mark.parametrize("made", [CLUSTER_3, CLUSTER_4, pytest.param(CLUSTER_5, marks=pytest.mark.long), CLUSTER_6, CLUSTER_7,
+                                  pytest.param(CLUSTER_10, marks=pytest.mark.long), CLUSTER_11], ids=lambda path: path.name)
 def test_each_later_format_of_a_cluster_has_everything(empty, rows, made, etcd):
     for name in rows.objects():
         rows.request("DELETE", name)
@@ -162,9 +163,9 @@ def test_each_later_format_of_a_cluster_has_everything(empty, rows, made, etcd):
         empty.destroy()
         empty.run("restore")
     broker = empty.start(1).brokers[0]
-    if made in (CLUSTER_6, CLUSTER_7, CLUSTER_10):
+    if made in (CLUSTER_6, CLUSTER_7, CLUSTER_10, CLUSTER_11):
         assert_regions(broker)
-    if made in (CLUSTER_7, CLUSTER_10):
+    if made in (CLUSTER_7, CLUSTER_10, CLUSTER_11):
         assert_scalable(broker)
     assert_whole(broker, made)
     assert max(rows.objects("fast/journal/00000002")) > max(stored), "the detour is fenced"

@@ -16,6 +16,7 @@ from stored_directory import CLEANING, FILLING, NAMESPACE, call, connect, first_
 from stored_jobs import JOBS_TOPIC, REJECTED, REJECTIONS, WAITING_JOBS
 from stored_large import SETS, assert_ack_sets
 from stored_scalable import assert_scalable
+from stored_schemas import assert_schemas
 from stored_topics import catalogs
 
 pytestmark = pytest.mark.restart
@@ -59,6 +60,8 @@ def assert_whole(broker, stored):
             call(broker, "DELETE", f"{NAMESPACE}/delayedDelivery")
         consumer.close()
     assert broker.http(f"{NAMESPACE}/maxConsumersPerTopic") == "77"
+    if number(stored) >= 11:
+        assert_schemas(broker)
     client.close()
     broker.stop()
 
@@ -148,7 +151,7 @@ def test_the_directory_of_format_8_has_a_schedule_and_a_bookmark(make_broker):
 @pytest.mark.parametrize("how", ["as found", "restored", "copied"])
 @pytest.mark.parametrize(("name", "version"), [
     ("bucket-1", 5), ("bucket-2", 6), pytest.param("bucket-3", 7, marks=pytest.mark.long), ("bucket-4", 8), ("bucket-5", 9),
-    ("bucket-10", 10),
+    pytest.param("bucket-10", 10, marks=pytest.mark.long), ("bucket-11", 11),
 ])
 def test_each_format_of_a_bucket_has_everything(make_broker, tmp_path, name, version, how):
     stored, bucket = STORED[0].with_name(name), ["--storage-url", (tmp_path / "bucket").as_uri()]

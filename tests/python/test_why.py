@@ -103,7 +103,7 @@ def test_it_signs_in_by_token_password_and_certificate(why, make_broker, tmp_pat
         ask("--basic-auth", "env:LOGIN", LOGIN="admin:sesame"),
         ask("--tls-certificate-file", pem, "--tls-key-file", own_key),
     } == {"No producer, consumer or subscription is waiting.\n"
-          "The stored data has format 10, so you cannot go back to a version of an earlier format.\n"}
+          "The stored data has format 11, so you cannot go back to a version of an earlier format.\n"}
     assert "sign in as a super user" in ask(status=1)
     for arguments in [("--basic", "admin:wrong"), ("--token", "wrong"), ("--token", key.token("admin", expires_in=-1))]:
         assert "the credentials were not accepted" in ask(*arguments, status=1)
