@@ -82,7 +82,7 @@ impl<T: Transport> Client<T> {
         for request in take(&mut effects.metadata) {
             let token = request.token;
             if let Err(error) = self.send(Request::Write(request)) {
-                engine.metadata_done(token, Err(WriteError::Failed(error)), now);
+                engine.metadata_done(token, Err(WriteError::NotMade(error)), now);
             }
         }
         for (token, key) in reads {

@@ -77,3 +77,12 @@ pub enum AccessMode {
     /// Alone; existing producers are fenced.
     ExclusiveWithFencing,
 }
+
+/// A client's request whose answer depends on whether a topic exists.
+#[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
+pub enum Lookup {
+    /// PARTITIONED_METADATA, by its request id.
+    Partitions(u64),
+    /// SCALABLE_TOPIC_LOOKUP, by its session id.
+    Layout(u64),
+}

@@ -8,7 +8,7 @@ use vela_codec::Accounting;
 use vela_limiter::{Account, Reason};
 use vela_proto::BaseCommand;
 
-use super::admin::transactions::{COORDINATOR_TOPIC, TransactionRequest};
+use super::admin::transactions::COORDINATOR_TOPIC;
 use super::admin::{Answer, Caller, Request, Requester, Responder, TopicRequest};
 use super::authentication::AuthRequest;
 use super::authorization::refusals::Refusals;
@@ -69,8 +69,8 @@ impl From<SessionRef> for ConnId {
 /// The requester that waits for the answer to a change of metadata. The runtime only hands it back.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum MetadataToken {
-    /// A session that creates a partitioned topic.
-    Partitions(u64),
+    /// A shard that defines a name. It is answered when all cores have applied the change.
+    Definition(ShardId, u64),
     /// The schema registry.
     Schema(u64),
     /// The deletion of a topic of this shard.
@@ -117,6 +117,9 @@ pub enum WriteError {
     /// The change is beyond a limit of the store. Its client must get a code that it does not retry.
     #[error("{0}")]
     Refused(String),
+    /// The change is not stored, and another attempt may succeed.
+    #[error("{0}")]
+    NotMade(String),
     /// The change may or may not be stored, and another attempt may succeed.
     #[error("{0}")]
     Failed(String),
@@ -291,6 +294,9 @@ impl Context {
         };
         let answer = Box::new(answer);
         match *caller {
+            Caller::Lookup(it) => {
+                self.post_to_session(it.session, ToSession::Defined(Box::new((it, *answer))))
+            }
             Caller::Session { session, call } => self.post_to_session(
                 session,
                 ToSession::Transaction {
@@ -328,21 +334,16 @@ impl Context {
         self.settings.transaction_coordinator_enabled && topic.base() == COORDINATOR_TOPIC
     }
 
-    /// Sends a request about a transaction to a topic of any broker.
+    /// Sends a request to a topic of any broker.
     pub(super) fn ask_topic(
         &mut self,
         name: TopicName,
-        request: TransactionRequest,
+        request: impl Into<TopicRequest>,
         caller: Caller,
     ) {
-        let (route, responder) = (
-            self.routing.route(&name),
-            Responder(Requester::Engine(Box::new(caller))),
-        );
-        let request = Box::new(Request::Topic {
-            name,
-            request: TopicRequest::Transaction(request),
-        });
+        let (route, request) = (self.routing.route(&name), request.into());
+        let responder = Responder(Requester::Engine(Box::new(caller)));
+        let request = Box::new(Request::Topic { name, request });
         self.post_to_shard(route, ToShard::Admin { responder, request });
     }
 

@@ -229,7 +229,11 @@ impl Engine {
         let error = result.as_ref().err().map(WriteError::to_string);
         let cx = &mut self.cx;
         match token {
-            MetadataToken::Partitions(id) => self.sessions.metadata_done(cx, id, result, now),
+            MetadataToken::Definition(shard, id) => {
+                self.host.notify(cx, shard, now, |shard, cx| {
+                    shard::definitions::written(shard, cx, id, result)
+                })
+            }
             MetadataToken::Schema(id) => self.schemas.store_done(cx, id, result, now),
             MetadataToken::Deletion(shard, id) => self.host.notify(cx, shard, now, |shard, cx| {
                 shard.metadata_deleted(cx, id, error)
@@ -303,6 +307,9 @@ impl Engine {
         {
             self.sessions.layout_changed(&self.cx, topic);
             self.groups.layout_changed(topic);
+            if let Ok(name) = name::TopicName::parse(topic) {
+                self.host.resume_openings(&mut self.cx, &name, None);
+            }
         }
     }
 

@@ -21,10 +21,10 @@ pub use self::open::{KeySharedMeta, OpenConsumer, OpenProducer, OpenSchema, Repl
 pub(crate) use self::open::{MAX_NAME, is_reserved_subscription};
 pub use self::peers::{ForPeers, OwnerLookup};
 pub use self::transactions::{NamedTransaction, TopicAnswer, TransactionalAck};
-use super::admin::{Answer, Request, Responder};
+use super::admin::{Answer, DefiningLookup, Request, Responder};
 use super::authentication::{AuthError, Identity};
 pub use super::client::{
-    AccessMode, ClientKey, ClientRef, CoreId, Route, SessionRef, ShardId, SubType,
+    AccessMode, ClientKey, ClientRef, CoreId, Lookup, Route, SessionRef, ShardId, SubType,
 };
 use super::layout::{Member, Share};
 use super::metadata::migration::NewCluster;
@@ -114,15 +114,6 @@ pub struct Delivery {
     pub permits: u32,
     /// The stored bytes.
     pub data: Bytes,
-}
-
-/// A client's request whose answer depends on whether a topic exists.
-#[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub enum Lookup {
-    /// PARTITIONED_METADATA, by its request id.
-    Partitions(u64),
-    /// SCALABLE_TOPIC_LOOKUP, by its session id.
-    Layout(u64),
 }
 
 /// One SEND on its way to its topic.
@@ -384,6 +375,8 @@ pub enum ToSession {
     TopicExists(TopicExists),
     /// The same if the topic's owner cannot be asked, and why.
     TopicUnknown(Box<(TopicExists, String)>),
+    /// A shard's answer to a lookup that creates its topic.
+    Defined(Box<(DefiningLookup, Answer)>),
     /// What a member of a group reads from now on; `request_id` = answer this.
     Assigned {
         client: ClientRef,

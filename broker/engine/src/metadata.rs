@@ -240,8 +240,8 @@ pub struct Metadata {
     topics: BTreeMap<String, TopicPolicy>,
     /// By `tenant/namespace/topic`.
     scalable: BTreeMap<String, scalable::Keys>,
-    /// By the key of their intent.
-    closed: BTreeMap<String, ClosedTopic>,
+    /// By key, each with the topic that it closes.
+    intents: BTreeMap<String, Option<ClosedTopic>>,
     /// The records of [`MEMBER`] by key, until the core has its first map of the cluster.
     pub(crate) members: BTreeMap<String, Bytes>,
     /// The grace period of policies is not over.
@@ -282,7 +282,7 @@ impl Metadata {
             if key.starts_with(MEMBER) {
                 set(&mut self.members, key, value.cloned());
             } else if key.starts_with(INTENT) {
-                set(&mut self.closed, key, value.and_then(ClosedTopic::read));
+                set(&mut self.intents, key, value.map(ClosedTopic::read));
             } else if let Some((path, item)) = scalable::parse_key(key) {
                 self.apply_scalable(path, item, value);
             }

@@ -16,6 +16,8 @@ pub(crate) enum Timer {
     Reread,
     /// Openings that have waited too long for metadata are refused.
     Openings,
+    /// Definitions with an unknown outcome are written again.
+    Definitions,
     /// What was found damaged is requested again.
     Recheck,
     /// A periodic check begins or continues.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use vela_driver::metadata::{Change, Reply, Request, Transport};
-use vela_engine::{CoreId, Metadata, WriteError};
+use vela_engine::{CoreId, Metadata, MetadataToken, WriteError};
 use vela_metadata::Table;
 
 use super::World;
@@ -133,7 +133,7 @@ impl World {
         self.end_next_write(WriteError::Failed(error.into()));
     }
 
-    /// The same with an error of either kind.
+    /// The same with an error of any kind.
     pub fn end_next_write(&mut self, error: WriteError) {
         self.run_except(|step| *step == super::Step::Metadata);
         let Some((core, Request::Write(write))) = self.metadata.requests.pop_front() else {
@@ -154,6 +154,9 @@ impl World {
     pub(super) fn answer_metadata(&mut self) {
         if let Some((core, request)) = self.metadata.requests.pop_front() {
             let reply = self.metadata.run(request);
+            if matches!(reply, Reply::Write(MetadataToken::Definition(..), Ok(true))) {
+                (0..self.config.cores).for_each(|each| self.deliver_changes(each, usize::MAX));
+            }
             let channel = &mut self.cores[usize::from(core)].driver.metadata.transport;
             channel.replies.push(reply);
             self.deliver_changes(core, usize::MAX);

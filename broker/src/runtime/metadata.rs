@@ -132,7 +132,7 @@ impl SharedMeta {
         Arc::clone(&self.subscribers.clusters_changed)
     }
 
-    /// A request of HTTP. `done` gets a read's result or an error at once, and a change's result when every core has
+    /// `done` gets a read's result or an error at once, and a change's result when every core has
     /// applied the change.
     pub(super) fn request(&self, request: MetaRequest, done: Callback) {
         let change = match &request {
@@ -218,20 +218,17 @@ impl MetaChannel {
             },
             None => MetaRequest::Delete { key, expected },
         };
+        if let token @ MetadataToken::Definition(..) = request.token {
+            let reply = move |result| Reply::Write(token, written(result));
+            self.shared.request(change, self.callback(reply));
+            return Ok(());
+        }
         let subscribers = Arc::clone(&self.shared.subscribers);
         self.submit(change, move |result| {
             if result.is_ok() && announces {
                 subscribers.notify(&request.key, request.value.as_ref(), None);
             }
-            let result = match result {
-                Ok(MetaReply::Version(_) | MetaReply::Deleted) => Ok(true),
-                Err(MetaError::Conflict { .. } | MetaError::Absent(_)) => Ok(false),
-                Err(error @ (MetaError::TooLarge { .. } | MetaError::Exhausted(_))) => {
-                    Err(WriteError::Refused(error.to_string()))
-                }
-                other => Err(WriteError::Failed(error_text(other))),
-            };
-            Reply::Write(request.token, result)
+            Reply::Write(request.token, written(result))
         })
     }
 
@@ -254,6 +251,20 @@ impl MetaChannel {
             Reply::List(shard, token, keys)
         });
         self.shared.service.list_keys(prefix, done)
+    }
+}
+
+fn written(result: MetaResult) -> Result<bool, WriteError> {
+    match result {
+        Ok(MetaReply::Version(_) | MetaReply::Deleted) => Ok(true),
+        Err(MetaError::Conflict { .. } | MetaError::Absent(_)) => Ok(false),
+        Err(error @ (MetaError::TooLarge { .. } | MetaError::Exhausted(_))) => {
+            Err(WriteError::Refused(error.to_string()))
+        }
+        Err(error @ (MetaError::Full(_) | MetaError::Backpressure)) => {
+            Err(WriteError::NotMade(error.to_string()))
+        }
+        other => Err(WriteError::Failed(error_text(other))),
     }
 }
 
@@ -311,7 +322,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
     use std::time::Duration;
-    use vela_engine::MetadataToken::Partitions;
+    use vela_engine::MetadataToken::Key;
     use vela_store::meta::{MemoryMeta, MetaService};
 
     const LIMIT: Duration = Duration::from_secs(60);
@@ -342,7 +353,7 @@ mod tests {
         // The second request fails, because the key exists by then.
         for token in [1, 2] {
             let request = MetadataRequest {
-                token: Partitions(token),
+                token: Key(token),
                 key: "partitioned/persistent/public/default/t".to_owned(),
                 value: Some(Bytes::from_static(b"3")),
                 expected: Some(0),
@@ -352,7 +363,7 @@ mod tests {
         assert_eq!([woken(), woken(), woken(), woken()], [0, 1, 0, 0]);
         let mut replies = Vec::new();
         cores[0].take_replies(&mut replies);
-        let reply = |token, done| Reply::Write(Partitions(token), Ok(done));
+        let reply = |token, done| Reply::Write(Key(token), Ok(done));
         assert_eq!(replies, [reply(1, true), reply(2, false)]);
         for core in &cores {
             let values: Vec<_> = core.changes.try_iter().map(|c| c.value).collect();

@@ -6,6 +6,7 @@
 mod answer;
 pub mod calls;
 mod compaction;
+mod definition;
 pub mod diagnosis;
 mod metrics;
 mod policies;
@@ -22,6 +23,7 @@ pub use self::answer::{
     ProducerStats, ReplicatorStats, SessionInfo, ShardInventory, SubscriptionStats, TopicStats,
 };
 pub use self::compaction::{CompactionStats, CompactionStatus};
+pub use self::definition::{DefiningLookup, Definition};
 pub use self::metrics::{
     ClientMetrics, CoreTotals, MetricValues, Page, PageStart, SubscriptionMetrics, TopicMetrics,
     Totals,
@@ -47,14 +49,22 @@ use vela_log::Position;
 pub struct Responder(pub(crate) Requester);
 
 pub(crate) enum Requester {
-    Outside(Box<dyn FnOnce(Answer) + Send>),
+    Outside(Box<OutsideCaller>),
     Engine(Box<Caller>),
 }
 
-/// A part of the engine that has sent a request about a transaction. It gets the answer as a message.
+pub(crate) struct OutsideCaller {
+    done: Box<dyn FnOnce(Answer) + Send>,
+    /// The key of [`Request::Fenced`]. It stays with the request wherever that waits.
+    intent: Option<String>,
+}
+
+/// A part of the engine that has sent a request to a topic. It gets the answer as a message.
 #[derive(Debug)]
 pub enum Caller {
-    /// A session, and its number of the request.
+    /// A lookup that creates its topic.
+    Lookup(DefiningLookup),
+    /// A session, and its number of the request about a transaction.
     #[allow(missing_docs)]
     Session { session: SessionRef, call: u64 },
     /// A coordinator that has told a `participant` the outcome, or else a topic that has asked for the outcome.
@@ -69,16 +79,33 @@ pub enum Caller {
 impl Responder {
     /// `done` is called with the answer, on the core's thread, and must not block.
     pub fn new(done: impl FnOnce(Answer) + Send + 'static) -> Self {
-        Self(Requester::Outside(Box::new(done)))
+        let (done, intent) = (Box::new(done), None);
+        Self(Requester::Outside(Box::new(OutsideCaller { done, intent })))
     }
 
     /// Gives the answer. Only for the runtime: the engine leaves answers as effects.
     pub fn answer(self, answer: Answer) {
         match self.0 {
-            Requester::Outside(done) => done(answer),
+            Requester::Outside(caller) => (caller.done)(answer),
             Requester::Engine(caller) => {
                 vela_base::broken!("the answer for {caller:?} has left the engine")
             }
+        }
+    }
+
+    /// Makes its request depend on the key of an intent.
+    pub(crate) fn fenced(mut self, intent: String) -> Self {
+        match &mut self.0 {
+            Requester::Outside(caller) => caller.intent = Some(intent),
+            Requester::Engine(caller) => vela_base::broken!("{caller:?} has no intents"),
+        }
+        self
+    }
+
+    pub(crate) fn intent(&self) -> Option<&str> {
+        match &self.0 {
+            Requester::Outside(caller) => caller.intent.as_deref(),
+            Requester::Engine(_) => None,
         }
     }
 
@@ -175,7 +202,8 @@ pub enum Request {
     NextWanted,
     /// The pump's report on a replicator. Answered by [`Answer::Done`], also if the topic is idle or missing.
     ReplicatorState(replication::Report),
-    /// Creates topics. Answered by [`Answer::Created`].
+    /// Creates topics. Answered by [`Answer::Created`]. A name of another kind counts as existing.
+    /// If the metadata has no place for one, none is created: [`Answer::Crowded`].
     Create {
         /// The topics' names. All belong to the same shard of this core.
         names: Vec<TopicName>,
@@ -188,6 +216,14 @@ pub enum Request {
         name: TopicName,
         /// The request.
         request: TopicRequest,
+    },
+    /// A step of an admin call. Its shard carries it out only while the metadata of its core has
+    /// the call's intent, and answers [`Answer::NotOwner`] otherwise.
+    Fenced {
+        /// The whole key of the intent.
+        intent: String,
+        /// A [`Request::Topic`] or a [`Request::Create`].
+        request: Box<Request>,
     },
 }
 
@@ -214,6 +250,12 @@ impl NameRange {
 pub enum TopicRequest {
     /// Whether the topic exists, and its connected clients: [`Answer::Clients`].
     Clients,
+    /// Makes a free name that of a partitioned or scalable topic. The caller admits the memory.
+    ///
+    /// [`Answer::Exists`] if the name has any kind, [`Answer::NoTopic`] without the namespace, and
+    /// [`Answer::TooLarge`] if the store refuses for good. After [`Answer::Failed`] the definition
+    /// may still take effect.
+    Define(Definition),
     /// Deletes the topic. Refused with [`Answer::Clients`] while clients are connected, unless `force` closes them.
     Delete {
         /// Close producers and consumers.
@@ -285,6 +327,12 @@ pub enum TopicRequest {
     },
 }
 
+impl From<transactions::TransactionRequest> for TopicRequest {
+    fn from(request: transactions::TransactionRequest) -> Self {
+        Self::Transaction(request)
+    }
+}
+
 impl TopicRequest {
     /// Whether the request may be repeated when its answer is lost, because that changes nothing.
     pub fn only_reads(&self) -> bool {
@@ -302,7 +350,8 @@ impl TopicRequest {
             | Self::Examine { .. }
             | Self::Entry(_)
             | Self::BacklogSize(_) => true,
-            Self::Delete { .. }
+            Self::Define(_)
+            | Self::Delete { .. }
             | Self::Unload
             | Self::Terminate
             | Self::Compact

@@ -73,6 +73,8 @@ pub(crate) enum Pending {
     },
     /// An answer to the admin API that belongs to no single topic.
     Admin(admin::Responder, Box<admin::Answer>),
+    /// The definition with this id can be stored: its name is free in the log.
+    Definition(u64),
     /// Any other response.
     Response(TopicKey, Response),
     /// These segments can be deleted: the records that freed them come before this.
@@ -88,6 +90,7 @@ impl Pending {
             Pending::Receipts { run, .. } => run.len(),
             Pending::Refused { .. }
             | Pending::Admin(..)
+            | Pending::Definition(_)
             | Pending::Response(..)
             | Pending::Drop { .. }
             | Pending::Offloadable(_) => 1,

@@ -27,7 +27,7 @@ use crate::message::{CoreId, Route, ShardId, ToShard, ToTopic};
 use crate::namespaces::Namespaces;
 use crate::parts::ShardParts;
 use crate::shard::{
-    Common, Destination, Intervals, Load, Scope, Shard, ShardContext, unload_unused,
+    Common, Destination, Intervals, Load, Scope, Shard, ShardContext, definitions, unload_unused,
 };
 use crate::subscription::ORPHAN_MS;
 use crate::subscription::consumers::ConsumerAccount;
@@ -271,13 +271,17 @@ impl Host {
         }
     }
 
-    /// The record or a subscription of a scalable topic has changed: the openings that wait for that go on.
+    /// A key of a partitioned or scalable topic was stored: what waits for that goes on.
     pub(crate) fn resume_openings(
         &mut self,
         engine: &mut Context,
         topic: &crate::name::TopicName,
         subscription: Option<&str>,
     ) {
+        let home = topic.shard(engine.routing.shards());
+        if let Some((shard, mut cx)) = self.enter(engine, home, self.clock) {
+            definitions::key_stored(shard, &mut cx, topic);
+        }
         for number in 0..self.shards.len() as ShardId {
             let clients = self
                 .get(number)

@@ -163,6 +163,9 @@ impl Host {
             return self.deliver(engine, shard, ToShard::Admin { responder, request }, now);
         }
         let answer = match request {
+            Request::Fenced { intent, request } => {
+                return self.admin(engine, responder.fenced(intent), *request, now);
+            }
             Request::Topics { namespace } => {
                 let prefixes = Domain::ALL.map(|domain| domain.prefix(&namespace));
                 let names = prefixes.iter().flat_map(|prefix| self.names(prefix));

@@ -48,6 +48,7 @@ impl ToSession {
             | ToSession::Authenticated { session, .. } => *session,
             ToSession::TopicExists(found) => found.session,
             ToSession::TopicUnknown(asked) => asked.0.session,
+            ToSession::Defined(answered) => answered.0.session,
         }
     }
 }

@@ -30,14 +30,27 @@ impl ClosedTopic {
 }
 
 impl Metadata {
-    /// Why a topic cannot be opened or created just now, if it cannot.
+    /// Whether a request is a step of an intent that has ended, or that this core has not seen yet.
+    pub(crate) fn fences(&self, intent: Option<&str>) -> bool {
+        intent.is_some_and(|key| !self.intents.contains_key(key))
+    }
+
+    /// The first closed partition of the topic that a name belongs to.
+    fn closed_from(&self, name: &TopicName) -> Option<i64> {
+        let all = self.intents.values().flatten();
+        let own = all.filter(|closed| closed.topic.as_str() == name.base());
+        own.map(|closed| closed.from).min()
+    }
+
+    /// The refusal for a topic that is being deleted, if it is.
+    pub(crate) fn being_deleted(&self, name: &TopicName) -> Option<String> {
+        (self.closed_from(name)? < 0).then(|| format!("Topic {name} is being deleted: come again"))
+    }
+
+    /// Why a client cannot open or create a topic just now, if it cannot.
     pub(crate) fn closed(&self, name: &TopicName) -> Option<String> {
-        let covers = |closed: &&ClosedTopic| {
-            closed.topic.as_str() == name.base() && i64::from(name.partition()) >= closed.from
-        };
-        Some(match self.closed.values().find(covers)?.from {
-            ..0 => format!("Topic {name} is being deleted: come again"),
-            _ => format!("Topic {name} is being created: come again"),
-        })
+        let created = || format!("Topic {name} is being created: come again");
+        (self.closed_from(name)? <= i64::from(name.partition()))
+            .then(|| self.being_deleted(name).unwrap_or_else(created))
     }
 }

@@ -20,7 +20,7 @@ const MAX_CALLS: usize = 8192;
 /// What waits for the outcome of a call.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    /// A request about a transaction.
+    /// A request about a transaction, or the definition of a name.
     Answer(Responder),
     /// A request for a shard that this broker does not have.
     Shard(ToShard),

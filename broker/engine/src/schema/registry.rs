@@ -318,7 +318,7 @@ impl Registry {
                 }
                 Err((ServerError::IncompatibleSchema, text))
             }
-            Err(WriteError::Failed(text)) => {
+            Err(WriteError::NotMade(text) | WriteError::Failed(text)) => {
                 self.cache.remove(&id);
                 return self.fail(cx, waiting, ServerError::MetadataError, &text);
             }

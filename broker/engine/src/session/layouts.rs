@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use vela_base::format::Feature;
 use vela_limiter::{Charge, Kind};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
@@ -14,13 +13,14 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 use super::clients::check_name;
 use super::scalable_lists::{self, Watch};
 use super::{Connection, Failure, Session, Sessions, Stage, WRITTEN_BELOW, lookup, memory};
+use crate::admin::Definition;
 use crate::authorization::{Operation, Resource};
 use crate::context::Context;
 use crate::cost;
 use crate::layout::scalable::{Obstacle, ScalableTopic, name_refusal};
 use crate::layout::{GroupName, Layout, Member, Share, means_scalable, ordinary};
 use crate::message::{ClientRef, Lookup, SessionRef, ToCore};
-use crate::metadata::{replication, scalable};
+use crate::metadata::replication;
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
@@ -174,13 +174,13 @@ fn layout_of(
     Ok(layout.segments())
 }
 
-/// The key and the record that make a missing topic a scalable one, if the lookup `id` has named it as such.
+/// The definition that makes a missing topic a scalable one, if the lookup `id` has named it as such.
 pub(super) fn creation(
     session: &Session,
     cx: &Context,
     id: u64,
     now: Now,
-) -> Option<Result<(String, Bytes), Failure>> {
+) -> Option<Result<Definition, Failure>> {
     let topic = &session
         .layouts
         .followed
@@ -195,7 +195,7 @@ pub(super) fn creation(
         cx.settings.scalable_topic_entry_bucket_budget,
         now.wall_ms,
     );
-    Some(Ok((scalable::record_key(topic), record.write().into())))
+    Some(Ok(Definition::Scalable(record.write())))
 }
 
 fn creation_refusal(cx: &Context, topic: &TopicName) -> Option<String> {
@@ -209,7 +209,7 @@ fn creation_refusal(cx: &Context, topic: &TopicName) -> Option<String> {
     } else if namespace.is_some_and(|it| it.migration.is_some()) {
         Obstacle::Migration
     } else {
-        return cx.metadata.closed(topic);
+        return None;
     };
     Some(obstacle.text(topic))
 }

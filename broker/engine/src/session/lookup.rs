@@ -5,15 +5,16 @@ use vela_proto::{self as proto, BaseCommand, CommandLookupTopic, ServerError};
 use super::{Connection, Failure, Session, Sessions, addresses, layouts};
 use crate::TOO_MANY;
 use crate::admin::transactions::COORDINATORS;
-use crate::context::{Context, MetadataRequest, MetadataToken, WriteError};
+use crate::admin::{Answer, Caller, DefiningLookup, Definition, TopicRequest};
+use crate::context::Context;
 use crate::cost;
 use crate::layout::ordinary;
 use crate::message::{ForPeers, Lookup, OwnerLookup, ShardId, ToShard, TopicExists};
-use crate::metadata::{Metadata, PartitionCheck, footprint, may_be_partitioned};
+use crate::metadata::{PartitionCheck, footprint, may_be_partitioned};
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
-use vela_base::invariant::{broken, subtract};
+use vela_base::invariant::subtract;
 
 /// Unanswered lookups of one connection. At the limit its next frames wait. `TooManyRequests` would make the C++,
 /// Python and Node clients close the connection, with all topics on it.
@@ -101,6 +102,25 @@ fn answer_partitions(
         }
         Lookup::Layout(id) => layouts::found(session, cx, id, answer.map(Some)),
     }
+}
+
+/// What makes the missing topic of a lookup, and its partitions, if there is memory for it.
+fn definition(
+    session: &Session,
+    cx: &Context,
+    found: &TopicExists,
+    now: Now,
+) -> Result<(Definition, Option<u32>), Failure> {
+    let scalable = match found.lookup {
+        Lookup::Layout(id) => layouts::creation(session, cx, id, now).transpose()?,
+        Lookup::Partitions(_) => None,
+    };
+    let count = cx.auto_creation(&found.topic).partitions.max(1);
+    let partitions = scalable.is_none().then_some(count);
+    let definition = scalable.unwrap_or_else(|| Definition::Partitioned(count.to_string()));
+    let (key, value) = definition.entry(&found.topic);
+    footprint::admit(&cx.account, &key, None, &value).map_err(cost::refusal)?;
+    Ok((definition, partitions))
 }
 
 /// A layout's id may have been closed, and reused for another topic, while the lookup was in progress.
@@ -220,7 +240,6 @@ impl Sessions {
     /// A shard has reported whether a topic exists. A missing one may become a partitioned or a scalable topic.
     pub(super) fn topic_exists(&mut self, cx: &mut Context, found: &TopicExists, now: Now) {
         let (lookup, topic) = (found.lookup, &found.topic);
-        let token = self.next_token;
         let Some(session) = self.find(found.session) else {
             return;
         };
@@ -240,69 +259,63 @@ impl Sessions {
             answer_partitions(session, cx, lookup, answer);
             return session.settle(cx, now);
         }
-        let count = cx.auto_creation(topic).partitions.max(1);
-        let scalable = match lookup {
-            Lookup::Layout(id) => layouts::creation(session, cx, id, now),
-            Lookup::Partitions(_) => None,
-        };
-        let entry = scalable.unwrap_or_else(|| Ok(Metadata::partitioned_entry(topic, count)));
-        let admitted = entry.and_then(|(key, value)| {
-            footprint::admit(&cx.account, &key, None, &value).map_err(cost::refusal)?;
-            Ok((key, value))
-        });
-        let (key, value) = match admitted {
-            Ok(entry) => entry,
+        let (definition, partitions) = match definition(session, cx, found, now) {
+            Ok(admitted) => admitted,
             Err(refusal) => {
                 answer_partitions(session, cx, lookup, Err(refusal));
                 return session.settle(cx, now);
             }
         };
-        // The lookup stays open until the metadata store has answered.
+        // The lookup stays open until the shard has answered.
         session.lookups.insert(lookup, create);
-        let me = session.conn.me;
-        self.next_token += 1;
-        self.creations
-            .insert(token, (me, lookup, topic.base().to_owned(), count));
-        cx.effects.metadata.push(MetadataRequest {
-            token: MetadataToken::Partitions(token),
-            key,
-            value: Some(value),
-            expected: Some(0),
+        let caller = Caller::Lookup(DefiningLookup {
+            session: found.session,
+            lookup,
+            topic: topic.clone(),
+            partitions,
         });
+        cx.ask_topic(topic.clone(), TopicRequest::Define(definition), caller);
     }
 
-    /// The metadata store has answered a creation. `Ok(false)`: another request created the topic first.
-    pub(crate) fn metadata_done(
+    /// A shard has answered a lookup that creates its topic.
+    pub(super) fn defined(
         &mut self,
         cx: &mut Context,
-        token: u64,
-        result: Result<bool, WriteError>,
+        (asked, answer): (DefiningLookup, Answer),
         now: Now,
     ) {
-        let Some((session, lookup, base, count)) = self.creations.remove(&token) else {
-            return broken!("the metadata store answers creation {token}, which is unknown");
-        };
-        let current = cx.metadata.partitions(&base);
-        let Some(session) = self.find(session) else {
+        let (lookup, topic) = (asked.lookup, &asked.topic);
+        let Some(session) = self.find(asked.session) else {
             return;
         };
-        let answer = match (result, current) {
-            (Ok(true), _) => Ok(count),
-            (Ok(false), Some(count)) => Ok(count),
-            (Ok(false), None) => Err((
-                match cx.cluster {
-                    Some(_) => ServerError::MetadataError,
-                    None => ServerError::ServiceNotReady,
-                },
-                "The topic is being created; ask again".to_owned(),
-            )),
-            (Err(WriteError::Refused(text)), _) => Err((ServerError::NotAllowedError, text)),
-            (Err(WriteError::Failed(text)), _) => Err((ServerError::MetadataError, text)),
-        };
-        if is_current(session, lookup, &base) {
-            session.lookups.remove(&lookup);
-            answer_partitions(session, cx, lookup, answer);
-            session.settle(cx, now);
+        if !is_current(session, lookup, topic.as_str()) || !session.lookups.contains_key(&lookup) {
+            return;
         }
+        let known = cx.metadata.partitions(topic.base());
+        let known = known.or(cx.metadata.is_scalable(topic).then_some(0));
+        let again = match cx.cluster {
+            Some(_) => ServerError::MetadataError,
+            None => ServerError::ServiceNotReady,
+        };
+        let answer = match answer {
+            _ if let Some(count) = known => Ok(count),
+            Answer::Done if let Some(count) = asked.partitions => Ok(count),
+            // The topic is a plain one, unless this core's metadata lags.
+            Answer::Exists => {
+                return cx.ask_topic(topic.clone(), TopicRequest::Clients, Caller::Lookup(asked));
+            }
+            Answer::Clients { .. } => Ok(0),
+            Answer::TooLarge(text) | Answer::NotAllowed(text) => {
+                Err((ServerError::NotAllowedError, text))
+            }
+            Answer::Failed(text) | Answer::Crowded(text) => Err((ServerError::MetadataError, text)),
+            _ => check_namespace(cx, topic).and(Err((
+                again,
+                "The topic is being created; ask again".to_owned(),
+            ))),
+        };
+        session.lookups.remove(&lookup);
+        answer_partitions(session, cx, lookup, answer);
+        session.settle(cx, now);
     }
 }

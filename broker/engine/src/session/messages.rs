@@ -43,6 +43,7 @@ impl Sessions {
             ToSession::Probe { session, asker } => self.probe(cx, session, asker, now),
             ToSession::TopicExists(found) => self.topic_exists(cx, &found, now),
             ToSession::TopicUnknown(asked) => self.topic_unknown(cx, *asked, now),
+            ToSession::Defined(answered) => self.defined(cx, *answered, now),
             ToSession::NoTopics { session, text } => self.not_listed(cx, session, text, now),
             ToSession::Assigned {
                 client,

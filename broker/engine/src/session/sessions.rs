@@ -1,6 +1,5 @@
 //! The table of a core's sessions, and the socket events that the runtime reports to them.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use vela_codec::{Frame, hot};
@@ -18,7 +17,7 @@ use crate::admin::diagnosis::{HeldConnection, HeldPage};
 use crate::context::{ConnId, Context};
 use crate::contract::ReadRule;
 use crate::keys::{Key, SessionKey, Table};
-use crate::message::{ClientRef, Lookup, Route, SessionRef};
+use crate::message::{ClientRef, Route, SessionRef};
 use crate::output::OutBuf;
 use crate::time::Now;
 use vela_base::invariant::broken;
@@ -34,9 +33,6 @@ pub(crate) struct Sessions {
     generation: u32,
     /// Keep-alive, probes, pauses, watchers and authentication. A timer that is obsolete fires without effect.
     pub(super) timers: Timers,
-    /// Partitioned topics that are being created, by the token of the metadata request.
-    pub(super) creations: BTreeMap<u64, (SessionRef, Lookup, String, u32)>,
-    pub(super) next_token: u64,
     pub(super) turns: Turns,
     pub(super) moves: Moves,
 }

@@ -2,11 +2,14 @@
 
 use vela_log::TopicId;
 
+use super::definitions::{self, NameObstacle, NameWaiter};
 use super::loading::{self, Waiter};
 use super::{Shard, ShardContext, unloading};
 use crate::admin::diagnosis::{Cause, Finding, Severity, Subject, Wait};
 use crate::admin::transactions::TransactionRequest;
-use crate::admin::{Answer, Page, PageStart, Responder, SubscriptionRequest, TopicRequest};
+use crate::admin::{
+    Answer, Page, PageStart, Request, Responder, SubscriptionRequest, TopicRequest,
+};
 use crate::commit::{BROKEN, Pending};
 use crate::cost;
 use crate::keys::TopicKey;
@@ -17,7 +20,7 @@ use crate::topic::admin::diagnosis::Diagnosis;
 use crate::topic::admin::metrics::{self, PageBudget};
 use crate::topic::admin::{self, properties};
 use crate::topic::footprint::Size;
-use crate::topic::segment::{self, Listing};
+use crate::topic::segment;
 use crate::topic::transactions;
 
 /// Idle topics of a shard that a diagnosis of the whole broker reports: those with the largest backlogs.
@@ -26,6 +29,7 @@ const IDLE_FINDINGS: usize = 16;
 /// A coordinator is made by its first transaction. So is a partition or segment that nobody has opened: a lazy producer
 /// adds it while it is still connecting.
 fn is_made_for_transaction(
+    shard: &Shard,
     cx: &ShardContext<'_>,
     name: &TopicName,
     request: &TopicRequest,
@@ -39,19 +43,15 @@ fn is_made_for_transaction(
             | TransactionRequest::Outcome(_),
         ) => cx.engine.cluster.is_some(),
         TopicRequest::Transaction(TransactionRequest::Join { .. }) => {
-            let count = cx.engine.metadata.partitions(name.base()).unwrap_or(0);
-            u32::try_from(name.partition()).is_ok_and(|index| index < count)
-                || cx.engine.metadata.segment(name).is_some()
+            (name.partition() >= 0 || cx.engine.metadata.segment(name).is_some())
+                && shard.definitions.obstacle(cx.engine, name).is_none()
         }
         _ => false,
     }
 }
 
-/// Why a subscription may not create its topic, if it may not.
+/// The limit that keeps a subscription from creating its topic, if any does.
 fn creation_refusal(cx: &ShardContext<'_>, name: &TopicName) -> Option<Answer> {
-    if let Listing::Taken((_, text)) = segment::listing(cx.engine, name) {
-        return Some(Answer::Conflict(text));
-    }
     match cx.common.namespaces.is_full(cx.engine, name, 1) {
         true => Some(Answer::Conflict(TOO_MANY.into())),
         false => memory_refusal(cx, name, &[]),
@@ -92,12 +92,29 @@ impl Shard {
         names: &[TopicName],
         properties: &[(String, String)],
     ) {
+        if cx.engine.metadata.fences(responder.intent()) {
+            return cx.engine.answer(responder, Answer::NotOwner);
+        }
         if let Some(text) = names.iter().find_map(|name| self.damage(name)) {
             return cx.engine.answer(responder, Answer::Failed(text));
         }
+        for name in names.iter().filter(|name| !self.has_topic(name)) {
+            match self.definitions.obstacle(cx.engine, name) {
+                None | Some(NameObstacle::OtherKind(_)) => {}
+                Some(NameObstacle::Unlisted(text) | NameObstacle::Closed(text)) => {
+                    return cx.engine.answer(responder, Answer::Crowded(text));
+                }
+                Some(NameObstacle::Held(id)) => {
+                    let (names, properties) = (names.to_vec(), properties.to_vec());
+                    let waiter =
+                        NameWaiter::Request(Box::new(Request::Create { names, properties }));
+                    return self.definitions.wait(cx.engine, id, responder, waiter);
+                }
+            }
+        }
         let mut existed = Vec::new();
         for name in names {
-            if self.has_topic(name) {
+            if self.has_topic(name) || self.definitions.obstacle(cx.engine, name).is_some() {
                 existed.push(name.to_string());
                 continue;
             }
@@ -118,7 +135,7 @@ impl Shard {
 
     /// Says that topics exist or are gone once a crash cannot change that. A repeated request may find the work of its
     /// first attempt in memory only.
-    fn answer_after_commit(
+    pub(super) fn answer_after_commit(
         &mut self,
         cx: &mut ShardContext<'_>,
         names: &[TopicName],
@@ -144,6 +161,15 @@ impl Shard {
         name: &TopicName,
         request: TopicRequest,
     ) {
+        if cx.engine.metadata.fences(responder.intent()) {
+            return cx.engine.answer(responder, Answer::NotOwner);
+        }
+        if let Some(text) = self.damage(name) {
+            return cx.engine.answer(responder, Answer::Failed(text));
+        }
+        if let TopicRequest::Define(definition) = request {
+            return definitions::define(self, cx, responder, name, definition);
+        }
         let creates = matches!(
             request,
             TopicRequest::Subscription {
@@ -157,25 +183,46 @@ impl Shard {
         if creates && let Some(text) = cx.engine.metadata.closed(name) {
             return cx.engine.answer(responder, Answer::Crowded(text));
         }
-        let key = match (self.damage(name), self.topics.named(name)) {
-            (Some(text), _) => return cx.engine.answer(responder, Answer::Failed(text)),
-            (None, Some(key)) => key,
-            (None, None) if let Some(id) = self.idle_id(name) => {
+        let key = match self.topics.named(name) {
+            Some(key) => key,
+            None if let Some(id) = self.idle_id(name) => {
                 return self.idle_request(cx, responder, (name, id), request);
             }
-            (None, None) if is_made_for_transaction(cx, name, &request) => {
+            None if is_made_for_transaction(self, cx, name, &request) => {
                 self.create_topic(cx, name)
             }
-            (None, None) if matches!(request, TopicRequest::Delete { .. }) => {
-                let names = std::slice::from_ref(name);
-                return self.answer_after_commit(cx, names, responder, Answer::NoTopic);
+            None if matches!(request, TopicRequest::Delete { .. }) => {
+                return definitions::answer_missing(self, cx, responder, name.clone(), u64::MAX);
             }
-            (None, None) if !creates => return cx.engine.answer(responder, Answer::NoTopic),
-            (None, None) => match creation_refusal(cx, name) {
-                Some(refusal) => return cx.engine.answer(responder, refusal),
-                None => self.create_topic(cx, name),
-            },
+            None if creates => return self.create_for_subscription(cx, responder, name, request),
+            None => return cx.engine.answer(responder, Answer::NoTopic),
         };
+        self.loaded_request(cx, responder, (name, key), request);
+    }
+
+    fn create_for_subscription(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        responder: Responder,
+        name: &TopicName,
+        request: TopicRequest,
+    ) {
+        let refusal = match self.definitions.obstacle(cx.engine, name) {
+            None => creation_refusal(cx, name),
+            Some(NameObstacle::OtherKind(text)) => Some(Answer::Conflict(text)),
+            Some(NameObstacle::Unlisted(text) | NameObstacle::Closed(text)) => {
+                Some(Answer::Crowded(text))
+            }
+            Some(NameObstacle::Held(id)) => {
+                let name = name.clone();
+                let waiter = NameWaiter::Request(Box::new(Request::Topic { name, request }));
+                return self.definitions.wait(cx.engine, id, responder, waiter);
+            }
+        };
+        if let Some(refusal) = refusal {
+            return cx.engine.answer(responder, refusal);
+        }
+        let key = self.create_topic(cx, name);
         self.loaded_request(cx, responder, (name, key), request);
     }
 

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use vela_log::ShardState;
 
+use super::definitions::Definitions;
 use super::directory::Directory;
 use super::idle::IdleState;
 use super::loading::{self, Loading};
@@ -105,6 +106,7 @@ impl Shard {
             overdue: Overdue::new(),
             sweep: Sweep::default(),
             deletions: BTreeMap::new(),
+            definitions: Definitions::default(),
             age_reads: Vec::new(),
             requests: 0,
             rereading: false,
@@ -141,6 +143,7 @@ impl Shard {
     ///
     /// # Errors
     /// The log cannot commit at present, so what the shard has in memory may be ahead of it.
+    /// Or a move between cores would wait for a metadata store that fails.
     pub(crate) fn begin_drain(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -152,6 +155,11 @@ impl Shard {
         }
         if let Some((_, why)) = self.commits.refusal().filter(|_| self.commits.is_stuck()) {
             return Err(format!("shard {number} cannot move: {why}"));
+        }
+        if matches!(to, Destination::Core(_)) && self.definitions.has_doubts() {
+            return Err(format!(
+                "shard {number} cannot move: the metadata store has not confirmed a write"
+            ));
         }
         self.leaving_for = Some(to);
         self.reads_until = cx.now.ms + DRAIN_READS_MS;
@@ -197,6 +205,7 @@ impl Shard {
             self.commits.is_quiet()
                 && self.requests == 0
                 && self.deletions.is_empty()
+                && self.definitions.is_empty()
                 && !self.has_dirty_topics()
         };
         self.leaving_for.filter(|_| is_quiet())

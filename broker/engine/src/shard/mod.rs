@@ -5,6 +5,7 @@
 
 mod admin;
 mod damage;
+pub(crate) mod definitions;
 mod deletion;
 mod directory;
 mod idle;
@@ -91,6 +92,7 @@ pub(crate) struct Shard {
     sweep: Sweep,
     /// Deletions that wait for the metadata store, by the id in their tokens.
     deletions: BTreeMap<u64, Deletion>,
+    definitions: definitions::Definitions,
     /// Subscriptions whose first entry is read for the age of their backlog in metrics.
     age_reads: Vec<(TopicKey, SubscriptionKey)>,
     /// Reads, and requests for ledger ids, that are not answered yet.
@@ -205,8 +207,12 @@ impl Shard {
             || (self.sweep.has_stale_topics() && self.leaving_for.is_none())
     }
 
-    /// When its next timer is due, monotonic milliseconds. Timers rest while it drains.
+    /// When its next timer is due, monotonic milliseconds. Timers rest while it drains, but for
+    /// the one that the drain waits for.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
+        if self.leaving_for.is_some() {
+            return self.definitions.retry_at();
+        }
         let deadlines = [
             self.timers.next_deadline(),
             self.beat_at,
@@ -216,17 +222,13 @@ impl Shard {
             self.commits.next_part_at(),
             self.commits.catch_up.next_wakeup(),
         ];
-        deadlines
-            .into_iter()
-            .flatten()
-            .min()
-            .filter(|_| self.leaving_for.is_none())
+        deadlines.into_iter().flatten().min()
     }
 
     /// Runs the timers that are due. Each timer, and each topic that a check visits, takes one from `budget`.
     pub(crate) fn run_timers(&mut self, cx: &mut ShardContext<'_>, budget: &mut usize) {
         if self.leaving_for.is_some() {
-            return;
+            return definitions::retry(self, cx);
         }
         self.merge_if_due(cx);
         if let Some(id) = self.commits.return_part() {
@@ -248,6 +250,7 @@ impl Shard {
                 Timer::RestartSweep(check) => self.restart_pass(cx, check, budget),
                 Timer::LoadBehind(from) => replication::load_behind(self, cx, from, budget),
                 Timer::Openings => self.clients.refuse_overdue(cx.engine, cx.now),
+                Timer::Definitions => definitions::retry(self, cx),
                 Timer::Recheck => {
                     self.damage.recheck(&mut self.commits);
                     self.wake_readers();

@@ -3,6 +3,7 @@
 use vela_log::{Record, TopicId, TopicState};
 use vela_proto::ServerError;
 
+use super::definitions::{NameObstacle, being_created};
 use super::loading::{self, Waiter};
 use super::{Shard, ShardContext, unloading};
 use crate::admin::{NameRange, ShardInventory};
@@ -114,6 +115,9 @@ impl Shard {
                     format!("Topic {name} does not exist"),
                 )
             })),
+            (None, None) if let Some(obstacle) = self.definitions.obstacle(cx.engine, name) => {
+                return self.meet_obstacle(cx, client, opening, obstacle);
+            }
             (None, None) if cx.common.namespaces.is_full(cx.engine, name, 1) => {
                 Err((ServerError::NotAllowedError, TOO_MANY.into()))
             }
@@ -134,6 +138,28 @@ impl Shard {
                 unloading::note_use(self, key, cx.now.ms);
             }
             Err(error) => self.clients.refuse(cx.engine, client, &opening, error),
+        }
+    }
+
+    /// Refuses an opening whose topic cannot be created, or lets it wait for the metadata.
+    fn meet_obstacle(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        client: ClientRef,
+        opening: Opening,
+        obstacle: NameObstacle,
+    ) {
+        use ServerError::{MetadataError, NotAllowedError, ServiceNotReady};
+        let (waits, error) = match obstacle {
+            NameObstacle::Held(_) => (true, (MetadataError, being_created(opening.topic()))),
+            NameObstacle::Unlisted(text) => (true, (MetadataError, text)),
+            NameObstacle::OtherKind(text) => (false, (NotAllowedError, text)),
+            NameObstacle::Closed(text) => (false, (ServiceNotReady, text)),
+        };
+        let clients = &mut self.clients;
+        match waits {
+            true => clients.await_metadata(&mut self.timers, cx.now, client, opening, error),
+            false => clients.refuse(cx.engine, client, &opening, error),
         }
     }
 
@@ -161,7 +187,7 @@ impl Shard {
         key
     }
 
-    /// The clients whose openings wait for the metadata of a scalable topic, or of one of its subscriptions.
+    /// The clients whose openings wait for the metadata of a topic, or of one of its subscriptions.
     pub(crate) fn awaiting_metadata(
         &self,
         topic: &TopicName,

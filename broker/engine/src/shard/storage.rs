@@ -13,7 +13,7 @@ use vela_proto::ServerError;
 
 use super::damage::Place;
 use super::directory::Directory;
-use super::{Shard, ShardContext, loading};
+use super::{Shard, ShardContext, definitions, loading};
 use crate::admin::Answer;
 use crate::commit::{BROKEN, Checkpointed, NextLoad, Pending};
 use crate::context::{MetadataRequest, MetadataToken};
@@ -223,8 +223,8 @@ impl Shard {
     }
 
     /// Carries out what has waited for a commit. Its topic may have been deleted meanwhile.
-    fn complete(&mut self, cx: &mut ShardContext<'_>, pending: Pending) {
-        let (topics, mut cx) = self.split(cx);
+    fn complete(&mut self, shard_cx: &mut ShardContext<'_>, pending: Pending) {
+        let (topics, mut cx) = self.split(shard_cx);
         match pending {
             Pending::Receipts {
                 topic,
@@ -258,6 +258,7 @@ impl Shard {
                 respond(topics.find_mut(topic), &mut cx, response)
             }
             Pending::Admin(responder, answer) => cx.engine.answer(responder, *answer),
+            Pending::Definition(id) => definitions::write(self, shard_cx, id),
             Pending::Offloadable(files) => {
                 let effects = &mut cx.engine.effects;
                 effects.offloadable.push((cx.commits.number, *files));
@@ -315,6 +316,9 @@ impl Shard {
             }
             Pending::Admin(responder, _) => {
                 cx.engine.answer(responder, Answer::Failed(BROKEN.into()))
+            }
+            Pending::Definition(id) => {
+                definitions::end(self, cx, id, Answer::Failed(BROKEN.into()))
             }
             refused @ Pending::Refused { .. } => self.complete(cx, refused),
             // The records that freed these segments may be lost.

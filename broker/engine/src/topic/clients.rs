@@ -1,6 +1,6 @@
 //! The producers and consumers of a shard, and those whose opening is not decided yet.
 //!
-//! An opening may wait for its topic to be read, for the schema registry, for a seek, for the metadata of a scalable
+//! An opening may wait for its topic to be read, for the schema registry, for a seek, for the metadata of its
 //! topic, or for a liveness probe of the connection that holds its name or its exclusive subscription. Meanwhile the
 //! client's commands wait here in order, and a close cancels it.
 
@@ -30,7 +30,7 @@ use crate::timers::{Timer, Timers};
 const MAX_WAITING: usize = 4096;
 /// Openings that may wait for a probe. Further ones are refused as if the holder were alive.
 const MAX_PROBES: usize = 4096;
-/// How long an opening waits for the metadata of a scalable topic, and the grain of its deadline, milliseconds.
+/// How long an opening waits for the metadata of its topic, and the grain of its deadline, milliseconds.
 const METADATA_WAIT_MS: u64 = 2000;
 const METADATA_GRAIN_MS: u64 = 250;
 
@@ -99,7 +99,7 @@ pub(crate) enum Awaited {
     Schema((TopicKey, TopicId)),
     /// Of the read of its idle topic.
     Topic,
-    /// Of the metadata store, as a change of a scalable topic. Without one the opening is refused with the error.
+    /// Of the metadata store, as a change of its topic's keys. Without one the opening is refused with the error.
     Metadata(OpenError),
 }
 
@@ -229,7 +229,7 @@ impl Clients {
         self.suspend(client, Some((opening, Awaited::Schema(topic))));
     }
 
-    /// Suspends an opening until the metadata of its scalable topic changes.
+    /// Suspends an opening until the metadata of its topic changes.
     pub(crate) fn await_metadata(
         &mut self,
         timers: &mut Timers,

@@ -64,11 +64,9 @@ fn engine() -> Engine {
         rates: Arc::new(vela_system::RateTable::default()),
     };
     let shard = ShardLog::new(0, 1, 1, ShardConfig::default());
-    Engine::new(
-        config,
-        vec![(0, shard, ShardState::default())],
-        Metadata::default(),
-    )
+    let mut metadata = Metadata::default();
+    metadata.apply("namespace/t/n", Some(&Bytes::from_static(b"{}")));
+    Engine::new(config, vec![(0, shard, ShardState::default())], metadata)
 }
 
 impl Fake {

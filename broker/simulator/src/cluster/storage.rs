@@ -177,6 +177,7 @@ fn written(outcome: Result<MetadataReply, MetadataError>) -> Result<bool, WriteE
         Err(error @ (MetadataError::TooLarge(_) | MetadataError::Exhausted(_))) => {
             Err(WriteError::Refused(format!("{error:?}")))
         }
+        Err(error @ MetadataError::Crowded) => Err(WriteError::NotMade(format!("{error:?}"))),
         Err(error) => Err(WriteError::Failed(format!("{error:?}"))),
     }
 }

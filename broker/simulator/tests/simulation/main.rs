@@ -60,6 +60,7 @@ mod metrics;
 mod migration;
 mod model;
 mod moving;
+mod names;
 mod non_persistent;
 mod non_persistent_runs;
 mod offload;

@@ -18,12 +18,14 @@ use super::reads::{self, AdminRead, AfterSearch, PendingRead, unreadable};
 use super::{Topic, TopicContext, compaction, segment, transactions};
 use crate::admin::{Answer, CompactionStatus, Responder, SubscriptionRequest, TopicRequest};
 use crate::commit::BROKEN;
+use crate::subscription::roles;
 
 /// Why a topic refuses a request, if it does.
 pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
     // Whether the request is about entries or cursors, and whether it changes the topic.
     let (needs_log, changes) = match request {
         TopicRequest::Clients
+        | TopicRequest::Define(_)
         | TopicRequest::Delete { .. }
         | TopicRequest::Stats { .. }
         | TopicRequest::InternalStats
@@ -52,7 +54,19 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
             SubscriptionRequest::Properties => (false, false),
             SubscriptionRequest::IsReplicated => (true, false),
             SubscriptionRequest::Delete { .. } => (false, true),
-            _ => (true, true),
+            SubscriptionRequest::Create { .. }
+            | SubscriptionRequest::Skip(_)
+            | SubscriptionRequest::SkipAll
+            | SubscriptionRequest::SkipIds(_)
+            | SubscriptionRequest::ResetToTime(_)
+            | SubscriptionRequest::ResetTo(_)
+            | SubscriptionRequest::ExpireBefore(_)
+            | SubscriptionRequest::ExpireTo(_)
+            | SubscriptionRequest::Peek(_)
+            | SubscriptionRequest::Analyze(_)
+            | SubscriptionRequest::Scheduled { .. }
+            | SubscriptionRequest::SetReplicated(_)
+            | SubscriptionRequest::SetProperties(_) => (true, true),
         },
     };
     if matches!(request, TopicRequest::Delete { .. }) && transactions::is_coordinator(topic) {
@@ -133,7 +147,7 @@ pub(crate) fn handle(
         }
         TopicRequest::Unreadable(it) => return unreadable::begin(topic, cx, responder, it),
         TopicRequest::Entry(at) => return entry_at(topic, cx, responder, at),
-        TopicRequest::Delete { .. } | TopicRequest::Unload => {
+        TopicRequest::Define(_) | TopicRequest::Delete { .. } | TopicRequest::Unload => {
             broken!("{request:?} of {} is its shard's to handle", topic.name);
             Answer::Failed(
                 "the request was not handled; the broker's own log names the cause".into(),
@@ -253,7 +267,7 @@ pub(super) fn finish_truncation(
 ) {
     compaction::discard_view(topic, cx);
     // Readers are moved too, as in Pulsar.
-    for sub in topic.subs.keys() {
+    for sub in topic.subs.keys(roles::any) {
         cursor::advance(topic, cx, sub, last);
     }
     if let Some(through_ledger) = topic.state.ledgers.trimmable(last) {

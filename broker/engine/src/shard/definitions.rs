@@ -1,0 +1,385 @@
+//! A name is of one kind: plain, partitioned or scalable. The shard of the name decides which.
+//!
+//! A plain topic is in the shard's log, and the other two kinds are keys of the metadata. The shard
+//! writes those keys itself, and *holds* the name from its decision until it knows the outcome of
+//! the write. It creates no plain topic of a name that it holds, or that has such a key.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use vela_base::invariant::broken;
+use vela_limiter::{Charge, FixedShares, Kind, Owner};
+
+use super::{Destination, Shard, ShardContext};
+use crate::admin::{Answer, Definition, Request, Responder, TopicRequest};
+use crate::commit::Pending;
+use crate::context::{Context, MetadataRequest, MetadataToken, WriteError};
+use crate::message::ToShard;
+use crate::metadata::PartitionCheck;
+use crate::name::{Domain, TopicName};
+use crate::timers::Timer;
+use crate::topic::segment::{self, Listing};
+
+/// Held names of a shard, and requests that wait for them. Further ones are told to try again.
+const MAX_PENDING: usize = 4096;
+/// The pause before writes with an unknown outcome are repeated, milliseconds.
+const RETRY_MS: u64 = 1000;
+/// Writes that a shard repeats after one pause. The others wait for the next.
+const MAX_RETRIES: usize = 64;
+/// For so long a write with an unknown outcome holds its name although the store refuses the
+/// repetitions for good, milliseconds.
+const DOUBT_MS: u64 = 30_000;
+/// Bytes of a hold beside its name, key and value.
+const HOLD_BYTES: usize = 512;
+
+/// Why a shard does not create a topic that it lacks.
+pub(super) enum NameObstacle {
+    /// The definition with this id holds the name.
+    Held(u64),
+    /// The name is that of a partitioned or scalable topic.
+    OtherKind(String),
+    /// This core's metadata has no such partition or segment. The sender's may be newer.
+    Unlisted(String),
+    /// The namespace is missing, or the topic is being deleted.
+    Closed(String),
+}
+
+/// What waits for the end of a definition.
+pub(super) enum NameWaiter {
+    /// A request, which is handled anew then.
+    Request(Box<Request>),
+    /// The deletion of this missing topic.
+    Barrier(TopicName),
+}
+
+struct NameHold {
+    name: TopicName,
+    entry: (String, Bytes),
+    /// `None` once it has got the error of a write with an unknown outcome.
+    responder: Option<Responder>,
+    /// When a write last ended with an unknown outcome, monotonic milliseconds.
+    doubted_at: Option<u64>,
+    /// The write waits to be repeated.
+    is_paused: bool,
+    waiters: Vec<(Responder, NameWaiter)>,
+    _charge: Charge,
+}
+
+/// The names that a shard holds.
+#[derive(Default)]
+pub(super) struct Definitions {
+    /// By the ids in their tokens, which rise.
+    holds: BTreeMap<u64, NameHold>,
+    ids: BTreeMap<TopicName, u64>,
+    shares: FixedShares<MAX_PENDING>,
+    retry_at: Option<u64>,
+}
+
+impl Definitions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.holds.is_empty()
+    }
+
+    /// Whether the outcome of a write is unknown.
+    pub(super) fn has_doubts(&self) -> bool {
+        self.holds.values().any(|it| it.doubted_at.is_some())
+    }
+
+    /// When [`retry`] is due, monotonic milliseconds.
+    pub(super) fn retry_at(&self) -> Option<u64> {
+        self.retry_at
+    }
+
+    /// Why a missing topic cannot be created, if it cannot. Its sender has checked most of this,
+    /// but perhaps long ago.
+    pub(super) fn obstacle(&self, cx: &Context, name: &TopicName) -> Option<NameObstacle> {
+        if !cx.metadata.has_namespace(name.namespace()) {
+            let text = format!("Namespace {} does not exist", name.namespace());
+            return Some(NameObstacle::Closed(text));
+        }
+        if let Some(id) = self.ids.get(name) {
+            return Some(NameObstacle::Held(*id));
+        }
+        let closed = || cx.metadata.being_deleted(name).map(NameObstacle::Closed);
+        match segment::listing(cx, name) {
+            Listing::Ordinary => {}
+            Listing::Listed => return closed(),
+            // The children of a split or merge are created before the record lists them.
+            Listing::Unknown(_) if cx.metadata.scalable(name).is_some() => return closed(),
+            Listing::Taken((_, text)) => return Some(NameObstacle::OtherKind(text)),
+            Listing::Unknown((_, text)) | Listing::Gone((_, text)) => {
+                return Some(NameObstacle::Unlisted(text));
+            }
+        }
+        match cx.metadata.check_partition(name) {
+            PartitionCheck::Plain | PartitionCheck::Partition => closed(),
+            PartitionCheck::IsPartitioned => Some(NameObstacle::OtherKind(format!(
+                "{name} is a partitioned topic; use one of its partitions, {name}-partition-0 and so on"
+            ))),
+            PartitionCheck::NotPartitioned | PartitionCheck::Beyond => {
+                Some(NameObstacle::Unlisted(format!(
+                    "{} has no partition {}",
+                    name.base(),
+                    name.partition()
+                )))
+            }
+        }
+    }
+
+    /// Lets a request wait for a definition. A doubt may last long, so nothing waits for that.
+    pub(super) fn wait(
+        &mut self,
+        cx: &mut Context,
+        id: u64,
+        responder: Responder,
+        waiter: NameWaiter,
+    ) {
+        let Some(hold) = self.holds.get_mut(&id) else {
+            return broken!("there is no definition {id} to wait for");
+        };
+        let owner = Owner::tenant(hold.name.tenant());
+        if hold.doubted_at.is_some() || !self.shares.allows(owner, 1) {
+            return cx.answer(responder, Answer::Crowded(being_created(&hold.name)));
+        }
+        self.shares.take(owner, 1);
+        hold.waiters.push((responder, waiter));
+    }
+}
+
+pub(super) fn being_created(name: &TopicName) -> String {
+    format!("Topic {name} is being created: come again")
+}
+
+fn has_key(cx: &Context, name: &TopicName) -> bool {
+    cx.metadata.partitions(name.base()).is_some() || cx.metadata.is_scalable(name)
+}
+
+/// Why this core's metadata forbids a definition, if it does.
+fn refusal(cx: &Context, name: &TopicName, responder: &Responder) -> Option<Answer> {
+    if cx.metadata.fences(responder.intent()) {
+        Some(Answer::NotOwner)
+    } else if has_key(cx, name) {
+        Some(Answer::Exists)
+    } else if !cx.metadata.has_namespace(name.namespace()) {
+        Some(Answer::NoTopic)
+    } else {
+        cx.metadata.closed(name).map(Answer::Crowded)
+    }
+}
+
+/// Handles [`TopicRequest::Define`].
+pub(super) fn define(
+    shard: &mut Shard,
+    cx: &mut ShardContext<'_>,
+    responder: Responder,
+    name: &TopicName,
+    definition: Definition,
+) {
+    let is_logged = name.domain() == Domain::Persistent;
+    if name.as_str() != name.base() || (!is_logged && matches!(definition, Definition::Scalable(_)))
+    {
+        let text = format!("{name} cannot be the name of such a topic");
+        return cx.engine.answer(responder, Answer::NotAllowed(text));
+    }
+    if shard.has_topic(name) {
+        return shard.answer_after_commit(
+            cx,
+            std::slice::from_ref(name),
+            responder,
+            Answer::Exists,
+        );
+    }
+    let (all, owner) = (&mut shard.definitions, Owner::tenant(name.tenant()));
+    if let Some(id) = all.ids.get(name).copied() {
+        let (name, request) = (name.clone(), TopicRequest::Define(definition));
+        let waiter = NameWaiter::Request(Box::new(Request::Topic { name, request }));
+        return all.wait(cx.engine, id, responder, waiter);
+    }
+    if let Some(answer) = refusal(cx.engine, name, &responder) {
+        return cx.engine.answer(responder, answer);
+    }
+    if !all.shares.allows(owner, 1) {
+        let text = format!("{MAX_PENDING} creations wait for the metadata store; try again");
+        return cx.engine.answer(responder, Answer::Crowded(text));
+    }
+    // A crash would bring back a plain topic whose deletion is not committed.
+    let awaits_log = is_logged && !shard.commits.is_committed();
+    if awaits_log
+        && shard.commits.is_stuck()
+        && let Some((_, why)) = shard.commits.refusal()
+    {
+        return cx.engine.answer(responder, Answer::Failed(why.into()));
+    }
+    let (id, entry) = (cx.engine.next_id(), definition.entry(name));
+    let bytes = HOLD_BYTES + name.as_str().len() + entry.0.len() + entry.1.len();
+    let hold = NameHold {
+        name: name.clone(),
+        entry,
+        responder: Some(responder),
+        doubted_at: None,
+        is_paused: false,
+        waiters: Vec::new(),
+        _charge: cx
+            .engine
+            .account
+            .charge(Kind::Metadata, owner, bytes as u64),
+    };
+    all.shares.take(owner, 1);
+    all.ids.insert(name.clone(), id);
+    all.holds.insert(id, hold);
+    match awaits_log {
+        true => shard.commits.push_after(Pending::Definition(id)),
+        false => write(shard, cx, id),
+    }
+}
+
+/// Writes the key of a held name. The metadata may have changed while the log committed.
+pub(super) fn write(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64) {
+    let Some(hold) = shard.definitions.holds.get_mut(&id) else {
+        return broken!("there is no definition {id} to write");
+    };
+    if let Some(responder) = &hold.responder
+        && let Some(answer) = refusal(cx.engine, &hold.name, responder)
+    {
+        return end(shard, cx, id, answer);
+    }
+    hold.is_paused = false;
+    let (key, value) = hold.entry.clone();
+    cx.engine.effects.metadata.push(MetadataRequest {
+        token: MetadataToken::Definition(shard.commits.number, id),
+        key,
+        value: Some(value),
+        expected: Some(0),
+    });
+}
+
+/// The store has answered a write. `Ok(false)`: the key existed.
+pub(crate) fn written(
+    shard: &mut Shard,
+    cx: &mut ShardContext<'_>,
+    id: u64,
+    result: Result<bool, WriteError>,
+) {
+    let Some(hold) = shard.definitions.holds.get_mut(&id) else {
+        return broken!("the metadata store answers definition {id}, which is unknown");
+    };
+    let answer = match result {
+        Ok(true) => return end(shard, cx, id, Answer::Done),
+        Ok(false) => return end(shard, cx, id, Answer::Exists),
+        Err(WriteError::Refused(text)) => {
+            hold.doubted_at.take_if(|at| *at + DOUBT_MS <= cx.now.ms);
+            Answer::TooLarge(text)
+        }
+        Err(WriteError::NotMade(text)) => Answer::Failed(text),
+        Err(WriteError::Failed(text)) => {
+            hold.doubted_at = Some(cx.now.ms);
+            Answer::Failed(text)
+        }
+    };
+    if hold.doubted_at.is_none() || has_key(cx.engine, &hold.name) {
+        return end(shard, cx, id, answer);
+    }
+    // No read can tell that the write will not take effect later. A repetition that succeeds can.
+    hold.is_paused = true;
+    if let Some(responder) = hold.responder.take() {
+        cx.engine.answer(responder, answer);
+    }
+    for (responder, _) in hold.waiters.drain(..) {
+        shard
+            .definitions
+            .shares
+            .give_back(Owner::tenant(hold.name.tenant()), 1);
+        cx.engine
+            .answer(responder, Answer::Crowded(being_created(&hold.name)));
+    }
+    plan_retry(shard, cx);
+    // A move to another broker needs the store anyway, so that one waits.
+    if matches!(shard.leaving_for, Some(Destination::Core(_))) {
+        shard.cancel_drain(cx);
+    }
+}
+
+fn plan_retry(shard: &mut Shard, cx: &ShardContext<'_>) {
+    let at = shard
+        .definitions
+        .retry_at
+        .get_or_insert(cx.now.ms + RETRY_MS);
+    shard.timers.set(*at, Timer::Definitions);
+}
+
+/// Repeats writes with an unknown outcome, if that is due.
+#[cold]
+pub(super) fn retry(shard: &mut Shard, cx: &mut ShardContext<'_>) {
+    let Some(at) = shard.definitions.retry_at.take_if(|at| *at <= cx.now.ms) else {
+        return;
+    };
+    shard.timers.cancel(at, Timer::Definitions);
+    let paused = shard
+        .definitions
+        .holds
+        .iter()
+        .filter(|(_, it)| it.is_paused);
+    let ids = Vec::from_iter(paused.map(|(id, _)| *id).take(MAX_RETRIES));
+    if ids.len() == MAX_RETRIES {
+        plan_retry(shard, cx);
+    }
+    ids.into_iter().for_each(|id| write(shard, cx, id));
+}
+
+/// This core's metadata has the key of a name. A repetition would now only undo a later deletion.
+pub(crate) fn key_stored(shard: &mut Shard, cx: &mut ShardContext<'_>, name: &TopicName) {
+    let all = &shard.definitions;
+    if let Some(id) = all.ids.get(name).copied()
+        && all.holds.get(&id).is_some_and(|it| it.is_paused)
+    {
+        end(shard, cx, id, Answer::Done);
+    }
+}
+
+/// Releases a name, and continues what has waited for it.
+pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer: Answer) {
+    let all = &mut shard.definitions;
+    let Some(hold) = all.holds.remove(&id) else {
+        return broken!("there is no definition {id} to end");
+    };
+    all.ids.remove(&hold.name);
+    all.shares
+        .give_back(Owner::tenant(hold.name.tenant()), 1 + hold.waiters.len());
+    if let Some(responder) = hold.responder {
+        cx.engine.answer(responder, answer);
+    }
+    for (responder, waiter) in hold.waiters {
+        match waiter {
+            NameWaiter::Barrier(name) => answer_missing(shard, cx, responder, name, id),
+            // As a message it follows a shard that drains.
+            NameWaiter::Request(request) => {
+                let route = cx.engine.routing.route(&hold.name);
+                cx.engine
+                    .post_to_shard(route, ToShard::Admin { responder, request });
+            }
+        }
+    }
+    for client in shard.awaiting_metadata(&hold.name, None) {
+        shard.resume_opening(cx, client);
+    }
+}
+
+/// Answers the deletion of a missing topic when the definitions in its namespace with ids `below`
+/// have ended. The deletion of a namespace then finds all keys that this shard will ever write.
+pub(super) fn answer_missing(
+    shard: &mut Shard,
+    cx: &mut ShardContext<'_>,
+    responder: Responder,
+    name: TopicName,
+    below: u64,
+) {
+    let all = &mut shard.definitions;
+    let last = all
+        .holds
+        .range(..below)
+        .rfind(|(_, it)| it.name.namespace() == name.namespace());
+    match last.map(|(id, _)| *id) {
+        Some(id) => all.wait(cx.engine, id, responder, NameWaiter::Barrier(name)),
+        None => shard.answer_after_commit(cx, &[name], responder, Answer::NoTopic),
+    }
+}

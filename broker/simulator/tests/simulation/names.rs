@@ -1,0 +1,370 @@
+//! A name is of one kind, however creations race; and requests that come late change nothing.
+
+use std::sync::mpsc::Receiver;
+
+use vela_engine::WriteError;
+use vela_engine::admin::{
+    Answer, CursorTarget, Definition, Request, SubscriptionRequest, TopicRequest,
+};
+use vela_engine::name::TopicName;
+use vela_engine::scalable::ScalableTopic;
+use vela_log::Position;
+use vela_metadata::Table;
+use vela_proto::{ServerError, base_command::Type};
+use vela_simulator::client::{Client, say};
+use vela_simulator::rng::{Rng, seeds};
+use vela_simulator::{Step, World, WorldConfig};
+
+const T: &str = "persistent://public/default/t";
+const DELETE: TopicRequest = TopicRequest::Delete { force: true };
+
+macro_rules! assert_answer {
+    ($receiver:expr, $answer:pat $(if $guard:expr)?) => {{
+        let got = $receiver.try_recv();
+        assert!(matches!(&got, Ok($answer) $(if $guard)?), "{got:?}");
+    }};
+}
+
+fn about(topic: &str, request: TopicRequest) -> Request {
+    let name = TopicName::parse(topic).unwrap();
+    Request::Topic { name, request }
+}
+
+fn partitioned(topic: &str) -> Request {
+    about(
+        topic,
+        TopicRequest::Define(Definition::Partitioned("3".into())),
+    )
+}
+
+fn scalable(topic: &str) -> Request {
+    let record = ScalableTopic::new(1, 4, 0).write();
+    about(topic, TopicRequest::Define(Definition::Scalable(record)))
+}
+
+fn plain(topic: &str) -> Request {
+    let (names, properties) = (vec![TopicName::parse(topic).unwrap()], Vec::new());
+    Request::Create { names, properties }
+}
+
+fn subscription(topic: &str) -> Request {
+    let at = CursorTarget {
+        position: Position::EARLIEST,
+        batch_index: -1,
+        excluded: false,
+    };
+    let request = SubscriptionRequest::Create {
+        at,
+        properties: Vec::new(),
+        create_topic: true,
+    };
+    let name = "s".to_owned();
+    about(topic, TopicRequest::Subscription { name, request })
+}
+
+fn fenced(request: Request) -> Request {
+    let (intent, request) = (intent(), Box::new(request));
+    Request::Fenced { intent, request }
+}
+
+fn intent() -> String {
+    Table::Intent.below("public/default/t")
+}
+
+fn settled(world: &mut World, request: Request) -> Receiver<Answer> {
+    let answer = world.request(0, request);
+    world.run_until_idle();
+    answer
+}
+
+/// The same while the metadata store answers nothing.
+fn stalled(world: &mut World, request: Request) -> Receiver<Answer> {
+    let answer = world.request(0, request);
+    world.run_except(|step| *step == Step::Metadata);
+    answer
+}
+
+/// The kinds that the name [`T`] has.
+fn kinds(world: &mut World) -> Vec<&'static str> {
+    let answer = world.ask(T, TopicRequest::Clients).unwrap();
+    let has = |key: String| world.metadata(&key).is_some();
+    let all = [
+        matches!(answer, Answer::Clients { .. }).then_some("plain"),
+        has(Table::Partitioned.topic_key(T)).then_some("partitioned"),
+        has(Table::Scalable.key("public/default/t")).then_some("scalable"),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+/// Lookups in it create three partitions.
+fn partitioning_world() -> World {
+    let mut world = World::new(WorldConfig::sized(3, 4));
+    for core in 0..3 {
+        let now = world.now;
+        world
+            .engine_mut(core)
+            .format_raised(vela_log::Format::NEWEST, now);
+    }
+    let policies = r#"{"autoTopicCreationOverride":
+        {"allowAutoTopicCreation":true,"topicType":"partitioned","defaultNumPartitions":3}}"#;
+    world.apply_metadata(&Table::Namespace.key("public/default"), policies);
+    world
+}
+
+/// Creations of every kind on random cores, between random steps and moves of the shard.
+struct Race {
+    clients: Vec<Client>,
+    requests: Vec<(&'static str, Receiver<Answer>)>,
+}
+
+impl Race {
+    fn begin(world: &mut World, rng: &mut Rng, deletes: bool) -> Self {
+        let idle = Vec::from_iter((0..8).map(|it| Client::connect(world, it % 3)));
+        let (mut clients, mut requests) = (Vec::new(), Vec::new());
+        for client in idle {
+            let core = rng.below(3) as vela_engine::CoreId;
+            match rng.below(if deletes { 12 } else { 9 }) {
+                0 => requests.push(("plain", world.request(core, plain(T)))),
+                1 => requests.push(("plain", world.request(core, subscription(T)))),
+                2 => requests.push(("partitioned", world.request(core, partitioned(T)))),
+                3 => requests.push(("scalable", world.request(core, scalable(T)))),
+                4 => _ = world.move_shard(world.home(T).1, core),
+                9.. => _ = world.request(core, about(T, DELETE)),
+                way => {
+                    let command = match way {
+                        5 => say::producer(T, 1, 1, None),
+                        6 => say::layout(1, "topic://public/default/t"),
+                        _ => say::partitioned_metadata(T, 1, Some(true)),
+                    };
+                    client.say(world, &command);
+                    clients.push(client);
+                }
+            }
+            (0..rng.below(8)).for_each(|_| world.random_step(rng));
+        }
+        Race { clients, requests }
+    }
+}
+
+#[test]
+fn racing_creations_give_a_name_one_kind_and_all_are_told_that_one() {
+    for seed in seeds(500) {
+        let (mut world, mut rng) = (partitioning_world(), Rng::new(seed));
+        let race = Race::begin(&mut world, &mut rng, false);
+        (0..200).for_each(|_| world.random_step(&mut rng));
+        world.run_until_idle();
+        let kinds = kinds(&mut world);
+        assert!(kinds.len() <= 1, "seed {seed}: {kinds:?}");
+        for (kind, answer) in race.requests {
+            match answer.try_recv() {
+                Ok(Answer::Created { existed }) if !existed.is_empty() => {}
+                Ok(Answer::Created { .. } | Answer::Done) => {
+                    assert_eq!(kinds, [kind], "seed {seed}")
+                }
+                Ok(Answer::Exists | Answer::Conflict(_)) => {
+                    assert_eq!(kinds.len(), 1, "seed {seed}")
+                }
+                other => panic!("seed {seed}: {other:?}"),
+            }
+        }
+        for mut client in race.clients {
+            let command = client.next(&mut world).command;
+            if let Some(answer) = command.partition_metadata_response {
+                let count = if kinds == ["partitioned"] { 3 } else { 0 };
+                assert_eq!(
+                    (answer.error, answer.partitions),
+                    (None, Some(count)),
+                    "seed {seed}"
+                );
+            } else if let Some(update) = command.scalable_topic_update {
+                assert_eq!(update.dag.is_some(), kinds == ["scalable"], "seed {seed}");
+            } else if command.producer_success.is_some() {
+                assert_eq!(kinds, ["plain"], "seed {seed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_crash_amid_deletions_and_creations_leaves_at_most_one_kind() {
+    for seed in seeds(300) {
+        let (mut world, mut rng) = (partitioning_world(), Rng::new(seed));
+        settled(&mut world, plain(T));
+        world.disk_paused = rng.one_in(2);
+        Race::begin(&mut world, &mut rng, true);
+        (0..rng.below(60)).for_each(|_| world.random_step(&mut rng));
+        world.restart_or_crash(false);
+        world.disk_paused = false;
+        let kinds = kinds(&mut world);
+        assert!(kinds.len() <= 1, "seed {seed}: {kinds:?}");
+    }
+}
+
+#[test]
+fn a_definition_waits_for_the_commit_of_a_deletion() {
+    let mut world = World::default();
+    settled(&mut world, plain(T));
+    world.disk_paused = true;
+    settled(&mut world, about(T, DELETE));
+    let answer = settled(&mut world, partitioned(T));
+    assert!(kinds(&mut world).is_empty());
+    world.disk_paused = false;
+    assert_eq!(kinds(&mut world), ["partitioned"]);
+    assert_answer!(answer, Answer::Done);
+}
+
+#[test]
+fn a_write_that_was_not_made_frees_the_name_at_once() {
+    for is_final in [false, true] {
+        let mut world = World::default();
+        let mut client = Client::connect(&mut world, 0);
+        let answer = stalled(&mut world, partitioned(T));
+        client.say(&mut world, &say::producer(T, 1, 1, None));
+        world.end_next_write(match is_final {
+            true => WriteError::Refused("too large".into()),
+            false => WriteError::NotMade("the disk is full".into()),
+        });
+        client.expect(&mut world, Type::ProducerSuccess);
+        match is_final {
+            true => assert_answer!(answer, Answer::TooLarge(_)),
+            false => assert_answer!(answer, Answer::Failed(_)),
+        }
+    }
+}
+
+/// A definition of [`T`] has been written with an unknown outcome.
+fn doubting_world() -> World {
+    let mut world = World::default();
+    let answer = stalled(&mut world, partitioned(T));
+    let waiting = stalled(&mut world, plain(T));
+    world.fail_next_write("etcd does not answer");
+    world.run_until_idle();
+    assert_answer!(answer, Answer::Failed(_));
+    assert_answer!(waiting, Answer::Crowded(_));
+    world
+}
+
+#[test]
+fn an_unknown_outcome_holds_the_name_until_a_repetition_succeeds() {
+    let mut world = doubting_world();
+    world.advance(1000);
+    world.end_next_write(WriteError::NotMade("too many requests".into()));
+    for request in [plain(T), subscription(T), scalable(T), about(T, DELETE)] {
+        assert_answer!(settled(&mut world, request), Answer::Crowded(_));
+    }
+    let (core, shard) = world.home(T);
+    assert!(world.move_shard(shard, 1 - core).is_err());
+    let mut client = Client::connect(&mut world, 0);
+    client.say(&mut world, &say::producer(T, 1, 1, None));
+    world.pass(1000, 500);
+    assert_eq!(client.error(&mut world, 1).0, ServerError::NotAllowedError);
+    assert_eq!(kinds(&mut world), ["partitioned"]);
+}
+
+#[test]
+fn a_write_that_takes_effect_late_is_not_repeated_after_a_deletion() {
+    let (mut world, key) = (doubting_world(), Table::Partitioned.topic_key(T));
+    world.apply_metadata(&key, "3");
+    world.delete_metadata(&key);
+    world.pass(2000, 500);
+    settled(&mut world, plain(T));
+    assert_eq!(kinds(&mut world), ["plain"]);
+}
+
+#[test]
+fn a_doubt_ends_when_the_store_has_refused_for_half_a_minute() {
+    let mut world = doubting_world();
+    for _ in 0..30 {
+        assert_answer!(settled(&mut world, plain(T)), Answer::Crowded(_));
+        world.advance(1000);
+        world.end_next_write(WriteError::Refused("too many keys".into()));
+    }
+    settled(&mut world, plain(T));
+    assert_eq!(kinds(&mut world), ["plain"]);
+}
+
+#[test]
+fn the_deletion_of_a_missing_topic_waits_for_the_definitions_of_its_namespace() {
+    let mut world = World::new(WorldConfig::sized(1, 1));
+    stalled(&mut world, partitioned(T));
+    let barrier = stalled(&mut world, about("public/default/none", DELETE));
+    assert_answer!(
+        stalled(&mut world, about("other/n/none", DELETE)),
+        Answer::NoTopic
+    );
+    assert!(barrier.try_recv().is_err());
+    world.run_until_idle();
+    assert_answer!(barrier, Answer::NoTopic);
+}
+
+#[test]
+fn definitions_beyond_the_bound_are_told_to_try_again() {
+    let mut world = World::new(WorldConfig::sized(1, 1));
+    for _ in 0..4096 {
+        world.request(0, partitioned(T));
+    }
+    assert_answer!(stalled(&mut world, partitioned("u")), Answer::Crowded(_));
+    world.run_until_idle();
+    assert_answer!(settled(&mut world, partitioned("u")), Answer::Done);
+}
+
+#[test]
+fn a_shard_creates_only_what_its_metadata_has_a_place_for() {
+    let mut world = World::default();
+    settled(&mut world, partitioned("p"));
+    settled(&mut world, scalable("s"));
+    for (topic, from) in [("t", -1), ("p", 2)] {
+        let call = format!(
+            r#"{{"closed":{{"topic":"persistent://public/default/{topic}","from":{from}}}}}"#
+        );
+        world.apply_metadata(&Table::Intent.below(topic), call);
+    }
+    let child = |of| format!("segment://public/default/{of}/0000-7fff-1");
+    for topic in [T, "gone/n/t", "p-partition-3", "q-partition-0", &child("q")] {
+        assert_answer!(settled(&mut world, plain(topic)), Answer::Crowded(_));
+        assert_answer!(settled(&mut world, subscription(topic)), Answer::Crowded(_));
+    }
+    assert_answer!(settled(&mut world, partitioned(T)), Answer::Crowded(_));
+    assert_answer!(
+        settled(&mut world, partitioned("gone/n/t")),
+        Answer::NoTopic
+    );
+    for (topic, count) in [("p", 1), ("s", 1), ("p-partition-2", 0), (&child("s"), 0)] {
+        let answer = settled(&mut world, plain(topic));
+        assert_answer!(answer, Answer::Created { existed } if existed.len() == count);
+    }
+    assert_eq!(world.totals().topics, 2);
+}
+
+#[test]
+fn a_producer_waits_until_the_core_of_its_partition_knows_that() {
+    let (mut world, partition) = (World::default(), format!("{T}-partition-0"));
+    let (home, _) = world.home(&partition);
+    let mut client = Client::connect(&mut world, 1 - home);
+    world.put_metadata(&Table::Partitioned.topic_key(T), b"1");
+    world.run_except(|step| *step == Step::Notice(home));
+    client.say(&mut world, &say::producer(&partition, 1, 1, None));
+    world.run_except(|step| *step == Step::Notice(home));
+    assert_eq!(world.totals().topics, 0);
+    client.expect(&mut world, Type::ProducerSuccess);
+}
+
+#[test]
+fn a_fenced_request_is_carried_out_only_while_its_intent_exists() {
+    let mut world = World::default();
+    assert_answer!(settled(&mut world, fenced(plain(T))), Answer::NotOwner);
+    world.apply_metadata(&intent(), "{}");
+    assert_answer!(
+        settled(&mut world, fenced(plain(T))),
+        Answer::Created { .. }
+    );
+    // The intent ends while the request waits for its shard.
+    let (core, shard) = world.home(T);
+    world.move_shard(shard, 1 - core).unwrap();
+    let late = world.request(core, fenced(about(T, DELETE)));
+    world.run_except(|step| *step == Step::Arrive(shard));
+    world.delete_metadata(&intent());
+    world.run_except(|step| *step == Step::Arrive(shard));
+    assert_eq!(kinds(&mut world), ["plain"]);
+    assert_answer!(late, Answer::NotOwner);
+}
