@@ -27,7 +27,7 @@ use vela_store::file::{Dispatch, FileIo, OPEN_FOR, Task, TaskKind, Worker, plain
 use vela_system::{Niceness, give_way_to_cores};
 
 use super::reactor::Kind;
-use super::read_window::{PIECE, ReadWindow};
+use super::read_window::{PIECE, PublishCount, ReadWindow};
 
 /// Cold reads that a core has under way at once, and as many of the log; the others wait.
 const READS_MAX: u64 = 8;
@@ -40,7 +40,7 @@ const HEARTBEATS_MS: [u64; 3] = [50, 800, 12_800];
 const IO_MEMORY: usize = 64 << 10;
 
 /// Starts the thread for a core. It ends when the returned value is dropped. The thread inherits the caller's CPUs.
-pub(super) fn start(core: u16, reactor: Kind) -> io::Result<Dispatch> {
+pub(super) fn start(core: u16, reactor: Kind, published: PublishCount) -> io::Result<Dispatch> {
     let (sender, mut tasks) = unbounded_channel::<Task>();
     let serve = move || {
         give_way_to_cores(Niceness::Background);
@@ -48,7 +48,7 @@ pub(super) fn start(core: u16, reactor: Kind) -> io::Result<Dispatch> {
             return;
         };
         match (reactor == Kind::Uring).then(|| executor(core)).flatten() {
-            Some(executor) => serve_on(&executor, first, &mut tasks),
+            Some(executor) => serve_on(&executor, ReadWindow::new(published), first, &mut tasks),
             None => {
                 let rest = std::iter::from_fn(|| tasks.blocking_recv());
                 [first]
@@ -110,7 +110,12 @@ impl Lane {
     }
 }
 
-fn serve_on(executor: &LocalExecutor, first: Task, tasks: &mut UnboundedReceiver<Task>) {
+fn serve_on(
+    executor: &LocalExecutor,
+    window: ReadWindow,
+    first: Task,
+    tasks: &mut UnboundedReceiver<Task>,
+) {
     // Publishes may wait for a sort, and consumers for a read. Nothing waits for a merge.
     let [reads, ranges, sorts, merges] = executor.run(async {
         for ms in HEARTBEATS_MS {
@@ -129,7 +134,7 @@ fn serve_on(executor: &LocalExecutor, first: Task, tasks: &mut UnboundedReceiver
         ]
     });
     let (worker, running) = (
-        Rc::new(Worker::new(DirectIo::default())),
+        Rc::new(Worker::new(DirectIo { window })),
         Rc::new(Cell::new(0_usize)),
     );
     let spawn = |task: Task| {
@@ -273,7 +278,7 @@ impl FileIo for DirectIo {
             self.window
                 .run(bytes, file.read_at_aligned(start + at as u64, bytes))
         };
-        let mut pieces = stream::iter((0..all).step_by(PIECE)).map(read).buffered(4);
+        let mut pieces = stream::iter((0..all).step_by(PIECE)).map(read).buffered(8);
         let mut data = Vec::with_capacity(len);
         while let Some(piece) = pieces.try_next().await.map_err(io_error)? {
             let end = piece.len().min(skip + len - data.len());

@@ -181,6 +181,7 @@ impl Storage<Engine> for Disk {
         }
         let messages = metrics.stats.counters.messages_in;
         let messages = messages.saturating_sub(std::mem::replace(&mut self.messages, messages));
+        self.host.published.add(messages);
         let budget = self.budget.as_ref().and_then(|it| it.lock().ok());
         let interval_ms = budget.map_or(0, |mut it| {
             it.record(self.host.core, &short, messages, now_us / 1000)

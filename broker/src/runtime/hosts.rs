@@ -2,6 +2,7 @@
 
 use super::post::Post;
 use super::reactor::Kind;
+use super::read_window::PublishCount;
 use super::wal::AnyWal;
 use super::write_meter::WriteMeter;
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -41,6 +42,7 @@ pub(super) struct Host {
     post: Arc<Post<Message>>,
     /// A broker of a cluster has none.
     pub(super) threads: Option<Arc<DiskThreads>>,
+    pub(super) published: PublishCount,
     orders: Mutex<Orders>,
     has_orders: AtomicBool,
     /// The logs that have something to report.
@@ -58,9 +60,10 @@ impl Host {
         disks: Option<Kind>,
     ) -> Result<Vec<Arc<Self>>, WalError> {
         let shards = routing.shards();
+        let published = PublishCount::default();
         let mut last: Option<Arc<DiskThreads>> = None;
         let mut threads = |core, reactor| {
-            let background = super::background::start(core, reactor);
+            let background = super::background::start(core, reactor, published.clone());
             let background = background
                 .map_err(|e| WalError::Unavailable(format!("starting a helper thread: {e}")))?;
             let threads = match &last {
@@ -73,6 +76,7 @@ impl Host {
             let (sender, arrivals) = bounded(shards as usize);
             Ok(Arc::new(Self {
                 core,
+                published: published.clone(),
                 shards,
                 post: Arc::clone(post),
                 threads: disks.map(|reactor| threads(core, reactor)).transpose()?,

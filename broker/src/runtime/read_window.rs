@@ -1,9 +1,11 @@
 //! How much a background thread has its disk read at once.
 //!
 //! A receipt waits behind the reads that the disk has taken. Two short pieces keep a local disk busy. A volume across a
-//! network needs more, and shows that by the time of its quickest read.
+//! network needs more, and shows that by the time of its quickest read. While nobody publishes, reads have the whole disk.
 
 use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
@@ -16,29 +18,62 @@ const REQUEST_MIN: usize = 32 << 10;
 const WINDOW_MAX: usize = 4 << 20;
 /// The window has room for this speed.
 const BYTES_PER_US: usize = 1000;
+/// The window stays narrow for so long after a publish.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// The messages that all cores have taken.
+#[derive(Clone, Default)]
+pub(super) struct PublishCount(Arc<AtomicU64>);
+
+impl PublishCount {
+    pub(super) fn add(&self, messages: u64) {
+        if messages > 0 {
+            self.0.fetch_add(messages, Ordering::Relaxed);
+        }
+    }
+}
 
 /// See the module.
 pub(super) struct ReadWindow {
     /// [`WINDOW_MAX`] of them stand for the window. glommio's semaphore would let short reads pass a long one for ever.
     permits: Semaphore,
     quickest: Cell<Option<Duration>>,
+    published: PublishCount,
+    /// That count, and since when it is known. `None` while it is 0.
+    seen: Cell<Option<(u64, Instant)>>,
 }
 
 impl Default for ReadWindow {
     fn default() -> Self {
-        Self {
-            permits: Semaphore::new(WINDOW_MAX),
-            quickest: Cell::new(None),
-        }
+        Self::new(PublishCount::default())
     }
 }
 
 impl ReadWindow {
+    pub(super) fn new(published: PublishCount) -> Self {
+        Self {
+            permits: Semaphore::new(WINDOW_MAX),
+            quickest: Cell::new(None),
+            published,
+            seen: Cell::new(None),
+        }
+    }
+
+    fn bytes(&self, now: Instant) -> usize {
+        let count = self.published.0.load(Ordering::Relaxed);
+        if count > self.seen.get().map_or(0, |it| it.0) {
+            self.seen.set(Some((count, now)));
+        }
+        if self.seen.get().is_none_or(|(_, at)| now >= at + QUIET) {
+            return WINDOW_MAX;
+        }
+        let latency_us = self.quickest.get().unwrap_or_default().as_micros() as usize;
+        (latency_us * BYTES_PER_US).clamp(2 * PIECE, WINDOW_MAX)
+    }
+
     /// Makes a read of at most a [`PIECE`] when its turn has come.
     pub(super) async fn run<T>(&self, bytes: usize, read: impl Future<Output = T>) -> T {
-        let latency_us = self.quickest.get().unwrap_or_default().as_micros() as usize;
-        let window = (latency_us * BYTES_PER_US).clamp(2 * PIECE, WINDOW_MAX);
-        let share = bytes.clamp(REQUEST_MIN, PIECE) * WINDOW_MAX / window;
+        let share = bytes.clamp(REQUEST_MIN, PIECE) * WINDOW_MAX / self.bytes(Instant::now());
         // The semaphore is never closed.
         let _place = self.permits.acquire_many(share as u32).await;
         let began = Instant::now();
@@ -57,6 +92,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_window_is_wide_while_nobody_publishes() {
+        let (window, now) = (ReadWindow::default(), Instant::now());
+        assert_eq!(window.bytes(now), WINDOW_MAX);
+        window.published.add(1);
+        let later = [now, now + QUIET / 2, now + QUIET].map(|at| window.bytes(at));
+        assert_eq!(later, [2 * PIECE, 2 * PIECE, WINDOW_MAX]);
+    }
+
+    #[test]
     fn more_reads_begin_if_they_are_short_or_the_disk_is_far() {
         for (latency_us, bytes, wanted) in [
             (100, PIECE, 2),
@@ -66,6 +110,7 @@ mod tests {
         ] {
             let (window, begun) = (ReadWindow::default(), Cell::new(0));
             window.quickest.set(Some(Duration::from_micros(latency_us)));
+            window.published.add(1);
             let read = async || {
                 begun.update(|count| count + 1);
                 pending::<()>().await;
