@@ -74,7 +74,11 @@ impl Driver {
         let wal = MemoryWal::new(0, 1, MemoryOptions::default(), None);
         let shard = ShardConfig::default();
         let mut metadata = Metadata::default();
-        metadata.apply("namespace/public/default", Some(&Bytes::from_static(b"{}")));
+        metadata.apply(
+            "namespace/public/default",
+            Some(&Bytes::from_static(b"{}")),
+            "",
+        );
         let config = EngineConfig {
             core: 0,
             routing: Arc::default(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_codec::Accounting;
 use vela_limiter::{Account, Reason};
+use vela_metadata::policy::{AppliedPolicies, AutoCreation};
 use vela_proto::BaseCommand;
 
 use super::admin::transactions::COORDINATOR_TOPIC;
@@ -21,7 +22,7 @@ use super::message::{
     ClientEvent, ClientRef, CoreId, Delivery, ForPeers, Message, Parcel, Publish, Refusal, Route,
     SendId, SessionRef, ShardId, ToCore, ToSession, ToShard, ToTopic, TopicAnswer,
 };
-use super::metadata::{AutoCreation, ConsumerRates, Metadata, may_be_partitioned};
+use super::metadata::{Metadata, Rate, may_be_partitioned};
 use super::name::TopicName;
 use super::output_pool::OutputPool;
 use super::parts::ShardParts;
@@ -455,39 +456,26 @@ impl Context {
     /// Finds out whether any publish rate is set.
     pub(super) fn look_for_rates(&mut self) {
         let settings = &self.settings;
-        self.rate_limited = settings.max_publish_rate_per_topic_in_messages > 0
-            || settings.max_publish_rate_per_topic_in_bytes > 0
+        self.rate_limited = settings.policies.publish_rate != Rate::default()
             || settings.broker_publisher_throttling_max_message_rate > 0
             || settings.broker_publisher_throttling_max_byte_rate > 0
             || self.metadata.has_rates();
     }
 
+    /// The policies in force on a topic: its own, else its namespace's, else the broker's.
+    pub(super) fn policies(&self, topic: &TopicName) -> AppliedPolicies {
+        self.metadata.policies(topic, &self.settings.policies)
+    }
+
     /// May a subscription of this topic appear on first use?
     pub(super) fn auto_subscriptions(&self, topic: &TopicName) -> bool {
-        let own = self.metadata.topic_policy(topic);
-        let own = own.and_then(|own| own.auto_subscriptions);
-        let namespace = || {
-            self.metadata
-                .namespace(topic.namespace())?
-                .auto_subscriptions
-        };
-        own.or_else(namespace)
-            .unwrap_or(self.settings.allow_auto_subscription_creation)
+        self.policies(topic).auto_subscriptions
     }
 
     /// What the first use of this topic creates, if it is missing.
     pub(super) fn auto_creation(&self, topic: &TopicName) -> AutoCreation {
-        let namespace = self.metadata.namespace(topic.namespace());
-        let policy = namespace.and_then(|namespace| namespace.auto_creation);
-        AutoCreation::in_force(policy, &self.settings)
-    }
-
-    /// The dispatch and subscribe rates in force on a topic.
-    pub(super) fn consumer_rates(&self, topic: &TopicName) -> ConsumerRates {
-        let policies = self
-            .metadata
-            .consumer_rates(topic, &self.settings.cluster_name);
-        policies.or(self.settings.consumer_rates)
+        let policy = self.policies(topic).auto_creation;
+        policy.capped(self.settings.max_partitions)
     }
 
     /// Does the first use of a topic make it a partitioned one, if it is missing?

@@ -292,7 +292,8 @@ impl Engine {
         let partitions = |cx: &Context| cx.metadata.partitions(topic.as_deref()?);
         let before = partitions(&self.cx);
         let revision = self.cx.metadata.permissions.revision();
-        if self.cx.metadata.apply(key, value) {
+        let cluster = &self.cx.settings.cluster_name;
+        if self.cx.metadata.apply(key, value, cluster) {
             self.cx.look_for_rates();
             self.host.invalidate(&mut self.cx, &scope_of(key));
         }

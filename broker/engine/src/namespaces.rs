@@ -145,9 +145,7 @@ impl Namespaces {
         if !is_counted(name) || name.partition() >= 0 {
             return false;
         }
-        let policy = cx.metadata.namespace(name.namespace());
-        let limit = policy.and_then(|policy| policy.max_topics);
-        let limit = limit.unwrap_or(cx.settings.max_topics_per_namespace);
+        let limit = cx.policies(name).max_topics;
         let cores = self.topics.get(name.namespace());
         let counts = cores.into_iter().flat_map(BTreeMap::values);
         let count: u64 = counts.map(|tally| u64::from(tally.count)).sum();

@@ -26,7 +26,7 @@ impl Engine {
         let cx = &mut self.cx;
         let record = |cx: &crate::Context| Some(Arc::clone(cx.metadata.scalable_at(path)?.record));
         let before = record(cx);
-        cx.metadata.apply(key, value);
+        cx.metadata.apply(key, value, &cx.settings.cluster_name);
         let after = record(cx);
         match (&before, &after) {
             (None, Some(topic)) | (Some(topic), None) => {

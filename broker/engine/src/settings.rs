@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::authentication::ProxyRoles;
 use super::authorization::Authorizer;
 use super::listeners::Listeners;
-use super::metadata::{AutoCreation, ConsumerRates, Quotas, Rate, SubTypes};
-use super::schema::Strategy;
-use vela_config::{self as config, InactiveTopicMode, Interceptors, Switch, TopicType};
+use super::metadata::Rate;
+use vela_config::{self as config, Interceptors, Switch};
+use vela_metadata::policy::AppliedPolicies;
 
 /// Open transactions of a coordinator, whatever `maxActiveTransactionsPerCoordinator` says.
 const ACTIVE_TRANSACTIONS_MAX: u64 = 10_000;
@@ -46,6 +46,8 @@ settings! {
 
     /// Prefix of generated producer names.
     cluster_name: String = settings.cluster_name.clone(),
+    /// The policies of a topic for which neither it nor its namespace sets any.
+    policies: AppliedPolicies = AppliedPolicies::of(settings),
     /// `None` = authorization is off.
     authorizer: Option<Authorizer> = Authorizer::of(settings),
     /// Largest message, bytes.
@@ -90,10 +92,6 @@ settings! {
     publish_pacing: PublishPacing = PublishPacing::Frame,
     /// The largest pool of output of a core, in bytes. Only simulations lower it.
     output_pool_max_bytes: u64 = 1 << 40,
-    /// Publish rate of each topic, messages per second; 0 = no limit. A namespace's own rate wins.
-    max_publish_rate_per_topic_in_messages: u64 = settings.max_publish_rate_per_topic_in_messages,
-    /// Publish rate of each topic in bytes per second.
-    max_publish_rate_per_topic_in_bytes: u64 = settings.max_publish_rate_per_topic_in_bytes,
     /// Publish rate of the whole broker, messages per second; 0 = no limit.
     broker_publisher_throttling_max_message_rate: u64 =
         settings.broker_publisher_throttling_max_message_rate,
@@ -107,53 +105,32 @@ settings! {
     /// Unanswered SENDs of a connection to non-persistent topics beyond which more are dropped.
     max_concurrent_non_persistent_message_per_connection: u32 =
         to_u32(settings.max_concurrent_non_persistent_message_per_connection),
-    /// Inactive topics are deleted. Policies win.
-    broker_delete_inactive_topics_enabled: bool = settings.broker_delete_inactive_topics_enabled,
     /// Inactive topics are closed and never deleted. This wins over policies.
     broker_close_inactive_topics_enabled: bool = settings.broker_close_inactive_topics_enabled,
     /// The interval of the check for inactive topics, milliseconds.
     broker_delete_inactive_topics_frequency_ms: u64 =
         settings.broker_delete_inactive_topics_frequency_seconds.saturating_mul(1000),
-    /// How long an inactive topic stays, milliseconds; 0 = the interval of the check.
-    broker_delete_inactive_topics_max_inactive_duration_ms: u64 =
-        settings.broker_delete_inactive_topics_max_inactive_duration_seconds.saturating_mul(1000),
-    /// Subscriptions without backlog do not keep a topic.
-    broker_delete_inactive_topics_when_caught_up: bool =
-        settings.broker_delete_inactive_topics_mode == InactiveTopicMode::CaughtUp,
     /// Entries that an analysis of a backlog reads at most.
     subscription_backlog_scan_max_entries: u64 = settings.subscription_backlog_scan_max_entries,
-    /// Uncompacted bytes at which a topic is compacted; 0 = never. Policies win.
-    compaction_threshold: u64 = settings.broker_service_compaction_threshold_in_bytes,
-    /// The interval of the check for such topics, milliseconds; 0 = never.
+    /// The interval of the check for topics to compact, milliseconds; 0 = never.
     compaction_monitor_interval_ms: u64 =
         settings.broker_service_compaction_monitor_interval_in_seconds.saturating_mul(1000),
     /// Bytes of keys at which a pass of compaction reads no further.
     compaction_key_memory: u64 = settings.compaction_key_memory_mb.saturating_mul(1 << 20),
     /// Compaction keeps messages without a key.
     topic_compaction_retain_null_key: bool = settings.topic_compaction_retain_null_key,
-    /// When ledgers are offloaded. Policies win. A broker with a bucket has checked the settings.
-    offload: config::OffloadPolicy = config::OffloadPolicy::of(settings).unwrap_or_default(),
-    /// The TTL of unacknowledged messages, seconds; 0 = none. Policies win.
-    ttl_duration_default_in_seconds: u32 = to_u32(settings.ttl_duration_default_in_seconds),
     /// The interval of the check for expired messages, milliseconds.
     message_expiry_check_interval_ms: u64 =
         interval_ms(settings.message_expiry_check_interval_in_minutes),
-    /// How long a durable subscription stays without consumers, minutes; 0 = forever. Policies win.
-    subscription_expiration_time_minutes: u32 =
-        to_u32(settings.subscription_expiration_time_minutes),
     /// The interval of the check for expired subscriptions, milliseconds.
     subscription_expiry_check_interval_ms: u64 =
         interval_ms(settings.subscription_expiry_check_interval_in_minutes),
     /// How long policies that an earlier version stored without enforcing them are suspended, milliseconds.
     policy_grace_ms: u64 = settings.policy_grace_minutes.saturating_mul(60_000),
-    /// Backlog quotas of each topic. Policies win.
-    backlog_quotas: Quotas = Quotas::of_broker(settings),
-    /// How often they are checked, milliseconds; `None` = only when a producer opens.
+    /// How often backlog quotas are checked, milliseconds; `None` = only when a producer opens.
     backlog_quota_check_interval_ms: Option<u64> = settings
         .backlog_quota_check_enabled
         .then_some(settings.backlog_quota_check_interval_in_seconds.max(1) * 1000),
-    /// Dispatch and subscribe rates of each topic. Policies win.
-    consumer_rates: ConsumerRates = ConsumerRates::of_broker(settings),
     /// Subscriptions may be replicated.
     enable_replicated_subscriptions: bool = settings.enable_replicated_subscriptions,
     /// The time between two snapshots for replicated subscriptions.
@@ -174,32 +151,13 @@ settings! {
         settings.dispatch_throttling_on_non_backlog_consumer_enabled,
     /// A subscription with fewer unread entries has caught up.
     managed_ledger_cursor_backlogged_threshold: u64 = settings.managed_ledger_cursor_backlogged_threshold.get(),
-    /// Types that subscriptions may have. Policies win.
-    subscription_types_enabled: SubTypes = settings.subscription_types_enabled,
     /// The broker entry metadata that is stored with each entry.
     broker_entry_metadata: Interceptors = Interceptors::of(settings),
     /// Consumers that support broker entry metadata receive it.
     exposing_broker_entry_metadata_to_client_enabled: bool =
         settings.exposing_broker_entry_metadata_to_client_enabled,
-    /// Clients may register new schemas. Policies win.
-    is_allow_auto_update_schema_enabled: bool = settings.is_allow_auto_update_schema_enabled,
-    /// Producers need a schema on topics that have one, whatever policies say.
-    is_schema_validation_enforced: bool = settings.is_schema_validation_enforced,
-    /// Topics are created on first use.
-    allow_auto_topic_creation: bool = settings.allow_auto_topic_creation,
-    /// The type of such topics.
-    allow_auto_topic_creation_type: TopicType = settings.allow_auto_topic_creation_type,
-    /// Partitions of an automatically created partitioned topic.
-    default_num_partitions: u32 = settings.default_num_partitions,
     /// Most partitions of a new topic; 0 = no limit.
     max_partitions: u32 = u32::try_from(settings.max_num_partitions_per_partitioned_topic).unwrap_or(0),
-    /// Subscriptions are created on first use.
-    allow_auto_subscription_creation: bool = settings.allow_auto_subscription_creation,
-    /// Unacknowledged messages of a Shared consumer at which delivery to it stops; 0 = off.
-    max_unacked_messages_per_consumer: u32 = to_u32(settings.max_unacked_messages_per_consumer),
-    /// The limit of unacknowledged messages for a whole Shared subscription; 0 = off.
-    max_unacked_messages_per_subscription: u32 =
-        to_u32(settings.max_unacked_messages_per_subscription),
     /// The limit of unacknowledged messages for the whole broker, each core having its part; 0 = off.
     max_unacked_messages_per_broker: u32 = to_u32(settings.max_unacked_messages_per_broker),
     /// The fraction of that limit up to which a subscription keeps reading while the broker is at the limit.
@@ -208,10 +166,6 @@ settings! {
     /// Parts of batches can be acknowledged.
     acknowledgment_at_batch_index_level_enabled: bool =
         settings.acknowledgment_at_batch_index_level_enabled,
-    /// How long acknowledged messages stay, minutes; -1 = no limit. Policies win.
-    default_retention_time_in_minutes: i64 = settings.default_retention_time_in_minutes,
-    /// The topic size up to which they stay, MiB; -1 = no limit.
-    default_retention_size_in_mb: i64 = settings.default_retention_size_in_mb,
     /// The interval of the check for ledgers to close or remove, milliseconds.
     retention_check_interval_ms: u64 = settings.retention_check_interval_in_seconds.max(1) * 1000,
     /// The interval of a shard's check for segments to drop or clean, milliseconds.
@@ -229,41 +183,19 @@ settings! {
         settings.managed_ledger_max_size_per_ledger_mbytes.saturating_mul(1 << 20),
     /// Producers and consumers of one connection; 0 = no limit.
     max_clients_per_connection: u32 = to_u32(settings.max_clients_per_connection),
-    /// Producers of a topic at once; 0 = no limit. Policies win.
-    max_producers_per_topic: u32 = to_u32(settings.max_producers_per_topic),
     /// Producers of a topic at once from one address; 0 = no limit.
     max_same_address_producers_per_topic: u32 =
         to_u32(settings.max_same_address_producers_per_topic),
-    /// Consumers of a topic at once; 0 = no limit. Policies win.
-    max_consumers_per_topic: u32 = to_u32(settings.max_consumers_per_topic),
     /// Consumers of a topic at once from one address; 0 = no limit.
     max_same_address_consumers_per_topic: u32 =
         to_u32(settings.max_same_address_consumers_per_topic),
-    /// The schema compatibility strategy. Policies win.
-    schema_compatibility_strategy: Strategy = settings.schema_compatibility_strategy.into(),
-    /// Topics of a namespace; 0 = no limit. Policies win.
-    max_topics_per_namespace: u32 = to_u32(settings.max_topics_per_namespace),
     /// Buckets that the segments of a new scalable topic share.
     scalable_topic_entry_bucket_budget: u32 = to_u32(settings.scalable_topic_entry_bucket_budget),
-    /// Consumers of a subscription at once; 0 = no limit. Policies win.
-    max_consumers_per_subscription: u32 = to_u32(settings.max_consumers_per_subscription),
-    /// Subscriptions of a topic; 0 = no limit. Policies win.
-    max_subscriptions_per_topic: u32 = to_u32(settings.max_subscriptions_per_topic),
-    /// Producers must encrypt, whatever policies say.
-    encryption_require_on_producer: bool = settings.encryption_require_on_producer,
-    /// Longest delay of a message, milliseconds; 0 = no limit. A namespace's own wins.
-    delayed_delivery_max_delay_in_millis: u64 = settings.delayed_delivery_max_delay_in_millis,
-    /// Shared and Key_Shared subscriptions keep messages back until their time. A namespace's own policy wins.
-    delayed_delivery_enabled: bool = settings.delayed_delivery_enabled,
-    /// The tick time of delayed delivery, milliseconds. A namespace's own wins.
-    delayed_delivery_tick_time_millis: u64 = settings.delayed_delivery_tick_time_millis,
-    /// Messages that come due within that time are kept back, too.
+    /// Messages that come due within the tick time of delayed delivery are kept back, too.
     is_delayed_delivery_deliver_at_time_strict: bool =
         settings.is_delayed_delivery_deliver_at_time_strict,
     /// Delayed entries of a subscription that wait in memory; later ones are read again when their time is near.
     delayed_delivery_max_entries_in_memory: u32 = 65_536,
-    /// Topics deduplicate messages by their sequence ids. Policies win.
-    broker_deduplication_enabled: bool = settings.broker_deduplication_enabled,
     /// Producer names that deduplication remembers per topic.
     broker_deduplication_max_number_of_producers: u32 =
         to_u32(settings.broker_deduplication_max_number_of_producers),
@@ -327,17 +259,6 @@ impl Settings {
     pub fn unload_at_once(&mut self, on: bool) {
         if on {
             (self.unload_topics_at_once, self.catalog_topics_min) = (true, 1);
-        }
-    }
-
-    /// What the first use of a topic creates where its namespace has no policy for it.
-    pub fn auto_creation(&self) -> AutoCreation {
-        AutoCreation {
-            allowed: self.allow_auto_topic_creation,
-            partitions: match self.allow_auto_topic_creation_type {
-                TopicType::NonPartitioned => 0,
-                TopicType::Partitioned => self.default_num_partitions.max(1),
-            },
         }
     }
 }

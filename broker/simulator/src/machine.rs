@@ -45,7 +45,8 @@ impl World {
             log.ids = ids;
             shards[usize::from(self.routing.owner(shard))].push((shard, log, state));
         }
-        let metadata = self.metadata.start(cores);
+        let cluster = &self.config.settings.cluster_name;
+        let metadata = self.metadata.start(cores, cluster);
         let accounting: Arc<dyn Accounting> = self.retained.clone();
         let rates = Arc::new(vela_system::RateTable::default());
         self.mail = (0..cores * cores).map(|_| VecDeque::new()).collect();

@@ -50,13 +50,13 @@ pub(super) struct Store {
 
 impl Store {
     /// Drops everything in transit, and returns the metadata that engines start with.
-    pub(super) fn start(&mut self, cores: CoreId) -> Metadata {
+    pub(super) fn start(&mut self, cores: CoreId, cluster: &str) -> Metadata {
         self.requests.clear();
         self.changes = vec![VecDeque::new(); cores.into()];
         let mut metadata = Metadata::default();
         for (key, (value, _)) in &self.entries {
             if Table::loaded().any(|table| table.has(key)) {
-                metadata.apply(key, Some(value));
+                metadata.apply(key, Some(value), cluster);
             }
         }
         metadata

@@ -149,7 +149,7 @@ fn load_metadata(
     let mut metadata = Metadata::default();
     for table in Table::loaded() {
         for (key, found) in meta.list(table.all()).map_err(fail)? {
-            metadata.apply(&key, Some(&found.value));
+            metadata.apply(&key, Some(&found.value), &settings.cluster_name);
         }
     }
     grace::announce(
@@ -215,8 +215,8 @@ mod tests {
         let metadata = load_metadata(&mut meta, dir.path(), &Settings::default(), &[]).unwrap();
         let topic = TopicName::parse("persistent://a/b/t").unwrap();
         let own = metadata.topic_policy(&topic).unwrap();
-        assert_eq!(own.max_producers, Some(7));
-        assert_eq!(metadata.namespace("a/b").unwrap().max_topics, Some(3));
+        assert_eq!(own.set.max_producers, Some(7));
+        assert_eq!(metadata.namespace("a/b").unwrap().set.max_topics, Some(3));
         assert_eq!(metadata.partitions("persistent://a/b/p"), Some(4));
     }
 }

@@ -4,7 +4,6 @@
 mod fuzz;
 
 use bytes::BytesMut;
-use vela_engine::Settings;
 use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::{self as proto, ServerError, base_command::Type};
@@ -18,13 +17,9 @@ fn world() -> World {
 }
 
 fn unlimited() -> World {
-    World::new(WorldConfig {
-        settings: Settings {
-            max_unacked_messages_per_consumer: 0,
-            max_unacked_messages_per_subscription: 0,
-            ..Settings::default()
-        },
-        ..WorldConfig::default()
+    World::with_settings(|it| {
+        it.policies.max_unacked_per_consumer = 0;
+        it.policies.max_unacked_per_subscription = 0;
     })
 }
 

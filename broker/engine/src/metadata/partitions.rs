@@ -121,7 +121,7 @@ mod tests {
         let name = |text: &str| TopicName::parse(text).unwrap();
         let (key, value) = Metadata::partitioned_entry(&name("t"), 3);
         assert_eq!(key, "partitioned/persistent/public/default/t");
-        metadata.apply(&key, Some(&value));
+        metadata.apply(&key, Some(&value), "c");
         let check = |text: &str| metadata.check_partition(&name(text));
         assert_eq!(check("u"), PartitionCheck::Plain);
         assert_eq!(check("t"), PartitionCheck::IsPartitioned);

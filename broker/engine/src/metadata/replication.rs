@@ -7,11 +7,9 @@ use serde_json::{Map, Value};
 
 use super::Metadata;
 use super::cluster_list::ClusterList;
+use super::global::EVENTS;
 use crate::name::{TopicName, base_of};
 use crate::watch::is_system_topic;
-
-/// The one system topic that is replicated: it carries global topic policies.
-const CHANGE_EVENTS: &str = "__change_events";
 
 /// What the document of a namespace or a topic says about replication.
 #[derive(Clone, Debug, Default)]
@@ -56,9 +54,10 @@ impl Replication {
     }
 }
 
-/// The topic's own list, or else its namespace's. Segments are not replicated.
+/// The topic's own list, or else its namespace's. Segments are not replicated, and of the system
+/// topics only [`EVENTS`] is.
 pub(crate) fn of_topic<'a>(metadata: &'a Metadata, topic: &TopicName) -> &'a Replication {
-    if is_system_topic(topic.local()) && base_of(topic.local()) != CHANGE_EVENTS {
+    if is_system_topic(topic.local()) && base_of(topic.local()) != EVENTS {
         return &Replication::Absent;
     }
     if topic.segment().is_some() {

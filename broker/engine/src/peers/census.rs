@@ -113,7 +113,7 @@ impl Census {
         self.watched
             .retain(|name, watched| watched.listing.is_some() || watchers.has(name));
         let limited = self.limited.get_or_insert_with(|| match cx.core {
-            0 => cx.metadata.limited(cx.settings.max_topics_per_namespace),
+            0 => cx.metadata.limited(cx.settings.policies.max_topics),
             _ => BTreeSet::new(),
         });
         let watched = self.watched.keys().filter(|name| !limited.contains(*name));

@@ -393,7 +393,10 @@ fn decide(cx: &Context, request: &SchemaRequest, record: &SchemaRecord, now: Now
     }
     let mut policy = policy(cx, &request.id);
     if let SchemaQuery::Replicate(_) = request.query {
-        policy.auto_update |= !cx.metadata.schema_rules(&request.id).binds_replicators;
+        let policies = cx
+            .metadata
+            .schema_policies(&request.id, &cx.settings.policies);
+        policy.auto_update |= policies.replicator_schemas;
     }
     let refused = |error: SchemaError| {
         Decision::Answer(Err((ServerError::IncompatibleSchema, error.to_string())))
@@ -450,11 +453,12 @@ fn decide(cx: &Context, request: &SchemaRequest, record: &SchemaRecord, now: Now
 
 /// The effective policy for the schemas of an id.
 pub(crate) fn policy(cx: &Context, id: &SchemaId) -> SchemaPolicy {
-    cx.metadata.schema_rules(id).or(SchemaPolicy {
-        strategy: cx.settings.schema_compatibility_strategy,
-        auto_update: cx.settings.is_allow_auto_update_schema_enabled,
-        enforced: cx.settings.is_schema_validation_enforced,
-    })
+    let policies = cx.metadata.schema_policies(id, &cx.settings.policies);
+    SchemaPolicy {
+        strategy: policies.schema_strategy,
+        auto_update: policies.schema_updates,
+        enforced: policies.schema_enforced,
+    }
 }
 
 /// Posts a request to the core that coordinates its schema id.

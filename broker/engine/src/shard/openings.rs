@@ -26,11 +26,7 @@ fn check_subscribe(
     client: ClientRef,
     open: &OpenConsumer,
 ) -> Result<(), OpenError> {
-    let rate = cx
-        .engine
-        .consumer_rates(&open.topic)
-        .subscribe
-        .unwrap_or_default();
+    let rate = cx.engine.policies(&open.topic).subscribe_rate;
     // As in Pulsar, a consumer is identified by its host, name and id.
     let consumer = (
         open.topic.as_str(),

@@ -6,6 +6,7 @@ use super::{Shard, ShardContext, idle, loading};
 use crate::commit::full_disk::PATIENCE_MS;
 use crate::context::Context;
 use crate::keys::{Key, TopicKey};
+use crate::metadata::Quotas;
 use crate::name::{Domain, SEGMENT_SCHEME};
 use crate::timers::{Check, Timer};
 use crate::topic::lifetime::{self, Fate};
@@ -35,7 +36,8 @@ impl Intervals {
             .filter_map(|check| Some((check, lifetime::interval(check, cx)?)));
         Intervals {
             by_check: wanted.collect(),
-            has_quotas: cx.settings.backlog_quotas.is_limited() || cx.metadata.has_quotas(),
+            has_quotas: Quotas::of(&cx.settings.policies).is_limited()
+                || cx.metadata.any_policy(|it| Quotas::set_by(it).is_limited()),
         }
     }
 }

@@ -306,8 +306,8 @@ fn look_ahead(consumers: usize, settings: &Settings) -> usize {
     )
     .or_else(|| {
         least(
-            settings.max_unacked_messages_per_consumer,
-            settings.max_unacked_messages_per_subscription,
+            settings.policies.max_unacked_per_consumer,
+            settings.policies.max_unacked_per_subscription,
         )
     })
     .map_or(MAX_WAITING, |limit| limit.min(MAX_WAITING))
@@ -333,8 +333,8 @@ mod tests {
         settings.key_shared_look_ahead_msg_in_replay_threshold_per_subscription = 0;
         assert_eq!(look_ahead(1, &settings), 50_000);
         assert_eq!(look_ahead(100, &settings), 200_000);
-        settings.max_unacked_messages_per_consumer = 0;
-        settings.max_unacked_messages_per_subscription = 0;
+        settings.policies.max_unacked_per_consumer = 0;
+        settings.policies.max_unacked_per_subscription = 0;
         assert_eq!(look_ahead(1, &settings), MAX_WAITING);
     }
 

@@ -321,13 +321,13 @@ impl Subscription {
 
     /// The limit of unacknowledged messages for one consumer; 0 = no limit.
     fn max_unacked_per_consumer(&self, cx: &Context) -> u64 {
-        let broker = cx.settings.max_unacked_messages_per_consumer;
+        let broker = cx.settings.policies.max_unacked_per_consumer;
         self.max_unacked.consumer.unwrap_or(broker).into()
     }
 
     /// The limit of unacknowledged messages for all consumers together.
     fn max_unacked_per_subscription(&self, cx: &Context) -> u64 {
-        let broker = cx.settings.max_unacked_messages_per_subscription;
+        let broker = cx.settings.policies.max_unacked_per_subscription;
         self.max_unacked.subscription.unwrap_or(broker).into()
     }
 

@@ -5,10 +5,11 @@ use super::produce::{dedup, rate};
 use super::{Topic, TopicContext, compaction};
 use crate::context::Context;
 use crate::keys::SubscriptionKey;
+use crate::metadata::MaxUnacked;
 use crate::metadata::global::is_events_topic;
-use crate::metadata::{NamespacePolicy, SubTypes, TopicPolicy};
 use crate::name::{Domain, TopicName};
 use crate::subscription::roles;
+use vela_config::SubTypes;
 
 /// Limits and switches of a topic. 0 = no limit.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
@@ -43,72 +44,23 @@ pub(super) struct Limits {
 
 impl Limits {
     pub(super) fn of(cx: &Context, name: &TopicName) -> Limits {
-        let settings = &cx.settings;
-        let none = NamespacePolicy::default();
-        let namespace = cx.metadata.namespace(name.namespace()).unwrap_or(&none);
-        let plain = TopicPolicy::default();
-        let topic = cx.metadata.topic_policy(name).unwrap_or(&plain);
-        let non_persistent = name.domain() == Domain::NonPersistent;
-        let limit = |topic: Option<u32>, namespace: Option<u32>, broker: u32| {
-            topic.or(namespace).unwrap_or(broker)
-        };
-        let compaction = topic
-            .compaction_threshold
-            .or(namespace.compaction_threshold);
+        let policies = cx.policies(name);
+        let is_persistent = name.domain() != Domain::NonPersistent;
+        let if_persistent = |limit: u64| if is_persistent { limit } else { 0 };
         Limits {
-            dedup: !non_persistent
-                && topic
-                    .deduplication
-                    .or(namespace.deduplication)
-                    .unwrap_or(settings.broker_deduplication_enabled),
-            encryption: (namespace.encryption_required || settings.encryption_require_on_producer)
-                && !is_events_topic(name),
-            producers: limit(
-                topic.max_producers,
-                namespace.max_producers_per_topic,
-                settings.max_producers_per_topic,
-            ),
-            consumers: limit(
-                topic.max_consumers,
-                namespace.max_consumers_per_topic,
-                settings.max_consumers_per_topic,
-            ),
-            consumers_per_subscription: limit(
-                topic.max_consumers_per_subscription,
-                namespace.max_consumers_per_subscription,
-                settings.max_consumers_per_subscription,
-            ),
-            subscriptions: limit(
-                topic.max_subscriptions,
-                namespace.max_subscriptions_per_topic,
-                settings.max_subscriptions_per_topic,
-            ),
-            message_size: topic.max_message_size.unwrap_or(0),
-            compaction_threshold: match non_persistent {
-                true => 0,
-                false => compaction.unwrap_or(settings.compaction_threshold),
-            },
-            delay_ms: match non_persistent {
-                true => 0,
-                false => topic
-                    .max_delivery_delay_ms
-                    .or(namespace.max_delivery_delay_ms)
-                    .unwrap_or(settings.delayed_delivery_max_delay_in_millis),
-            },
-            subscription_types: topic
-                .subscription_types
-                .or(namespace.subscription_types)
-                .or(settings.subscription_types_enabled),
-            delayed: !non_persistent
-                && topic
-                    .delayed_delivery
-                    .or(namespace.delayed_delivery)
-                    .unwrap_or(settings.delayed_delivery_enabled),
-            delay_tick_ms: topic
-                .delayed_delivery_tick_ms
-                .or(namespace.delayed_delivery_tick_ms)
-                .unwrap_or(settings.delayed_delivery_tick_time_millis),
-            ttl_seconds: expiry::ttl_seconds(cx, name),
+            dedup: is_persistent && policies.deduplication,
+            encryption: policies.encryption_required && !is_events_topic(name),
+            producers: policies.max_producers,
+            consumers: policies.max_consumers,
+            consumers_per_subscription: policies.max_consumers_per_subscription,
+            subscriptions: policies.max_subscriptions,
+            message_size: policies.max_message_size,
+            compaction_threshold: if_persistent(policies.compaction_threshold),
+            delay_ms: if_persistent(policies.delayed.max_ms.unwrap_or(0)),
+            subscription_types: policies.subscription_types,
+            delayed: is_persistent && policies.delayed.active == Some(true),
+            delay_tick_ms: policies.delayed.tick_ms,
+            ttl_seconds: policies.ttl_seconds,
         }
     }
 }
@@ -190,16 +142,19 @@ impl Topic {
         }
         self.charge_subscription(cx, key);
         let (sub, metadata) = (&mut self.subs[key], &cx.engine.metadata);
-        sub.max_unacked = metadata.max_unacked(&self.name);
-        let rates = cx.engine.consumer_rates(&self.name);
+        let policies = cx.engine.policies(&self.name);
+        sub.max_unacked = MaxUnacked {
+            consumer: Some(policies.max_unacked_per_consumer),
+            subscription: Some(policies.max_unacked_per_subscription),
+        };
         let named = metadata
             .topic_policy(&self.name)
             .and_then(|own| own.subscription_rates.get(&sub.name).copied());
         let own = match sub.is_replicator() {
-            true => rates.replicator,
-            false => named.or(rates.subscription),
+            true => policies.replicator_rate,
+            false => named.unwrap_or(policies.subscription_rate),
         };
-        let rates = [own, rates.topic].map(Option::unwrap_or_default);
+        let rates = [own, policies.dispatch_rate];
         self.has_relative_rate |= rates.iter().any(|rate| rate.relative);
         if cx
             .limits

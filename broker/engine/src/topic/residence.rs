@@ -148,12 +148,12 @@ fn lingers_ms(topic: &Topic, cx: &TopicContext<'_>) -> u64 {
         || quota::refuses_producers(topic);
     let mut seconds = u32::from(topic.rate.is_some());
     if (topic.subs.values(roles::any)).any(|sub| sub.throttle.is_some() && sub.delivered().0 > 0) {
-        let rates = cx.engine.consumer_rates(&topic.name);
+        let policies = cx.engine.policies(&topic.name);
         let own = cx.engine.metadata.topic_policy(&topic.name);
         let named = own
             .into_iter()
             .flat_map(|it| it.subscription_rates.values());
-        let all = named.chain(&rates.topic).chain(&rates.subscription);
+        let all = named.chain([&policies.dispatch_rate, &policies.subscription_rate]);
         seconds = all.map(|rate| rate.period_seconds).fold(seconds, u32::max);
     }
     (u64::from(seconds) * 1000).max(u64::from(has_status) * STATUS_MS)

@@ -70,12 +70,13 @@ fn the_engine_applies_global_policies_where_there_is_no_local_one() {
     metadata.apply(
         "topic-policies/persistent/t/n/x",
         Some(&Bytes::from(document.to_string())),
+        "standalone",
     );
     let policy = metadata
         .topic_policy(&TopicName::parse("t/n/x").unwrap())
         .unwrap();
     assert_eq!(
-        (policy.max_producers, policy.max_consumers),
+        (policy.set.max_producers, policy.set.max_consumers),
         (Some(1), Some(3))
     );
     let rates = ["a", "b"].map(|name| policy.subscription_rates[name].limit.messages);

@@ -16,7 +16,7 @@ use super::retention::MINUTE;
 fn config() -> WorldConfig {
     let mut config = super::merging::config();
     config.settings.unload_at_once(true);
-    config.settings.broker_delete_inactive_topics_enabled = false;
+    config.settings.policies.inactive.delete = false;
     config.packing = Packing {
         keep: 0,
         most: 10_000,

@@ -47,7 +47,7 @@ fn the_end_of_a_topic_is_no_news_for_clients_that_do_not_know_the_command() {
 fn a_refused_message_closes_its_producer_and_not_the_connection() {
     for version in BRITTLE {
         let mut config = WorldConfig::default();
-        config.settings.delayed_delivery_max_delay_in_millis = 1000;
+        config.settings.policies.delayed.max_ms = Some(1000);
         let mut world = World::new(config);
         let (topic, other) = (world.topic_on(1, "t"), world.topic_on(0, "other"));
         let mut client = Client::connect_as(&mut world, 0, version);

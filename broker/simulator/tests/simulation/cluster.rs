@@ -72,7 +72,10 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
         managed_ledger_max_entries_per_ledger: 1 << rng.below(7),
         checkpoint_interval_bytes: 32 << (10 + rng.below(5)),
         segment_cleaning_interval_ms: 1000 << rng.below(4),
-        broker_deduplication_enabled: rng.one_in(3),
+        policies: vela_metadata::policy::AppliedPolicies {
+            deduplication: rng.one_in(3),
+            ..Settings::default().policies
+        },
         keep_alive_interval_seconds: 0,
         policy_grace_ms: 0,
         ..Settings::default()

@@ -456,7 +456,7 @@ fn a_batch_that_cannot_be_opened_stays_and_so_do_deletions_behind_it() {
 #[test]
 fn the_threshold_is_the_topics_then_the_namespaces_then_the_brokers() {
     let mut config = small();
-    config.settings.compaction_threshold = 1;
+    config.settings.policies.compaction_threshold = 1;
     config.settings.compaction_monitor_interval_ms = 100;
     let mut table = Table::new(config);
     let own = policies_key(&table.topic);

@@ -284,7 +284,7 @@ fn a_client_that_does_not_read_is_sent_a_window_only() {
 #[test]
 fn unacknowledged_messages_stop_a_shared_consumer() {
     let mut config = WorldConfig::default();
-    config.settings.max_unacked_messages_per_consumer = 10;
+    config.settings.policies.max_unacked_per_consumer = 10;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     for i in 0..30 {
         client.send(&mut world, 1, i, &format!("{i}"));

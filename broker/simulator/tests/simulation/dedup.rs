@@ -12,7 +12,7 @@ const NONE: u64 = u64::MAX;
 
 pub fn config() -> WorldConfig {
     let mut config = WorldConfig::default();
-    config.settings.broker_deduplication_enabled = true;
+    config.settings.policies.deduplication = true;
     config.settings.checkpoint_interval_bytes = 64 << 10;
     config
 }
@@ -291,7 +291,7 @@ fn a_start_without_it_forgets() {
     one(&mut world, &client, 1, 5);
     receipts(&mut world, &mut client);
     for (enabled, last) in [(true, 5), (false, -1), (true, -1)] {
-        world.config.settings.broker_deduplication_enabled = enabled;
+        world.config.settings.policies.deduplication = enabled;
         world.restart();
         world.wake_all();
         world.run_until_idle();

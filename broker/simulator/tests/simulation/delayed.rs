@@ -234,7 +234,7 @@ fn switched_off_everything_goes_at_once() {
     let (mut world, _, mut client) = subscribed(SubType::Shared, 100);
     send(&mut client, &mut world, 0, 3_600_000, "k");
     client.expect_silence(&mut world);
-    world.configure(|settings| settings.delayed_delivery_enabled = false);
+    world.configure(|settings| settings.policies.delayed.active = Some(false));
     assert_eq!(client.texts(&mut world), ["0"]);
     send(&mut client, &mut world, 1, 3_600_000, "k");
     assert_eq!(client.texts(&mut world), ["1"]);
@@ -252,7 +252,7 @@ fn switched_off_everything_goes_at_once() {
 #[test]
 fn what_is_due_respects_the_limit_of_a_subscription() {
     let (mut world, topic, mut client) = world(|settings| {
-        settings.max_unacked_messages_per_subscription = 2;
+        settings.policies.max_unacked_per_subscription = 2;
     });
     join(&mut client, &mut world, &topic, 7, SubType::Shared);
     client.flow(&mut world, 7, 100);

@@ -85,14 +85,14 @@ fn a_rate_is_one_episode_however_often_it_releases() {
     let topic_rate = Cause::TopicRate(Some(Origin::Setting));
     let cases: [(Configure, _, _); 3] = [
         (
-            |c| c.settings.max_publish_rate_per_topic_in_messages = 10,
+            |c| c.settings.policies.publish_rate.messages = 10,
             topic_rate.clone(),
             (10, Unit::Messages),
         ),
         (
             |c| {
-                c.settings.max_publish_rate_per_topic_in_messages = 500;
-                c.settings.max_publish_rate_per_topic_in_bytes = 10_000;
+                c.settings.policies.publish_rate.messages = 500;
+                c.settings.policies.publish_rate.bytes = 10_000;
             },
             topic_rate,
             (10_000, Unit::Bytes),
@@ -142,8 +142,7 @@ fn a_producer_without_a_limit_is_told_of_its_connection() {
 
 #[test]
 fn missing_acks_are_blamed_on_a_held_connection() {
-    let (mut world, topic, mut client) =
-        setup(|c| c.settings.max_publish_rate_per_topic_in_messages = 10);
+    let (mut world, topic, mut client) = setup(|c| c.settings.policies.publish_rate.messages = 10);
     client.consume(&mut world, &topic, "s", false, 7, 1000);
     publish(&mut world, &client, 100, 1);
     let rate = Cause::TopicRate(Some(Origin::Setting));
@@ -282,11 +281,11 @@ fn a_subscription_lacks_permits_then_acks_then_consumers() {
 fn each_limit_of_unacknowledged_messages_is_told_apart() {
     let cases: [(Configure, _); 3] = [
         (
-            |c| c.settings.max_unacked_messages_per_consumer = 10,
+            |c| c.settings.policies.max_unacked_per_consumer = 10,
             Cause::ConsumerUnacked,
         ),
         (
-            |c| c.settings.max_unacked_messages_per_subscription = 10,
+            |c| c.settings.policies.max_unacked_per_subscription = 10,
             Cause::SubscriptionUnacked,
         ),
         (

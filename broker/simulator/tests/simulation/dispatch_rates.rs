@@ -28,8 +28,8 @@ pub fn limit_at_random(settings: &mut Settings, rng: &mut Rng) {
         period_seconds: rng.range(1, 2) as u32,
         relative: rng.one_in(4),
     };
-    settings.consumer_rates.topic = Some(rate());
-    settings.consumer_rates.subscription = Some(rate());
+    settings.policies.dispatch_rate = rate();
+    settings.policies.subscription_rate = rate();
     settings.dispatch_throttling_rate = rate().limit;
 }
 

@@ -79,7 +79,7 @@ fn the_index_is_continuous_over_batches_markers_ledgers_and_crashes() {
     for seed in seeds(8) {
         let (mut rng, mut config) = (Rng::new(seed), config());
         config.settings.managed_ledger_max_entries_per_ledger = 7;
-        config.settings.broker_deduplication_enabled = seed % 2 == 0;
+        config.settings.policies.deduplication = seed % 2 == 0;
         let (mut world, topic) = (World::new(config), merging::topic(0));
         Client::producing(&mut world, 0, &topic).subscribe(&mut world, &topic, "keep", false, 1);
         for _ in 0..20 {
@@ -238,7 +238,7 @@ fn a_sort_keeps_the_index_and_does_not_set_it_back() {
 fn seek_and_expiry_use_the_time_of_the_broker() {
     let mut config = config();
     config.settings.message_expiry_check_interval_ms = 1000;
-    config.settings.ttl_duration_default_in_seconds = 25;
+    config.settings.policies.ttl_seconds = 25;
     let (mut world, topic) = (World::new(config), merging::topic(0));
     let mut client = Client::producing(&mut world, 0, &topic);
     client.subscribe(&mut world, &topic, "s", false, 1);

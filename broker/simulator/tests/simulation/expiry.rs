@@ -83,7 +83,7 @@ fn old_messages_leave_every_durable_subscription_and_no_consumer_is_closed() {
 #[test]
 fn messages_from_a_clock_that_is_ahead_expire_by_the_brokers_clock() {
     let mut config = config();
-    config.settings.ttl_duration_default_in_seconds = 10;
+    config.settings.policies.ttl_seconds = 10;
     config.settings.managed_ledger_max_entries_per_ledger = 2;
     let (mut world, topic, mut client) = World::new(config).with_producer(0);
     client.subscribe(&mut world, &topic, "s", true, 1);
@@ -104,8 +104,8 @@ fn messages_from_a_clock_that_is_ahead_expire_by_the_brokers_clock() {
 #[test]
 fn who_was_blocked_by_old_messages_goes_on() {
     let mut config = config();
-    config.settings.max_unacked_messages_per_consumer = 2;
-    config.settings.ttl_duration_default_in_seconds = 10;
+    config.settings.policies.max_unacked_per_consumer = 2;
+    config.settings.policies.ttl_seconds = 10;
     let (mut world, topic, mut client) = World::new(config).with_producer(0);
     client.consume(&mut world, &topic, "s", true, 1, 10);
     for text in ["a", "b"] {
@@ -123,7 +123,7 @@ fn who_was_blocked_by_old_messages_goes_on() {
 #[test]
 fn policies_win() {
     let mut config = config();
-    config.settings.ttl_duration_default_in_seconds = 10;
+    config.settings.policies.ttl_seconds = 10;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     client.subscribe(&mut world, &topic, "s", true, 1);
     let mut expires = |world: &mut World| {
@@ -173,7 +173,7 @@ fn a_suspended_ttl_waits_once_and_what_has_expired_stays_so() {
     let mut config = config();
     config.settings.policy_grace_ms = 5 * TTL;
     // The default must not apply while the policy that overrides it is suspended.
-    config.settings.ttl_duration_default_in_seconds = 5;
+    config.settings.policies.ttl_seconds = 5;
     let mut world = World::new(config);
     let topic = world.topic_on(1, "t");
     let send = |world: &mut World| {
@@ -183,7 +183,7 @@ fn a_suspended_ttl_waits_once_and_what_has_expired_stays_so() {
     };
     send(&mut world);
     let stored = grace::suspend(&r#"{"message_ttl_in_seconds": 10}"#.into()).unwrap();
-    world.put_metadata(grace::GRACE, grace::GRACE_RUNNING);
+    world.put_metadata(vela_metadata::Table::Grace.all(), grace::GRACE_RUNNING);
     world.put_metadata(NAMESPACE, stored.as_bytes());
     world.crash(|_, _| Kept::Nothing);
     world.pass(5 * TTL - EVERY, EVERY);
@@ -343,7 +343,7 @@ fn nothing_young_goes_and_nothing_old_stays() {
         config.settings.backlog_quota_check_interval_ms = Some(EVERY);
         config.settings.active_consumer_failover_delay_time_millis = 0;
         config.settings.managed_ledger_max_entries_per_ledger = 10;
-        config.settings.max_unacked_messages_per_consumer = 8;
+        config.settings.policies.max_unacked_per_consumer = 8;
         let mut world = World::new(config);
         // A quota by age that evicts has to do the same as a TTL.
         if seed % 3 == 2 {

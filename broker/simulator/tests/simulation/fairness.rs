@@ -1,7 +1,6 @@
 //! Expensive commands are spread over turns: a connection with many requests does not delay other connections.
 
 use bytes::BytesMut;
-use vela_config::TopicType;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{ServerError, base_command::Type};
 
@@ -146,8 +145,7 @@ fn a_pattern_over_many_names_is_applied_in_parts() {
 #[test]
 fn questions_about_topics_wait_for_slow_answers_and_none_is_refused() {
     let mut config = WorldConfig::default();
-    config.settings.allow_auto_topic_creation_type = TopicType::Partitioned;
-    config.settings.default_num_partitions = 3;
+    config.settings.policies.auto_creation.partitions = 3;
     let mut world = World::new(config);
     let mut client = Client::connect(&mut world, 0);
     const QUESTIONS: u64 = 1500;

@@ -102,15 +102,15 @@ impl Run {
         let settings = &mut config.settings;
         settings.keep_alive_interval_seconds = 0;
         settings.active_consumer_failover_delay_time_millis = 0;
-        settings.broker_delete_inactive_topics_enabled = false;
+        settings.policies.inactive.delete = false;
         settings.message_expiry_check_interval_ms = 1000;
         settings.retention_check_interval_ms = 1000;
         settings.backlog_quota_check_interval_ms = Some(1000);
         settings.is_delayed_delivery_deliver_at_time_strict = true;
         settings.delayed_delivery_max_entries_in_memory = [4, 1000][seed as usize % 2];
-        settings.max_unacked_messages_per_consumer = MAX_UNACKED as u32;
-        settings.max_unacked_messages_per_subscription = 2 * MAX_UNACKED as u32;
-        settings.broker_deduplication_enabled = seed.is_multiple_of(3);
+        settings.policies.max_unacked_per_consumer = MAX_UNACKED as u32;
+        settings.policies.max_unacked_per_subscription = 2 * MAX_UNACKED as u32;
+        settings.policies.deduplication = seed.is_multiple_of(3);
         let (world, topic, client) = World::new(config).with_client(1);
         let mut run = Run {
             world,

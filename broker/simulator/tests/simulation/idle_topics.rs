@@ -18,7 +18,7 @@ use super::retention::{HOUR, MINUTE};
 fn config(unloads: bool) -> WorldConfig {
     let mut config = WorldConfig::sized(2, 1);
     config.settings.keep_alive_interval_seconds = 0;
-    config.settings.broker_delete_inactive_topics_enabled = false;
+    config.settings.policies.inactive.delete = false;
     config.settings.unload_at_once(unloads);
     config
 }

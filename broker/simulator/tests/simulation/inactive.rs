@@ -19,7 +19,7 @@ fn config() -> WorldConfig {
     let mut config = WorldConfig::default();
     let settings = &mut config.settings;
     settings.broker_delete_inactive_topics_frequency_ms = EVERY;
-    settings.broker_delete_inactive_topics_max_inactive_duration_ms = AFTER;
+    settings.policies.inactive.after_ms = AFTER;
     config
 }
 
@@ -145,7 +145,7 @@ fn policies_win() {
 #[test]
 fn the_settings_switch_it_off_and_policies_on() {
     let mut config = config();
-    config.settings.broker_delete_inactive_topics_enabled = false;
+    config.settings.policies.inactive.delete = false;
     let (mut world, topic, client) = World::new(config).with_producer(1);
     world.cut(client.peer);
     world.run_until_idle();
@@ -245,7 +245,7 @@ impl Run {
         let mut config = config();
         config.cores = rng.range(1, 3) as u16;
         config.shards = u32::from(config.cores);
-        config.settings.broker_delete_inactive_topics_when_caught_up = caught_up;
+        config.settings.policies.inactive.caught_up = caught_up;
         Run {
             world: World::new(config),
             rng,

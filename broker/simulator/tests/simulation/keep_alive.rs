@@ -97,7 +97,7 @@ fn a_holder_whose_publishes_wait_is_asked_and_heard_later() {
 #[test]
 fn a_rate_excuses_silence_for_ten_intervals_and_memory_for_ever() {
     for by_rate in [false, true] {
-        let mut world = World::with_settings(|s| s.max_publish_rate_per_topic_in_messages = 1);
+        let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 1);
         let mut client = Client::connect(&mut world, 0);
         if by_rate {
             client.producer(&mut world, "t", 1);
@@ -115,7 +115,7 @@ fn a_rate_excuses_silence_for_ten_intervals_and_memory_for_ever() {
 /// Only silence is bounded: a peer that sends a frame now and then may be held for as long as its rate requires.
 #[test]
 fn whoever_is_heard_while_a_rate_holds_it_stays() {
-    let mut world = World::with_settings(|s| s.max_publish_rate_per_topic_in_messages = 1);
+    let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 1);
     let client = Client::producing(&mut world, 0, "t");
     client.send_batch(&mut world, 1, 0, i32::MAX, "x");
     for _ in 0..10 {

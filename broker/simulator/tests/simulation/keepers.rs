@@ -33,7 +33,7 @@ fn config() -> WorldConfig {
     config.settings.managed_ledger_max_entries_per_ledger = 30;
     config.settings.retention_check_interval_ms = MINUTE;
     config.settings.backlog_quota_check_interval_ms = Some(MINUTE);
-    config.settings.broker_delete_inactive_topics_enabled = false;
+    config.settings.policies.inactive.delete = false;
     config
 }
 
@@ -294,7 +294,7 @@ fn an_open_ledger_goes_at_its_age_and_a_terminated_one_with_its_inactive_topic()
     for expected in [Keeper::Ledger, Keeper::Termination] {
         let mut config = config();
         config.settings.managed_ledger_max_entries_per_ledger = 1000;
-        config.settings.broker_delete_inactive_topics_enabled = expected == Keeper::Termination;
+        config.settings.policies.inactive.delete = expected == Keeper::Termination;
         let mut world = World::new(config);
         let mut client = Client::producing(&mut world, 0, TOPIC);
         publish(&mut world, &mut client);

@@ -90,7 +90,7 @@ fn an_acknowledgment_of_what_waits_makes_room() {
 fn a_consumer_with_too_much_unacknowledged_holds_up_its_own_keys_only() {
     let (mut world, topic, mut client) = filled(&[]);
     world.configure(|settings| {
-        settings.max_unacked_messages_per_consumer = 2;
+        settings.policies.max_unacked_per_consumer = 2;
     });
     low_and_high(&mut client, &mut world, &topic);
     client.flow(&mut world, 7, 100);
@@ -113,7 +113,7 @@ fn a_consumer_with_too_much_unacknowledged_holds_up_its_own_keys_only() {
 fn a_subscription_with_too_much_unacknowledged_reads_nothing_new() {
     let (mut world, topic, mut client) = filled(&[]);
     world.configure(|settings| {
-        settings.max_unacked_messages_per_subscription = 2;
+        settings.policies.max_unacked_per_subscription = 2;
     });
     low_and_high(&mut client, &mut world, &topic);
     client.flow(&mut world, 7, 100);

@@ -1,6 +1,5 @@
 //! The V5 API on ordinary topics, on two cores: layouts, their watchers, and groups that share a topic's segments.
 
-use vela_config::TopicType;
 use vela_engine::Metadata;
 use vela_engine::name::TopicName;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
@@ -165,8 +164,7 @@ fn a_peer_that_does_not_read_is_told_the_newest_state_once() {
 #[test]
 fn a_missing_topic_that_is_to_have_partitions_is_made_when_it_is_looked_up() {
     let mut config = WorldConfig::default();
-    config.settings.allow_auto_topic_creation_type = TopicType::Partitioned;
-    config.settings.default_num_partitions = 3;
+    config.settings.policies.auto_creation.partitions = 3;
     let mut world = World::new(config);
     for core in 0..2 {
         let mut client = Client::connect(&mut world, core);

@@ -32,10 +32,10 @@ fn refused_consumer(
 #[test]
 fn producers_and_consumers_of_a_topic_are_limited() {
     let mut config = WorldConfig::default();
-    config.settings.max_producers_per_topic = 2;
-    config.settings.max_consumers_per_topic = 3;
-    config.settings.max_consumers_per_subscription = 2;
-    config.settings.max_subscriptions_per_topic = 2;
+    config.settings.policies.max_producers = 2;
+    config.settings.policies.max_consumers = 3;
+    config.settings.policies.max_consumers_per_subscription = 2;
+    config.settings.policies.max_subscriptions = 2;
     let (mut world, topic, mut client) = World::new(config).with_client(1);
     for id in 1..=2 {
         client.producer(&mut world, &topic, id);
@@ -71,7 +71,7 @@ fn producers_and_consumers_of_a_topic_are_limited() {
 fn a_namespace_has_no_more_topics_than_it_may() {
     const TOO_MANY: &str = "Exceed maximum number of topics in namespace.";
     let mut config = WorldConfig::default();
-    config.settings.max_topics_per_namespace = 2;
+    config.settings.policies.max_topics = 2;
     let mut world = World::new(config);
     let topics = [world.topic_on(0, "a"), world.topic_on(1, "b")];
     let (third, other) = (world.topic_on(0, "c"), world.topic_on(1, "d"));
@@ -217,7 +217,7 @@ fn encryption_is_demanded_of_producers_and_of_each_message() {
 #[test]
 fn a_topic_limits_the_size_and_the_delay_of_a_message() {
     let mut config = WorldConfig::default();
-    config.settings.delayed_delivery_max_delay_in_millis = 500;
+    config.settings.policies.delayed.max_ms = Some(500);
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     for (sequence, at) in [(0, 1_500), (1, 1_501), (2, 10)] {
         let metadata = proto::MessageMetadata {

@@ -20,7 +20,7 @@ fn config() -> WorldConfig {
         namespaces: vec!["greedy/n".into(), "quiet/n".into()],
         ..WorldConfig::default()
     };
-    config.settings.broker_deduplication_enabled = true;
+    config.settings.policies.deduplication = true;
     config
 }
 
@@ -246,7 +246,7 @@ fn a_full_broker_refuses_admin_requests_that_grow_and_takes_those_that_shrink() 
 #[test]
 fn a_full_broker_stores_no_schema_or_partitions_of_a_large_tenant() {
     let mut world = world();
-    world.configure(|it| it.allow_auto_topic_creation_type = vela_config::TopicType::Partitioned);
+    world.configure(|it| it.policies.auto_creation.partitions = 1);
     let schema = proto::Schema {
         r#type: proto::schema::Type::String as i32,
         ..Default::default()

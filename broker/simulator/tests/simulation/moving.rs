@@ -172,10 +172,9 @@ impl Run {
         (config.cores, config.shards) = (rng.range(2, 3) as CoreId, rng.range(1, 6) as u32);
         let settings = &mut config.settings;
         settings.keep_alive_interval_seconds = 0;
-        settings.broker_deduplication_enabled = false;
+        settings.policies.deduplication = false;
         settings.max_unacked_messages_per_broker = (rng.below(2) * rng.range(6, 30)) as u32;
-        settings.max_publish_rate_per_topic_in_messages =
-            u64::from(rng.one_in(4)) * rng.range(5, 50);
+        settings.policies.publish_rate.messages = u64::from(rng.one_in(4)) * rng.range(5, 50);
         if rng.one_in(4) {
             super::dispatch_rates::limit_at_random(settings, &mut rng);
         }

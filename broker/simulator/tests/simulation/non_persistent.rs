@@ -262,7 +262,7 @@ fn subscriptions_end_with_their_last_consumer_and_topics_when_unused_for_long() 
 #[test]
 fn unused_topics_stay_where_the_setting_says_so() {
     let (mut world, _, client) = world(|settings| {
-        settings.broker_delete_inactive_topics_enabled = false;
+        settings.policies.inactive.delete = false;
     });
     world.cut(client.peer);
     for _ in 0..20 {
@@ -360,9 +360,9 @@ fn a_log_that_cannot_be_written_does_not_matter() {
 #[test]
 fn what_does_not_exist_for_them() {
     let (mut world, topic, mut client) = world(|settings| {
-        settings.broker_deduplication_enabled = true;
-        settings.delayed_delivery_max_delay_in_millis = 1;
-        settings.allow_auto_subscription_creation = false;
+        settings.policies.deduplication = true;
+        settings.policies.delayed.max_ms = Some(1);
+        settings.policies.auto_subscriptions = false;
     });
     let request = client.request();
     let mut compacted = say::subscribe(&topic, "s", false, 7, request);
@@ -485,8 +485,7 @@ fn partitions_and_lists() {
 #[test]
 fn a_first_use_may_make_a_partitioned_topic() {
     let (mut world, _, mut client) = world(|settings| {
-        settings.allow_auto_topic_creation_type = vela_config::TopicType::Partitioned;
-        settings.default_num_partitions = 4;
+        settings.policies.auto_creation.partitions = 4;
     });
     let base = "non-persistent://public/default/parts";
     assert_eq!(

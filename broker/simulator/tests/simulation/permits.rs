@@ -75,7 +75,7 @@ fn whole_returns_of_half_batches_are_bounded_by_the_queue() {
 #[test]
 fn a_nack_unblocks() {
     let mut config = WorldConfig::default();
-    config.settings.max_unacked_messages_per_consumer = 10;
+    config.settings.policies.max_unacked_per_consumer = 10;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     for i in 0..12 {
         client.send(&mut world, 1, i, &format!("{i}"));
@@ -180,8 +180,8 @@ fn without_batch_index_acks_a_batch_is_whole() {
 fn holes_survive_a_restart() {
     const MESSAGES: u64 = 120_000;
     let mut config = WorldConfig::default();
-    config.settings.max_unacked_messages_per_consumer = 0;
-    config.settings.max_unacked_messages_per_subscription = 0;
+    config.settings.policies.max_unacked_per_consumer = 0;
+    config.settings.policies.max_unacked_per_subscription = 0;
     config.wal.uncommitted_bytes_max = 64 << 20;
     let mut world = World::new(config);
     let topic = world.topic_on(1, "t");

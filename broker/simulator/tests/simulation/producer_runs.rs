@@ -127,7 +127,7 @@ fn config(rng: &mut Rng) -> WorldConfig {
     let mut config = WorldConfig::default();
     config.cores = rng.range(1, 3) as u16;
     config.shards = u32::from(config.cores);
-    config.settings.broker_deduplication_enabled = true;
+    config.settings.policies.deduplication = true;
     config.settings.managed_ledger_max_entries_per_ledger = rng.range(1, 20) as u32;
     config.settings.checkpoint_interval_bytes = rng.range(4 << 10, 64 << 10);
     config.settings.checkpoint_bytes_per_ms = 1 << rng.below(12);

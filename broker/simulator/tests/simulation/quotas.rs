@@ -161,7 +161,9 @@ fn a_suspended_quota_waits_for_one_whole_grace_period_and_never_again() {
     scene.open();
     scene.publish(8);
     let stored = grace::suspend(&quota(QuotaKind::Size, 5000, HOLD).into()).unwrap();
-    scene.world.put_metadata(grace::GRACE, grace::GRACE_RUNNING);
+    scene
+        .world
+        .put_metadata(vela_metadata::Table::Grace.all(), grace::GRACE_RUNNING);
     scene.world.put_metadata(NAMESPACE, stored.as_bytes());
     for _ in 0..2 {
         scene.crash();

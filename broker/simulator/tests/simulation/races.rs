@@ -83,7 +83,7 @@ fn read_all(world: &mut World, client: &mut Client, topic: &str) {
 #[test]
 fn what_is_held_of_a_ledger_that_is_gone_can_be_acknowledged() {
     let mut config = small();
-    config.settings.max_unacked_messages_per_consumer = 5;
+    config.settings.policies.max_unacked_per_consumer = 5;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     client.consume(&mut world, &topic, "s", false, 7, 1000);
     read_all(&mut world, &mut client, &topic);
@@ -311,7 +311,7 @@ fn unload_before(world: &mut World, topic: &str, peer: vela_simulator::Peer) -> 
 fn sends_behind_a_producer_that_is_refused_hold_nobody() {
     for core in [0, 1] {
         let mut config = WorldConfig::default();
-        config.settings.max_producers_per_topic = 1;
+        config.settings.policies.max_producers = 1;
         config.settings.max_message_publish_buffer_bytes = 200_000;
         let mut world = World::new(config);
         let topic = world.topic_on(1, "t");

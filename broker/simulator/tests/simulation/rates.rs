@@ -41,7 +41,7 @@ fn counts(world: &World, core: u16) -> HoldCounts {
 
 #[test]
 fn a_topic_rate_lets_a_burst_through_and_then_its_rate() {
-    let mut world = World::with_settings(|s| s.max_publish_rate_per_topic_in_messages = 10);
+    let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 10);
     let mut client = Client::producing(&mut world, 0, "t");
     client.send_many(&mut world, 0..100, "x");
     let burst = receipts(&mut world, &mut client);
@@ -88,7 +88,7 @@ fn a_publish_to_another_core_is_held_for_its_charge_and_is_no_pause() {
     let (mut world, _, mut client) = world(|config| {
         config.cores = 2;
         config.shards = 2;
-        config.settings.max_publish_rate_per_topic_in_messages = 1000;
+        config.settings.policies.publish_rate.messages = 1000;
     })
     .with_producer(1);
     client.send_many(&mut world, 0..10, "x");
@@ -103,12 +103,12 @@ fn a_publish_to_another_core_is_held_for_its_charge_and_is_no_pause() {
 #[test]
 fn a_rate_that_is_removed_or_raised_lets_its_waiters_go_at_once() {
     for rate in [0, 1_000_000] {
-        let mut world = World::with_settings(|s| s.max_publish_rate_per_topic_in_messages = 10);
+        let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 10);
         let mut client = Client::producing(&mut world, 0, "t");
         client.send_many(&mut world, 0..500, "x");
         assert!(receipts(&mut world, &mut client) < 20);
         set(&mut world, |settings| {
-            settings.max_publish_rate_per_topic_in_messages = rate
+            settings.policies.publish_rate.messages = rate
         });
         let rest = receipts(&mut world, &mut client);
         assert!(rest >= 480, "{rest} receipts after the rate became {rate}");
@@ -118,7 +118,7 @@ fn a_rate_that_is_removed_or_raised_lets_its_waiters_go_at_once() {
 
 #[test]
 fn ping_flow_and_ack_pass_publishes_that_a_rate_holds() {
-    let mut world = World::with_settings(|s| s.max_publish_rate_per_topic_in_messages = 10);
+    let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 10);
     let mut client = Client::producing(&mut world, 0, "t");
     client.subscribe(&mut world, "other", "s", true, 7);
     let feeder = Client::producing(&mut world, 0, "other");
@@ -144,7 +144,7 @@ fn ping_flow_and_ack_pass_publishes_that_a_rate_holds() {
 #[test]
 fn a_hold_that_shrinks_to_a_rate_is_read_ahead_at_once() {
     let mut world = world(|config| {
-        config.settings.max_publish_rate_per_topic_in_messages = 1;
+        config.settings.policies.publish_rate.messages = 1;
         config.settings.max_pending_publish_requests_per_connection = 1;
     });
     let mut client = Client::producing(&mut world, 0, "t");
@@ -202,7 +202,7 @@ fn the_broker_rate_is_shared_by_all_cores() {
 fn several_publishes_over_the_rate_are_all_charged_and_leave_one_release() {
     // All frames of a completed read are processed; the debt is paid before the next read.
     let mut world = world(|config| {
-        config.settings.max_publish_rate_per_topic_in_messages = 10;
+        config.settings.policies.publish_rate.messages = 10;
         config.settings.publish_pacing = vela_engine::PublishPacing::Read;
     });
     let mut client = Client::producing(&mut world, 0, "t");
@@ -232,7 +232,7 @@ fn several_publishes_over_the_rate_are_all_charged_and_leave_one_release() {
 fn two_topics_with_their_own_rates_hold_one_connection_until_both_allow() {
     let mut world = world(|config| {
         config.namespaces.push("public/slow".into());
-        config.settings.max_publish_rate_per_topic_in_messages = 50;
+        config.settings.policies.publish_rate.messages = 50;
     });
     let policy = br#"{"publishMaxMessageRate":{"standalone":{"publishThrottlingRateInMsg":10,"publishThrottlingRateInByte":0}}}"#;
     world.apply_metadata("namespace/public/slow", policy);
@@ -285,7 +285,7 @@ fn a_resource_group_limits_the_topics_of_its_namespaces_together() {
 
 #[test]
 fn large_batches_of_five_producers_are_all_charged_and_all_delivered_once() {
-    let mut world = World::with_settings(|s| s.max_publish_rate_per_topic_in_messages = 500);
+    let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 500);
     let mut producers: Vec<Client> = (0..5)
         .map(|_| Client::producing(&mut world, 0, "t"))
         .collect();

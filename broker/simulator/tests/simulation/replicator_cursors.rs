@@ -30,7 +30,7 @@ fn config() -> WorldConfig {
     };
     config.settings.cluster_name = "a".into();
     config.settings.keep_alive_interval_seconds = 0;
-    config.settings.broker_delete_inactive_topics_enabled = false;
+    config.settings.policies.inactive.delete = false;
     config
 }
 

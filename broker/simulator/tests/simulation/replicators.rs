@@ -131,7 +131,7 @@ impl Source {
 fn receipts_name_the_source_position_and_only_deduplication_drops_repeats() {
     for dedup in [false, true] {
         let mut config = WorldConfig::default();
-        config.settings.broker_deduplication_enabled = dedup;
+        config.settings.policies.deduplication = dedup;
         let mut source = Source::new(config, true);
         assert_eq!(source.at("9:5"), (9, 5, true));
         assert_eq!(source.at("9:5"), (9, 5, !dedup));

@@ -156,8 +156,8 @@ fn what_was_not_synced_was_not_acknowledged() {
 #[test]
 fn sixty_thousand_holes_survive() {
     let mut config = WorldConfig::default();
-    config.settings.max_unacked_messages_per_consumer = 0;
-    config.settings.max_unacked_messages_per_subscription = 0;
+    config.settings.policies.max_unacked_per_consumer = 0;
+    config.settings.policies.max_unacked_per_subscription = 0;
     config.settings.max_pending_publish_requests_per_connection = 0;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     client.consume(&mut world, &topic, "s", true, 7, 1_000_000);

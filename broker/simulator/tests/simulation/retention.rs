@@ -96,8 +96,8 @@ fn either_limit_lets_whole_ledgers_go() {
 #[test]
 fn the_topic_wins_over_the_namespace_and_that_over_the_broker() {
     let mut config = config();
-    config.settings.default_retention_time_in_minutes = -1;
-    config.settings.default_retention_size_in_mb = -1;
+    config.settings.policies.retention.time_ms = None;
+    config.settings.policies.retention.bytes = None;
     let mut world = World::new(config);
     pass_through(&mut world, 25, 1);
     retain(&mut world, TOPIC, (60, -1));
@@ -139,7 +139,7 @@ fn what_an_upgrade_finds_waits_unless_its_retention_is_changed() {
         let mut world = World::new(config());
         retain_in_namespace(&mut world, (10, -1));
         pass_through(&mut world, 25, 1);
-        world.put_metadata(grace::GRACE, grace::GRACE_RUNNING);
+        world.put_metadata(vela_metadata::Table::Grace.all(), grace::GRACE_RUNNING);
         world.crash(|_, _| Kept::Nothing);
         world.pass(50 * MINUTE, MINUTE);
         assert_eq!(world.internal_stats(TOPIC).entries, 25);

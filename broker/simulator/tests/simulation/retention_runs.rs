@@ -47,7 +47,7 @@ impl Run {
     fn new(seed: u64) -> Self {
         let (mut rng, mut config) = (Rng::new(seed), config());
         let settings = &mut config.settings;
-        settings.broker_deduplication_enabled = rng.one_in(3);
+        settings.policies.deduplication = rng.one_in(3);
         settings.managed_ledger_max_entries_per_ledger = rng.range(3, 40) as u32;
         settings.managed_ledger_max_ledger_rollover_time_ms = rng.range(1, 10) * MINUTE;
         settings.segment_cleaning_interval_ms = rng.range(100, 5000);

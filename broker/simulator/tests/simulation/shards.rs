@@ -211,7 +211,7 @@ fn a_move_to_nowhere_is_refused() {
 #[test]
 fn the_limit_of_topics_counts_a_shard_once_wherever_it_is() {
     let mut config = WorldConfig::default();
-    config.settings.max_topics_per_namespace = 2;
+    config.settings.policies.max_topics = 2;
     let mut world = World::new(config);
     let mut client = Client::connect(&mut world, 0);
     let topics = ["a", "b", "c"].map(|name| world.topic_on(0, name));

@@ -63,12 +63,12 @@ pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
     settings.managed_ledger_max_entries_per_ledger = rng.range(1, 20) as u32;
     settings.managed_ledger_max_size_per_ledger = if rng.one_in(2) { 20_000 } else { 1 << 30 };
     settings.max_pending_publish_requests_per_connection = rng.range(2, 40) as u32;
-    settings.max_unacked_messages_per_consumer = if rng.one_in(2) {
+    settings.policies.max_unacked_per_consumer = if rng.one_in(2) {
         0
     } else {
         rng.range(1, 20) as u32
     };
-    settings.max_unacked_messages_per_subscription = if rng.one_in(2) {
+    settings.policies.max_unacked_per_subscription = if rng.one_in(2) {
         0
     } else {
         rng.range(1, 40) as u32
@@ -83,7 +83,7 @@ pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
         rng.range(1, 10) as u32
     };
     settings.is_delayed_delivery_deliver_at_time_strict = rng.one_in(2);
-    settings.delayed_delivery_tick_time_millis = rng.range(1, 1000);
+    settings.policies.delayed.tick_ms = rng.range(1, 1000);
     settings.delayed_delivery_max_entries_in_memory = if rng.one_in(2) {
         rng.range(1, 8) as u32
     } else {
@@ -92,7 +92,7 @@ pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
     settings.checkpoint_interval_bytes = rng.range(4 << 10, 64 << 10);
     settings.checkpoint_bytes_per_ms = 1 << rng.below(12);
     // Producer names are always new, so nothing is a duplicate; but the log has records of another kind.
-    settings.broker_deduplication_enabled = rng.one_in(4);
+    settings.policies.deduplication = rng.one_in(4);
     config.shard.block_bytes = 4096 << rng.below(4);
     config.shard.budget_bytes = 8 << (10 + rng.below(7));
     config.shard.cache_bytes = 8 << (10 + rng.below(5));
@@ -169,7 +169,7 @@ impl Run {
                 .is_delayed_delivery_deliver_at_time_strict
             {
                 true => 0,
-                false => world.config.settings.delayed_delivery_tick_time_millis,
+                false => world.config.settings.policies.delayed.tick_ms,
             },
             topics,
             subs,

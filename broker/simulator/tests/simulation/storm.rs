@@ -48,7 +48,7 @@ impl Storm {
     fn new(seed: u64) -> Storm {
         let mut rng = Rng::new(seed);
         let mut config = config(&mut rng, Fault::None);
-        config.settings.broker_delete_inactive_topics_enabled = rng.one_in(2);
+        config.settings.policies.inactive.delete = rng.one_in(2);
         Storm {
             world: World::new(config),
             rng,

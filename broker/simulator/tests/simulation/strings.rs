@@ -185,7 +185,7 @@ fn any_bytes_come_back_as_they_were_sent_after_a_restart_too() {
 #[test]
 fn deduplication_tells_names_apart_that_are_no_text() {
     let mut config = WorldConfig::default();
-    config.settings.broker_deduplication_enabled = true;
+    config.settings.policies.deduplication = true;
     let (mut world, topic, mut client) = World::new(config).with_client(1);
     for (id, name) in [(1, b"p\xff"), (2, b"p\xfe")] {
         let request = client.request();

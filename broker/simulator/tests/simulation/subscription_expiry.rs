@@ -28,7 +28,7 @@ fn names(world: &mut World, topic: &str) -> Vec<String> {
 #[test]
 fn a_subscription_goes_when_nobody_was_connected_for_its_time() {
     let mut config = config();
-    config.settings.subscription_expiration_time_minutes = 1;
+    config.settings.policies.expiration_minutes = 1;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     client.subscribe(&mut world, &topic, "used", true, 1);
     let visit = |world: &mut World, client: &mut Client| {
@@ -59,7 +59,7 @@ fn a_subscription_goes_when_nobody_was_connected_for_its_time() {
 #[test]
 fn the_time_of_the_namespace_wins() {
     let mut config = config();
-    config.settings.subscription_expiration_time_minutes = 1;
+    config.settings.policies.expiration_minutes = 1;
     config.settings.policy_grace_ms = 5 * MINUTE;
     let mut world = World::new(config);
     let topic = world.topic_on(1, "t");
@@ -86,7 +86,7 @@ fn the_time_counts_from_the_creation_or_the_start_and_not_from_the_first_check()
     for restarts in [false, true] {
         let mut config = config();
         config.settings.subscription_expiry_check_interval_ms = MINUTE;
-        config.settings.subscription_expiration_time_minutes = 1;
+        config.settings.policies.expiration_minutes = 1;
         let mut world = World::new(config);
         let topic = world.topic_on(1, "t");
         world.pass(10 * MINUTE + EVERY, EVERY);

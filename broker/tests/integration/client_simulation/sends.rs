@@ -88,7 +88,7 @@ impl Run {
         let mut world = WorldConfig::default();
         world.cores = rng.range(1, 3) as u16;
         world.shards = u32::from(world.cores) * rng.range(1, 2) as u32;
-        world.settings.broker_deduplication_enabled = true;
+        world.settings.policies.deduplication = true;
         world.settings.max_message_size = 16 << 10;
         world.settings.max_pending_publish_requests_per_connection = rng.range(2, 1_000) as u32;
         world.shard.block_bytes = 4096 << rng.below(4);

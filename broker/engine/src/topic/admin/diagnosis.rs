@@ -402,9 +402,9 @@ impl<'a> Diagnosis<'a> {
     fn rate_origin(&self, topic: &Topic) -> Origin {
         let own = self.cx.metadata.topic_policy(&topic.name);
         let namespace = self.cx.metadata.namespace(topic.name.namespace());
-        if own.is_some_and(|policy| policy.publish_rate.is_some()) {
+        if own.is_some_and(|policy| policy.set.publish_rate.is_some()) {
             Origin::Topic
-        } else if namespace.is_some_and(|policy| policy.publish_rate.is_some()) {
+        } else if namespace.is_some_and(|policy| policy.set.publish_rate.is_some()) {
             Origin::Namespace
         } else {
             Origin::Setting

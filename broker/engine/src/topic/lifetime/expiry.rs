@@ -2,19 +2,10 @@
 //! It is set by `ttlDurationDefaultInSeconds`, a namespace's `message_ttl_in_seconds` or a topic's `messageTTLInSeconds`.
 
 use super::quota::slowest_subscription;
-use crate::context::Context;
-use crate::name::TopicName;
 use crate::timers::{Check, Timer};
 use crate::topic::consume::cursor;
 use crate::topic::reads::{self, AgeSearch, PendingRead, Progress};
 use crate::topic::{Topic, TopicContext};
-
-/// The TTL of a topic, seconds; 0 = none.
-pub(crate) fn ttl_seconds(cx: &Context, topic: &TopicName) -> u32 {
-    cx.metadata
-        .ttl_seconds(topic)
-        .unwrap_or(cx.settings.ttl_duration_default_in_seconds)
-}
 
 fn is_search(read: &PendingRead) -> bool {
     matches!(read, PendingRead::Ttl(..))
@@ -33,7 +24,7 @@ pub(crate) fn restart(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 
 /// Begins to search for the first message that has not expired, if the topic has a TTL and a backlog.
 pub(super) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) {
-    let ttl_ms = u64::from(ttl_seconds(cx.engine, &topic.name)) * 1000;
+    let ttl_ms = u64::from(cx.engine.policies(&topic.name).ttl_seconds) * 1000;
     if ttl_ms > 0
         && !topic.reads.iter().any(is_search)
         && let Some((_, from)) = slowest_subscription(topic)

@@ -90,7 +90,7 @@ impl Rules {
             limits: Limits::of(cx, name),
             retention: retention::applied(cx, name),
             offload: offload::applied(cx, name),
-            quotas: cx.metadata.quotas(name, &cx.settings.backlog_quotas),
+            quotas: Quotas::of(&cx.policies(name)),
             expiration_minutes: match cx.metadata.is_scalable(name) {
                 true => 0,
                 false => inactive::expiration_minutes(cx, name),

@@ -13,26 +13,13 @@
 
 use super::{Fate, retention};
 use crate::context::Context;
-use crate::metadata::InactivePolicy;
 use crate::name::{Domain, TopicName};
-use crate::settings::Settings;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::reads::PendingRead;
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext, replicated_subscriptions};
 use vela_log::CursorRole;
-
-fn default_policy(settings: &Settings) -> InactivePolicy {
-    InactivePolicy {
-        delete: settings.broker_delete_inactive_topics_enabled,
-        caught_up: settings.broker_delete_inactive_topics_when_caught_up,
-        after_ms: match settings.broker_delete_inactive_topics_max_inactive_duration_ms {
-            0 => settings.broker_delete_inactive_topics_frequency_ms.max(1),
-            after => after,
-        },
-    }
-}
 
 /// For how many milliseconds a topic may be unused, and whether subscriptions without a backlog count as unused.
 /// `None` if the topic is never deleted.
@@ -41,9 +28,7 @@ pub(super) fn rule(cx: &Context, name: &TopicName, had_entries: bool) -> Option<
         return None;
     }
     let own = cx.metadata.topic_policy(name);
-    let inherited = || cx.metadata.namespace(name.namespace())?.inactive;
-    let policy = own.and_then(|own| own.inactive).or_else(inherited);
-    let policy = policy.unwrap_or_else(|| default_policy(&cx.settings));
+    let policy = cx.policies(name).inactive;
     if cx.settings.broker_close_inactive_topics_enabled {
         return (name.domain() == Domain::NonPersistent).then_some((policy.after_ms, false));
     }
@@ -52,7 +37,7 @@ pub(super) fn rule(cx: &Context, name: &TopicName, had_entries: bool) -> Option<
         return None;
     }
     // Retention has nothing to keep in a topic that never had a message. But a topic's own policy would be lost with it.
-    let retained_ms = match had_entries || own.is_some_and(|own| own.retention.is_some()) {
+    let retained_ms = match had_entries || own.is_some_and(|own| own.set.retention.is_some()) {
         true => retention::applied(cx, name).time_ms?,
         false => 0,
     };
@@ -116,8 +101,7 @@ pub(super) fn check_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Fate 
 
 /// How long a subscription of a topic may have no consumer; 0 = forever.
 pub(crate) fn expiration_minutes(cx: &Context, name: &TopicName) -> u32 {
-    let minutes = cx.metadata.expiration_minutes(name);
-    minutes.unwrap_or(cx.settings.subscription_expiration_time_minutes)
+    cx.policies(name).expiration_minutes
 }
 
 /// Whether a subscription is durable, and has had no consumer for more than so many minutes; 0 = forever.

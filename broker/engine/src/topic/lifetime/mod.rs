@@ -33,25 +33,27 @@ pub(crate) fn interval(check: Check, cx: &Context) -> Option<u64> {
     let (settings, metadata) = (&cx.settings, &cx.metadata);
     match check {
         Check::CompactionThreshold => {
-            let wanted = settings.compaction_threshold > 0 || metadata.has_compaction();
+            let wanted = settings.policies.compaction_threshold > 0
+                || metadata.any_policy(|it| it.compaction_threshold > Some(0));
             Some(settings.compaction_monitor_interval_ms).filter(|interval| wanted && *interval > 0)
         }
         Check::InactiveTopics => {
-            let wanted = settings.broker_delete_inactive_topics_enabled
+            let wanted = settings.policies.inactive.delete
                 || settings.broker_close_inactive_topics_enabled
-                || metadata.has_inactive();
+                || metadata.any_policy(|it| it.inactive.is_some_and(|it| it.delete));
             wanted.then(|| settings.broker_delete_inactive_topics_frequency_ms.max(1))
         }
         Check::Retention => Some(settings.retention_check_interval_ms),
         Check::MessageExpiry => {
-            let wanted = settings.ttl_duration_default_in_seconds > 0 || metadata.has_ttl();
+            let wanted = settings.policies.ttl_seconds > 0
+                || metadata.any_policy(|it| it.ttl_seconds > Some(0));
             wanted.then_some(settings.message_expiry_check_interval_ms)
         }
         // As in Pulsar, it is counted also while there are no quotas.
         Check::BacklogQuota => settings.backlog_quota_check_interval_ms,
         Check::SubscriptionExpiry => {
-            let wanted =
-                settings.subscription_expiration_time_minutes > 0 || metadata.has_expiration();
+            let wanted = settings.policies.expiration_minutes > 0
+                || metadata.any_policy(|it| it.expiration_minutes > Some(0));
             wanted.then_some(settings.subscription_expiry_check_interval_ms)
         }
     }

@@ -10,12 +10,9 @@ use crate::name::TopicName;
 use crate::time::Now;
 use crate::topic::Topic;
 
-/// Each value is the topic's own, else its namespace's, else the broker's.
+/// The thresholds in force on a topic.
 pub(super) fn applied(cx: &Context, name: &TopicName) -> OffloadPolicy {
-    let own = cx.metadata.topic_policy(name).map(|it| it.offload);
-    let shared = cx.metadata.namespace(name.namespace()).map(|it| it.offload);
-    let levels = [own, shared].into_iter().flatten();
-    levels.rfold(cx.settings.offload, |below, level| level.or(below))
+    cx.policies(name).offload
 }
 
 fn closed(topic: &Topic) -> impl Iterator<Item = &LedgerInfo> {

@@ -57,7 +57,7 @@ fn refusal(topic: &Topic, exceeded: &QuotaExceeded) -> OpenError {
 
 /// Applies the quotas that settings and policies give the topic.
 pub(crate) fn configure(topic: &mut Topic, cx: &Context) {
-    let quotas = cx.metadata.quotas(&topic.name, &cx.settings.backlog_quotas);
+    let quotas = Quotas::of(&cx.policies(&topic.name));
     if !topic.is_persistent() || topic.quota.is_none() && !quotas.is_limited() {
         return;
     }

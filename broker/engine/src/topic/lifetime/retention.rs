@@ -23,13 +23,7 @@ pub(crate) const WORTH_FREEING: u64 = 1 << 20;
 
 /// The topic's own retention, else its namespace's, else the broker's.
 pub(crate) fn applied(cx: &Context, name: &TopicName) -> Retention {
-    let own = cx.metadata.topic_policy(name).and_then(|own| own.retention);
-    let default = Retention::new(
-        cx.settings.default_retention_time_in_minutes,
-        cx.settings.default_retention_size_in_mb,
-    );
-    own.or_else(|| cx.metadata.namespace(name.namespace())?.retention)
-        .unwrap_or(default)
+    cx.policies(name).retention
 }
 
 /// Applies the current retention policy. A change is an operator's decision, so it ends the topic's grace period.

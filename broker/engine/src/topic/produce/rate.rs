@@ -73,15 +73,8 @@ pub(crate) fn remove(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 
 /// Applies the topic's rate and resource group from policies and settings.
 pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
-    let (metadata, settings) = (&cx.engine.metadata, &cx.engine.settings);
-    let namespace = metadata.namespace(topic.name.namespace());
-    let own = metadata
-        .topic_policy(&topic.name)
-        .and_then(|own| own.publish_rate);
-    let rate = own.or_else(|| namespace?.publish_rate).unwrap_or(Rate {
-        messages: settings.max_publish_rate_per_topic_in_messages,
-        bytes: settings.max_publish_rate_per_topic_in_bytes,
-    });
+    let rate = cx.engine.policies(&topic.name).publish_rate;
+    let namespace = cx.engine.metadata.namespace(topic.name.namespace());
     let group = namespace.and_then(|policy| policy.resource_group.clone());
     topic.group = group.map(|name| cx.limits.group(cx.engine, &name, cx.now));
     set(topic, cx, rate);

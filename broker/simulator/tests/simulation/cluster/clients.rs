@@ -286,7 +286,7 @@ impl Topic {
 
     /// Each consumer has got all messages in order. One that was sent again may be there again.
     pub fn check_order(&self) {
-        let is_once = self.is_calm || self.cluster.config.settings.broker_deduplication_enabled;
+        let is_once = self.is_calm || self.cluster.config.settings.policies.deduplication;
         for it in &self.model.borrow().subscriptions {
             let mut next = 0;
             for (id, number) in &it.delivered {

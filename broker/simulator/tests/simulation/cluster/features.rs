@@ -204,7 +204,7 @@ impl Pipeline {
 
 fn run(seed: u64, is_calm: bool, step: fn(&Run)) -> Counts {
     let mut config = config(seed, Planted::None);
-    config.settings.broker_deduplication_enabled = true;
+    config.settings.policies.deduplication = true;
     config.settings.is_delayed_delivery_deliver_at_time_strict = true;
     config.settings.delayed_delivery_max_entries_in_memory = [4, 16, 65_536][seed as usize % 3];
     let cluster = Cluster::new(seed, config);

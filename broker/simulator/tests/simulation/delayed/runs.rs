@@ -42,10 +42,10 @@ impl Model {
         (config.shard.extents, config.shard.cold_bytes) = (rng.range(20, 200) as usize, 16 << 10);
         let settings = &mut config.settings;
         settings.delayed_delivery_max_entries_in_memory = rng.pick(&[1, 2, 3, 8, 30]).unwrap();
-        settings.delayed_delivery_tick_time_millis = rng.range(1, 2_000);
+        settings.policies.delayed.tick_ms = rng.range(1, 2_000);
         settings.is_delayed_delivery_deliver_at_time_strict = rng.one_in(2);
         settings.managed_ledger_max_entries_per_ledger = 20;
-        settings.max_unacked_messages_per_subscription = 0;
+        settings.policies.max_unacked_per_subscription = 0;
         settings.unload_at_once(rng.one_in(3));
         let (mut world, topic, producer) = World::new(config).with_producer(1);
         // A seek finds every message again.
@@ -72,7 +72,7 @@ impl Model {
     }
 
     fn tick(&self) -> u64 {
-        self.world.config.settings.delayed_delivery_tick_time_millis
+        self.world.config.settings.policies.delayed.tick_ms
     }
 
     fn join(&mut self) {
@@ -98,7 +98,7 @@ impl Model {
         let settings = &self.world.config.settings;
         let early = match settings.is_delayed_delivery_deliver_at_time_strict {
             true => 0,
-            false => settings.delayed_delivery_tick_time_millis,
+            false => settings.policies.delayed.tick_ms,
         };
         let now = self.world.now.wall_ms;
         for (id, client) in &mut self.consumers {

@@ -147,7 +147,7 @@ impl Check<'_> {
         fields! { self, TopicStats = stats;
             gauges: backlog_size = ENTRY_BYTES * backlogs.max().unwrap_or(0) as u64,
                 storage_size = ENTRY_BYTES * self.stored.len() as u64,
-                deduplication = run.world.config.settings.broker_deduplication_enabled,
+                deduplication = run.world.config.settings.policies.deduplication,
                 created_ms = self.log.created_ms, offloaded_size = offloaded.map(|it| it.bytes).sum::<u64>(), owner = None,
                 waiting_publishers = run.producers.values().filter(|it| !it.is_ready).count() as u64,
                 epoch = run.producers.values().any(|it| it.name == WAITER && it.is_ready).then_some(0);

@@ -91,7 +91,7 @@ fn policies_do_to_idle_topics_what_they_do_to_loaded_ones() {
 #[test]
 fn a_default_broker_never_loads_a_topic_that_only_has_a_backlog() {
     let (mut world, _) = stored();
-    world.configure(|it| it.broker_delete_inactive_topics_enabled = true);
+    world.configure(|it| it.policies.inactive.delete = true);
     let before = loads(&world);
     world.pass(48 * HOUR, HOUR);
     assert_eq!(loads(&world), before);
@@ -120,7 +120,7 @@ fn a_quota_by_age_refuses_the_first_producer_of_an_idle_topic() {
 fn deduplication_forgets_each_producer_after_its_own_absence() {
     for unloads in [false, true] {
         let mut config = config(unloads);
-        config.settings.broker_deduplication_enabled = true;
+        config.settings.policies.deduplication = true;
         config
             .settings
             .broker_deduplication_producer_inactivity_timeout_ms = 150 * MINUTE;

@@ -45,7 +45,7 @@ impl Run {
         (config.cores, config.shards) = (2, 2);
         let settings = &mut config.settings;
         settings.managed_ledger_max_entries_per_ledger = 20;
-        settings.broker_deduplication_enabled = rng.one_in(3);
+        settings.policies.deduplication = rng.one_in(3);
         settings.unload_at_once(rng.one_in(3));
         let count = rng.range(2, 3) as usize;
         let mut regions = subscribed(count, &config);

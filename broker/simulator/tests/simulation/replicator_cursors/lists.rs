@@ -215,8 +215,8 @@ fn a_replicator_is_no_subscription_and_the_pump_no_client() {
 #[test]
 fn a_backlog_outlasts_retention_compaction_and_the_expiry_of_what_is_unused() {
     for mut config in [config(), unloading()] {
-        config.settings.broker_delete_inactive_topics_enabled = true;
-        config.settings.subscription_expiration_time_minutes = 1;
+        config.settings.policies.inactive.delete = true;
+        config.settings.policies.expiration_minutes = 1;
         let (mut world, mut producer) = replicating(config, json!({}));
         producer.publish_keyed(&mut world, 0, "key", "old");
         producer.publish_keyed(&mut world, 1, "key", "new");

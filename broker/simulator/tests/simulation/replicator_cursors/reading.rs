@@ -184,11 +184,11 @@ fn the_narrowest_rate_of_replicators_counts_entries_and_no_other_rate_applies() 
             messages: 30,
             bytes: 0,
         };
-        config.settings.consumer_rates.replicator = Some(DispatchRate {
+        config.settings.policies.replicator_rate = DispatchRate {
             limit,
             period_seconds: 1,
             relative: false,
-        });
+        };
         config.settings.dispatch_throttling_rate.messages = 1;
         let mut policies = json!({ "topicDispatchRate": { "a": rate(1) }, "subscriptionDispatchRate": { "a": rate(1) } });
         if expected <= 20 {

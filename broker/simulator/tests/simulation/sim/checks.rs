@@ -124,8 +124,9 @@ impl Run {
     fn check_progress(&self) {
         let settings = &self.world.config.settings;
         let limits = settings
-            .max_unacked_messages_per_consumer
-            .max(settings.max_unacked_messages_per_subscription);
+            .policies
+            .max_unacked_per_consumer
+            .max(settings.policies.max_unacked_per_subscription);
         if limits > 0 {
             return;
         }
@@ -165,7 +166,7 @@ impl Run {
             for (number, sent) in (0..).zip(&self.shared.published.sent) {
                 if sent.topic == sub.topic && sent.receipt {
                     let at = sent.at.unwrap();
-                    let late = settings.delayed_delivery_tick_time_millis / 8 + 1;
+                    let late = settings.policies.delayed.tick_ms / 8 + 1;
                     let waits = sub.shared && sent.due + late > self.world.now.wall_ms;
                     let drains = sub.keys.as_ref().is_some_and(|k| k.may_drain(number));
                     assert!(

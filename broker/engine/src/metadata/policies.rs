@@ -1,0 +1,139 @@
+//! The policies of namespaces and topics, read through the table in [`vela_metadata::policy`].
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde_json::Value;
+use vela_config::Strategy;
+use vela_metadata::Document;
+use vela_metadata::cluster_list::ClusterList;
+use vela_metadata::policy::{AppliedPolicies, DispatchRate, PolicyLevel, PolicySet, Rate};
+use vela_metadata::policy::{namespace, topic};
+
+use super::migration::{self, Migration};
+use super::replication::Replication;
+use super::{Metadata, global, grace};
+use crate::name::TopicName;
+use crate::schema::SchemaId;
+
+/// What the engine uses of a namespace's document.
+#[derive(Clone, Debug)]
+pub struct NamespacePolicy {
+    /// The policies that it sets.
+    pub set: PolicySet,
+    /// Names of those that wait for the end of the grace period.
+    pub(super) suspended: Vec<String>,
+    /// The resource group that the namespace belongs to.
+    pub resource_group: Option<String>,
+    /// The clusters that its topics are replicated to.
+    pub replication: Replication,
+    /// The move of its clients to another cluster.
+    pub migration: Option<Migration>,
+}
+
+/// What the engine uses of a topic's document.
+#[derive(Clone, Debug)]
+pub struct TopicPolicy {
+    /// The policies that it sets, locally or globally.
+    pub set: PolicySet,
+    /// Dispatch rates of single subscriptions, by name.
+    pub subscription_rates: BTreeMap<String, DispatchRate>,
+    /// The clusters that the topic is replicated to.
+    pub replication: Replication,
+}
+
+/// A subscription's limits of unacknowledged messages; 0 = none, `None` = the broker's.
+#[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
+pub struct MaxUnacked {
+    /// Of each consumer.
+    pub consumer: Option<u32>,
+    /// Of all together.
+    pub subscription: Option<u32>,
+}
+
+impl NamespacePolicy {
+    /// An invalid document has no policies. `None` if the namespace is being deleted: for clients,
+    /// it no longer exists.
+    pub(super) fn read(name: &str, value: &Bytes, cluster: &str) -> Option<Self> {
+        let document = serde_json::from_slice::<Document>(value).ok();
+        let replication = Replication::read(document.as_ref(), ClusterList::of_namespace);
+        let document = document.unwrap_or_default();
+        if document.get("deleted") == Some(&Value::Bool(true)) {
+            return None;
+        }
+        for (place, value) in namespace::dormant(&document, cluster) {
+            tracing::warn!(
+                namespace = name, policy = place.name, value = %format_args!("{:.256}", value.to_string()),
+                "a stored policy was never enforced because of its spelling: set it again to apply it"
+            );
+        }
+        let group = document.get("resource_group_name").and_then(Value::as_str);
+        Some(Self {
+            set: PolicySet::read(PolicyLevel::Namespace, &document, cluster),
+            suspended: grace::read(&document),
+            resource_group: group.map(str::to_owned),
+            replication,
+            migration: Migration::read(document.get(migration::FIELD)),
+        })
+    }
+}
+
+impl TopicPolicy {
+    /// An invalid document has no policies.
+    pub(super) fn read(value: &Bytes) -> Self {
+        let own = serde_json::from_slice(value).map(topic::effective_policies);
+        let replication = Replication::read(own.as_ref().ok(), ClusterList::of_topic);
+        let own = own.unwrap_or_default();
+        Self {
+            set: PolicySet::read(PolicyLevel::Topic, &own, ""),
+            subscription_rates: topic::subscription_rates(&own),
+            replication,
+        }
+    }
+}
+
+impl Metadata {
+    /// The policies in force on a topic, if `broker` are those of the settings.
+    pub fn policies(&self, topic: &TopicName, broker: &AppliedPolicies) -> AppliedPolicies {
+        let namespace = self.namespace(topic.namespace());
+        let namespace = namespace.map(|it| self.without_suspended(it));
+        broker.with(
+            namespace.as_deref(),
+            self.topic_policy(topic).map(|it| &it.set),
+        )
+    }
+
+    /// The policies for the schemas of an id, which are those of its persistent topic.
+    pub(crate) fn schema_policies(
+        &self,
+        id: &SchemaId,
+        broker: &AppliedPolicies,
+    ) -> AppliedPolicies {
+        // Each release of Pulsar writes its events with a schema of its own.
+        if global::is_events_path(id.as_str()) {
+            return AppliedPolicies {
+                schema_strategy: Strategy::AlwaysCompatible,
+                schema_updates: true,
+                ..*broker
+            };
+        }
+        let namespace = id.as_str().rsplit_once('/');
+        let namespace = namespace.and_then(|(namespace, _)| self.namespace(namespace));
+        let topics = Some(&self.topics).filter(|all| !all.is_empty());
+        let own = topics.and_then(|all| all.get(&format!("persistent/{}", id.as_str())));
+        broker.with(namespace.map(|it| &it.set), own.map(|it| &it.set))
+    }
+
+    /// Whether the policies of any namespace or topic pass a test.
+    pub(crate) fn any_policy(&self, test: impl Fn(&PolicySet) -> bool) -> bool {
+        self.namespaces.values().any(|it| test(&it.set))
+            || self.topics.values().any(|it| test(&it.set))
+    }
+
+    /// Whether any namespace or topic has a publish rate or a resource group.
+    pub(crate) fn has_rates(&self) -> bool {
+        let mut namespaces = self.namespaces.values();
+        namespaces.any(|it| it.resource_group.is_some())
+            || self.any_policy(|it| it.publish_rate.unwrap_or_default() != Rate::default())
+    }
+}
