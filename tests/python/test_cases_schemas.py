@@ -318,7 +318,7 @@ class TestPatterns:
 
     @pytest.mark.vela_only
     def test_what_only_the_client_can_apply_is_left_to_it(self, raw, matching, prefix):
-        answer = raw.request("GET_TOPICS_OF_NAMESPACE", "GET_TOPICS_OF_NAMESPACE_RESPONSE", namespace=NAMESPACE, topics_pattern=prefix + "-(?!b).*")
+        answer = raw.request("GET_TOPICS_OF_NAMESPACE", "GET_TOPICS_OF_NAMESPACE_RESPONSE", namespace=NAMESPACE, topics_pattern=prefix + r"-\X1")
         assert answer["filtered"] is False and set(self.names) <= set(answer["topics"])
 
     def test_a_pattern_consumer_finds_topics_that_come_later(self, client, prefix):

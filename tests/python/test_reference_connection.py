@@ -358,9 +358,10 @@ class TestTopicsOfANamespace:
         answer = ask("public/nowhere")
         assert (answer.get("topics", []), answer["topics_hash"]) == ([], "00000000")
 
+    @pytest.mark.vela_only
     def test_a_broken_pattern_is_refused(self, raw):
         answer = raw.request("GET_TOPICS_OF_NAMESPACE", "ERROR", namespace=NAMESPACE, mode="PERSISTENT", topics_pattern="a[")
-        assert answer["error"] == "MetadataError"
+        assert answer["error"] == "NotAllowedError"
         raw.expect_alive()
 
     def test_a_namespace_without_a_slash_closes_the_connection(self, raw):

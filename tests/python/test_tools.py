@@ -8,11 +8,14 @@ import re
 import subprocess
 import urllib.request
 import uuid
+from random import Random
 from urllib.parse import quote
 
 import pulsar
 import pytest
 
+import java_patterns
+from rawpulsar import RawConnection
 from secure_broker import METHODS, secure_broker
 from transacting import sending
 
@@ -385,3 +388,31 @@ class TestScalableTopics:
             assert scalable_backlog(tools, scalable, kind) > 0
             printed = perf("consume", scalable, "-ss", kind, "-sct", kind, "-m", 1000)
             assert int(re.search(r"(\d+) records received", printed)[1]) >= 1000, printed
+
+
+@pytest.mark.vela_only
+def test_topic_patterns_match_what_they_match_in_java(make_broker):
+    random = Random(1)
+    drawn = [java_patterns.pattern(random) for _ in range(600)]
+    names, patterns = ([f"public/default/{it}" for it in each] for each in (java_patterns.NAMES, java_patterns.USUAL + drawn))
+    question = "\0".join([*names, "", *patterns]).encode()
+    verdicts = subprocess.check_output([JAVA[0], f"{TOOLS}/Patterns.java"], input=question, timeout=LIMIT_SECONDS).decode().split()
+    broker = make_broker(arguments=["--subscription-pattern-max-length", "1000"]).start()
+    raw = RawConnection(broker.host, broker.port)
+    raw.connect()
+    for number, name in enumerate(names):
+        raw.producer(f"persistent://{name}", producer_id=number)
+    applied, wrong = [], {}
+    for pattern, verdict in zip(patterns, verdicts, strict=True):
+        if verdict == "invalid":
+            continue
+        answer = raw.request("GET_TOPICS_OF_NAMESPACE", "GET_TOPICS_OF_NAMESPACE_RESPONSE", namespace="public/default", topics_pattern=pattern)
+        expected = {f"persistent://{name}" for name, bit in zip(names, verdict, strict=True) if bit == "1" or not answer["filtered"]}
+        if answer["filtered"]:
+            applied.append(pattern)
+        if difference := expected ^ set(answer.get("topics", [])):
+            wrong[pattern] = min(difference)
+    raw.close()
+    assert not wrong, "\n".join(f"{pattern} on {name!r}" for pattern, name in wrong.items())
+    assert set(patterns[:len(java_patterns.USUAL)]) <= set(applied)
+    assert len(applied) > len(patterns) / 2, "too few were compared"

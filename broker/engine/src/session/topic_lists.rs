@@ -100,24 +100,24 @@ impl Listing {
     }
 
     /// Matches names while the budget `left` lasts. True when none are left.
-    fn filter(&mut self, watchers: &Watchers, left: &mut usize) -> bool {
+    fn filter(&mut self, watchers: &Watchers, left: &mut usize) -> Result<bool, PatternError> {
         let pattern = match &self.answer {
             ListingFor::List(pattern) => pattern.as_ref(),
             ListingFor::Watcher(id) => watchers.get(id).map(Watcher::pattern),
         };
         let Some(pattern) = pattern else {
             self.matched.append(&mut self.names);
-            return true;
+            return Ok(true);
         };
         while *left > 0
             && let Some(name) = self.names.pop()
         {
             *left = left.saturating_sub(pattern.cost(&name));
-            if pattern.matches(&name) {
+            if pattern.matches(&name)? {
                 self.matched.push(name);
             }
         }
-        self.names.is_empty()
+        Ok(self.names.is_empty())
     }
 }
 
@@ -180,10 +180,11 @@ impl TopicLists {
             None => None,
             Some(Ok(pattern)) => Some(pattern),
             // The response says that nothing was filtered, so the client filters.
-            Some(Err(PatternError::NotApplied)) => None,
+            Some(Err(PatternError::Unsupported(_))) => None,
             Some(Err(error)) => {
+                // Clients would try again after any code that fits better.
                 let text = error.to_string();
-                return conn.send_error(cx, request_id, ServerError::MetadataError, text);
+                return conn.send_error(cx, request_id, ServerError::NotAllowedError, text);
             }
         };
         let scope = ListScope {
@@ -201,6 +202,10 @@ impl TopicLists {
 
     /// Asks every core for its part of the list, or the cluster for all of it.
     fn collect(&mut self, conn: &Connection, cx: &mut Context, mut listing: Box<Listing>) {
+        listing.names.clear();
+        listing.unfinished.clear();
+        listing.matched.clear();
+        listing.charged = 0;
         if cx.cluster.is_some() {
             let (session, scope) = (conn.me, listing.scope.clone());
             cx.post_for_peers(match listing.answer {
@@ -214,10 +219,6 @@ impl TopicLists {
             self.listing = Some(listing);
             return;
         }
-        listing.names.clear();
-        listing.unfinished.clear();
-        listing.matched.clear();
-        listing.charged = 0;
         (listing.missing, listing.routing) = (cx.cores, cx.routing.version());
         for core in 0..cx.cores {
             let (session, scope) = (conn.me, listing.scope.clone());
@@ -265,12 +266,38 @@ impl TopicLists {
         let Some(listing) = self.listing.take() else {
             return broken!("{:?} is refused a list that it has not asked for", conn.me);
         };
+        self.refuse(conn, cx, &listing, ServerError::MetadataError, text);
+    }
+
+    fn refuse(
+        &mut self,
+        conn: &mut Connection,
+        cx: &mut Context,
+        listing: &Listing,
+        error: ServerError,
+        text: String,
+    ) {
         if let ListingFor::Watcher(id) = listing.answer
             && let Some(watcher) = self.watchers.remove(&id)
         {
             forget_watcher(conn, cx, id, &watcher);
         }
-        conn.send_error(cx, listing.request_id, ServerError::MetadataError, text);
+        conn.send_error(cx, listing.request_id, error, text);
+    }
+
+    /// Leaves a pattern to the client: a list begins again without it, and a watcher is refused.
+    fn give_up_pattern(
+        &mut self,
+        conn: &mut Connection,
+        cx: &mut Context,
+        mut listing: Box<Listing>,
+        error: PatternError,
+    ) {
+        if let ListingFor::Watcher(_) = listing.answer {
+            return self.refuse(conn, cx, &listing, error.code(), error.to_string());
+        }
+        listing.answer = ListingFor::List(None);
+        self.collect(conn, cx, listing);
     }
 
     /// Filters names while the budget `left` lasts. True if the response was sent, or further pages were asked for.
@@ -284,9 +311,16 @@ impl TopicLists {
             broken!("{:?} is queued without a topic list", conn.me);
             return true;
         };
-        if listing.missing > 0 || !listing.filter(&self.watchers, left) {
-            self.listing = Some(listing);
-            return false;
+        match (listing.missing == 0).then(|| listing.filter(&self.watchers, left)) {
+            Some(Ok(true)) => {}
+            None | Some(Ok(false)) => {
+                self.listing = Some(listing);
+                return false;
+            }
+            Some(Err(error)) => {
+                self.give_up_pattern(conn, cx, listing, error);
+                return true;
+            }
         }
         if let Err(cause) = listing.reserve(cx) {
             self.listing = Some(listing);
@@ -362,8 +396,7 @@ impl TopicLists {
         let pattern = match TopicPattern::parse(&watch.topics_pattern) {
             Ok(pattern) => pattern,
             Err(error) => {
-                let text = error.to_string();
-                return conn.send_error(cx, request_id, ServerError::InvalidTopicName, text);
+                return conn.send_error(cx, request_id, error.code(), error.to_string());
             }
         };
         if let Some(text) = self.watch_limit_error(&pattern) {
@@ -530,7 +563,11 @@ impl Sessions {
             if cx.watch.is_over_share(watcher) {
                 tracing::warn!(peer = %session.conn.peer.address, "too many topics are watched: the connection is closed");
                 session.conn.close(cx);
-            } else if news && !session.topic_lists.dirty {
+            } else if let Err(error) = news {
+                // No command ends a watcher. The client comes again, is refused, and polls.
+                tracing::warn!(peer = %session.conn.peer.address, topic = %name, "the connection of a watcher is closed: {error}");
+                session.conn.close(cx);
+            } else if news == Ok(true) && !session.topic_lists.dirty {
                 session.topic_lists.dirty = true;
                 cx.watch.dirty.push(target);
             }

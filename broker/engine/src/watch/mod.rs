@@ -1,6 +1,7 @@
 //! Topic lists as clients see them: patterns, the hash of a list, and watchers of changes (PIP-145).
 
 mod index;
+mod java;
 mod pattern;
 mod tally;
 mod watchers;

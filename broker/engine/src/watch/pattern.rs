@@ -1,72 +1,105 @@
 //! Patterns of topic names.
 
-use regex::bytes::{Regex, RegexBuilder};
+use vela_proto::ServerError;
 
+use super::java::{self, STEP};
 use crate::name::base_of;
 
-/// Size classes of compiled patterns, in bytes. A pattern counts as the smallest that it fits in, and is refused beyond
-/// the largest.
+/// Size classes of automata, in bytes. A pattern counts as the smallest that it fits in, and is
+/// matched by backtracking beyond the largest.
 const SIZES: [usize; 4] = [16 << 10, 32 << 10, 64 << 10, 256 << 10];
+/// Steps of backtracking for one name. Beyond them the client has to apply the pattern.
+const MAX_STEPS: usize = 2048;
+/// `fancy-regex` limits only how often a match fails and goes back, and nested look-aheads can run
+/// for hours without that. This expression fails once and then matches, so each step counts.
+const COUNTED_STEP: &str = "(?:(*FAIL)|)";
+/// What a step may leave on the stacks of the matcher, which keeps their memory, in bytes.
+const STACK_BYTES: usize = 96;
+/// The instructions from one step to the next, without the ranges of a class, in bytes.
+const PROGRAM_BYTES: usize = 1024;
 
 /// A pattern of topic names. It must match the whole name, without the domain and without `-partition-N`.
 #[derive(Debug, Clone)]
 pub struct TopicPattern {
-    regex: Regex,
-    size: usize,
+    matcher: NameMatcher,
+    bytes: usize,
 }
 
-/// Why this broker cannot apply a pattern.
-#[derive(Debug, Clone, Eq, PartialEq, thiserror::Error)]
+#[derive(Debug, Clone)]
+enum NameMatcher {
+    /// It takes linear time.
+    Automaton(regex::Regex),
+    /// For look-around, back-references and atomic matching.
+    Backtracking(Box<fancy_regex::Regex>),
+}
+
+/// Why this broker cannot apply a pattern. The client can, unless it is invalid.
+#[derive(Debug, Copy, Clone, Eq, PartialEq, thiserror::Error)]
 pub enum PatternError {
-    /// The pattern is invalid.
+    /// Java refuses it too, for this reason.
     #[error("Invalid topics pattern: {0}")]
-    Broken(String),
-    /// The pattern has look-around or back-references, which need unbounded time. The client has to apply it.
+    Invalid(&'static str),
+    /// It has this construct.
     #[error(
-        "Invalid topics pattern: look-around and back-references are not applied by this broker; the client can filter the whole list instead"
+        "This broker does not apply topics patterns with {0}. Rewrite the pattern, or poll the list of topics"
     )]
-    NotApplied,
+    Unsupported(&'static str),
+    /// A name takes too long.
+    #[error(
+        "The topics pattern takes more than {MAX_STEPS} steps for the name of a topic. Simplify it, or poll the list of topics"
+    )]
+    TooManySteps,
+}
+
+impl PatternError {
+    /// The code with which a watcher is refused. That of an invalid pattern is Pulsar's.
+    pub(crate) fn code(self) -> ServerError {
+        match self {
+            Self::Invalid(_) => ServerError::InvalidTopicName,
+            Self::Unsupported(_) | Self::TooManySteps => ServerError::NotAllowedError,
+        }
+    }
 }
 
 impl TopicPattern {
-    /// Compiles a pattern: a regular expression of RE2's kind, with or without the prefix `persistent://`.
+    /// Compiles an expression of `java.util.regex`, with or without the prefix `persistent://`.
     ///
     /// # Errors
-    /// See [`PatternError`]. A pattern that would take more than 256 KiB is invalid.
+    /// It is invalid or unsupported.
     pub fn parse(text: &str) -> Result<TopicPattern, PatternError> {
-        let inner = without_domain(text);
-        let build = |unicode| {
-            let build = |text: &str, size| {
-                RegexBuilder::new(text)
-                    .unicode(unicode)
-                    .size_limit(size)
-                    .dfa_size_limit(size)
-                    .nest_limit(50)
-                    .build()
-            };
-            let whole = format!(r"\A(?:{inner})\z");
-            let mut last = None;
-            for size in SIZES {
-                // Compile it alone first, because the wrapping group would hide unbalanced parentheses.
-                match build(&inner, size).and_then(|_| build(&whole, size)) {
-                    Ok(regex) => return Ok((regex, size)),
-                    Err(error @ regex::Error::CompiledTooBig(_)) => last = Some(error),
-                    Err(error) => return Err(error),
+        let translation = java::translate(&without_domain(text))?;
+        Self::automaton(&translation).map_or_else(|| Self::backtracking(&translation), Ok)
+    }
+
+    /// `None` if the pattern is too large for one, or needs backtracking.
+    fn automaton(translation: &str) -> Option<Self> {
+        let mut builder = regex::RegexBuilder::new(&translation.replace(STEP, ""));
+        for size in SIZES {
+            match builder.size_limit(size).dfa_size_limit(size).build() {
+                Ok(regex) => {
+                    return Some(Self {
+                        matcher: NameMatcher::Automaton(regex),
+                        bytes: 2 * size,
+                    });
                 }
-            }
-            Err(last.unwrap_or(regex::Error::CompiledTooBig(0)))
-        };
-        // Classes like \w mean ASCII, as in RE2 and Java. Only patterns that name Unicode classes need the tables.
-        match build(false).or_else(|_| build(true)) {
-            Ok((regex, size)) => Ok(TopicPattern { regex, size }),
-            Err(_) if looks_around(text) => Err(PatternError::NotApplied),
-            Err(error) => {
-                // The last line says what is wrong, the others repeat the pattern.
-                let text = error.to_string();
-                let reason = text.lines().last().unwrap_or_default().trim();
-                Err(PatternError::Broken(reason.to_owned()))
+                Err(regex::Error::CompiledTooBig(_)) => {}
+                Err(_) => break,
             }
         }
+        None
+    }
+
+    fn backtracking(translation: &str) -> Result<Self, PatternError> {
+        let regex = fancy_regex::RegexBuilder::new(&translation.replace(STEP, COUNTED_STEP))
+            .optimize(false)
+            .backtrack_limit(MAX_STEPS)
+            .build()
+            .map_err(|_| PatternError::Unsupported("a look-behind of variable length"))?;
+        let program = translation.matches(STEP).count() * PROGRAM_BYTES + 4 * translation.len();
+        Ok(Self {
+            matcher: NameMatcher::Backtracking(Box::new(regex)),
+            bytes: program + MAX_STEPS * STACK_BYTES,
+        })
     }
 
     /// The length of a pattern for `subscriptionPatternMaxLength`, in characters, without the domain that clients
@@ -77,20 +110,31 @@ impl TopicPattern {
 
     /// An upper bound of the memory of the compiled pattern and its cache, in bytes.
     pub fn bytes(&self) -> usize {
-        2 * self.size
+        self.bytes
     }
 
     /// The cost of matching a name, in bytes matched against a pattern of the smallest size: in the worst case each
-    /// byte meets every state.
+    /// byte meets every state. Backtracking counts with all the steps that it may take.
     pub fn cost(&self, name: &str) -> usize {
         let [smallest, ..] = SIZES;
-        (name.len() + 32) * (self.size / smallest)
+        match self.matcher {
+            NameMatcher::Automaton(_) => (name.len() + 32) * (self.bytes / 2 / smallest),
+            NameMatcher::Backtracking(_) => name.len() + MAX_STEPS / 4,
+        }
     }
 
     /// Whether the pattern matches a full topic name.
-    pub fn matches(&self, full: &str) -> bool {
+    ///
+    /// # Errors
+    /// [`PatternError::TooManySteps`].
+    pub fn matches(&self, full: &str) -> Result<bool, PatternError> {
         let name = full.split_once("://").map_or(full, |(_, name)| name);
-        self.regex.is_match(base_of(name).as_bytes())
+        match &self.matcher {
+            NameMatcher::Automaton(regex) => Ok(regex.is_match(base_of(name))),
+            NameMatcher::Backtracking(regex) => regex
+                .is_match(base_of(name))
+                .map_err(|_| PatternError::TooManySteps),
+        }
     }
 }
 
@@ -109,20 +153,6 @@ fn without_domain(text: &str) -> String {
     format!("{anchor}{rest}")
 }
 
-fn looks_around(text: &str) -> bool {
-    let marks = ["(?=", "(?!", "(?<=", "(?<!", "(?>"];
-    let back = |text: &str| {
-        let mut chars = text.chars();
-        while let Some(c) = chars.next() {
-            if c == '\\' && chars.next().is_some_and(|c| matches!(c, '1'..='9' | 'k')) {
-                return true;
-            }
-        }
-        false
-    };
-    marks.iter().any(|mark| text.contains(mark)) || back(text)
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -131,7 +161,9 @@ mod tests {
     fn matching<'a>(pattern: &str, names: &[&'a str]) -> Vec<&'a str> {
         let pattern = TopicPattern::parse(pattern).unwrap();
         let names = names.iter().copied();
-        names.filter(|name| pattern.matches(name)).collect()
+        names
+            .filter(|name| pattern.matches(name).unwrap())
+            .collect()
     }
 
     #[test]
@@ -182,18 +214,15 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_applied_is_told_from_what_is_broken() {
-        for broken in ["a[", "(", "a{2,1}", "*", "(a{999}){999}", "x)(?:y"] {
-            let error = TopicPattern::parse(broken).unwrap_err();
-            assert!(
-                matches!(error, PatternError::Broken(_)),
-                "{broken}: {error}"
-            );
-        }
-        for pattern in ["(?!a).*", "t/n/(?=x).*", r"(a)\1", "(?<!x)y", "(?>a)b"] {
+    fn an_unsupported_pattern_is_told_from_an_invalid_one() {
+        for pattern in ["a[", "(", "a{2,1}", "*", "x)(?:y", r"\y", "[b-a]"] {
             let error = TopicPattern::parse(pattern).unwrap_err();
-            assert_eq!(error, PatternError::NotApplied, "{pattern}");
+            assert!(matches!(error, PatternError::Invalid(_)), "{pattern}");
         }
-        assert!(TopicPattern::parse(r"t/n/a\\1").is_ok());
+        let (deep, large) = ("(".repeat(999), r"\pL".repeat(300));
+        for pattern in [r"\X", "(?x)a", "(?<=a?)b", r"(a)*\1", &deep, &large] {
+            let error = TopicPattern::parse(pattern).unwrap_err();
+            assert!(matches!(error, PatternError::Unsupported(_)), "{pattern}");
+        }
     }
 }

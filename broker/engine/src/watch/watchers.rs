@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use vela_limiter::Charge;
 
-use super::{TopicPattern, topics_hash};
+use super::{PatternError, TopicPattern, topics_hash};
 
 /// Bytes of names in one update. A larger change is split.
 const UPDATE_BYTES: usize = 1 << 20;
@@ -67,14 +67,15 @@ impl Watcher {
         self.initial.0.min(self.names.len()) * self.initial.1
     }
 
-    /// A topic of the namespace was created or deleted. True if there are changes to send.
-    pub(crate) fn changed(&mut self, name: &Arc<str>, created: bool) -> bool {
-        if !self.pattern.matches(name) {
-            return false;
+    /// A topic of the namespace was created or deleted. True if there are changes to send. After an
+    /// error the watcher's names may be incomplete.
+    pub(crate) fn changed(&mut self, name: &Arc<str>, created: bool) -> Result<bool, PatternError> {
+        if !self.pattern.matches(name)? {
+            return Ok(false);
         }
         if let Some(early) = &mut self.early {
             early.push((Arc::clone(name), created));
-            return false;
+            return Ok(false);
         }
         let news = if created {
             self.names.insert(Arc::clone(name))
@@ -84,7 +85,7 @@ impl Watcher {
         if news && self.unsent.remove(name).is_none() {
             self.unsent.insert(Arc::clone(name), created);
         }
-        !self.unsent.is_empty()
+        Ok(!self.unsent.is_empty())
     }
 
     /// Sets the initial list: the matching topics at the time of the request.
@@ -158,7 +159,7 @@ mod tests {
         let mut watcher = Watcher::new("t/n".into(), pattern);
         let names = names.iter().map(|local| name(local));
         let meant: Vec<_> = names
-            .filter(|name| watcher.pattern().matches(name))
+            .filter(|name| watcher.pattern().matches(name).unwrap())
             .collect();
         watcher.begin(meant.into_iter());
         watcher
@@ -169,11 +170,17 @@ mod tests {
         let mut watcher = watcher(&["a1", "b1"]);
         let one = topics_hash([name("a1")].iter());
         assert_eq!(watcher.snapshot(), (vec![name("a1").to_string()], one));
-        assert!(!watcher.changed(&name("b2"), true));
-        assert!(!watcher.changed(&name("a1"), true), "it is there already");
-        assert!(!watcher.changed(&name("a9"), false), "it was never there");
-        assert!(watcher.changed(&name("a2"), true));
-        assert!(watcher.changed(&name("a1"), false));
+        assert!(!watcher.changed(&name("b2"), true).unwrap());
+        assert!(
+            !watcher.changed(&name("a1"), true).unwrap(),
+            "it is there already"
+        );
+        assert!(
+            !watcher.changed(&name("a9"), false).unwrap(),
+            "it was never there"
+        );
+        assert!(watcher.changed(&name("a2"), true).unwrap());
+        assert!(watcher.changed(&name("a1"), false).unwrap());
         let update = watcher.take_update(0, 1).unwrap();
         assert_eq!(update.new, [name("a2").to_string()]);
         assert_eq!(update.deleted, [name("a1").to_string()]);
@@ -184,10 +191,10 @@ mod tests {
     #[test]
     fn what_comes_and_goes_between_two_updates_is_not_told() {
         let mut watcher = watcher(&["a1"]);
-        assert!(watcher.changed(&name("a2"), true));
-        assert!(!watcher.changed(&name("a2"), false));
-        assert!(watcher.changed(&name("a1"), false));
-        assert!(!watcher.changed(&name("a1"), true));
+        assert!(watcher.changed(&name("a2"), true).unwrap());
+        assert!(!watcher.changed(&name("a2"), false).unwrap());
+        assert!(watcher.changed(&name("a1"), false).unwrap());
+        assert!(!watcher.changed(&name("a1"), true).unwrap());
         assert_eq!(watcher.take_update(0, 1), None);
         assert_eq!(watcher.weight(), 1);
     }
@@ -196,9 +203,9 @@ mod tests {
     fn changes_before_the_list_is_whole_are_applied_to_it() {
         let pattern = TopicPattern::parse("t/n/a.*").unwrap();
         let mut watcher = Watcher::new("t/n".into(), pattern);
-        watcher.changed(&name("a3"), true);
-        watcher.changed(&name("a1"), false);
-        watcher.changed(&name("b"), true);
+        watcher.changed(&name("a3"), true).unwrap();
+        watcher.changed(&name("a1"), false).unwrap();
+        watcher.changed(&name("b"), true).unwrap();
         assert_eq!(watcher.weight(), 2);
         watcher.begin([name("a1"), name("a2")].into_iter());
         let (names, _) = watcher.snapshot();
@@ -211,7 +218,9 @@ mod tests {
         let mut watcher = watcher(&[]);
         let long = "x".repeat(1000);
         for n in 0..3000 {
-            watcher.changed(&name(&format!("a{long}{n:04}")), true);
+            watcher
+                .changed(&name(&format!("a{long}{n:04}")), true)
+                .unwrap();
         }
         let mut told = 0;
         let mut parts = 0;
@@ -220,7 +229,7 @@ mod tests {
             parts += 1;
         }
         assert_eq!((told, parts), (3000, 3));
-        watcher.changed(&name("a"), true);
+        watcher.changed(&name("a"), true).unwrap();
         assert_eq!(watcher.due(), Some(16));
         assert_eq!(watcher.take_update(15, 1), None);
         assert!(watcher.take_update(16, 1).is_some());
@@ -232,10 +241,10 @@ mod tests {
     fn watchers_rest_for_each_other() {
         let mut watcher = watcher(&[]);
         for n in 0..3000 {
-            watcher.changed(&name(&format!("a{n}")), true);
+            watcher.changed(&name(&format!("a{n}")), true).unwrap();
         }
         assert!(watcher.take_update(10, 256).is_some());
-        watcher.changed(&name("a"), true);
+        watcher.changed(&name("a"), true).unwrap();
         assert_eq!(watcher.due(), Some(10 + 3000 * 256 / 500));
     }
 }

@@ -83,7 +83,7 @@ fn a_pattern_filters_the_list_and_its_hash() {
     );
     assert_eq!((again.topics.len(), again.changed), (0, Some(false)));
     // The client applies a pattern that the broker does not.
-    for unapplied in ["persistent://public/default/(?!b).*", &"x".repeat(51)] {
+    for unapplied in [r"persistent://public/default/\X", &"x".repeat(51)] {
         let all = list(&mut world, &mut client, Some(unapplied), None);
         assert_eq!((all.topics.len(), all.filtered), (4, Some(false)));
     }
@@ -155,7 +155,7 @@ fn what_cannot_be_watched_is_refused() {
     let mut client = Client::connect(&mut world, 0);
     for (pattern, error) in [
         ("a[", ServerError::InvalidTopicName),
-        ("(?!a).*", ServerError::InvalidTopicName),
+        (r"\X", ServerError::NotAllowedError),
         (&"x".repeat(51), ServerError::NotAllowedError),
     ] {
         client.say(&mut world, &say::watch(60, 1, NAMESPACE, pattern, None));
@@ -273,5 +273,37 @@ fn a_namespace_has_a_bound() {
         if fits {
             client.expect(&mut world, Type::WatchTopicListSuccess);
         }
+    }
+}
+
+#[test]
+fn a_watcher_with_look_ahead_hears_of_matching_topics_only() {
+    let mut world = world();
+    let mut client = Client::connect(&mut world, 0);
+    watch(&mut world, &mut client, 1, &name("(?!.*DLQ)k.ln.*"), None);
+    Client::producing(&mut world, 1, &name("köln-DLQ"));
+    Client::producing(&mut world, 1, &name("köln-1"));
+    assert_eq!(update(&mut world, &mut client).new_topics, [name("köln-1")]);
+}
+
+#[test]
+fn a_pattern_that_takes_too_many_steps_is_left_to_the_client() {
+    // The second pattern goes back only once at the end of each repetition.
+    for pattern in ["(?=a)(a|aa)+b", "((?=a*)a)*"].map(name) {
+        let mut world = world();
+        let mut watcher = Client::connect(&mut world, 0);
+        let mut client = Client::producing(&mut world, 1, &name("b"));
+        watch(&mut world, &mut watcher, 1, &pattern, None);
+        let long = name(&"a".repeat(200));
+        Client::producing(&mut world, 1, &long);
+        world.run_until_idle();
+        assert!(!world.conns[watcher.peer.0].open, "{pattern}");
+        client.say(&mut world, &say::watch(60, 1, NAMESPACE, &pattern, None));
+        client.expect_error(&mut world, 60, ServerError::NotAllowedError);
+        let all = list(&mut world, &mut client, Some(&pattern), None);
+        assert_eq!(
+            (all.topics, all.filtered),
+            (vec![long, name("b")], Some(false))
+        );
     }
 }
