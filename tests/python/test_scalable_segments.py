@@ -214,8 +214,16 @@ def test_a_migrated_topic_keeps_backlog_and_policies_and_loses_its_old_logs_when
     assert [(it["state"], it.get("legacy_topic_name")) for it in layout] == [("SEALED", name) for name in old] + [("ACTIVE", None)] * first
     # These would reach the old logs alone.
     subscriptions = f"/admin/v2/{topic.ordinary.replace('://', '/')}/subscription"
-    for method, path in [("PUT", "late"), ("POST", "s/skip_all"), ("POST", "s/resetcursor/0")]:
+    for method, path in [("PUT", "late"), ("POST", "s/skip_all"), ("POST", "s/resetcursor/0"), ("POST", "s/expireMessages/0")]:
         assert WebPort(topic.broker).call(method, f"{subscriptions}/{path}")[0] == 409, path
+    later = {"ledgerId": 0, "entryId": 7}
+    for method, path, body in [
+        ("DELETE", "truncate", None), ("POST", "all_subscription/expireMessages/0", None), ("POST", "subscription/s/skip/1", None),
+        ("POST", "subscription/s/resetcursor", later), ("POST", "subscription/s/expireMessages", later),
+        ("POST", "subscription/s/skipByMessageIds", [later]),
+    ]:
+        status, answer = WebPort(topic.broker).call(method, f"/admin/v2/{old[0].replace('://', '/')}/{path}", body)[:2]
+        assert status == 409 and "is a scalable topic" in str(answer), path
     topic.publish(first, b"new")
     for number in range(first):
         assert topic.assigned() == list(range(number, first))

@@ -4,7 +4,6 @@
 use crate::body::{PARSED_FACTOR, RequestBody};
 use crate::pool::{Lease, MemoryPool};
 use crate::response::{self, ApiError};
-use crate::routes::Operation;
 use crate::{ApiResult, ApiState};
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequestParts, Path, Request, State};
@@ -20,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
+use vela_engine::authorization::Operation;
 use vela_engine::cost::json_tree;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;

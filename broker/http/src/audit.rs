@@ -1,13 +1,13 @@
-//! Log lines for admin calls that change something, and for each permission that they change, with role and address.
+//! Log lines for admin calls that change something, with role and address.
 
+use crate::ApiState;
 use axum::extract::{ConnectInfo, FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
-use serde_json::{Map, Value};
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use vela_engine::principal::Principal;
+use vela_control::audit::Actor;
 
 /// Characters of a path and its query in the log. The rest is left out.
 const PATH_MAX: usize = 8192;
@@ -29,64 +29,14 @@ pub(super) async fn log_call(actor: Actor, request: Request, next: Next) -> Resp
     response
 }
 
-/// The sender of a request. The default is the broker itself, which completes an interrupted call.
-#[derive(Default)]
-pub(super) struct Actor {
-    /// `None` if authentication is off.
-    pub(super) principal: Option<Principal>,
-    peer: Option<SocketAddr>,
-}
-
-impl<S: Sync> FromRequestParts<S> for Actor {
+impl FromRequestParts<ApiState> for Actor {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &ApiState) -> Result<Self, Infallible> {
         let peer = parts.extensions.get::<ConnectInfo<SocketAddr>>();
         Ok(Actor {
             principal: parts.extensions.get().cloned(),
             peer: peer.map(|peer| peer.0),
         })
-    }
-}
-
-impl Actor {
-    /// The role of the client, and that of its proxy.
-    fn roles(&self) -> (Option<&str>, Option<&str>) {
-        let principal = self.principal.as_ref();
-        let role = principal.map(|it| &*it.role);
-        let original = principal.and_then(|it| it.original.as_deref());
-        (original.or(role), original.and(role))
-    }
-
-    /// Logs a stored change: on the resource `on`, the `entry` of the table `table` has the value `to`, or none.
-    pub(super) fn log(&self, table: &str, on: &str, entry: &str, to: Option<&Value>) {
-        let (by, proxy) = self.roles();
-        tracing::info!(
-            by,
-            proxy,
-            peer = self.peer.map(tracing::field::display),
-            table,
-            on,
-            entry,
-            to = to.map(tracing::field::display),
-            "permissions {}",
-            if to.is_some() { "set" } else { "removed" }
-        );
-    }
-
-    /// Logs each entry that differs between two states of a table.
-    pub(super) fn log_changes(
-        &self,
-        table: &str,
-        on: &str,
-        before: &Map<String, Value>,
-        after: &Map<String, Value>,
-    ) {
-        let added = after.keys().filter(|entry| !before.contains_key(*entry));
-        for entry in before.keys().chain(added) {
-            if before.get(entry) != after.get(entry) {
-                self.log(table, on, entry, after.get(entry));
-            }
-        }
     }
 }

@@ -1,15 +1,17 @@
 //! Authorization of HTTP requests. Permissions are read from the metadata store for each request, so none is stale.
 
 use crate::response::{self, ApiError};
-use crate::{ApiResult, ApiState, target, transactions};
+use crate::target::{self, is_coordinator};
+use crate::{ApiResult, ApiState};
 use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use std::collections::HashMap;
 use vela_engine::authorization::{Authorizer, Operation, Permissions, Resource};
-use vela_engine::metadata::{NAMESPACE, TENANT, topic_policies_key};
+use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
+use vela_metadata::Table;
 
 /// Runs before every handler: authorizes the route's operation on the resource that the path names.
 pub(super) async fn guard(
@@ -40,8 +42,7 @@ pub(super) async fn guard(
         subscription: path.get("subscription").map(String::as_str),
     };
     // Every client with transactions looks their coordinators up, which needs only a login.
-    let is_open =
-        |topic| operation == Operation::Lookup && transactions::is_coordinator(&api, topic);
+    let is_open = |topic| operation == Operation::Lookup && is_coordinator(&api, topic);
     let operation = match topic.as_ref().is_some_and(is_open) {
         true => Operation::ReadVersion,
         false => operation,
@@ -62,10 +63,10 @@ pub(super) async fn authorize(
     };
     // From the widest scope to the narrowest, until one allows it. The namespace must come before the topic:
     // its rules for subscriptions restrict what the topic grants.
-    let key = |table, name: &str| (!name.is_empty()).then(|| format!("{table}{name}"));
+    let key = |table: Table, name: &str| (!name.is_empty()).then(|| table.key(name));
     let keys = [
-        key(TENANT, resource.tenant),
-        key(NAMESPACE, resource.namespace),
+        key(Table::Tenant, resource.tenant),
+        key(Table::Namespace, resource.namespace),
         resource.topic.map(topic_policies_key),
     ];
     let mut keys = keys.into_iter().flatten();

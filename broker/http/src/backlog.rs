@@ -1,19 +1,21 @@
 //! Backlogs: the size and analysis of a topic's, and clearing or unsubscribing in a whole namespace or bundle.
 
 use crate::body::RequestBody;
-use crate::namespaces::topics_of_bundle;
-use crate::response::{self, ApiError};
+use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{ClearNamespace, ReadMessages, UseSubscription};
 use crate::routes::{Routes, post, put};
-use crate::subscriptions::{CONNECTED, about, cursor_target};
-use crate::target::{self, TopicTarget};
-use crate::topic_list::{TopicList, WITH_SEGMENTS};
+use crate::subscriptions::cursor_target;
+use crate::target::{self, TopicTarget, about};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::json;
 use std::collections::HashMap;
+use vela_control::bundles::topics_of_bundle;
+use vela_control::scalable::subscriptions::unsubscribe_namespace;
+use vela_control::subscriptions::CONNECTED;
+use vela_control::topic_list::{TopicList, WITH_SEGMENTS};
 use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
 use vela_engine::metadata::global::is_events_topic;
 use vela_log::Position;
@@ -124,9 +126,7 @@ async fn change_all(
         && !parts.contains_key("bundle")
     {
         // A subscription leaves all segments together. Those of one bundle refuse.
-        outcome = crate::scalable::unsubscribe_namespace(api, &namespace, &name)
-            .await
-            .and(outcome);
+        outcome = no_content(unsubscribe_namespace(api, &namespace, &name).await);
     }
     while let Some(mut names) = topics.next_parsed().await? {
         // That backlog is changes of policies, which a consumer must not drop.

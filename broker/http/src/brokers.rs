@@ -1,11 +1,11 @@
 //! `/admin/v2/brokers`: the list of brokers, and their leader.
 
 use crate::cluster::placement::owned_namespaces;
-use crate::response::ApiError;
+use crate::response::{self, ApiError};
 use crate::routes::Operation::{ManageBroker, ReadVersion};
 use crate::routes::{Routes, get};
 use crate::urls::Urls;
-use crate::{ApiResult, ApiState, response};
+use crate::{ApiResult, ApiState};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use serde_json::json;
@@ -61,7 +61,8 @@ async fn check_quotas(api: ApiState) -> ApiResult {
 
 pub(super) async fn check_own_quotas(api: &ApiState) -> Result<(), ApiError> {
     let requests = api.cores.ids().map(|core| (core, Request::CheckQuotas));
-    api.cores.ask_all(requests.collect()).await.map(drop)
+    api.cores.ask_all(requests.collect()).await?;
+    Ok(())
 }
 
 async fn leader(api: ApiState, headers: HeaderMap) -> ApiResult {

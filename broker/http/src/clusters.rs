@@ -1,27 +1,20 @@
 //! `/admin/v2/clusters`. The broker is a cluster of its own; the records of the others say how to replicate to them.
 
 use crate::body::{self, RequestBody};
-use crate::geo::lists;
 use crate::given::Given;
-use crate::intents::{Intent, Scope, Turn};
 use crate::pool::Lease;
-use crate::response::{self, ApiError, invalid, not_found};
+use crate::response::{self, ApiError, invalid, no_content, not_found, ok};
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{Routes, get};
-use crate::store_client::document;
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use serde_json::{Map, Value, json};
-use std::collections::BTreeSet;
-
-/// Keys of clusters in the metadata store: `cluster/NAME`, a JSON document.
-pub const CLUSTER: &str = "cluster/";
-/// Failure domains: `failure-domain/CLUSTER/NAME`.
-const DOMAIN: &str = "failure-domain/";
-
-pub(super) const NO_CLUSTER: &str = "Cluster does not exist";
+use serde_json::{Map, Value};
+use vela_control::Refusal;
+use vela_control::clusters::{self, known, load};
+use vela_control::store::document;
+use vela_metadata::Table;
 
 pub(super) fn routes() -> Routes {
     Routes::under("/admin/v2/clusters")
@@ -44,12 +37,6 @@ pub(super) fn routes() -> Routes {
                 .post(ManageBroker, set_domain)
                 .delete(ManageBroker, remove_domain),
         )
-}
-
-/// The document of a cluster; 404 if it is missing.
-async fn load(api: &ApiState, name: &str) -> Result<Map<String, Value>, ApiError> {
-    let found = api.store.document(format!("{CLUSTER}{name}")).await?;
-    found.ok_or_else(|| not_found(NO_CLUSTER))
 }
 
 /// The fields that always have a value. Their default is false.
@@ -109,7 +96,9 @@ fn unmask(given: &mut Map<String, Value>, mut stored: Map<String, Value>) -> Res
 }
 
 async fn list(api: ApiState) -> ApiResult {
-    Ok(response::value(&api.store.names(CLUSTER).await?.into()))
+    Ok(response::value(
+        &api.store.names(Table::Cluster.all()).await?.into(),
+    ))
 }
 
 async fn cluster(api: ApiState, Path(name): Path<String>, headers: HeaderMap) -> ApiResult {
@@ -202,40 +191,20 @@ async fn create(api: ApiState, Path(name): Path<String>, body: RequestBody) -> A
     if !response::is_name(&name) {
         return Err(response::failed("Cluster name is not valid"));
     }
-    let text = Value::Object(data).to_string();
-    let key = format!("{CLUSTER}{name}");
-    let _turn = Turn::take(&api, Scope::cluster(&name)).await?;
-    if !api.store.put(key, text, Some(0)).await? {
-        return Err(response::conflict("Cluster already exists"));
-    }
-    Ok(StatusCode::OK.into_response())
+    ok(clusters::create(&api, &name, data).await)
 }
 
 async fn update(api: ApiState, Path(name): Path<String>, body: RequestBody) -> ApiResult {
     let body = body.json()?;
     let (mut data, _lease) = checked(&api, body)?;
-    let _changing = api.changes.lock().await?;
-    unmask(&mut data, load(&api, &name).await?)?;
-    api.store.set(format!("{CLUSTER}{name}"), data).await?;
-    Ok(StatusCode::OK.into_response())
+    ok(clusters::update(&api, &name, |stored| {
+        unmask(&mut data, stored).map(|()| data)
+    })
+    .await)
 }
 
 async fn remove(api: ApiState, Path(name): Path<String>) -> ApiResult {
-    let turn = Turn::take(&api, Scope::cluster(&name)).await?;
-    known(&api, &name, StatusCode::NOT_FOUND).await?;
-    if let Some(text) = lists::find_use(&api, "", |cluster| cluster == name).await? {
-        return Err(response::failed(&format!("Cluster not empty: {text}")));
-    }
-    turn.run(Intent::DeleteCluster(name)).await
-}
-
-/// Deletes a cluster and its failure domains.
-pub(super) async fn delete_keys(api: &ApiState, name: &str) -> Result<(), ApiError> {
-    api.store.delete(format!("{CLUSTER}{name}")).await?;
-    api.store
-        .delete(format!("{}{name}", crate::migration::PLAN))
-        .await?;
-    Ok(api.store.delete_all(format!("{DOMAIN}{name}/")).await?)
+    no_content(clusters::delete(&api, name).await)
 }
 
 async fn peers(api: ApiState, Path(name): Path<String>) -> ApiResult {
@@ -248,62 +217,12 @@ async fn peers(api: ApiState, Path(name): Path<String>) -> ApiResult {
 async fn set_peers(api: ApiState, Path(name): Path<String>, body: RequestBody) -> ApiResult {
     let body = body.json()?;
     let peers = body::strings(body, "peer clusters")?;
-    let _changing = api.changes.lock().await?;
-    let known = api.store.names(CLUSTER).await?;
-    for peer in &peers {
-        if *peer == name {
-            return Err(response::failed(
-                "Cluster itself can't be part of peer-list",
-            ));
-        }
-        if !known.contains(peer) {
-            return Err(response::failed(&format!(
-                "Peer cluster {peer} does not exist"
-            )));
-        }
-    }
-    let mut stored = load(&api, &name).await?;
-    let peers = (!body.is_null()).then_some(peers);
-    stored.insert("peerClusterNames".into(), Value::from(peers));
-    api.store.set(format!("{CLUSTER}{name}"), stored).await?;
-    Ok(StatusCode::NO_CONTENT.into_response())
-}
-
-/// Refuses a cluster that does not exist with `status`.
-pub(super) async fn known(api: &ApiState, name: &str, status: StatusCode) -> Result<(), ApiError> {
-    match api.store.get(format!("{CLUSTER}{name}")).await? {
-        Some(_) => Ok(()),
-        None => Err(response::reason(status, NO_CLUSTER).into()),
-    }
-}
-
-/// Refuses brokers that belong to another failure domain of the cluster.
-async fn check_unassigned(
-    api: &ApiState,
-    cluster: &str,
-    domain: &str,
-    brokers: &[String],
-) -> Result<(), ApiError> {
-    let prefix = format!("{DOMAIN}{cluster}/");
-    let wanted: BTreeSet<&str> = brokers.iter().map(String::as_str).collect();
-    for (key, stored) in api.store.list(prefix.clone()).await? {
-        let other = key.strip_prefix(&prefix).unwrap_or_default();
-        let stored = document(&stored);
-        let members = stored.get("brokers").and_then(Value::as_array);
-        let mut members = members.into_iter().flatten().filter_map(Value::as_str);
-        if other != domain
-            && let Some(broker) = members.find(|each| wanted.contains(each))
-        {
-            let text = format!("Broker {broker} already exists in failure domain {other}");
-            return Err(response::conflict(&text));
-        }
-    }
-    Ok(())
+    no_content(clusters::set_peers(&api, &name, (!body.is_null()).then_some(peers)).await)
 }
 
 async fn domains(api: ApiState, Path(name): Path<String>) -> ApiResult {
-    known(&api, &name, StatusCode::NOT_FOUND).await?;
-    let prefix = format!("{DOMAIN}{name}/");
+    known(&api, &name, Refusal::Missing).await?;
+    let prefix = Table::FailureDomain.below(&name);
     let found = api.store.list(prefix.clone()).await?;
     let domains: Map<String, Value> = found
         .iter()
@@ -322,8 +241,8 @@ fn no_domain(cluster: &str, domain: &str) -> ApiError {
 }
 
 async fn domain(api: ApiState, Path((name, domain)): Path<(String, String)>) -> ApiResult {
-    known(&api, &name, StatusCode::PRECONDITION_FAILED).await?;
-    let key = format!("{DOMAIN}{name}/{domain}");
+    known(&api, &name, Refusal::Precondition).await?;
+    let key = Table::FailureDomain.key(format!("{name}/{domain}"));
     let found = api.store.document(key).await?;
     let stored = found.ok_or_else(|| no_domain(&name, &domain))?;
     Ok(response::value(&Value::Object(stored)))
@@ -336,19 +255,16 @@ async fn set_domain(
 ) -> ApiResult {
     let body = body.json()?;
     let brokers = body::strings(body.field("brokers"), "brokers")?;
-    let _changing = api.changes.lock().await?;
-    known(&api, &name, StatusCode::PRECONDITION_FAILED).await?;
-    check_unassigned(&api, &name, &domain, &brokers).await?;
-    let text = json!({ "brokers": brokers }).to_string();
-    api.store
-        .put(format!("{DOMAIN}{name}/{domain}"), text, None)
-        .await?;
-    Ok(StatusCode::NO_CONTENT.into_response())
+    no_content(clusters::set_domain(&api, &name, &domain, &brokers).await)
 }
 
 async fn remove_domain(api: ApiState, Path((name, domain)): Path<(String, String)>) -> ApiResult {
-    known(&api, &name, StatusCode::PRECONDITION_FAILED).await?;
-    if !api.store.delete(format!("{DOMAIN}{name}/{domain}")).await? {
+    known(&api, &name, Refusal::Precondition).await?;
+    if !api
+        .store
+        .delete(Table::FailureDomain.key(format!("{name}/{domain}")))
+        .await?
+    {
         return Err(no_domain(&name, &domain));
     }
     Ok(StatusCode::OK.into_response())

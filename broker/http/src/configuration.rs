@@ -1,6 +1,5 @@
 //! `/admin/v2/brokers/configuration`: the settings, and those that change while the broker runs.
 
-use crate::audit::Actor;
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{Routes, delete, get, post};
 use crate::{ApiResult, ApiState, response};
@@ -8,7 +7,9 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::Value;
-use vela_config::{DEFINITIONS, DYNAMIC, Settings, definition};
+use vela_config::{DEFINITIONS, Settings, definition};
+use vela_control::audit::Actor;
+use vela_control::configuration::set_dynamic;
 
 const SUPER_USERS: &str = "superUserRoles";
 
@@ -74,10 +75,7 @@ async fn set(
             "superUserRoles must name at least one role",
         ));
     }
-    let _changing = api.changes.lock().await?;
-    api.store
-        .put(format!("{DYNAMIC}{name}"), value.clone(), None)
-        .await?;
+    set_dynamic(&api, &name, Some(value.clone())).await?;
     if name == SUPER_USERS {
         actor.log("configuration", &api.cluster, &name, Some(&value.into()));
     }
@@ -88,8 +86,7 @@ async fn unset(api: ApiState, actor: Actor, Path(name): Path<String>) -> ApiResu
     if !is_dynamic(&name) {
         return Err(response::failed("Can't delete non-dynamic configuration"));
     }
-    let _changing = api.changes.lock().await?;
-    if api.store.delete(format!("{DYNAMIC}{name}")).await? && name == SUPER_USERS {
+    if set_dynamic(&api, &name, None).await? && name == SUPER_USERS {
         actor.log("configuration", &api.cluster, &name, None);
     }
     Ok(StatusCode::OK.into_response())

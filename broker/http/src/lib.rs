@@ -15,23 +15,21 @@ mod backlog;
 mod body;
 mod brokers;
 mod bundles;
-mod changes;
+mod clock;
 mod cluster;
 mod clusters;
 mod compaction;
 mod configuration;
-mod core_client;
 mod cross_site;
-mod deletion;
 mod diagnosis;
 mod framework;
 mod gateway;
-mod geo;
 mod given;
 mod header_case;
 mod health;
-mod inactive_partitioned;
+mod host;
 mod intents;
+mod job_status;
 mod lookup;
 mod message_headers;
 mod message_index;
@@ -42,13 +40,13 @@ mod namespaces;
 mod offload;
 mod page;
 mod params;
-mod partition_steps;
 mod partitioned;
 mod path_encoding;
 mod permissions;
 mod policies;
 mod pool;
 mod publish_rates;
+mod publish_time;
 mod pulsar_paths;
 mod reports;
 mod response;
@@ -61,7 +59,6 @@ mod server;
 mod shards;
 mod skip_by_id;
 mod stats;
-mod store_client;
 mod subscriptions;
 mod target;
 mod tenants;
@@ -78,14 +75,13 @@ mod upgrade;
 mod urls;
 mod write_timeout;
 
+use self::clock::wall_ms;
 use self::cluster::peers::Peers;
-use self::core_client::CoreClient;
 use self::health::{health, ready, status};
 use self::metrics::Metrics;
 use self::pool::{MemoryPool, Pool};
 use self::routes::Operation::{ManageBroker, Public, ReadMetrics, ReadVersion};
 use self::routes::{Routes, get};
-use self::store_client::StoreClient;
 use axum::extract::FromRequestParts;
 use axum::http::Extensions;
 use axum::http::request::Parts;
@@ -97,12 +93,12 @@ use std::convert::Infallible;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::sync::{Notify, oneshot};
+use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use vela_base::format::Format;
 use vela_config::Settings;
 use vela_config::endpoints::Listeners;
+use vela_control::Control;
 use vela_engine::admin::{Request, Responder};
 use vela_engine::message::CoreId;
 use vela_limiter::{Account, MemoryLimiter};
@@ -111,7 +107,6 @@ use vela_security::handshakes::Handshaker;
 use vela_store::meta::{MetaError, MetaRequest, MetaResult};
 
 pub use self::cluster::Cluster;
-pub use self::clusters::CLUSTER;
 pub use self::gateway::Dialer;
 pub use self::health::DiskSample;
 pub use self::metrics::histograms::{TurnSample, WriteSample};
@@ -225,22 +220,13 @@ type ApiResult = Result<Response, response::ApiError>;
 #[derive(Clone)]
 struct ApiState {
     broker: Arc<dyn Broker>,
-    account: Account,
-    cores: CoreClient,
-    store: StoreClient,
-    /// The name of the cluster.
-    cluster: Arc<str>,
+    control: Control,
     /// The other brokers; `None` in the embedded broker.
     peers: Option<Arc<Peers>>,
     metrics: Arc<Metrics>,
     diagnostics: Arc<diagnosis::Diagnostics>,
     gateway: Arc<gateway::Gateway>,
-    geo: Arc<geo::Geo>,
-    changes: changes::Changes,
-    /// Told when a call has failed and may have left its intent.
-    interrupted: Arc<Notify>,
-    /// Told when a call has asked for a migration, or taken one back.
-    migration_changed: Arc<Notify>,
+    jobs: job_status::JobStatus,
     /// Searches of the web page for messages.
     searches: Pool,
     /// Request bodies, and what is read from them.
@@ -253,50 +239,34 @@ struct ApiState {
 
 impl ApiState {
     fn new(broker: Arc<dyn Broker>, timeout: Duration, header_case: Extensions) -> Self {
-        let cluster: Arc<str> = broker.configuration().settings.cluster_name.as_str().into();
-        let peers = broker.cluster();
-        let peers = peers.map(|cluster| Arc::new(Peers::new(cluster, Arc::clone(&broker))));
+        let host = Arc::new(host::WebHost::new(Arc::clone(&broker), timeout));
+        let control = Control::new(
+            host.clone(),
+            broker.topology().routing,
+            broker.account(),
+            timeout,
+        );
         Self {
-            account: broker.account(),
-            cores: CoreClient::new(Arc::clone(&broker), peers.clone(), timeout),
-            bodies: MemoryPool::new(&broker.account()),
-            answers: MemoryPool::new(&broker.account()),
-            store: StoreClient::new(Arc::clone(&broker)),
-            metrics: Arc::new(Metrics::new(&cluster)),
-            gateway: Arc::new(gateway::Gateway::new(&*broker, peers.clone())),
-            cluster,
+            bodies: MemoryPool::new(&control.account),
+            answers: host.answers.clone(),
+            metrics: Arc::new(Metrics::new(&control.cluster)),
+            gateway: Arc::clone(&host.gateway),
+            peers: host.peers.clone(),
+            jobs: host.jobs.clone(),
             broker,
-            changes: changes::Changes::new(peers.as_ref().map(|it| it.cluster.node.clone())),
-            peers,
-            geo: Arc::new(geo::Geo::new()),
-            interrupted: Arc::default(),
-            migration_changed: Arc::default(),
+            control,
             diagnostics: Arc::default(),
             searches: Pool::new(page::SEARCHES as u64),
             header_case: Arc::new(header_case),
         }
     }
+}
 
-    /// Whose shares of the common pools the request takes.
-    fn owner(&self) -> vela_limiter::Owner {
-        self.cores.owner
-    }
+impl std::ops::Deref for ApiState {
+    type Target = Control;
 
-    fn settings(&self) -> Arc<Settings> {
-        self.broker.configuration().settings
-    }
-
-    /// What may be written.
-    fn format(&self) -> Format {
-        match &self.peers {
-            Some(peers) => peers.cluster.now().format,
-            None => (self.broker.directory().map(|it| it.format())).unwrap_or_default(),
-        }
-    }
-
-    /// Whether this broker runs the jobs that must run only once in a cluster.
-    fn is_leader(&self) -> bool {
-        self.peers.as_ref().is_none_or(|it| it.cluster.is_leader())
+    fn deref(&self) -> &Control {
+        &self.control
     }
 }
 
@@ -306,7 +276,7 @@ impl FromRequestParts<ApiState> for ApiState {
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, Infallible> {
         let mut api = api.clone();
         if let Some(owner) = parts.extensions.get() {
-            api.cores.owner = *owner;
+            api.control.cores.owner = *owner;
         }
         Ok(api)
     }
@@ -333,7 +303,7 @@ pub struct WebPort {
 /// # Errors
 /// If the thread or its event loop cannot be created.
 pub fn start(ports: Vec<WebPort>, broker: Arc<dyn Broker>) -> io::Result<Server> {
-    start_with(ports, broker, core_client::TIMEOUT)
+    start_with(ports, broker, host::TIMEOUT)
 }
 
 fn start_with(
@@ -366,26 +336,15 @@ fn start_with(
             vela_system::give_way_to_cores(vela_system::Niceness::Http);
             runtime.block_on(async {
                 tokio::spawn(cluster::settings::watch(api.clone()));
-                cluster::engine_calls::serve_cores(&api);
+                vela_control::jobs::start(&api);
                 tokio::spawn(cluster::group_rates::share(api.clone()));
                 tokio::spawn(diagnosis::events::watch(api.clone()));
                 tokio::spawn(diagnosis::forget_old(api.clone()));
-                tokio::spawn(geo::watch(api.clone()));
-                tokio::spawn(migration::watch(api.clone()));
-                tokio::spawn(scalable::watch(api.clone()));
-                tokio::spawn(intents::watch(api.clone()));
-                tokio::spawn(inactive_partitioned::watch(api));
                 let served: JoinSet<()> = served.into_iter().collect();
                 served.join_all().await;
             });
         })?;
     Ok(Server { _stop: stop })
-}
-
-/// Milliseconds since the Unix epoch.
-fn wall_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 fn resources(is_cluster: bool) -> Routes {
@@ -446,6 +405,9 @@ fn resources(is_cluster: bool) -> Routes {
 
 fn router(api: ApiState) -> Router {
     let resources = resources(api.peers.is_some()).into_router(&api);
+    let resources = resources
+        .fallback(framework::unrouted)
+        .with_state(api.clone());
     // The layers wrap an outer router, because paths must be normalized before they are matched.
     let router = Router::new()
         .fallback_service(resources)
@@ -457,7 +419,7 @@ fn router(api: ApiState) -> Router {
         .layer(from_fn(framework::wrap))
         .layer(from_fn_with_state(api.clone(), cross_site::refuse));
     match api.peers {
-        Some(_) => router.layer(from_fn_with_state(api, cluster::handshake::accept)),
+        Some(_) => router.layer(from_fn_with_state(api, cluster::calls::accept)),
         None => router,
     }
 }

@@ -1,19 +1,20 @@
 //! `/lookup/v2/topic`: which broker serves a topic.
 
-use crate::cluster::forward;
-use crate::namespaces::{auto_creation, boundaries, bundle_of};
 use crate::params::Params;
-use crate::response::ApiError;
+use crate::response::{self, ApiError};
 use crate::routes::Operation::{ListTopics, Lookup};
 use crate::routes::{Routes, get};
-use crate::target::TopicTarget;
+use crate::target::{TopicTarget, is_coordinator};
 use crate::urls::Urls;
-use crate::{ApiResult, ApiState, LocalPort, response};
+use crate::{ApiResult, ApiState, LocalPort};
 use axum::Extension;
 use axum::http::{HeaderMap, header};
 use serde_json::json;
 use std::sync::Once;
 use vela_config::endpoints::{HTTP, HTTPS, PULSAR, PULSAR_TLS};
+use vela_control::bundles::{boundaries, bundle_of};
+use vela_control::forward;
+use vela_control::namespaces::auto_creation;
 use vela_engine::admin::{Answer, TopicRequest};
 
 const LISTENER: &str = "x-pulsar-listenername";
@@ -100,7 +101,7 @@ async fn lookup(
 /// 404 for a missing topic that its first client would not create.
 async fn check_exists(api: &ApiState, target: &TopicTarget) -> Result<(), ApiError> {
     let name = &target.name;
-    if crate::transactions::is_coordinator(api, name) {
+    if is_coordinator(api, name) {
         return Ok(());
     }
     let creatable = auto_creation(api, name).await?.allowed;

@@ -1,6 +1,6 @@
 //! The metadata of a message as headers, with the names and forms that Apache Pulsar gives them.
 
-use crate::messages::time;
+use crate::clock::time;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -6,12 +6,10 @@ use crate::pool::Lease;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ReadMessages;
 use crate::routes::{Routes, get};
-use crate::subscriptions::about;
-use crate::target::TopicTarget;
+use crate::target::{TopicTarget, about};
 use crate::{ApiResult, ApiState, transactions};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
-use std::time::{Duration, SystemTime};
 use vela_codec::entry::Entry;
 use vela_codec::{compress, weight};
 use vela_engine::admin::transactions::EntryState;
@@ -23,8 +21,6 @@ use vela_proto::CompressionType;
 const PAYLOAD_MAX: usize = 64 << 20;
 /// Copies of metadata at once: decoded, as a tree of JSON, as texts, and as a header.
 const METADATA_COPIES: usize = 6;
-/// The end of the year 9999, milliseconds since the Unix epoch.
-const LAST_MS: u64 = 253_402_300_799_999;
 
 pub(super) fn routes(base: &str) -> Routes {
     Routes::under(&format!("{base}/{{topic}}"))
@@ -86,16 +82,6 @@ async fn fetch(
     }
 }
 
-/// A time in the format of Pulsar's headers: without trailing zeros in the fraction.
-pub(super) fn time(milliseconds: u64) -> String {
-    // The time comes from a client, and the formatter supports only four-digit years.
-    let at = SystemTime::UNIX_EPOCH + Duration::from_millis(milliseconds.min(LAST_MS));
-    let text = humantime::format_rfc3339_millis(at).to_string();
-    // The fraction is always present, so the zeros of the seconds stay.
-    let text = text.trim_end_matches(['Z', '0']).trim_end_matches('.');
-    format!("{text}Z")
-}
-
 /// The response for a stored entry: the payload as the body, the metadata as headers. A batch is not unpacked.
 fn message(
     api: &ApiState,
@@ -135,25 +121,4 @@ fn message(
     let case = api.header_case.as_ref().clone();
     response.extensions_mut().extend(case);
     Ok(response)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::time;
-
-    #[test]
-    fn times_end_where_their_digits_do() {
-        assert_eq!(time(1_796_020_866_884), "2026-11-30T06:41:06.884Z");
-        assert_eq!(time(1_796_020_870_940), "2026-11-30T06:41:10.94Z");
-        assert_eq!(time(1_796_020_870_000), "2026-11-30T06:41:10Z");
-        assert_eq!(time(0), "1970-01-01T00:00:00Z");
-    }
-
-    /// A publish time or an event time is whatever its producer says.
-    #[test]
-    fn times_beyond_the_calendar_are_its_end() {
-        for far in [253_402_300_800_000, u64::MAX / 2, u64::MAX] {
-            assert_eq!(time(far), "9999-12-31T23:59:59.999Z");
-        }
-    }
 }

@@ -1,11 +1,12 @@
 //! The common pools of the web port, of places or of bytes. Each owner waits in a queue of its own, and cannot take
 //! the part that others need.
 
-use crate::response::{self, ApiError};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
+use vela_control::ControlError;
+use vela_control::host::MemoryLease;
 use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 
 /// A pool of bytes is this fraction of the account's working size, and a quarter more for owners that hold little.
@@ -197,8 +198,8 @@ impl MemoryPool {
     /// [Waits](Self::wait) for room, and charges the bytes.
     ///
     /// # Errors
-    /// 503 if the broker does not have the memory.
-    pub(super) async fn reserve(&self, owner: Owner, bytes: u64) -> Result<Lease, ApiError> {
+    /// If the broker does not have the memory.
+    pub(super) async fn reserve(&self, owner: Owner, bytes: u64) -> Result<Lease, ControlError> {
         let mut lease = self.wait(owner, bytes).await;
         lease.grow_to(bytes)?;
         Ok(lease)
@@ -227,8 +228,8 @@ impl Lease {
     /// Grows without waiting, beyond the pool if need be.
     ///
     /// # Errors
-    /// 503 if the broker does not have the memory.
-    pub(super) fn grow_to(&mut self, bytes: u64) -> Result<(), ApiError> {
+    /// If the broker does not have the memory.
+    pub(super) fn grow_to(&mut self, bytes: u64) -> Result<(), ControlError> {
         let more = bytes.saturating_sub(self.charge.bytes());
         if more == 0 {
             return Ok(());
@@ -237,8 +238,7 @@ impl Lease {
             || self.permit.take_up_to(bytes)
                 && self.permit.pool.state().shares.total() <= FLOOR_BYTES;
         if !is_exempt {
-            let admitted = self.account.admit(Kind::Web, self.permit.owner, more);
-            admitted.map_err(|refusal| response::unavailable(&refusal.to_string()))?;
+            self.account.admit(Kind::Web, self.permit.owner, more)?;
         }
         self.charge.set(bytes);
         Ok(())
@@ -248,6 +248,16 @@ impl Lease {
     pub(super) fn set(&mut self, bytes: u64) {
         self.charge.set(bytes);
         self.permit.shrink_to(bytes);
+    }
+}
+
+impl MemoryLease for Lease {
+    fn grow_to(&mut self, bytes: u64) -> Result<(), ControlError> {
+        Lease::grow_to(self, bytes)
+    }
+
+    fn set(&mut self, bytes: u64) {
+        Lease::set(self, bytes);
     }
 }
 
@@ -284,7 +294,10 @@ mod tests {
         lease.set(0);
         account.set_other(128 << 20);
         assert!(lease.try_grow_to(FLOOR_BYTES));
-        assert_eq!(lease.grow_to(FLOOR_BYTES + 1).unwrap_err().status(), 503);
+        assert_eq!(
+            lease.grow_to(FLOOR_BYTES + 1).unwrap_err().kind(),
+            vela_control::ErrorKind::Unavailable
+        );
         assert_eq!(account.held(Kind::Web), FLOOR_BYTES);
         drop(lease);
         assert_eq!(account.held(Kind::Web), 0);

@@ -4,6 +4,7 @@ use crate::ApiState;
 use crate::pool::Lease;
 use crate::response::ApiError;
 use futures_util::{StreamExt, stream};
+use vela_control::ControlError;
 use vela_engine::admin::{Answer, ConsumerStats, InternalStats, TopicRequest, TopicStats};
 use vela_engine::name::TopicName;
 
@@ -61,7 +62,7 @@ fn answers<'a>(
     api: &'a ApiState,
     names: &'a [TopicName],
     requests: &'a [TopicRequest],
-) -> stream::BoxStream<'a, (usize, Result<Answer, ApiError>)> {
+) -> stream::BoxStream<'a, (usize, Result<Answer, ControlError>)> {
     let asked = names
         .iter()
         .flat_map(move |name| requests.iter().map(move |request| (name, request)));

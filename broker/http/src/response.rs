@@ -4,6 +4,9 @@ use axum::Extension;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use vela_control::host::CallError;
+use vela_control::{ControlError, ErrorKind, Refusal};
+use vela_engine::admin::Answer;
 
 /// The response to a request that failed.
 pub(super) struct ApiError(Box<Response>);
@@ -136,7 +139,95 @@ pub(super) fn unavailable(text: &str) -> ApiError {
     reason(StatusCode::SERVICE_UNAVAILABLE, text).into()
 }
 
-/// 409 for a conditional write that lost against another one.
-pub(super) fn concurrent_modification() -> ApiError {
-    conflict("Concurrent modification")
+/// Bytes of an error response that are read for its reason.
+const REASON_MAX: usize = 64 << 10;
+
+/// The status of an error, and its text.
+pub(crate) async fn status_and_text(error: ApiError) -> (StatusCode, String) {
+    let (head, body) = error.into_response().into_parts();
+    let body = axum::body::to_bytes(body, REASON_MAX)
+        .await
+        .unwrap_or_default();
+    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let text = body.get("reason").and_then(Value::as_str);
+    (
+        head.status,
+        text.map_or_else(|| head.status.to_string(), str::to_owned),
+    )
+}
+
+/// The kinds of errors and their statuses. Of two with one status, another broker sees the first.
+const STATUSES: [(ErrorKind, StatusCode); 14] = [
+    (
+        ErrorKind::Refused(Refusal::Invalid),
+        StatusCode::BAD_REQUEST,
+    ),
+    (
+        ErrorKind::Refused(Refusal::Forbidden),
+        StatusCode::FORBIDDEN,
+    ),
+    (ErrorKind::Refused(Refusal::Missing), StatusCode::NOT_FOUND),
+    (
+        ErrorKind::Refused(Refusal::NotAllowed),
+        StatusCode::METHOD_NOT_ALLOWED,
+    ),
+    (ErrorKind::Refused(Refusal::Conflict), StatusCode::CONFLICT),
+    (
+        ErrorKind::Refused(Refusal::Precondition),
+        StatusCode::PRECONDITION_FAILED,
+    ),
+    (
+        ErrorKind::Refused(Refusal::TooLarge),
+        StatusCode::PAYLOAD_TOO_LARGE,
+    ),
+    (
+        ErrorKind::Refused(Refusal::Unprocessable),
+        StatusCode::UNPROCESSABLE_ENTITY,
+    ),
+    (ErrorKind::Unavailable, StatusCode::SERVICE_UNAVAILABLE),
+    (ErrorKind::Stuck, StatusCode::SERVICE_UNAVAILABLE),
+    (ErrorKind::OutcomeUnknown, StatusCode::GATEWAY_TIMEOUT),
+    (ErrorKind::Failed, StatusCode::INTERNAL_SERVER_ERROR),
+    (ErrorKind::Incompatible, StatusCode::BAD_GATEWAY),
+    (ErrorKind::Incompatible, StatusCode::NOT_IMPLEMENTED),
+];
+
+impl From<ControlError> for ApiError {
+    fn from(error: ControlError) -> Self {
+        match STATUSES.iter().find(|(kind, _)| *kind == error.kind()) {
+            Some((_, status)) => reason(*status, &error.to_string()).into(),
+            None => internal(&error.to_string()).into(),
+        }
+    }
+}
+
+impl From<CallError> for ApiError {
+    fn from(error: CallError) -> Self {
+        ControlError::from(error).into()
+    }
+}
+
+/// What the status of another broker's answer stands for.
+pub(super) fn error_kind(status: StatusCode) -> ErrorKind {
+    let found = STATUSES.iter().find(|(_, known)| *known == status);
+    found.map_or(ErrorKind::Failed, |(kind, _)| *kind)
+}
+
+/// 204 for a call that has succeeded.
+pub(super) fn no_content(outcome: Result<(), impl Into<ApiError>>) -> Result<Response, ApiError> {
+    outcome
+        .map(|()| StatusCode::NO_CONTENT.into_response())
+        .map_err(Into::into)
+}
+
+/// 200 without a body for one.
+pub(super) fn ok(outcome: Result<(), impl Into<ApiError>>) -> Result<Response, ApiError> {
+    outcome
+        .map(|()| StatusCode::OK.into_response())
+        .map_err(Into::into)
+}
+
+/// 500 for a core's answer that does not fit its request.
+pub(super) fn unexpected(answer: &Answer) -> ApiError {
+    vela_control::error::unexpected(answer).into()
 }

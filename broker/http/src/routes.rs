@@ -1,11 +1,11 @@
 //! Routes that state their [`Operation`]. These types mirror axum's and are the only way into the server's router,
 //! so a route without an operation does not compile.
 
-use crate::{ApiState, admission, audit, authorization, framework, intents, response};
+use crate::{ApiState, admission, audit, authorization, intents, response};
 use axum::Router;
 use axum::extract::Request;
 use axum::handler::Handler;
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::MethodRouter;
 use serde_json::{Value, json};
@@ -118,7 +118,7 @@ impl Routes {
 
     /// A router in which no handler or extractor runs before its operation is authorized, and no change before it is
     /// logged.
-    pub(super) fn into_router(self, api: &ApiState) -> Router {
+    pub(super) fn into_router(self, api: &ApiState) -> Router<ApiState> {
         let list: Arc<str> = self.describe().to_string().into();
         let show = move || async move { response::text(list.to_string()) };
         let mut router = Router::new();
@@ -132,16 +132,19 @@ impl Routes {
                     return route.handler.route_layer((guard, admit));
                 }
                 let complete = from_fn_with_state(api.clone(), intents::complete_first);
-                route
-                    .handler
-                    .route_layer((guard, admit, from_fn(audit::log_call), complete))
+                route.handler.route_layer((
+                    guard,
+                    admit,
+                    from_fn_with_state(api.clone(), audit::log_call),
+                    complete,
+                ))
             });
             router = router.route(
                 &path,
                 guarded.fold(MethodRouter::new(), MethodRouter::merge),
             );
         }
-        router.fallback(framework::unrouted).with_state(api.clone())
+        router
     }
 
     fn describe(&self) -> Value {

@@ -2,8 +2,7 @@
 
 use crate::params::Params;
 use crate::response::{self, ApiError};
-use crate::subscriptions::about;
-use crate::target::{self, TopicTarget};
+use crate::target::{self, TopicTarget, about};
 use crate::{ApiResult, ApiState, wall_ms};
 use serde_json::{Value, json};
 use vela_engine::admin::{Answer, Scheduled, SubscriptionRequest};

@@ -6,13 +6,15 @@ use crate::params::Params;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{AddSchema, ManageSchemas, ReadSchema};
 use crate::routes::{Routes, get, post};
-use crate::store_client::StoreClient;
 use crate::{ApiResult, ApiState, wall_ms};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 use std::collections::HashMap;
+use vela_control::error;
+use vela_control::schemas::{delete_leftovers, read_record, read_version, save};
+use vela_control::store::StoreClient;
 use vela_engine::name::TopicName;
 use vela_engine::schema::{
     Put, Schema, SchemaError, SchemaId, SchemaRecord, SchemaRules, SchemaType, StoredSchema,
@@ -55,30 +57,6 @@ fn unreadable(error: SchemaError) -> ApiError {
     response::internal(&error.to_string()).into()
 }
 
-/// The record of a schema, and its version in the store.
-pub(super) async fn read_record(
-    store: &StoreClient,
-    id: SchemaId,
-) -> Result<(SchemaRecord, u64), ApiError> {
-    let found = store.get(id.key()).await?;
-    let (value, stored) = found.map(|it| (it.value, it.version)).unwrap_or_default();
-    Ok((SchemaRecord::read(id, value).map_err(unreadable)?, stored))
-}
-
-/// One version of a schema, also a deleted one.
-pub(super) async fn read_version(
-    store: &StoreClient,
-    record: &SchemaRecord,
-    version: u64,
-) -> Result<Option<StoredSchema>, ApiError> {
-    let Some(key) = record.key_of(version) else {
-        return Ok(record.versions().get(version).cloned());
-    };
-    let found = store.get(key).await?;
-    let found = found.map(|it| SchemaRecord::read_version(version, it.value));
-    found.transpose().map_err(unreadable)
-}
-
 /// Reads the record, which has the newest version.
 async fn load(
     store: &StoreClient,
@@ -107,41 +85,6 @@ async fn load_all(
         found.record.fill(stored);
     }
     Ok(found)
-}
-
-/// Stores the versions. Returns false if another writer has changed them since they were loaded.
-async fn save(api: &ApiState, found: &TopicSchemas, to: &Versions) -> Result<bool, ApiError> {
-    let change = found.record.change(to, found.stored, api.format());
-    // A deletion only moves versions to other keys.
-    let store = match to.latest().is_none() && !change.copies.is_empty() {
-        true => api.store.admitted(),
-        false => api.store.clone(),
-    };
-    for (key, value) in change.copies {
-        store.put(key, value, None).await?;
-    }
-    let id = found.record.id();
-    let is_stored = store
-        .put(id.key(), change.record, Some(found.stored))
-        .await?;
-    if !is_stored {
-        delete_leftovers(&store, id).await?;
-    }
-    Ok(is_stored)
-}
-
-/// Deletes the versions of erased records. A producer may have begun a new record meanwhile.
-async fn delete_leftovers(store: &StoreClient, id: &SchemaId) -> Result<(), ApiError> {
-    let prefix = id.version_prefix();
-    let names = store.names(&prefix).await?;
-    let (record, stored) = read_record(store, id.clone()).await?;
-    for name in names {
-        let key = format!("{prefix}{name}");
-        if record.is_leftover(&key, stored) {
-            store.delete(key).await?;
-        }
-    }
-    Ok(())
 }
 
 /// The policies of the topic's namespace; 404 if there is no such namespace.
@@ -295,11 +238,13 @@ async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiRes
             Err(error) => return Ok(refused(&error)),
         };
         let done = json!({ "version": { "version": put.version() } });
-        if matches!(put, Put::Exists(_)) || save(&api, &found, &versions).await? {
+        if matches!(put, Put::Exists(_))
+            || save(&api, &found.record, found.stored, &versions).await?
+        {
             return Ok(response::value(&done));
         }
     }
-    Err(response::concurrent_modification())
+    Err(error::concurrent_modification().into())
 }
 
 async fn remove(api: ApiState, Path(path): PathParams, params: Params) -> ApiResult {
@@ -316,11 +261,11 @@ async fn remove(api: ApiState, Path(path): PathParams, params: Params) -> ApiRes
         }
         let mut versions = found.record.versions().clone();
         let number = versions.delete();
-        if save(&api, &found, &versions).await? {
+        if save(&api, &found.record, found.stored, &versions).await? {
             return Ok(response::value(&json!({ "version": number })));
         }
     }
-    Err(response::concurrent_modification())
+    Err(error::concurrent_modification().into())
 }
 
 async fn compatibility(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiResult {

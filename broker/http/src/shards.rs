@@ -1,11 +1,10 @@
 //! `/admin/v2/brokers/shards`: which core has which shard, and moving a shard to another core.
 
 use crate::cluster::placement;
-use crate::core_client::unexpected;
-use crate::response::ApiError;
+use crate::response::{self, ApiError, unexpected};
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{Routes, get, post};
-use crate::{ApiResult, ApiState, response};
+use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;

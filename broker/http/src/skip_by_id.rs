@@ -2,16 +2,16 @@
 
 use crate::body::{self, RequestBody};
 use crate::given::Given;
-use crate::partitioned::partition;
 use crate::response::{self, ApiError};
-use crate::subscriptions::about;
-use crate::target::{self, TopicTarget};
+use crate::target::{self, TopicTarget, about};
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use std::collections::BTreeMap;
 use vela_client::MessageId;
+use vela_control::partitioned::partition;
+use vela_control::topics;
 use vela_engine::admin::{Answer, Request, SkippedId, SubscriptionRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
@@ -33,6 +33,7 @@ pub(super) async fn skip(api: ApiState, target: TopicTarget, body: RequestBody) 
     for (index, ids) in by_partition {
         let name = topic_of(&target, index)?;
         let request = about(&target, SubscriptionRequest::SkipIds(ids));
+        topics::check_change(&api, &name, &request).await?;
         names.push(name.clone());
         requests.push((api.cores.core_of(&name), Request::Topic { name, request }));
     }

@@ -2,34 +2,26 @@
 
 use crate::answer::{self, Json};
 use crate::body::{self, RequestBody};
-use crate::core_client::CoreClient;
 use crate::given::Given;
-use crate::intents::{Intent, Turn};
-use crate::namespaces::auto_creation;
 use crate::params::Params;
-use crate::partitioned::partitions_on_first_use;
-use crate::reports;
-use crate::response::{self, ApiError};
+use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{
     ListSubscriptions, ReadMessages, UseAllSubscriptions, UseSubscription,
 };
 use crate::routes::{Routes, get, post, put};
-use crate::target::{self, TopicTarget};
+use crate::target::{self, TopicTarget, about};
 use crate::topics::change;
-use crate::{ApiResult, ApiState, scalable, scheduled, skip_by_id, wall_ms};
+use crate::{ApiResult, ApiState, reports, scheduled, skip_by_id, wall_ms};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
+use vela_control::subscriptions::{CONNECTED, NewSubscription, cursor_at};
 use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
-use vela_engine::name::TopicName;
 use vela_log::Position;
 
 /// Most bytes of a subscription's properties, as in the binary protocol.
 const PROPERTIES_MAX: usize = 64 << 10;
-/// Why a subscription is not deleted.
-pub(super) const CONNECTED: &str = "Subscription has active connected consumers";
 
 pub(super) fn routes(base: &str) -> Routes {
     let one = format!("{base}/{{topic}}/subscription/{{subscription}}");
@@ -66,13 +58,6 @@ pub(super) fn routes(base: &str) -> Routes {
         )
 }
 
-pub(super) fn about(target: &TopicTarget, request: SubscriptionRequest) -> TopicRequest {
-    TopicRequest::Subscription {
-        name: target.part("subscription").to_owned(),
-        request,
-    }
-}
-
 async fn change_subscription(
     api: &ApiState,
     target: &TopicTarget,
@@ -96,15 +81,6 @@ async fn list(api: ApiState, target: TopicTarget) -> ApiResult {
         Json::array(all.iter().map(|name| Value::from(name.as_str())))
     })
     .await
-}
-
-/// The start of the entry at `position`.
-pub(super) fn cursor_at(position: Position) -> CursorTarget {
-    CursorTarget {
-        position,
-        batch_index: -1,
-        excluded: false,
-    }
 }
 
 /// A cursor position and subscription properties, as a request body has them.
@@ -142,7 +118,7 @@ pub(super) fn cursor_target(body: Given<'_>) -> Result<Option<CursorBody<'_>>, A
 
 async fn create(
     api: ApiState,
-    mut target: TopicTarget,
+    target: TopicTarget,
     params: Params,
     body: RequestBody,
 ) -> ApiResult {
@@ -156,84 +132,15 @@ async fn create(
         ));
     }
     let properties = checked_properties(properties)?;
-    if target.partitions.is_none() {
-        target.partitions =
-            partitions_on_first_use(&api, &target.name, StatusCode::PRECONDITION_FAILED).await?;
-    }
-    let (topic, name) = (&target.name, target.part("subscription").to_owned());
+    let (topic, name) = (target.name.clone(), target.part("subscription").to_owned());
     let call = NewSubscription {
-        topic: topic.clone(),
+        topic,
         name,
         at,
         properties,
         replicated: params.flag("replicated"),
     };
-    if target.partitions.is_some() {
-        let turn = Turn::of_topic(&api, topic).await?;
-        return turn.run(Intent::Subscribe(call)).await;
-    }
-    let create_topic = api.store.parent(topic).await?.is_some()
-        && !api.store.is_beyond(topic).await?
-        || topic.partition() < 0 && auto_creation(&api, topic).await?.allowed;
-    let answer = api.cores.ask(topic, call.request(create_topic)).await?;
-    if call.replicated && matches!(answer, Answer::Done) {
-        replicate(&api.cores, std::slice::from_ref(topic), &call.name).await?;
-    }
-    call.outcome(vec![(topic, answer)])
-}
-
-/// A subscription that is to be created.
-#[derive(Serialize, Deserialize)]
-pub(super) struct NewSubscription {
-    topic: TopicName,
-    name: String,
-    at: CursorTarget,
-    properties: Vec<(String, String)>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    replicated: bool,
-}
-
-impl NewSubscription {
-    /// Creates it on all partitions. A partition's refusal is the answer.
-    pub(super) async fn carry_out(&self, api: &ApiState) -> ApiResult {
-        let names = api.store.partition_names(&self.topic).await?;
-        let answers = api.cores.ask_topics(&names, || self.request(true)).await?;
-        if self.replicated {
-            replicate(&api.cores, &names, &self.name).await?;
-        }
-        Ok(self.outcome(answers).into_response())
-    }
-
-    fn request(&self, create_topic: bool) -> TopicRequest {
-        TopicRequest::Subscription {
-            name: self.name.clone(),
-            request: SubscriptionRequest::Create {
-                at: self.at,
-                properties: self.properties.clone(),
-                create_topic,
-            },
-        }
-    }
-
-    fn outcome(&self, answers: Vec<(&TopicName, Answer)>) -> ApiResult {
-        let (mut created, mut existed) = (false, false);
-        for (name, answer) in answers {
-            match answer {
-                Answer::Done => created = true,
-                Answer::Exists => existed = true,
-                Answer::NoTopic => {
-                    return Err(response::failed(
-                        "Topic does not exist and cannot be auto-created",
-                    ));
-                }
-                other => return Err(target::error(name, &self.name, other)),
-            }
-        }
-        if existed && !created {
-            return Err(response::conflict("Subscription already exists for topic"));
-        }
-        Ok(StatusCode::NO_CONTENT.into_response())
-    }
+    no_content(call.create(&api).await)
 }
 
 async fn remove(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
@@ -260,7 +167,6 @@ async fn remove(api: ApiState, target: TopicTarget, params: Params) -> ApiResult
 }
 
 async fn skip_all(api: ApiState, target: TopicTarget) -> ApiResult {
-    scalable::refuse_taken(&api, &target.name).await?;
     change_subscription(&api, &target, || SubscriptionRequest::SkipAll).await
 }
 
@@ -274,7 +180,6 @@ async fn skip(api: ApiState, target: TopicTarget) -> ApiResult {
 async fn reset_to_time(api: ApiState, target: TopicTarget) -> ApiResult {
     let time: i64 = target.number("timestamp")?;
     let time = u64::try_from(time).unwrap_or(0);
-    scalable::refuse_taken(&api, &target.name).await?;
     change_subscription(&api, &target, || SubscriptionRequest::ResetToTime(time)).await
 }
 
@@ -334,25 +239,6 @@ async fn set_properties(api: ApiState, target: TopicTarget, body: RequestBody) -
     let properties = checked_properties(body.json()?)?;
     let request = || SubscriptionRequest::SetProperties(properties.clone());
     change_subscription(&api, &target, request).await
-}
-
-/// Makes a new subscription a replicated one, where it exists and the broker allows that.
-pub(super) async fn replicate(
-    cores: &CoreClient,
-    topics: &[TopicName],
-    subscription: &str,
-) -> Result<(), ApiError> {
-    let request = || TopicRequest::Subscription {
-        name: subscription.to_owned(),
-        request: SubscriptionRequest::SetReplicated(true),
-    };
-    for (name, answer) in cores.ask_topics(topics, request).await? {
-        match answer {
-            Answer::Done | Answer::NoTopic | Answer::NoSubscription | Answer::NotAllowed(_) => {}
-            other => return Err(target::error(name, subscription, other)),
-        }
-    }
-    Ok(())
 }
 
 async fn replicated(api: ApiState, target: TopicTarget) -> ApiResult {

@@ -1,17 +1,24 @@
 //! Extractors for the namespace or topic that a path names: `/admin/v2/DOMAIN/TENANT/NAMESPACE/TOPIC/...`.
 
 use crate::ApiState;
-use crate::partitioned::Partitions;
 use crate::response::{self, ApiError};
 use axum::extract::{FromRequestParts, Path};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use std::collections::HashMap;
-use vela_engine::admin::Answer;
+use vela_control::partitioned::Partitions;
+use vela_engine::admin::transactions::{COORDINATOR_TOPIC, COORDINATORS};
+use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
 use vela_engine::name::{Domain, TopicName};
 
 /// Most bytes of a subscription's name, as in the binary protocol.
 const SUBSCRIPTION_MAX: usize = 4096;
+
+/// The prefix of the routes of transactions. The topics in their paths are persistent ones.
+pub(super) const TRANSACTIONS: &str = "/admin/v3/transactions";
+
+/// The tenant and the namespace of a path.
+pub(super) type NamespacePath = Path<(String, String)>;
 
 /// The domain and the namespace of a path.
 #[derive(Debug)]
@@ -38,7 +45,7 @@ pub(super) fn domain(parts: &Parts, path: &HashMap<String, String>) -> Option<&'
     let named = path.get("domain").map(String::as_str);
     // `/topics/DOMAIN/...` or `/admin/v2/DOMAIN/...`.
     let full = parts.uri.path();
-    if full.starts_with(crate::transactions::BASE) || full.starts_with("/admin/v2/scalable/") {
+    if full.starts_with(TRANSACTIONS) || full.starts_with("/admin/v2/scalable/") {
         return Some("persistent");
     }
     let index = if full.starts_with("/topics/") { 2 } else { 3 };
@@ -174,42 +181,25 @@ impl TopicTarget {
 }
 
 pub(super) fn missing(topic: &str) -> ApiError {
-    response::not_found(&format!("Topic {topic} not found"))
+    vela_control::error::missing(topic).into()
 }
 
 /// Converts a core's negative answer about a topic to an HTTP error.
 pub(super) fn error(name: &TopicName, subscription: &str, answer: Answer) -> ApiError {
-    match answer {
-        Answer::NoTopic => missing(name.as_str()),
-        Answer::NoSubscription => response::not_found(&format!(
-            "Subscription {subscription} not found for topic {name}"
-        )),
-        Answer::Failed(text) => response::internal(&text).into(),
-        Answer::NotAllowed(text) => response::not_allowed(&text),
-        Answer::TooLarge(text) => response::reason(StatusCode::PAYLOAD_TOO_LARGE, &text).into(),
-        Answer::Crowded(text) => response::unavailable(&text),
-        Answer::Conflict(text) => response::conflict(&text),
-        Answer::Busy { subscription } => response::conflict(&format!(
-            "The cursor of subscription {subscription} of topic {name} is being moved; try again"
-        )),
-        // Two spaces, as Pulsar has it.
-        Answer::NothingToExpire { subscription } => response::conflict(&format!(
-            "Expire message by timestamp not issued on topic {name} for subscription {subscription} due to ongoing \
-             message expiration not finished or subscription almost catch  up. If it's performed on a partitioned \
-             topic operation might succeeded on other partitions, please check stats of individual partition."
-        )),
-        Answer::Clients {
-            producers,
-            consumers,
-        } => {
-            let all = producers + consumers;
-            response::failed(&match name.domain() {
-                Domain::Persistent => format!(
-                    "Topic has {all} clients connected Including {consumers} consumers, {producers} producers, and 0 replicators."
-                ),
-                Domain::NonPersistent => format!("Topic has {all} connected producers/consumers"),
-            })
-        }
-        other => super::core_client::unexpected(&other),
+    vela_control::error::of_answer(name, subscription, answer).into()
+}
+
+/// A request about the subscription of a path.
+pub(super) fn about(target: &TopicTarget, request: SubscriptionRequest) -> TopicRequest {
+    TopicRequest::Subscription {
+        name: target.part("subscription").to_owned(),
+        request,
     }
+}
+
+/// Whether clients find coordinators under this name. It exists without having been created.
+pub(super) fn is_coordinator(api: &ApiState, name: &TopicName) -> bool {
+    name.base() == COORDINATOR_TOPIC
+        && i64::from(name.partition()) < i64::from(COORDINATORS)
+        && api.settings().transaction_coordinator_enabled
 }

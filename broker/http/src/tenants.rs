@@ -1,21 +1,17 @@
 //! `/admin/v2/tenants`.
 
-use crate::audit::Actor;
 use crate::body::{self, RequestBody};
-use crate::deletion::{check_namespace, namespaces_of};
-use crate::geo::lists;
 use crate::given::Given;
-use crate::intents::{Intent, Scope, Turn};
 use crate::params::Params;
-use crate::response::{self, ApiError, not_found};
+use crate::response::{self, ApiError, no_content, not_found};
 use crate::routes::Operation::{ManageTenants, ReadTenant};
 use crate::routes::{Routes, get};
-use crate::{ApiResult, ApiState, CLUSTER};
+use crate::{ApiResult, ApiState};
 use axum::extract::Path;
-use axum::http::StatusCode;
-use axum::response::IntoResponse;
 use serde_json::{Map, Value};
-use vela_engine::metadata::TENANT;
+use vela_control::audit::Actor;
+use vela_control::tenants;
+use vela_metadata::Table;
 
 pub(super) fn routes() -> Routes {
     Routes::under("/admin/v2/tenants")
@@ -30,7 +26,9 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn list(api: ApiState) -> ApiResult {
-    Ok(response::value(&api.store.names(TENANT).await?.into()))
+    Ok(response::value(
+        &api.store.names(Table::Tenant.all()).await?.into(),
+    ))
 }
 
 async fn tenant(api: ApiState, Path(name): Path<String>) -> ApiResult {
@@ -40,7 +38,7 @@ async fn tenant(api: ApiState, Path(name): Path<String>) -> ApiResult {
 }
 
 /// Validates a tenant, and returns the fields to store.
-async fn checked(api: &ApiState, body: Given<'_>) -> Result<Map<String, Value>, ApiError> {
+fn checked(body: Given<'_>) -> Result<Map<String, Value>, ApiError> {
     if body.is_null() {
         return Err(response::failed("TenantInfo is null"));
     }
@@ -57,10 +55,7 @@ async fn checked(api: &ApiState, body: Given<'_>) -> Result<Map<String, Value>, 
     if clusters.is_empty() || clusters.iter().any(|cluster| cluster.trim().is_empty()) {
         return Err(response::failed("Clusters cannot be empty or blank"));
     }
-    let known = api.store.names(CLUSTER).await?;
-    if clusters.iter().any(|cluster| !known.contains(cluster)) {
-        return Err(response::failed("Clusters do not exist"));
-    }
+
     stored.insert("allowedClusters".into(), Value::from(clusters));
     Ok(stored)
 }
@@ -75,15 +70,7 @@ async fn create(
     if !response::is_name(&name) {
         return Err(response::failed("Tenant name is not valid"));
     }
-    let _turn = Turn::take(&api, Scope::named(&name)).await?;
-    let stored = checked(&api, body).await?;
-    let text = Value::Object(stored.clone()).to_string();
-    let key = format!("{TENANT}{name}");
-    if !api.store.put(key, text, Some(0)).await? {
-        return Err(response::conflict("Tenant already exist"));
-    }
-    actor.log_changes("tenant", &name, &Map::new(), &stored);
-    Ok(StatusCode::NO_CONTENT.into_response())
+    no_content(tenants::create(&api, &actor, &name, checked(body)?).await)
 }
 
 async fn update(
@@ -93,39 +80,9 @@ async fn update(
     body: RequestBody,
 ) -> ApiResult {
     let body = body.json()?;
-    let _changing = api.changes.lock().await?;
-    let stored = checked(&api, body).await?;
-    let Some(before) = api.store.tenant(&name).await? else {
-        return Err(not_found(&format!("Tenant {name} not found")));
-    };
-    let allowed = lists::names(stored.get("allowedClusters"));
-    lists::check_narrowing(&api, &format!("{name}/"), &allowed).await?;
-    let text = Value::Object(stored.clone()).to_string();
-    api.store.put(format!("{TENANT}{name}"), text, None).await?;
-    actor.log_changes("tenant", &name, &before, &stored);
-    Ok(StatusCode::NO_CONTENT.into_response())
+    no_content(tenants::update(&api, &actor, &name, checked(body)?).await)
 }
 
 async fn remove(api: ApiState, Path(name): Path<String>, params: Params) -> ApiResult {
-    let force = params.flag("force");
-    if force && !api.settings().force_delete_tenant_allowed {
-        return Err(response::not_allowed(
-            "Broker doesn't allow forced deletion of tenants",
-        ));
-    }
-    let turn = Turn::for_deletion(&api, Scope::named(&name)).await?;
-    if api.store.tenant(&name).await?.is_none() {
-        return Err(not_found("Tenant doesn't exist"));
-    }
-    let namespaces = namespaces_of(&api, &name).await?;
-    if !namespaces.is_empty() && !force {
-        return Err(response::conflict("The tenant still has active namespaces"));
-    }
-    if let Some(text) = lists::find_use(&api, &format!("{name}/"), |_| true).await? {
-        return Err(response::failed(&text));
-    }
-    for namespace in &namespaces {
-        check_namespace(&api, namespace, true).await?;
-    }
-    turn.run(Intent::DeleteTenant(name)).await
+    no_content(tenants::delete(&api, name, params.flag("force")).await)
 }

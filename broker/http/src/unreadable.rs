@@ -1,12 +1,10 @@
 //! `.../giveUpUnreadable`: reads the stored entries of topics, and gives up those that are damaged or missing.
 
-use crate::cluster::engine_calls::reason;
 use crate::params::Params;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{MaintainTopic, ManageBroker};
 use crate::routes::{Routes, post};
 use crate::target::{self, TopicTarget};
-use crate::topic_list::{SEGMENTS, TopicList};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -14,11 +12,13 @@ use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
+use vela_control::ErrorKind;
+use vela_control::topic_list::{SEGMENTS, TopicList};
 use vela_engine::admin::{Answer, TopicRequest, Unreadable, UnreadableSearch};
-use vela_engine::metadata::NAMESPACE;
 use vela_engine::name::{Domain, TopicName};
 use vela_log::Position;
 use vela_log::given_up::{self, Run};
+use vela_metadata::Table;
 
 /// Topics that one call reads at once.
 const TOPICS_AT_ONCE: usize = 8;
@@ -66,7 +66,12 @@ async fn of_namespace(
 }
 
 async fn of_all(api: ApiState, params: Params) -> ApiResult {
-    of_namespaces(&api, api.store.names(NAMESPACE).await?, &params).await
+    of_namespaces(
+        &api,
+        api.store.names(Table::Namespace.all()).await?,
+        &params,
+    )
+    .await
 }
 
 async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &Params) -> ApiResult {
@@ -171,7 +176,7 @@ impl Call {
     async fn answer(self) -> ApiResult {
         let (status, reason) = match self.failure {
             Some(error) => {
-                let (status, text) = reason(error).await;
+                let (status, text) = response::status_and_text(error).await;
                 (status, Some(text))
             }
             None => (StatusCode::OK, None),
@@ -213,8 +218,8 @@ impl Found {
                     continue;
                 }
                 Ok(other) => return Err(target::error(name, "", other)),
-                Err(error) if error.status() == StatusCode::GATEWAY_TIMEOUT => continue,
-                Err(error) => return Err(error),
+                Err(error) if error.kind() == ErrorKind::OutcomeUnknown => continue,
+                Err(error) => return Err(error.into()),
             };
             for run in runs {
                 self.entries += run.end().entry.abs_diff(run.start().entry) + 1;

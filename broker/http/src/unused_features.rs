@@ -4,10 +4,11 @@
 use crate::response::{self, not_found};
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{Routes, get};
-use crate::{ApiResult, ApiState, CLUSTER};
+use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use serde_json::json;
 use std::collections::HashMap;
+use vela_metadata::Table;
 
 pub(super) fn routes() -> Routes {
     Routes::new().route("/admin/v2/bookies/racks-info", get(ManageBroker, racks))
@@ -29,7 +30,7 @@ async fn racks() -> ApiResult {
 async fn isolation_policies(api: ApiState, Path(path): Path<HashMap<String, String>>) -> ApiResult {
     let cluster = path.get("cluster").map_or("", String::as_str);
     Err(not_found(
-        &match api.store.get(format!("{CLUSTER}{cluster}")).await? {
+        &match api.store.get(Table::Cluster.key(cluster)).await? {
             Some(_) => format!("NamespaceIsolationPolicies for cluster {cluster} does not exist"),
             None => format!("Cluster {cluster} does not exist."),
         },

@@ -1,12 +1,13 @@
 //! `/admin/v2/brokers/storage-format`: the format of the stored data, and `vela upgrade`.
 
-use crate::response::ApiError;
+use crate::response::{self, ApiError};
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{Routes, get, post};
-use crate::{ApiResult, ApiState, response};
+use crate::{ApiResult, ApiState};
 use serde::Serialize;
 use std::sync::Arc;
 use vela_base::format::Format;
+use vela_control::configuration::raise_format;
 
 /// The data directory of a single broker.
 pub trait Directory: Send + Sync {
@@ -78,22 +79,6 @@ async fn upgrade(api: ApiState) -> ApiResult {
         let text = format!("The format cannot be raised yet: {obstacle}");
         return Err(response::conflict(&text));
     }
-    // The task keeps the lock if the client goes, so at most one upgrade waits for the disk or for etcd.
-    let changing = api.changes.lock().await?;
-    let task = match api.peers.clone() {
-        Some(peers) => tokio::spawn(async move { (peers.cluster.node.upgrade().await, changing) }),
-        None => {
-            let directory = directory(&api)?;
-            tokio::task::spawn_blocking(move || (directory.upgrade(), changing))
-        }
-    };
-    match task
-        .await
-        .map_or_else(|error| Err(error.to_string()), |(outcome, _)| outcome)
-    {
-        Ok(()) => show(api).await,
-        Err(why) => Err(response::unavailable(&format!(
-            "The upgrade is not complete: {why}"
-        ))),
-    }
+    raise_format(&api).await?;
+    show(api).await
 }

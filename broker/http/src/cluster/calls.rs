@@ -3,13 +3,15 @@
 use super::peers::{
     CALLS, CONNECTION_WINDOW, MESSAGE_MAX, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW, TUNNELS,
 };
-use super::{engine_calls, forward, group_rates, placement, settings, tunnel};
+use super::{group_rates, placement, settings, tunnel};
+use crate::cluster::peers::{FENCED_SHARD, INVENTORY, SHARD, TALLIES};
 use crate::gateway::NAME_LOCK;
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState, admission, brokers, diagnosis};
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode};
-use axum::response::IntoResponse;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -18,12 +20,15 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
+use vela_control::engine_calls;
+use vela_control::forward::{self, ShardCall};
+use vela_engine::admin::Answer;
 
 /// Answers a call by its name.
 async fn dispatch(api: &ApiState, name: &str, body: &[u8]) -> ApiResult {
     match name {
-        forward::SHARD => write(forward::answer(api, read(body)?).await?),
-        forward::INVENTORY => write(forward::own_inventory(&api.cores, read(body)?).await?),
+        SHARD | FENCED_SHARD => answer_of_shard(api, shard_call(name, body)?).await,
+        INVENTORY => write(forward::own_inventory(&api.cores, read(body)?).await?),
         placement::BUNDLES => write(placement::own_bundles(api).await?),
         placement::CORES => write(placement::own_cores(api)),
         settings::PROFILE => write(settings::own_profile(api)),
@@ -31,12 +36,31 @@ async fn dispatch(api: &ApiState, name: &str, body: &[u8]) -> ApiResult {
         diagnosis::OVERVIEW => write(diagnosis::own_part(api).await?),
         group_rates::GROUP_USAGE => write(group_rates::own_usage(api).await?),
         brokers::CHECK_QUOTAS => write(brokers::check_own_quotas(api).await?),
-        engine_calls::TALLIES => write(engine_calls::own_tallies(api, read(body)?).await?),
+        TALLIES => write(engine_calls::own_tallies(api, read(body)?).await?),
         _ => {
             let text = format!("This version of Vela does not know the call {name:?}");
             Err(response::reason(StatusCode::NOT_IMPLEMENTED, &text).into())
         }
     }
+}
+
+fn shard_call(name: &str, body: &[u8]) -> Result<ShardCall, ApiError> {
+    match name {
+        SHARD => Ok(ShardCall {
+            request: read(body)?,
+            fence: None,
+        }),
+        _ => read(body),
+    }
+}
+
+async fn answer_of_shard(api: &ApiState, call: ShardCall) -> ApiResult {
+    let mut answer = forward::answer(&api.cores, call).await?;
+    if let (Answer::Stats(stats), Some(peers)) = (&mut answer, &api.peers) {
+        let name = super::own_name(&peers.cluster.now()).to_owned();
+        crate::stats::prepare_for_peer(&api.cores, stats, name).await?;
+    }
+    write(answer)
 }
 
 fn read<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, ApiError> {
@@ -70,7 +94,7 @@ async fn answer(api: ApiState, request: Request<Incoming>) -> ApiResult {
     let body = body.map_err(|error| response::invalid(&error.to_string()))?;
     let name = head.uri.path().trim_start_matches('/');
     let is_repeatable =
-        name != forward::SHARD || read::<forward::ShardRequest>(&body)?.only_reads();
+        ![SHARD, FENCED_SHARD].contains(&name) || shard_call(name, &body)?.request.only_reads();
     let pool = api
         .peers
         .as_ref()
@@ -79,8 +103,16 @@ async fn answer(api: ApiState, request: Request<Incoming>) -> ApiResult {
     admission::charged(pool, api.owner(), is_repeatable, respond).await
 }
 
+/// The outermost middleware of a broker in a cluster.
+pub(crate) async fn accept(api: ApiState, request: Request<Body>, next: Next) -> Response {
+    super::handshake::accept(api, request, next, |api, stream| {
+        Box::pin(serve(api, stream))
+    })
+    .await
+}
+
 /// Serves the connection of a peer that has proven that it is one.
-pub(super) async fn serve(api: ApiState, stream: Upgraded) {
+async fn serve(api: ApiState, stream: Upgraded) {
     let service = service_fn(move |request| {
         let answer = answer(api.clone(), request);
         async move { Ok::<_, Infallible>(answer.await.into_response()) }

@@ -5,8 +5,7 @@
 
 use super::peers::Peers;
 use crate::ApiState;
-use crate::core_client::unexpected;
-use crate::response::ApiError;
+use crate::response::{ApiError, unexpected};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

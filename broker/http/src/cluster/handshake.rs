@@ -8,8 +8,8 @@
 //! another broker. The secret itself is never sent. The connection then speaks HTTP/2, with routes that clients never
 //! reach.
 
+use super::Cluster;
 use super::peers::Peers;
-use super::{Cluster, calls};
 use crate::server::{ConnectionPermit, PendingLogin, Spare};
 use crate::{ApiState, response};
 use axum::body::Body;
@@ -18,6 +18,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures_util::future::BoxFuture;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use ring::hmac;
@@ -170,8 +171,16 @@ async fn upgrade(
     tokio::try_join!(exchange, driven).map(|(stream, ())| stream)
 }
 
-/// The outermost middleware of a broker in a cluster. It takes the connections of peers.
-pub(crate) async fn accept(api: ApiState, request: Request, next: Next) -> Response {
+/// What serves the connection of a peer.
+type ServePeer = fn(ApiState, hyper::upgrade::Upgraded) -> BoxFuture<'static, ()>;
+
+/// Takes the connections of peers, and passes other requests on.
+pub(super) async fn accept(
+    api: ApiState,
+    request: Request,
+    next: Next,
+    serve: ServePeer,
+) -> Response {
     let refuse = |status, text| {
         (
             [(header::CONNECTION, "close")],
@@ -181,7 +190,8 @@ pub(crate) async fn accept(api: ApiState, request: Request, next: Next) -> Respo
     };
     if let Some(peers) = api.peers.clone().filter(|_| request.uri().path() == PATH) {
         let text = "This path is for the brokers of the cluster";
-        return admit(api, &peers, request).unwrap_or_else(|| refuse(StatusCode::FORBIDDEN, text));
+        return admit(api, &peers, request, serve)
+            .unwrap_or_else(|| refuse(StatusCode::FORBIDDEN, text));
     }
     if request.extensions().get::<Spare>().is_some() {
         let text = "The broker has maxHttpServerConnections connections; try again";
@@ -190,7 +200,7 @@ pub(crate) async fn accept(api: ApiState, request: Request, next: Next) -> Respo
     next.run(request).await
 }
 
-fn admit(api: ApiState, peers: &Peers, mut request: Request) -> Option<Response> {
+fn admit(api: ApiState, peers: &Peers, mut request: Request, serve: ServePeer) -> Option<Response> {
     let mut transcript = Transcript::new(&peers.cluster, peers.cluster.now().me);
     if !transcript.is_proven(Step::Call, request.headers()) {
         return None;
@@ -215,7 +225,7 @@ fn admit(api: ApiState, peers: &Peers, mut request: Request) -> Option<Response>
     tokio::spawn(async move {
         let confirmed = tokio::time::timeout(TIMEOUT, confirmed).await;
         match confirmed.unwrap_or_else(|late| Err(late.into())) {
-            Ok(stream) => calls::serve(api, stream).await,
+            Ok(stream) => serve(api, stream).await,
             Err(error) => tracing::debug!(%error, "the handshake of a peer has failed"),
         }
     });

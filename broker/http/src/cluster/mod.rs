@@ -2,9 +2,8 @@
 //!
 //! Any broker answers any request. What only the owner of a shard knows is asked of it, and nobody is redirected.
 
-mod calls;
-pub(crate) mod engine_calls;
-pub(crate) mod forward;
+pub(crate) mod calls;
+
 pub(crate) mod group_rates;
 pub(crate) mod handshake;
 pub(crate) mod peers;
@@ -16,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use vela_cluster::Status;
-use vela_engine::cluster::{BrokerId, ClusterMap, Peer};
+use vela_engine::cluster::{BrokerId, ClusterMap};
 
 /// How long a health check, a scrape or a diagnosis waits for the node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,18 +61,13 @@ impl Cluster {
         self.until(|map| map.peer(broker).is_none()).await;
     }
 
-    async fn until(&self, holds: impl Fn(&ClusterMap) -> bool) {
+    pub(crate) async fn until(&self, holds: impl Fn(&ClusterMap) -> bool) {
         let mut map = self.map.clone();
         if map.wait_for(|map| holds(map)).await.is_err() {
             // The node has ended, and the process will.
             std::future::pending().await
         }
     }
-}
-
-/// The live owner of a shard.
-pub(crate) fn owner(map: &ClusterMap, shard: u32) -> Option<&Peer> {
-    map.peer(map.placement(shard).owner?)
 }
 
 /// The name of the broker that has this map.

@@ -1,17 +1,16 @@
 //! Calls to other brokers. Each peer has one HTTP/2 connection, which is made by the first call and kept alive.
 //!
 //! A call has a name, a JSON request and a JSON answer; `calls.rs` has the other end. Whoever answers a call must not
-//! take `changes`, or wait for what is held during calls to peers: then brokers that call each other cannot deadlock.
+//! take the lock of changes, or wait for what is held during calls to peers: then brokers that call each other cannot deadlock.
 //! The names of REST producers are the exception: all brokers lock them in the same order.
 
 use super::Cluster;
-use super::engine_calls::reason;
 use super::handshake::{self, Fault};
 use crate::Broker;
 use crate::pool::{MemoryPool, Pool};
-use crate::response::{self, ApiError};
+use crate::response::{self};
 use axum::body::{Body, HttpBody};
-use axum::http::{Request, Response, StatusCode};
+use axum::http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper::upgrade::Upgraded;
@@ -25,9 +24,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
+use vela_control::ErrorKind;
+use vela_control::host::CallError;
 use vela_engine::cluster::{BrokerId, Peer};
 use vela_limiter::Owner;
 use vela_net::Progress;
+
+/// The call with a request to a shard, and the same with the intent whose step it is.
+pub(crate) const SHARD: &str = "shard";
+pub(crate) const FENCED_SHARD: &str = "fenced-shard";
+/// The call for the topics of shards.
+pub(crate) const INVENTORY: &str = "inventory";
+/// The call with a list of namespaces. Its answer has the count and the sum of each.
+pub(crate) const TALLIES: &str = "tallies";
 
 /// Calls to one peer at once. Further ones wait, within their own time limit.
 pub(super) const CALLS: u32 = 256;
@@ -51,34 +60,6 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A CONNECT stream to a peer, and its place among the [`TUNNELS`], which must be kept as long.
 pub(crate) type PeerStream = (TokioIo<Upgraded>, OwnedSemaphorePermit);
-
-/// Why a call has no answer. Each text is a sentence that names the peer.
-#[derive(Debug)]
-pub(crate) enum CallError {
-    /// The peer has not got the call.
-    NotSent(String),
-    /// The peer may have carried the call out.
-    Lost(String),
-    /// The peer has answered with an error.
-    Refused(StatusCode, String),
-}
-
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::NotSent(text) | Self::Lost(text) | Self::Refused(_, text)) = self;
-        f.write_str(text)
-    }
-}
-
-impl From<CallError> for ApiError {
-    fn from(error: CallError) -> Self {
-        match error {
-            CallError::NotSent(text) => response::unavailable(&text),
-            CallError::Lost(text) => response::reason(StatusCode::GATEWAY_TIMEOUT, &text).into(),
-            CallError::Refused(status, text) => response::reason(status, &text).into(),
-        }
-    }
-}
 
 /// The other brokers of the cluster.
 pub(crate) struct Peers {
@@ -131,9 +112,9 @@ impl Link {
         let error: Value = serde_json::from_slice(&body).unwrap_or_default();
         let reason = error.get("reason").and_then(Value::as_str);
         let reason = reason.unwrap_or(status.as_str());
-        Err(CallError::Refused(
-            status,
-            format!("Broker {}: {reason}", self.peer.name),
+        let text = format!("Broker {}: {reason}", self.peer.name);
+        Err(CallError::Answered(
+            response::error_kind(status).with(&text),
         ))
     }
 }
@@ -179,20 +160,18 @@ impl Peers {
         let response = self.send(&link, request, deadline).await?;
         // The text is held twice while its frames are joined, and once beside what is read from it.
         let bytes = 2 * response.body().size_hint().lower();
-        let _lease = match self.incoming.reserve(owner, bytes).await {
-            Ok(lease) => lease,
-            Err(refusal) => {
-                let (status, text) = reason(refusal).await;
-                return Err(CallError::Refused(status, text));
-            }
-        };
+        let _lease = self
+            .incoming
+            .reserve(owner, bytes)
+            .await
+            .map_err(CallError::Answered)?;
         let body = timeout_at(deadline, link.body(response)).await;
         serde_json::from_slice(&body.map_err(|_| link.lost("the time is up"))??).map_err(|error| {
             let text = format!(
                 "The answer of broker {} cannot be read: {error}",
                 link.peer.name
             );
-            CallError::Refused(StatusCode::BAD_GATEWAY, text)
+            CallError::Answered(ErrorKind::Incompatible.with(&text))
         })
     }
 

@@ -2,16 +2,15 @@
 //!
 //! A shard has topics of all namespaces. So bundles have no owner, and namespaces cannot be confined to some brokers.
 
+use super::own_name;
 use super::peers::Peers;
-use super::{own_name, owner};
 use crate::metrics::load;
 use crate::params::Params;
 use crate::response::{self, ApiError, not_found};
 use crate::routes::Operation::{Lookup, ManageBroker};
 use crate::routes::{Routes, get, post};
 use crate::target::TopicTarget;
-use crate::topic_list::TopicList;
-use crate::{ApiResult, ApiState, CLUSTER, shards};
+use crate::{ApiResult, ApiState, shards};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
@@ -20,8 +19,11 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 use tokio::time::Instant;
+use vela_control::forward::owner;
+use vela_control::topic_list::TopicList;
 use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::message::CoreId;
+use vela_metadata::Table;
 
 /// The call for the bundles in which a broker has topics.
 pub(super) const BUNDLES: &str = "bundles";
@@ -231,7 +233,7 @@ pub(crate) async fn owned_namespaces(api: ApiState, names: Names) -> ApiResult {
 
 async fn check_cluster(api: &ApiState, names: &Names) -> Result<(), ApiError> {
     let cluster = part(names, "cluster");
-    match api.store.get(format!("{CLUSTER}{cluster}")).await? {
+    match api.store.get(Table::Cluster.key(cluster)).await? {
         Some(_) => Ok(()),
         None => Err(not_found(&format!("Cluster {cluster} does not exist."))),
     }

@@ -4,7 +4,7 @@
 //! the role and the address of the HTTP client, like one on this broker.
 
 use super::handshake::Fault;
-use super::peers::{CallError, PeerStream, Peers};
+use super::peers::{PeerStream, Peers};
 use crate::{ApiResult, ApiState, response};
 use axum::http::{Request, StatusCode};
 use axum::response::IntoResponse;
@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
+use vela_control::host::CallError;
 use vela_engine::cluster::BrokerId;
 
 /// The header with the address of the HTTP client.

@@ -4,12 +4,12 @@
 //! background, and later snapshots use it.
 
 use crate::ApiState;
-use crate::core_client::CoreClient;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use vela_codec::entry::Entry;
+use vela_control::cores::CoreClient;
 use vela_engine::admin::{Answer, SubscriptionMetrics, TopicMetrics, TopicRequest};
 use vela_engine::name::TopicName;
 

@@ -20,10 +20,10 @@ mod vitals;
 pub(crate) use self::overview::{OVERVIEW, forget_old, own_part};
 
 use self::overview::Snapshot;
-use crate::core_client::{CoreClient, OPTIONAL_READ, shards_moving, unexpected};
 use crate::params::Params;
 use crate::pool::Pool;
-use crate::response::{self, ApiError};
+use crate::publish_time::{OPTIONAL_READ, publish_time};
+use crate::response::{self, ApiError, unexpected};
 use crate::routes::Operation::{InspectTopic, ManageBroker, ReadTenant};
 use crate::routes::{Routes, get};
 use crate::upgrade::FormatStatus;
@@ -35,11 +35,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Mutex;
 use vela_config::record::Difference;
+use vela_control::cores::CoreClient;
+use vela_control::error::shards_moving;
 use vela_engine::admin::diagnosis::{
     BucketCause, Cause, Filter, Finding, Query, Severity, Subject, Usage,
 };
 use vela_engine::admin::{Answer, Request, TopicRequest};
 use vela_engine::name::TopicName;
+use vela_metadata::Table;
 
 /// The call for a peer's [`Report`].
 pub(crate) const WHY: &str = "why";
@@ -58,8 +61,6 @@ pub(super) struct Diagnostics {
     history: Mutex<events::History>,
     /// The settings on which the brokers disagree. Only the leader knows them.
     pub(crate) differences: Mutex<Vec<Difference>>,
-    /// Why the last check of a scalable topic has failed, by its path. Only the leader knows that.
-    pub(crate) unscaled: Mutex<BTreeMap<String, String>>,
 }
 
 impl Default for Diagnostics {
@@ -71,7 +72,6 @@ impl Default for Diagnostics {
             samples: backlogs::Samples::default(),
             history: Mutex::default(),
             differences: Mutex::default(),
-            unscaled: Mutex::default(),
         }
     }
 }
@@ -163,7 +163,7 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
         && params.flag("memory")
         && let Some(json) = report.json.as_object_mut()
     {
-        let tenants = api.store.names(vela_engine::metadata::TENANT).await?;
+        let tenants = api.store.names(Table::Tenant.all()).await?;
         json.insert("memory".into(), account::json(&api.account, &tenants));
     }
     match report {
@@ -174,7 +174,7 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
         } => Ok(response::value(&json)),
         Report {
             complete: false, ..
-        } => Err(shards_moving()),
+        } => Err(shards_moving().into()),
         _ => {
             let is_scalable =
                 (params.get("topic")).is_some_and(|it| it.starts_with(scalable::SCHEME));
@@ -473,7 +473,7 @@ async fn date_poison_messages(cores: &CoreClient, report: &mut Diagnosis) {
         } = &mut wait.cause
             && let Some(topic) = &subject.topic
         {
-            let published = cores.publish_time(topic, TopicRequest::Entry(*position), deadline);
+            let published = publish_time(cores, topic, TopicRequest::Entry(*position), deadline);
             *published_ms = published.await.unwrap_or(0);
         }
     }

@@ -11,7 +11,7 @@ use super::scalable::SCHEME;
 use super::survey::Survey;
 use super::{busy, collect_held, diagnose, sentences, vitals};
 use crate::cluster::peers::Peers;
-use crate::cluster::{own_name, owner, placement};
+use crate::cluster::{own_name, placement};
 use crate::params::Params;
 use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
@@ -21,12 +21,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use vela_control::forward::owner;
 use vela_engine::admin::diagnosis::{Filter, Query, Severity};
-use vela_engine::metadata::scalable::SCALABLE;
-use vela_engine::metadata::{NAMESPACE, PARTITIONED, PartitionedTopic, TENANT};
+use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::{SEGMENT_SCHEME, TopicName};
 use vela_engine::scalable::ScalableTopic;
 use vela_limiter::{Charge, Kind, Owner};
+use vela_metadata::Table;
 
 /// The call for a peer's [`Part`].
 pub(crate) const OVERVIEW: &str = "overview";
@@ -252,7 +253,7 @@ async fn list(
             Ok(page)
         }
         Some("namespace") => {
-            let names = api.store.names(&format!("{NAMESPACE}{prefix}")).await?;
+            let names = api.store.names(&Table::Namespace.key(prefix)).await?;
             let names = names
                 .iter()
                 .map(|rest| Arc::from(format!("{prefix}{rest}")));
@@ -261,7 +262,7 @@ async fn list(
             Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
         }
         Some("tenant") => {
-            let names = api.store.names(TENANT).await?.into_iter();
+            let names = api.store.names(Table::Tenant.all()).await?.into_iter();
             let names = names.filter(|name| format!("{name}/").starts_with(prefix));
             let sums = rows::by_group(&all, names.map(Arc::from).collect(), Row::tenant);
             Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
@@ -506,16 +507,18 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
 }
 
 async fn composites(api: &ApiState) -> Result<Composites, ApiError> {
-    let stored = api.store.list(PARTITIONED.to_owned()).await?;
+    let stored = api.store.list(Table::Partitioned.all().into()).await?;
     let topics = stored.iter().filter_map(|(key, stored)| {
-        let name = key.strip_prefix(PARTITIONED)?.replacen('/', "://", 1);
+        let name = Table::Partitioned.topic(key)?;
         Some((name.into(), PartitionedTopic::read(&stored.value)?.count))
     });
-    let records = api.store.list(SCALABLE.to_owned()).await?;
+    let records = api.store.list(Table::Scalable.all().into()).await?;
     let scalable = records.iter().map(|(key, stored)| {
         // A topic with an unreadable record is listed without segments, so that it can be deleted.
         let record = ScalableTopic::read(&stored.value).unwrap_or_default();
-        let name = key.replacen(SCALABLE, SCHEME, 1).into();
+        let name = [SCHEME, Table::Scalable.name(key).unwrap_or_default()]
+            .concat()
+            .into();
         (
             name,
             record.active().len() as u32,

@@ -3,9 +3,10 @@
 use super::cluster::finding;
 use super::sentences::{entries, periodic_rate, printable, quoted, topic_path};
 use crate::ApiState;
-use crate::geo::{Failures, LastRound};
 use crate::params::encode;
 use serde_json::Value;
+use vela_control::geo::Unconfirmed;
+use vela_control::jobs::Failures;
 use vela_engine::admin::diagnosis::{Cause, Finding, ReplicatorCause, Severity, Usage};
 use vela_engine::admin::replication::WaitCause;
 use vela_engine::name::Domain;
@@ -112,20 +113,21 @@ pub(super) fn skip_command(Finding { subject, wait }: &Finding) -> Option<String
 
 /// What only the leader of a cluster reports.
 pub(super) fn of_leader(api: &ApiState) -> impl Iterator<Item = Value> {
+    let last = api.jobs.last();
     let findings = [
-        failed(&api.geo.migration, "migration-fails", "The migration"),
+        failed(&last.migration, "migration-fails", "The migration"),
         failed(
-            &api.geo.exchange,
+            &last.exchange,
             "replication-policies",
             "The exchange of global topic policies",
         ),
-        unconfirmed_lists(api),
+        unconfirmed_lists(&last.unconfirmed),
     ];
     findings.into_iter().flatten()
 }
 
-fn failed(round: &LastRound, reason: &'static str, task: &str) -> Option<Value> {
-    let Failures { count, first } = round.get();
+fn failed(round: &Failures, reason: &'static str, task: &str) -> Option<Value> {
+    let Failures { count, first } = round.clone();
     let (namespace, error) = first?;
     let mut subject = format!("{task} of {}", quoted(&namespace));
     if count > 1 {
@@ -140,8 +142,7 @@ fn failed(round: &LastRound, reason: &'static str, task: &str) -> Option<Value> 
     ))
 }
 
-fn unconfirmed_lists(api: &ApiState) -> Option<Value> {
-    let lists = api.geo.unconfirmed();
+fn unconfirmed_lists(lists: &Unconfirmed) -> Option<Value> {
     if lists.count == 0 {
         return None;
     }

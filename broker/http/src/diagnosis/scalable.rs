@@ -2,21 +2,22 @@
 
 use super::Diagnosis;
 use super::sentences::{entries, printable, quoted};
-use crate::core_client::OPTIONAL_READ;
 use crate::params::encode;
+use crate::publish_time::OPTIONAL_READ;
 use crate::response::ApiError;
-use crate::scalable::{Progress, Stored};
+use crate::scalable::Progress;
 use crate::{ApiState, reports};
 use serde_json::Value;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use vela_control::scalable::StoredTopic;
 use vela_engine::admin::diagnosis::{
     Cause, Filter, Finding, Origin, ScalableCause, Severity, Subject, Wait,
 };
 use vela_engine::admin::{Answer, RateLevel, TopicRequest, TopicStats};
-use vela_engine::metadata::scalable::SCALABLE;
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{MAX_SEGMENTS, ScalableTopic};
+use vela_metadata::Table;
 
 /// Segments from which a layout is reported as near its limit.
 const CROWDED: usize = MAX_SEGMENTS / 10 * 9;
@@ -141,14 +142,14 @@ async fn streams_on(api: &ApiState, segment: &TopicName) -> BTreeSet<String> {
 
 /// A scalable topic, and what was asked of its sealed segments so far.
 struct Lineage {
-    stored: Stored,
+    stored: StoredTopic,
     progress: Progress,
     streams: BTreeMap<u64, BTreeSet<String>>,
 }
 
 impl Lineage {
     async fn load(api: &ApiState, segment: &TopicName) -> Option<Self> {
-        let stored = Stored::find(api, segment).await.ok()??;
+        let stored = StoredTopic::find(api, segment).await.ok()??;
         Some(Self {
             progress: Progress::load(api, &stored.name).await.ok()?,
             stored,
@@ -158,7 +159,7 @@ impl Lineage {
 
     /// The ancestor of a segment that stream consumers are still reading: those of a subscription, or of any.
     async fn awaited(&mut self, api: &ApiState, id: u64, wanted: Option<&str>) -> Option<u64> {
-        let Stored { name, record, .. } = &self.stored;
+        let StoredTopic { name, record, .. } = &self.stored;
         let mut ancestors = BTreeSet::from_iter(record.segment(id)?.parents.iter().copied());
         for segment in record.segments().iter().rev() {
             if ancestors.contains(&segment.id) {
@@ -247,14 +248,14 @@ async fn add_layouts(
 ) -> Result<(), ApiError> {
     let within = (filter.topic.as_ref().map(|it| it.path().to_owned()))
         .or_else(|| tenant.map(|it| format!("{it}/")));
-    let unscaled = api.diagnostics.unscaled.lock().await.clone();
+    let unscaled = api.jobs.last().unscaled.clone();
     for (key, value) in api
         .store
-        .list(format!("{SCALABLE}{}", within.unwrap_or_default()))
+        .list(Table::Scalable.key(within.unwrap_or_default()))
         .await?
     {
         // The engine reports a key or a record that cannot be read.
-        let Ok(name) = TopicName::parse(key.strip_prefix(SCALABLE).unwrap_or_default()) else {
+        let Ok(name) = TopicName::parse(Table::Scalable.name(&key).unwrap_or_default()) else {
             continue;
         };
         if filter.topic.as_ref().is_some_and(|it| *it != name)

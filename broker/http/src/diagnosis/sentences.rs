@@ -3,7 +3,7 @@
 //! Names come from clients and end up in terminals, so they are quoted and their control characters escaped.
 
 use super::{bucket, keepers, replication, scalable, transactions};
-use crate::messages::time;
+use crate::clock::time;
 use crate::params::encode;
 use serde_json::{Value, json};
 use std::net::SocketAddr;

@@ -2,10 +2,10 @@
 
 use super::backlogs::Census;
 use super::rows::Row;
-use crate::core_client::{ShardScan, unexpected};
-use crate::response::ApiError;
+use crate::response::{ApiError, unexpected};
 use crate::{ApiState, wall_ms};
 use std::collections::BTreeMap;
+use vela_control::cores::ShardScan;
 use vela_engine::admin::diagnosis::{Cause, Finding, Severity};
 use vela_engine::admin::{Answer, MetricValues, Request, TopicMetrics};
 

@@ -1,7 +1,7 @@
 //! Findings about open transactions.
 
 use super::sentences::quoted;
-use crate::messages::time;
+use crate::clock::time;
 use serde_json::{Value, json};
 use vela_engine::admin::diagnosis::{Cause, Holder};
 

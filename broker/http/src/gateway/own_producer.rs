@@ -1,12 +1,16 @@
 //! A producer for the broker's own messages.
 
 use super::rest::Declared;
-use super::{Caller, Link, OPEN_TIMEOUT, refusal};
-use crate::ApiState;
-use crate::response::ApiError;
+use super::{Caller, Link, OPEN_TIMEOUT, reason_of};
+use async_trait::async_trait;
 use bytes::Bytes;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 use vela_client::{Outgoing, Producer, SchemaInfo};
+use vela_config::Settings;
+use vela_control::host::EventProducer;
+use vela_control::{ControlError, ErrorKind};
 use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;
@@ -19,11 +23,11 @@ pub(crate) struct OwnProducer {
 
 impl OwnProducer {
     pub(crate) async fn open(
-        api: &ApiState,
+        gateway: &Arc<super::Gateway>,
+        settings: &Settings,
         topic: &TopicName,
         schema: SchemaInfo,
-    ) -> Result<Self, ApiError> {
-        let settings = api.settings();
+    ) -> Result<Self, ControlError> {
         let role = settings
             .super_user_roles
             .0
@@ -36,10 +40,7 @@ impl OwnProducer {
             owner: Owner::tenant(topic.tenant()),
             payer: Owner::tenant(topic.tenant()),
         };
-        let link = api
-            .gateway
-            .link(&caller, "Broker")
-            .map_err(|error| refusal(&error))?;
+        let link = gateway.link(&caller, "Broker").map_err(failure)?;
         let builder = link
             .client
             .producer(topic.as_str())
@@ -47,18 +48,23 @@ impl OwnProducer {
             .send_timeout(OPEN_TIMEOUT);
         let built = builder.schema(Declared(Some(schema))).build().await;
         Ok(Self {
-            producer: built.map_err(|error| refusal(&error))?,
+            producer: built.map_err(failure)?,
             _link: link,
         })
     }
+}
 
-    /// Returns when the message is stored.
-    pub(crate) async fn send(&self, message: Outgoing<Bytes>) -> Result<(), ApiError> {
-        let receipt = self
-            .producer
-            .send(message)
-            .await
-            .map_err(|error| refusal(&error))?;
-        receipt.await.map(drop).map_err(|error| refusal(&error))
+fn failure(error: vela_client::Error) -> ControlError {
+    ErrorKind::Unavailable.with(&reason_of(&error))
+}
+
+#[async_trait]
+impl EventProducer for OwnProducer {
+    async fn send(&self, key: String, payload: Bytes, event_ms: u64) -> Result<(), ControlError> {
+        let message = Outgoing::new(payload)
+            .key(key)
+            .event_time(UNIX_EPOCH + Duration::from_millis(event_ms));
+        let receipt = self.producer.send(message).await.map_err(failure)?;
+        receipt.await.map(drop).map_err(failure)
     }
 }

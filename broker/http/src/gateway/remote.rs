@@ -2,13 +2,13 @@
 
 use super::OPEN_TIMEOUT;
 use super::intake::{Gate, Intake};
-use crate::cluster::owner;
 use crate::cluster::peers::Peers;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::time::Instant;
 use vela_client::{OtherBrokers, StreamFuture};
+use vela_control::forward::owner;
 use vela_engine::name::TopicName;
 
 /// Finds the owners of topics, and opens tunnels to them on behalf of one HTTP client.

@@ -2,18 +2,18 @@
 
 use super::Scrape;
 use crate::answer::{self, Json, Members};
-use crate::core_client::{shards_moving, unexpected};
-use crate::namespaces::{boundaries, bundle_of};
-use crate::response::ApiError;
+use crate::response::{ApiError, unexpected};
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{Routes, get};
-use crate::store_client::document;
 use crate::{ApiResult, ApiState, wall_ms};
 use axum::http::HeaderMap;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
+use vela_control::bundles::{boundaries, bundle_of};
+use vela_control::error::shards_moving;
+use vela_control::store::document;
 use vela_engine::admin::{Answer, MetricValues, Page, Request, TopicMetrics};
-use vela_engine::metadata::NAMESPACE;
+use vela_metadata::Table;
 
 /// Topics and subscriptions that a core is asked for at once.
 const PAGE: usize = 300;
@@ -56,7 +56,7 @@ async fn sums(api: &ApiState, add: impl Fn(&mut Sums, Page)) -> Result<(Sums, Sc
     let mut scrape = api.metrics.admit(api).await?;
     let mut sums = Sums::new();
     if !visit(api, |page| add(&mut sums, page)).await? {
-        return Err(shards_moving());
+        return Err(shards_moving().into());
     }
     scrape.charge(2 * sums.len() * size_of::<MetricValues>());
     Ok((sums, scrape))
@@ -123,10 +123,10 @@ fn extend(object: &mut Map<String, Value>, more: Value) {
 pub(crate) async fn all_boundaries(
     api: &ApiState,
 ) -> Result<BTreeMap<String, Vec<String>>, ApiError> {
-    let stored = api.store.list(NAMESPACE.into()).await?;
+    let stored = api.store.list(Table::Namespace.all().into()).await?;
     let bounds = stored.iter().filter_map(|(key, stored)| {
         Some((
-            key.strip_prefix(NAMESPACE)?.to_owned(),
+            Table::Namespace.name(key)?.to_owned(),
             boundaries(&document(stored)),
         ))
     });

@@ -92,7 +92,7 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
             "vela_replication_unconfirmed_lists",
             "Stored lists of clusters that name another one, and have no effect until they are set again"
         );
-        gauge!("vela_replication_unconfirmed_lists").set(api.geo.unconfirmed().count as f64);
+        gauge!("vela_replication_unconfirmed_lists").set(api.jobs.last().unconfirmed.count as f64);
         if let Some(since) = api.broker.startup().backup_off_since {
             bucket::record_backup_off(since, api.settings().backup_interval_seconds);
         }

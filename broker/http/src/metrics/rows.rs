@@ -3,12 +3,12 @@
 use super::columns::{Column, Sheet};
 use super::families::Level;
 use super::room::Room;
-use crate::core_client::ShardScan;
 use crate::{ApiState, wall_ms};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
+use vela_control::cores::ShardScan;
 use vela_engine::admin::{
     Answer, ClientMetrics, CoreTotals, MetricValues, Request, TopicMetrics, Totals,
 };

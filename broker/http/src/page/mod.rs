@@ -5,7 +5,6 @@ mod messages;
 
 pub(super) use self::messages::SEARCHES;
 
-use crate::audit::Actor;
 use crate::policies::levels;
 use crate::routes::Operation::{
     ManageBroker, ManagePolicies, ReadMessages, ReadTenant, ReadVersion,
@@ -13,8 +12,9 @@ use crate::routes::Operation::{
 use crate::routes::{Routes, get, post};
 use crate::{ApiResult, ApiState, response};
 use serde_json::json;
+use vela_control::audit::Actor;
 use vela_engine::authorization::{Authorizer, Permissions, Resource};
-use vela_engine::metadata::TENANT;
+use vela_metadata::Table;
 
 pub(super) fn routes() -> Routes {
     Routes::under("/admin/v2")
@@ -44,7 +44,7 @@ fn topic_routes(domain: &str) -> Routes {
 /// The role of the request, whether it is a super user, and the tenants that it administers. The page chooses its start
 /// page by this.
 async fn access(api: ApiState, actor: Actor) -> ApiResult {
-    let tenants = api.store.list(TENANT.to_owned()).await?;
+    let tenants = api.store.list(Table::Tenant.all().into()).await?;
     let authorizer = Authorizer::of(&api.settings());
     let principal = actor.principal.as_ref();
     let allows = |permissions: &Permissions, operation, tenant| {
@@ -55,7 +55,7 @@ async fn access(api: ApiState, actor: Actor) -> ApiResult {
     let administered = tenants.iter().filter_map(|(key, stored)| {
         let mut permissions = Permissions::default();
         permissions.apply(key, Some(&stored.value));
-        let tenant = key.strip_prefix(TENANT)?;
+        let tenant = Table::Tenant.name(key)?;
         allows(&permissions, ReadTenant, tenant).then_some(tenant)
     });
     let mut access = json!({

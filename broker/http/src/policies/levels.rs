@@ -1,12 +1,12 @@
 //! For the web page: the value that each policy has on a topic, its namespace and the broker.
 
-use super::change::topic_policies;
-use super::{NamespacePath, with_sources};
-use crate::target::TopicTarget;
+use super::with_sources;
+use crate::target::{NamespacePath, TopicTarget};
 use crate::{ApiResult, ApiState, response};
 use axum::extract::Path;
 use axum::response::Response;
 use serde_json::{Value, json};
+use vela_control::policies::topic_policies;
 use vela_metadata::Document;
 use vela_metadata::policy::topic::PolicyScope;
 use vela_metadata::policy::{Policy, PolicyLevel, PolicySources};
@@ -20,7 +20,7 @@ pub(crate) async fn of_namespace(api: ApiState, Path((tenant, name)): NamespaceP
 }
 
 pub(crate) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
-    let own = PolicyScope::Local.applied(topic_policies(&api, &target).await?.0);
+    let own = PolicyScope::Local.applied(topic_policies(&api, &target.name).await?.0);
     with_sources(&api, &target.name, &own, levels).await
 }
 

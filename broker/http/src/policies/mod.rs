@@ -2,7 +2,7 @@
 
 mod change;
 mod clusters;
-mod inert;
+
 pub(super) mod levels;
 mod namespace;
 mod properties;
@@ -11,16 +11,13 @@ mod subscription;
 pub(super) mod topic;
 
 use self::clusters::*;
-pub(super) use self::inert::warn_of_document;
 use self::properties::*;
 use self::quotas::{quotas, remove_quota, set_quota};
-
 use crate::ApiState;
 use crate::params::Params;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{ManagePolicies, ManageProperties};
 use crate::routes::{Routes, delete, get, post, put};
-use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
@@ -31,10 +28,6 @@ use vela_metadata::policy::{
     OFFLOAD, Policy, PolicyLevel, PolicyPlace, PolicySources, UnsetAnswer,
 };
 
-/// The tenant and the namespace of a path.
-type NamespacePath = Path<(String, String)>;
-
-const NO_NAMESPACE: &str = "Namespace does not exist";
 const BASE: &str = "/admin/v2/namespaces/{tenant}/{namespace}";
 
 pub(super) fn routes() -> Routes {

@@ -1,20 +1,21 @@
 //! The routes that the table of policies gives a namespace.
 
+use super::answer;
 use super::change::change_namespace;
-use super::inert::warn_if_inert;
-use super::{NO_NAMESPACE, NamespacePath, answer};
-use crate::audit::Actor;
 use crate::body::{self, RequestBody};
 use crate::params::Params;
 use crate::partitioned::check_default_partitions;
-use crate::response;
 use crate::routes::Operation::{ManageBroker, ManagePolicies, SetDelayedDelivery};
 use crate::routes::{Methods, get};
-use crate::{ApiResult, ApiState};
+use crate::target::NamespacePath;
+use crate::{ApiResult, ApiState, response};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::Value;
+use vela_control::audit::Actor;
+use vela_control::policies::warn_if_inert;
+use vela_control::store::NO_NAMESPACE;
 use vela_metadata::Document;
 use vela_metadata::policy::PolicyLevel::Namespace;
 use vela_metadata::policy::{self, Policy, PolicyPlace, namespace};

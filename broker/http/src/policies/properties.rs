@@ -1,12 +1,13 @@
 //! The properties of a namespace, and its anti-affinity group.
 
 use super::change::change_namespace;
-use super::{NO_NAMESPACE, NamespacePath, inert};
 use crate::body::{self, RequestBody};
-use crate::response;
-use crate::{ApiResult, ApiState};
+use crate::target::NamespacePath;
+use crate::{ApiResult, ApiState, response};
 use axum::extract::Path;
 use serde_json::Value;
+use vela_control::policies::warn_of_no_effect;
+use vela_control::store::NO_NAMESPACE;
 use vela_metadata::{Document, set_field};
 
 const PROPERTIES: &str = "properties";
@@ -118,7 +119,7 @@ pub(super) async fn set_affinity(
         Some(_) => "each shard has topics of all namespaces",
         None => "there is one broker",
     };
-    inert::warn(&name, AFFINITY, reason);
+    warn_of_no_effect(&name, AFFINITY, reason);
     Ok(done)
 }
 

@@ -1,17 +1,17 @@
 //! The routes of backlog quotas. A parameter says which of the two policies is meant.
 
-use super::change::topic_policies;
-use super::{NamespacePath, namespace, scope_of, topic, with_sources};
+use super::{namespace, scope_of, topic, with_sources};
 use crate::body::{self, RequestBody};
 use crate::params::Params;
 use crate::response::{self, ApiError};
-use crate::target::TopicTarget;
+use crate::target::{NamespacePath, TopicTarget};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::Value;
 use std::borrow::Cow;
+use vela_control::policies::topic_policies;
 use vela_metadata::policy::PolicyLevel::{Broker, Namespace, Topic};
 use vela_metadata::policy::{Policy, QUOTAS, SIZE_QUOTA};
 
@@ -54,7 +54,7 @@ pub(super) async fn remove_quota(api: ApiState, path: NamespacePath, params: Par
 
 pub(super) async fn topic_quotas(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
     let scope = scope_of(&SIZE_QUOTA, &params);
-    let (document, _) = topic_policies(&api, &target).await?;
+    let (document, _) = topic_policies(&api, &target.name).await?;
     if !params.flag("applied") {
         let own = scope.stored(document);
         return Ok(by_type(|it| it.stored(Topic, &own, &api.cluster)));
@@ -75,7 +75,7 @@ pub(super) async fn set_topic_quota(
 ) -> ApiResult {
     let (quota, body) = (quota_of(&params)?, body.json()?);
     // A missing topic is reported before a wrong value.
-    topic_policies(&api, &target).await?;
+    topic_policies(&api, &target.name).await?;
     let value = body::policy(body, quota, Topic, target.name.as_str())?;
     topic::store(quota, api, target, params, value).await
 }

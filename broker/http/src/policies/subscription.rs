@@ -1,7 +1,7 @@
 //! The dispatch rate of one subscription. It is kept with its topic's policies, and may be set before the subscription
 //! exists.
 
-use super::change::{change_topic, topic_policies};
+use super::change::change_topic;
 use super::{scope_of, with_sources};
 use crate::body::{self, RequestBody};
 use crate::params::Params;
@@ -9,6 +9,7 @@ use crate::routes::{Methods, Operation, get};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, response};
 use serde_json::{Value, json};
+use vela_control::policies::topic_policies;
 use vela_metadata::policy::PolicyLevel::{Broker, Topic};
 use vela_metadata::policy::SUBSCRIPTION_RATE as RATE;
 use vela_metadata::policy::topic::SUBSCRIPTION_RATES as RATES;
@@ -25,7 +26,7 @@ pub(super) fn methods() -> Methods {
 
 async fn show(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
     let (scope, applied) = (scope_of(&RATE, &params), params.flag("applied"));
-    let (document, _) = topic_policies(&api, &target).await?;
+    let (document, _) = topic_policies(&api, &target.name).await?;
     let own = match applied {
         true => scope.applied(document),
         false => scope.stored(document),

@@ -1,20 +1,19 @@
 //! The routes that the table of policies gives a topic.
 
-pub(crate) use super::change::topic_policies;
 use super::change::{change_topic, remove_all};
-use super::clusters::set_of_topic;
-use super::inert::warn_if_inert;
 use super::quotas::{remove_topic_quota, set_topic_quota, topic_quotas};
 use super::{answer, scope_of, subscription, with_sources};
 use crate::body::{self, RequestBody};
 use crate::params::Params;
-use crate::response::ApiError;
+use crate::response::no_content;
 use crate::routes::{Methods, Operation, Routes, delete, get, post};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::Value;
+use vela_control::geo::list_changes;
+use vela_control::policies::{topic_policies, warn_if_inert};
 use vela_metadata::policy::PolicyLevel::Topic;
 use vela_metadata::policy::topic::{self, GLOBAL, PolicyScope};
 use vela_metadata::policy::{self, Policy, PolicyPlace};
@@ -72,7 +71,7 @@ async fn show(
     params: Params,
 ) -> ApiResult {
     let scope = scope_of(policy, &params);
-    let (document, version) = topic_policies(&api, &target).await?;
+    let (document, version) = topic_policies(&api, &target.name).await?;
     let never_had_policies = match scope {
         PolicyScope::Local => version == 0,
         PolicyScope::Global => !document.contains_key(GLOBAL),
@@ -101,7 +100,9 @@ pub(super) async fn store(
 ) -> ApiResult {
     let scope = scope_of(policy, &params);
     if policy.is(&policy::REPLICATION) {
-        return set_of_topic(&api, &target, scope, value.as_ref()).await;
+        return no_content(
+            list_changes::set_of_topic(&api, &target.name, scope, value.as_ref()).await,
+        );
     }
     let done = change_topic(&api, &target, scope, |own, sources| {
         topic::set(own, policy, sources, value.clone())
@@ -111,14 +112,4 @@ pub(super) async fn store(
         warn_if_inert(&api, target.name.as_str(), policy, Topic);
     }
     Ok(done)
-}
-
-/// The limit of subscriptions that is in effect on a topic; 0 = none.
-pub(crate) async fn max_subscriptions(
-    api: &ApiState,
-    target: &TopicTarget,
-) -> Result<u64, ApiError> {
-    let own = PolicyScope::Local.applied(topic_policies(api, target).await?.0);
-    let applied = with_sources(api, &target.name, &own, |it| it.applied()).await?;
-    Ok(applied.max_subscriptions.into())
 }

@@ -1,24 +1,19 @@
 //! The policies of scaling: a topic's own, in its record, and a namespace's.
 
-use super::{BASE, Stored};
+use super::BASE;
 use crate::body::{self, RequestBody};
-use crate::intents::Turn;
-use crate::namespaces::Policies;
-use crate::response::{self, ApiError};
+use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::ManagePolicies;
 use crate::routes::{Routes, get};
-use crate::target::TopicTarget;
+use crate::target::{NamespacePath, TopicTarget};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::{Value, json};
+use vela_control::scalable::StoredTopic;
+use vela_control::scalable::policy::{self, FIELD};
 use vela_engine::scalable::scaling::{Overrides, Policy};
-
-/// The field of a namespace's document, and the end of its path.
-const FIELD: &str = "scalableTopicAutoScalePolicy";
-
-type NamespacePath = Path<(String, String)>;
 
 pub(super) fn routes() -> Routes {
     let of_topic = get(ManagePolicies, show)
@@ -39,20 +34,6 @@ pub(super) fn routes() -> Routes {
             &format!("/admin/v2/namespaces/{{tenant}}/{{namespace}}/{FIELD}"),
             of_namespace,
         )
-}
-
-/// The policy of the topics of a namespace. An invalid one, as the document of a new namespace may have, sets nothing.
-fn of_namespace(api: &ApiState, namespace: &Policies) -> Policy {
-    let stored = namespace
-        .get(FIELD)
-        .and_then(|it| serde_json::from_value(it.clone()).ok());
-    Policy::of(&api.settings()).with(stored.as_ref())
-}
-
-/// The policy that is in effect on a topic.
-pub(super) async fn applied(api: &ApiState, stored: &Stored) -> Result<Policy, ApiError> {
-    let namespace = api.store.namespace_of(&stored.name).await?;
-    Ok(of_namespace(api, &namespace).with(stored.record.scaling.as_ref()))
 }
 
 /// The overrides in a body; 412 if they do not agree with what they leave of `inherited`.
@@ -80,18 +61,17 @@ fn shown(policy: Option<Value>) -> ApiResult {
 
 async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
     shown(Some(json!(
-        Stored::load(&api, &target.name).await?.record.scaling
+        StoredTopic::load(&api, &target.name).await?.record.scaling
     )))
 }
 
 async fn set(api: ApiState, target: TopicTarget, body: Option<RequestBody>) -> ApiResult {
-    let _turn = Turn::of_topic(&api, &target.name).await?;
-    let stored = Stored::load(&api, &target.name).await?;
-    let inherited = of_namespace(&api, &api.store.namespace_of(&target.name).await?);
-    let mut record = stored.record.clone();
-    record.scaling = checked(body.as_ref(), inherited)?;
-    stored.replace(&api, &record).await?;
-    Ok(StatusCode::NO_CONTENT.into_response())
+    no_content(
+        policy::set(&api, &target.name, |inherited| {
+            checked(body.as_ref(), inherited)
+        })
+        .await,
+    )
 }
 
 async fn show_of_namespace(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
@@ -104,14 +84,5 @@ async fn set_of_namespace(
     body: Option<RequestBody>,
 ) -> ApiResult {
     let overrides = checked(body.as_ref(), Policy::of(&api.settings()))?;
-    let change = |policies: &mut Policies| {
-        match &overrides {
-            Some(overrides) => policies.insert(FIELD.into(), json!(overrides)),
-            None => policies.remove(FIELD),
-        };
-    };
-    let _changing = api.changes.lock().await?;
-    api.store
-        .change_policies(&tenant, &name, "Namespace does not exist", change)
-        .await
+    no_content(policy::set_of_namespace(&api, &format!("{tenant}/{name}"), overrides).await)
 }

@@ -3,9 +3,10 @@
 use crate::ApiState;
 use crate::response::ApiError;
 use std::collections::{BTreeMap, BTreeSet};
-use vela_engine::metadata::scalable::{DRAINED, Registration, subscription_key};
+use vela_engine::metadata::scalable::{Registration, subscription_key};
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{ScalableTopic, Segment};
+use vela_metadata::Table;
 
 /// The durable subscriptions by name: whether each was created for queue consumers, and the segments that it has drained.
 pub(crate) struct Progress(BTreeMap<String, (bool, BTreeSet<u64>)>);
@@ -21,11 +22,7 @@ impl Progress {
                     .map(|name| (name.to_owned(), known)),
             );
         }
-        for key in api
-            .store
-            .names(&format!("{DRAINED}{}/", topic.path()))
-            .await?
-        {
+        for key in api.store.names(&Table::Drained.below(topic.path())).await? {
             if let Some((id, name)) = key.split_once('/')
                 && let Some((_, drained)) = all.get_mut(name)
             {

@@ -1,10 +1,9 @@
 //! The statistics of a scalable topic and of its segments, with the names that Pulsar gives them.
 
+use super::BASE;
 use super::progress::Progress;
-use super::{BASE, Stored, policy};
 use crate::answer::{self, Json, Members};
-use crate::cluster::owner;
-use crate::messages::time;
+use crate::clock::time;
 use crate::pool::Lease;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::InspectTopic;
@@ -15,6 +14,8 @@ use crate::{ApiResult, ApiState, reports};
 use axum::http::HeaderMap;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use vela_control::forward::owner;
+use vela_control::scalable::{StoredTopic, policy};
 use vela_engine::admin::diagnosis::without_segment;
 use vela_engine::admin::{
     Answer, ConsumerStats, ProducerStats, SessionInfo, SubscriptionStats, TopicRequest, TopicStats,
@@ -171,7 +172,12 @@ impl Subscription {
         bytes
     }
 
-    fn json<'a>(&'a self, name: &'a str, stored: &'a Stored, progress: &Progress) -> Members<'a> {
+    fn json<'a>(
+        &'a self,
+        name: &'a str,
+        stored: &'a StoredTopic,
+        progress: &Progress,
+    ) -> Members<'a> {
         let registered = progress.is_queue(name);
         let is_queue = self.is_queue.or(registered).unwrap_or(false);
         let is_ordered = !is_queue && registered.is_some();
@@ -256,7 +262,11 @@ impl Sum {
         }
     }
 
-    async fn collect(api: &ApiState, stored: &Stored, lease: &mut Lease) -> Result<Self, ApiError> {
+    async fn collect(
+        api: &ApiState,
+        stored: &StoredTopic,
+        lease: &mut Lease,
+    ) -> Result<Self, ApiError> {
         let mut sum = Self {
             bytes: stored.record.frame_bytes(&stored.name),
             ..Self::default()
@@ -275,7 +285,7 @@ impl Sum {
 /// The statistics of segments, with the peers of their clients. One that no client has opened is empty.
 async fn ask(
     api: &ApiState,
-    stored: &Stored,
+    stored: &StoredTopic,
     segments: &[Segment],
     oldest: bool,
 ) -> Result<(Vec<TopicStats>, Lease), ApiError> {
@@ -345,7 +355,12 @@ fn consumer<'a>(name: &str, stats: &ConsumerStats) -> Members<'a> {
     connection(own, stats.peer.as_ref(), stats.connected_ms)
 }
 
-fn layout<'a>(api: &'a ApiState, stored: &'a Stored, sum: &'a Sum, own: &'a str) -> Members<'a> {
+fn layout<'a>(
+    api: &'a ApiState,
+    stored: &'a StoredTopic,
+    sum: &'a Sum,
+    own: &'a str,
+) -> Members<'a> {
     let (record, mut children) = (&stored.record, stored.record.children());
     let segments = record.segments().iter().map(move |segment| {
         let name = record.topic_of(&stored.name, segment);
@@ -367,13 +382,13 @@ fn layout<'a>(api: &'a ApiState, stored: &'a Stored, sum: &'a Sum, own: &'a str)
     Members::of(json!({ "epoch": record.epoch() })).with("segments", Json::object(segments))
 }
 
-async fn scaling(api: &ApiState, stored: &Stored) -> Result<Value, ApiError> {
+async fn scaling(api: &ApiState, stored: &StoredTopic) -> Result<Value, ApiError> {
     let mut shown = vec![("policy", json!(policy::applied(api, stored).await?))];
     let names = ["lastSplitAt", "lastMergeAt", "lastRebucketAt"];
     for (name, ms) in names.into_iter().zip(stored.record.last_changes()) {
         shown.extend((ms > 0).then(|| (name, json!(time(ms)))));
     }
-    let unscaled = api.diagnostics.unscaled.lock().await;
+    let unscaled = &api.jobs.last().unscaled;
     shown.extend(
         unscaled
             .get(stored.name.path())
@@ -383,7 +398,7 @@ async fn scaling(api: &ApiState, stored: &Stored) -> Result<Value, ApiError> {
 }
 
 async fn of_topic(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
-    let stored = Stored::load(&api, &target.name).await?;
+    let stored = StoredTopic::load(&api, &target.name).await?;
     let mut lease = api.answers.empty(api.owner());
     let mut sum = Sum::collect(&api, &stored, &mut lease).await?;
     let progress = Progress::load(&api, &stored.name).await?;
@@ -440,7 +455,7 @@ fn on_segment(stats: &SubscriptionStats) -> Members<'_> {
 
 async fn of_segment(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
     let (stored, id) = (
-        Stored::load(&api, &target.name).await?,
+        StoredTopic::load(&api, &target.name).await?,
         target.number("id")?,
     );
     let missing =

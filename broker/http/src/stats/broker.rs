@@ -2,15 +2,15 @@
 
 use super::{StatsView, find_peers};
 use crate::answer::{self, Json, Members, Writer};
-use crate::core_client::shards_moving;
 use crate::metrics::load;
-use crate::namespaces::bundle_of;
 use crate::response::ApiError;
 use crate::{ApiResult, ApiState, reports};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use vela_control::bundles::bundle_of;
+use vela_control::error::shards_moving;
 use vela_engine::admin::{Answer, InternalStats, TopicRequest, TopicStats};
 use vela_engine::name::{Domain, TopicName};
 
@@ -42,7 +42,7 @@ async fn loaded(api: &ApiState) -> Result<Vec<TopicName>, ApiError> {
         }
         tokio::time::sleep(RETRY).await;
     }
-    Err(shards_moving())
+    Err(shards_moving().into())
 }
 
 pub(crate) async fn all_topics(api: ApiState) -> ApiResult {

@@ -2,7 +2,8 @@
 
 use super::{absent, not_partitioned};
 use crate::answer::{self, Json, Members};
-use crate::messages::time;
+use crate::clock::time;
+use crate::partitioned::metadata_json;
 use crate::pool::Lease;
 use crate::response::ApiError;
 use crate::target::TopicTarget;
@@ -56,7 +57,7 @@ pub(super) async fn partitioned_internal_stats(api: ApiState, target: TopicTarge
         return Err(not_partitioned(&target));
     };
     let (own, persistent) = (
-        json!({ "metadata": partitions.json() }),
+        json!({ "metadata": metadata_json(partitions) }),
         target.is_persistent(),
     );
     let found = of_partitions(&api, &target).await?;

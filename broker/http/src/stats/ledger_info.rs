@@ -2,7 +2,7 @@
 
 use super::internal::{of_partitions, of_topic};
 use crate::answer::{self, Json, Members};
-use crate::messages::time;
+use crate::clock::time;
 use crate::response::{self, ApiError};
 use crate::target::TopicTarget;
 use crate::{ApiResult, ApiState, params, reports, wall_ms};

@@ -12,9 +12,10 @@ pub(super) use self::broker::all_topics;
 use self::internal::{internal_stats, partitioned_internal_stats};
 use self::sum::sum;
 use crate::answer::{self, Json, Members};
-use crate::core_client::{CoreClient, OPTIONAL_READ};
-use crate::messages::time;
+use crate::clock::time;
 use crate::params::Params;
+use crate::partitioned::metadata_json;
+use crate::publish_time::{OPTIONAL_READ, publish_time};
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{InspectTopic, ReadMessages};
 use crate::routes::{Routes, get};
@@ -25,6 +26,7 @@ use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
+use vela_control::cores::CoreClient;
 use vela_engine::admin::{
     Answer, ConsumerStats, ProducerStats, Request, SessionInfo, SubscriptionStats, TopicRequest,
     TopicStats,
@@ -77,7 +79,12 @@ async fn find_last_publish(
 ) {
     if stats.last_publish_ms == 0 && stats.storage_size > 0 {
         let (earliest, number) = (false, 1);
-        let last = cores.publish_time(name, TopicRequest::Examine { earliest, number }, deadline);
+        let last = publish_time(
+            cores,
+            name,
+            TopicRequest::Examine { earliest, number },
+            deadline,
+        );
         stats.last_publish_ms = last.await.unwrap_or(0);
     }
 }
@@ -223,7 +230,7 @@ async fn partitioned_stats(
     found.sort_by(|a, b| a.0.cmp(&b.0));
     let kept = found.iter().map(|(_, stats)| &**stats).chain([&sum]);
     lease.set(kept.map(reports::stats_size).sum::<usize>() as u64);
-    let metadata = partitions.json();
+    let metadata = metadata_json(partitions);
     let data = (view, found, of_sum, sum, lease);
     answer::of(&api, data, |(view, found, of_sum, sum, _)| {
         let each = found

@@ -1,7 +1,7 @@
 //! The `replication` member of a topic's statistics: what comes from each other cluster, and what goes there.
 
 use crate::answer::Json;
-use crate::messages::time;
+use crate::clock::time;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use vela_engine::admin::ReplicatorStats;

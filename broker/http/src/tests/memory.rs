@@ -82,7 +82,7 @@ fn a_body_without_a_length_is_read_whole() {
 
 #[test]
 fn an_answer_that_fails_is_never_complete() {
-    let api = ApiState::new(Http::new().fake, core_client::TIMEOUT, Extensions::new());
+    let api = ApiState::new(Http::new().fake, host::TIMEOUT, Extensions::new());
     let failing = |size| {
         answer::stream(&api, move |mut out| async move {
             out.write(Value::from("x".repeat(size))).await;

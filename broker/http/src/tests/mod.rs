@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod cluster_lists;
+mod inactive_partitioned;
 mod interruptions;
 mod memory;
 mod metrics;
@@ -258,7 +259,7 @@ impl Http {
 
     /// Another server on the same broker, as after a restart.
     pub(super) fn again(&self) -> Self {
-        Self::serve(Arc::clone(&self.fake), core_client::TIMEOUT)
+        Self::serve(Arc::clone(&self.fake), host::TIMEOUT)
     }
 
     fn serve(fake: Arc<Fake>, timeout: Duration) -> Self {
@@ -287,12 +288,12 @@ impl Http {
     }
 
     pub(super) fn new() -> Self {
-        Self::with(core_client::TIMEOUT)
+        Self::with(host::TIMEOUT)
     }
 
     /// With settings.
     pub(super) fn configured(settings: Settings) -> Self {
-        Self::made(core_client::TIMEOUT, settings)
+        Self::made(host::TIMEOUT, settings)
     }
 
     /// A connection.

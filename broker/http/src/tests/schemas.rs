@@ -48,3 +48,19 @@ fn nothing_is_stored_for_a_namespace_that_does_not_exist() {
     let added = http.json("POST", &at("schema"), body);
     assert_eq!(added.body, r#"{"version":{"version":0}}"#);
 }
+
+#[test]
+fn a_schema_outlasts_the_non_persistent_topic_of_its_name() {
+    let http = Http::new();
+    http.put_metadata("namespace/public/default", "{}");
+    let schema = "/admin/v2/schemas/public/default/t/schema";
+    let twin = "/admin/v2/non-persistent/public/default/t/partitions";
+    assert_eq!(
+        http.json("POST", schema, r#"{"type":"STRING","schema":""}"#)
+            .status,
+        200
+    );
+    assert_eq!(http.json("PUT", twin, "2").status, 204);
+    assert_eq!(http.call("DELETE", twin, "", "").status, 204);
+    assert_eq!(http.get(schema).status, 200);
+}

@@ -1,22 +1,23 @@
 //! The routes about coordinators and their transactions. A coordinator whose topic is missing has opened none yet.
 
-use super::{BASE, PathParams, number, path_number, topics, transaction_of};
+use super::{PathParams, number, path_number, topics, transaction_of};
 use crate::answer::{self, Json};
-use crate::audit::Actor;
 use crate::body::{self, RequestBody};
-use crate::cluster::forward;
 use crate::params::Params;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{Routes, get, post};
+use crate::target::{self, TRANSACTIONS};
 use crate::urls::Urls;
-use crate::{ApiResult, ApiState, target, wall_ms};
+use crate::{ApiResult, ApiState, wall_ms};
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use vela_control::audit::Actor;
+use vela_control::forward;
 use vela_engine::admin::transactions::{
     ActiveTransaction, COORDINATORS, CoordinatorStats, Decision, JoinedTransaction,
     TransactionAnswer, TransactionRequest, TxnId, coordinator_topic,
@@ -32,7 +33,7 @@ const ITEM_BYTES: usize = 256;
 const ABORTS: usize = 128;
 
 pub(super) fn routes() -> Routes {
-    Routes::under(BASE)
+    Routes::under(TRANSACTIONS)
         .route("/coordinators", get(ManageBroker, list))
         .route("/coordinatorStats", get(ManageBroker, stats))
         .route(
@@ -301,7 +302,7 @@ async fn cancel(api: &ApiState, txn: TxnId, coordinator: &TopicName) -> Result<A
         role,
         decision,
     });
-    api.cores.ask(coordinator, request).await
+    Ok(api.cores.ask(coordinator, request).await?)
 }
 
 fn role_of(actor: &Actor) -> Option<&str> {

@@ -1,16 +1,15 @@
 //! The routes about a topic's part in transactions: what Pulsar calls its buffer, and the pending acknowledgments.
 
-use super::{BASE, coordinators, number, path_number, transaction_of};
+use super::{coordinators, number, path_number, transaction_of};
 use crate::answer::{self, Json, Members};
 use crate::params::{self, Params};
 use crate::pool::Lease;
-use crate::reports;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::InspectTopic;
 use crate::routes::{Routes, get};
 use crate::stats::internal::internal;
-use crate::target::TopicTarget;
-use crate::{ApiResult, ApiState};
+use crate::target::{TRANSACTIONS, TopicTarget};
+use crate::{ApiResult, ApiState, reports};
 use serde_json::{Value, json};
 use vela_engine::admin::transactions::{
     EntryState, TopicTransactions, TransactionAnswer, TransactionRequest, TransactionTally,
@@ -62,7 +61,7 @@ pub(super) fn routes() -> Routes {
         ),
     ];
     let all = all.into_iter();
-    all.fold(Routes::under(BASE), |routes, (path, methods)| {
+    all.fold(Routes::under(TRANSACTIONS), |routes, (path, methods)| {
         routes.route(&path, methods)
     })
 }
@@ -80,7 +79,7 @@ async fn ask(
     request: TopicRequest,
 ) -> Result<Answer, ApiError> {
     target.one(PARTITIONED)?;
-    api.cores.ask(&target.name, request).await
+    Ok(api.cores.ask(&target.name, request).await?)
 }
 
 /// What an entry is to transactions, also on a subscription.

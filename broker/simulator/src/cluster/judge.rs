@@ -81,6 +81,8 @@ pub struct Books {
     pub(super) written: BTreeMap<String, Bytes>,
     /// The objects that brokers get damaged, or not at all. The checks go on seeing them as they were.
     pub altered: BTreeMap<String, Option<Bytes>>,
+    /// The key and the value of each intent that was ever stored.
+    pub intents: Vec<(String, Bytes)>,
     /// How often things have happened, so that a test can tell whether it has tried them.
     pub counts: BTreeMap<&'static str, u64>,
 }
@@ -377,6 +379,15 @@ impl Servers {
         if !self.is_judged() {
             return;
         }
+        let intent = |it: &Entry| {
+            let key = it.key.strip_prefix(vela_cluster::format::META)?;
+            Some((key.to_owned(), it.value.clone()?))
+                .filter(|_| vela_metadata::Table::Intent.has(key))
+        };
+        self.books
+            .borrow_mut()
+            .intents
+            .extend(entries.iter().filter_map(intent));
         for shard in entries.iter().filter_map(|it| number_in(&it.key, SHARDS)) {
             let known = self.recover(shard as u32);
             if self.shard_record(shard as u32).next == 0 {

@@ -1,10 +1,10 @@
-//! A whole cluster in virtual time, from a seed: brokers with the real node, files, logs, drivers and engines, one bucket
+//! A whole cluster in virtual time, from a seed: brokers with the real node, files, logs, drivers, engines and control plane, one bucket
 //! and one etcd. What the stores must keep is checked after each change of them, in [`judge`].
 
-mod calls;
 mod core;
 mod database;
 pub mod etcd;
+mod host;
 mod judge;
 mod network;
 mod points;
@@ -13,6 +13,7 @@ mod restore;
 mod sockets;
 mod storage;
 mod threads;
+mod web;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -52,6 +53,14 @@ pub enum Planted {
     SwitchWithoutUpload,
     /// Rows are committed while the object that opens their detour is on its way.
     ReceiptBeforeSwitch,
+    /// Admin calls do not wait for each other.
+    NoLock,
+    /// A segment is sealed only when its broker hears of the new layout.
+    RecordBeforeSeal,
+    /// The subscriptions of a scalable topic outlast it.
+    KeyLeftByDeletion,
+    /// A step reaches another broker's shard after its call has ended.
+    UnfencedStep,
 }
 
 /// How a cluster is set up.
@@ -68,6 +77,8 @@ pub struct ClusterConfig {
     pub points: vela_cluster::points::Schedule,
     pub shard: ShardConfig,
     pub settings: Settings,
+    /// The settings of the control plane, if its periodic jobs are to run.
+    pub jobs: Option<Arc<vela_config::Settings>>,
     /// A request takes up to so long in each direction.
     pub latency_ms: u64,
     pub planted: Planted,
@@ -153,6 +164,9 @@ impl Cluster {
                     ..Link::new(&self.servers)
                 };
                 *process = Some(Process::start(machine, link, &self.config, &self.threads));
+            }
+            if let Some(process) = process.as_ref().filter(|it| it.has_joined.get()) {
+                web::WebThread::start(self, process);
             }
         }
     }

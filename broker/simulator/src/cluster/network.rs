@@ -2,16 +2,16 @@
 //! late or lost.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use vela_bucket::{Bucket, Clock, Error, Status};
 use vela_cluster::format::{File, journal_name, parse_journal_name};
 
 use super::database::{self, Other};
-use super::{Planted, etcd, judge};
+use super::{Planted, Process, etcd, judge};
 use crate::bucket::{self, EPOCH_MS, Route, Store};
 
 /// When a request without an answer is given up, at the latest.
@@ -30,6 +30,8 @@ pub struct Servers {
     pub planted: Planted,
     /// When the last of the requests that were sent so far takes effect.
     pub last_effect: Cell<u64>,
+    /// The brokers that take calls of others.
+    pub(super) listeners: RefCell<BTreeMap<u64, Weak<Process>>>,
 }
 
 impl Servers {
@@ -41,6 +43,7 @@ impl Servers {
             latency_ms,
             planted,
             last_effect: Cell::new(0),
+            listeners: RefCell::default(),
         })
     }
 

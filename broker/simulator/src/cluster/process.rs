@@ -20,6 +20,7 @@ use vela_system::RateTable;
 
 use super::core::{Core, Order};
 use super::threads::{Thread, Threads};
+use super::web::WebThread;
 use super::{ClusterConfig, Connection, DATABASE, Link, Machine};
 
 pub(super) const PORT: u16 = 6650;
@@ -53,11 +54,12 @@ pub struct Process {
     pub has_joined: Cell<bool>,
     pub routing: Arc<RoutingTable>,
     pub cores: Vec<Post>,
-    /// Those of its node, of its files, and of its cores.
+    /// Those of its node, of its files, of its cores, and of its web port.
     pub threads: Vec<Arc<Thread>>,
     pub(super) end: RefCell<Option<End>>,
     pub(super) config: Rc<ClusterConfig>,
     pub(super) rates: Arc<RateTable>,
+    pub(super) web: WebThread,
     handle: OnceCell<Handle>,
 }
 
@@ -84,6 +86,7 @@ impl Process {
         let (name, url) = (machine.name.clone(), machine.journal_url.borrow().clone());
         let cores = Vec::from_iter((0..config.cores).map(|_| Post::default()));
         let own: [Arc<Thread>; 3] = Default::default();
+        let web = WebThread::default();
         let threads = own.iter().chain(cores.iter().map(|it| &it.thread));
         let process = Rc::new(Self {
             name: name.clone(),
@@ -91,11 +94,12 @@ impl Process {
             id: Cell::new(0),
             has_joined: Cell::new(false),
             routing: Arc::new(RoutingTable::of_cluster(config.node.shards, config.cores)),
-            threads: threads.cloned().collect(),
+            threads: threads.chain([&web.thread]).cloned().collect(),
             cores,
             end: RefCell::default(),
             config: Rc::clone(config),
             rates: Arc::default(),
+            web,
             handle: OnceCell::new(),
         });
         let bucket_url = if url.starts_with(DATABASE) {
@@ -237,6 +241,7 @@ impl Host for Broker {
             brokers: view.members.into_iter().map(peer).collect(),
             shards: view.shards.into_iter().map(placement).collect(),
         });
+        self.0.web.set_map(&map);
         self.0.order_all(|| Order::Map(Arc::clone(&map)));
     }
 

@@ -5,6 +5,7 @@
 
 mod admins;
 mod clients;
+mod control;
 mod costs;
 mod detours;
 mod features;
@@ -91,6 +92,7 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
         format: [Format::AUTOMATIC, Format::NEWEST][seed as usize % 2],
         node,
         detour: None,
+        jobs: None,
         shard,
         settings,
         planted,

@@ -9,7 +9,7 @@ const LAYERS: &[&[&str]] = &[
     &["log", "objects", "metadata"],
     &["bucket"],
     &["engine", "cluster"],
-    &["driver", "replication"],
+    &["driver", "replication", "control"],
     // The crates from here on use sockets, data files or threads.
     &["system", "net", "client"],
     &["store", "s3", "postgres", "remote", "simulator", "bench"],

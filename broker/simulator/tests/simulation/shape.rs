@@ -1,4 +1,4 @@
-//! The shape of the code, as a test: what fits on a screen, and which layer of the engine may name which.
+//! The shape of the code, as a test: what fits on a screen, and which layer of the engine or of `http` may name which.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -62,6 +62,20 @@ const LAYERS: [&str; 16] = [
     "engine",
 ];
 const NAMES: [&str; 7] = ["client", "cost", "keys", "meter", "murmur", "name", "time"];
+
+/// The layers of `http`. A module names only those of its own layer and of earlier ones, and the state in the crate's root.
+const HTTP_LAYERS: [&str; 9] = [
+    "clock given header_case job_status params publish_time pulsar_paths response sample urls write_timeout",
+    "cluster path_encoding pool target",
+    "answer body health message_headers reports server topic_list",
+    "admission audit authentication authorization cross_site intents",
+    "routes cluster::handshake cluster::peers cluster::tunnel",
+    "clusters compaction configuration gateway partitioned permissions policies publish_rates scheduled schemas \
+     skip_by_id subscriptions tenants topics upgrade",
+    "cluster::placement diagnosis metrics scalable shards stats transactions",
+    "backlog brokers bundles lookup message_index messages migration namespaces offload page ui unreadable unused_features",
+    "cluster::calls cluster::group_rates cluster::settings framework host",
+];
 
 /// All sources below a folder, but for tests.
 fn sources(dir: &Path) -> Vec<PathBuf> {
@@ -268,6 +282,65 @@ fn the_layers_of_the_engine_name_only_those_below() {
                     from.join("::")
                 );
             }
+        }
+    }
+}
+
+fn http_layer(module: &[String]) -> Option<usize> {
+    let of = |name: String| {
+        HTTP_LAYERS
+            .iter()
+            .position(|it| it.split(' ').any(|it| it == name))
+    };
+    (1..=module.len())
+        .rev()
+        .find_map(|parts| of(module[..parts].join("::")))
+}
+
+#[test]
+fn the_layers_of_http_name_only_those_below() {
+    let (http, mut upward, mut imports) = (repository().join("broker/http/src"), Vec::new(), 0);
+    for path in sources(&http)
+        .iter()
+        .filter(|it| !it.ends_with("src/lib.rs"))
+    {
+        let me = module(&http, path);
+        let own = http_layer(&me).unwrap_or_else(|| panic!("add {me:?} to HTTP_LAYERS"));
+        for target in named(&me, &std::fs::read_to_string(path).unwrap()) {
+            imports += 1;
+            if http_layer(&target) > Some(own) {
+                upward.push(format!("{} names {}", me.join("::"), target.join("::")));
+            }
+        }
+    }
+    assert!(imports > 300, "the scan finds too little");
+    assert!(upward.is_empty(), "{}", upward.join("\n"));
+}
+
+#[test]
+fn only_the_model_of_metadata_spells_the_prefix_of_a_key() {
+    // The settings are below the model, which takes their prefix from them.
+    let is_checked = |it: &&str| {
+        it.starts_with("broker")
+            && !["broker/metadata", "broker/config", "broker/simulator"].contains(it)
+    };
+    let prefixes = vela_metadata::Table::ALL
+        .iter()
+        .map(|it| it.all())
+        .filter(|it| it.ends_with('/'));
+    for package in members().into_iter().filter(is_checked) {
+        for path in sources(&repository().join(package).join("src")) {
+            let text = std::fs::read_to_string(&path).unwrap();
+            let code = text.split("#[cfg(test)]").next().unwrap();
+            let spelled = prefixes
+                .clone()
+                .find(|it| code.contains(&format!("\"{it}")));
+            assert_eq!(
+                spelled,
+                None,
+                "{} should ask vela_metadata::Table",
+                path.display()
+            );
         }
     }
 }

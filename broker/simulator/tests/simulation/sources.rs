@@ -97,6 +97,7 @@ fn engine_codec_limiter_and_log_are_pure() {
         "broker/objects/src",
         "broker/bucket/src",
         "broker/cluster/src",
+        "broker/control/src",
         "broker/driver/src",
         "broker/engine/src",
         "broker/log/src",

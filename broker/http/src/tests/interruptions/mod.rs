@@ -146,7 +146,7 @@ fn publish(rig: &mut Rig, topic: &str) -> Option<Client> {
 fn state(rig: &mut Rig) -> BTreeSet<String> {
     let (world, mut state) = (&mut rig.world, BTreeSet::new());
     for (key, (value, _)) in world.versioned_metadata() {
-        if key.starts_with(vela_engine::schema::SCHEMA) {
+        if vela_metadata::Table::Schema.has(key) {
             // The value has the time of day.
             state.insert(key.clone());
         } else if (0..world.config.shards).all(|shard| *key != LedgerIds::key(shard)) {

@@ -1,7 +1,7 @@
 //! The real router over a simulated broker, one step at a time.
 
 use super::super::NoDialer;
-use crate::{ApiState, Broker, Configuration, Dialer, Sample, Topology, intents, router};
+use crate::{ApiState, Broker, Configuration, Dialer, Sample, Topology, router};
 use axum::Router;
 use axum::body::Body;
 use hyper::service::Service;
@@ -173,14 +173,14 @@ impl Rig {
     pub(super) fn begin_recovery(&self) -> JoinHandle<bool> {
         let api = self.api.clone();
         self.runtime
-            .spawn(async move { intents::complete_all(&api, false).await })
+            .spawn(async move { vela_control::intents::complete_all(&api, false).await })
     }
 
     /// Begins the periodic check of a scalable topic.
     pub(super) fn begin_check(&self, path: &'static str) -> JoinHandle<bool> {
         let api = self.api.clone();
         self.runtime.spawn(async move {
-            crate::scalable::check(&api, path, &mut Default::default())
+            vela_control::scalable::controller::check(&api, path, &mut Default::default())
                 .await
                 .is_ok()
         })

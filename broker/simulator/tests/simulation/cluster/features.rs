@@ -97,7 +97,10 @@ fn latest<'a>(outputs: impl Iterator<Item = (&'a Id, &'a Output)>) -> BTreeMap<u
 }
 
 /// Lets time pass until a client's work is done.
-fn finish<T: 'static>(cluster: &Cluster, work: impl Future<Output = T> + 'static) -> Option<T> {
+pub(super) fn finish<T: 'static>(
+    cluster: &Cluster,
+    work: impl Future<Output = T> + 'static,
+) -> Option<T> {
     let ((sender, receiver), mut outcome) = (channel(), None);
     cluster.spawn(async move { drop(sender.send(work.await)) });
     cluster.pass_until(3 * MINUTE, || {
@@ -216,7 +219,7 @@ fn run(seed: u64, is_calm: bool, step: fn(&Run)) -> Counts {
         is_calm,
         is_ending: Cell::new(false),
     });
-    cluster.carry_calls();
+
     let kind = SubType::try_from((seed % 4) as i32).unwrap();
     finish(cluster, Rc::clone(&pipeline).start(kind)).expect("the topics are created");
     let fault_one_in = u64::from(!is_calm) * [0, 40, 150][servers.below(3) as usize];

@@ -54,20 +54,27 @@ pub async fn open(
     mut assigned: Option<String>,
     command: &BaseCommand,
 ) -> Connection {
-    let attempt = async |mut url: Option<String>| {
-        if url.is_none() {
-            let any = connect_any(cluster).await?;
-            let answer = ask(cluster, &any, &lookup(topic)).await?;
-            url = answer.lookup_topic_response?.broker_service_url;
-        }
-        let connection = connect(cluster, &url?).await?;
-        let answer = ask(cluster, &connection, command).await?;
-        (answer.success.is_some() || answer.producer_success.is_some()).then_some(connection)
-    };
     loop {
-        if let Some(connection) = attempt(assigned.take()).await {
+        if let Some(connection) = try_open(cluster, topic, assigned.take(), command).await {
             return connection;
         }
         cluster.servers.sleep(50 + cluster.servers.below(500)).await;
     }
+}
+
+/// One attempt at that.
+pub async fn try_open(
+    cluster: &Cluster,
+    topic: &str,
+    mut url: Option<String>,
+    command: &BaseCommand,
+) -> Option<Connection> {
+    if url.is_none() {
+        let any = connect_any(cluster).await?;
+        let answer = ask(cluster, &any, &lookup(topic)).await?;
+        url = answer.lookup_topic_response?.broker_service_url;
+    }
+    let connection = connect(cluster, &url?).await?;
+    let answer = ask(cluster, &connection, command).await?;
+    (answer.success.is_some() || answer.producer_success.is_some()).then_some(connection)
 }

@@ -1,0 +1,129 @@
+//! The records of clusters, and their failure domains.
+
+use crate::geo::lists;
+use crate::intents::{Intent, Scope, Turn};
+use crate::store::document;
+use crate::{Control, ControlError, Refusal, Result, error};
+use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
+use vela_metadata::{Document, Table};
+
+/// The reason for a missing cluster.
+pub const NO_CLUSTER: &str = "Cluster does not exist";
+
+/// The document of a cluster; 404 if it is missing.
+/// The record of a cluster, which must exist.
+pub async fn load(control: &Control, name: &str) -> Result<Map<String, Value>> {
+    let found = control.store.document(Table::Cluster.key(name)).await?;
+    found.ok_or_else(|| error::not_found(NO_CLUSTER))
+}
+
+/// Refuses a cluster that does not exist.
+pub async fn known(control: &Control, name: &str, refusal: Refusal) -> Result<()> {
+    match control.store.get(Table::Cluster.key(name)).await? {
+        Some(_) => Ok(()),
+        None => Err(refusal.with(NO_CLUSTER)),
+    }
+}
+
+/// Stores the record of a new cluster.
+pub async fn create(control: &Control, name: &str, data: Document) -> Result<()> {
+    let text = Value::Object(data).to_string();
+    let key = Table::Cluster.key(name);
+    let _turn = Turn::take(control, Scope::cluster(name)).await?;
+    if !control.store.put(key, text, Some(0)).await? {
+        return Err(error::conflict("Cluster already exists"));
+    }
+    Ok(())
+}
+
+/// Replaces a record by what `change` makes of it.
+pub async fn update<E: From<ControlError>>(
+    control: &Control,
+    name: &str,
+    change: impl FnOnce(Document) -> Result<Document, E>,
+) -> Result<(), E> {
+    let _changing = control.lock().await?;
+    let data = change(load(control, name).await?)?;
+    control.store.set(Table::Cluster.key(name), data).await?;
+    Ok(())
+}
+
+/// Deletes a cluster to which nothing is replicated.
+pub async fn delete(control: &Control, name: String) -> Result<()> {
+    let turn = Turn::take(control, Scope::cluster(&name)).await?;
+    known(control, &name, Refusal::Missing).await?;
+    if let Some(text) = lists::find_use(control, "", |cluster| cluster == name).await? {
+        return Err(error::precondition(&format!("Cluster not empty: {text}")));
+    }
+    turn.run(Intent::DeleteCluster(name)).await
+}
+
+/// Sets or removes the list of a cluster's peers.
+pub async fn set_peers(control: &Control, name: &str, peers: Option<Vec<String>>) -> Result<()> {
+    let _changing = control.lock().await?;
+    let known = control.store.names(Table::Cluster.all()).await?;
+    for peer in peers.iter().flatten() {
+        if *peer == name {
+            return Err(error::precondition(
+                "Cluster itself can't be part of peer-list",
+            ));
+        }
+        if !known.contains(peer) {
+            return Err(error::precondition(&format!(
+                "Peer cluster {peer} does not exist"
+            )));
+        }
+    }
+    let mut stored = load(control, name).await?;
+
+    stored.insert("peerClusterNames".into(), Value::from(peers));
+    control.store.set(Table::Cluster.key(name), stored).await?;
+    Ok(())
+}
+
+/// Refuses brokers that belong to another failure domain of the cluster.
+async fn check_unassigned(
+    control: &Control,
+    cluster: &str,
+    domain: &str,
+    brokers: &[String],
+) -> Result<()> {
+    let prefix = Table::FailureDomain.below(cluster);
+    let wanted: BTreeSet<&str> = brokers.iter().map(String::as_str).collect();
+    for (key, stored) in control.store.list(prefix.clone()).await? {
+        let other = key.strip_prefix(&prefix).unwrap_or_default();
+        let stored = document(&stored);
+        let members = stored.get("brokers").and_then(Value::as_array);
+        let mut members = members.into_iter().flatten().filter_map(Value::as_str);
+        if other != domain
+            && let Some(broker) = members.find(|each| wanted.contains(each))
+        {
+            let text = format!("Broker {broker} already exists in failure domain {other}");
+            return Err(error::conflict(&text));
+        }
+    }
+    Ok(())
+}
+
+/// Sets the brokers of a failure domain.
+pub async fn set_domain(
+    control: &Control,
+    name: &str,
+    domain: &str,
+    brokers: &[String],
+) -> Result<()> {
+    let _changing = control.lock().await?;
+    known(control, name, Refusal::Precondition).await?;
+    check_unassigned(control, name, domain, brokers).await?;
+    let text = json!({ "brokers": brokers }).to_string();
+    control
+        .store
+        .put(
+            Table::FailureDomain.key(format!("{name}/{domain}")),
+            text,
+            None,
+        )
+        .await?;
+    Ok(())
+}

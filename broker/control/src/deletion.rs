@@ -1,0 +1,220 @@
+//! The steps that delete a topic, a namespace or a tenant. They run under an intent.
+
+use crate::intents::{Intent, Turn};
+use crate::partitioned::partition_names;
+use crate::topic_list::{TopicList, WITH_SEGMENTS, is_system, parsed};
+use crate::{Control, Result, error, scalable};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use vela_engine::admin::transactions::{
+    COORDINATORS, TransactionAnswer, TransactionRequest, coordinator_topic,
+};
+use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::metadata::global::is_events_topic;
+use vela_engine::metadata::{ClosedTopic, Metadata};
+use vela_engine::name::TopicName;
+use vela_metadata::Table;
+use vela_metadata::keys::{self, DOMAINS};
+
+/// The condition on which a topic is deleted.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum When {
+    Always,
+    NoClients,
+    NoPartitions,
+}
+
+impl When {
+    pub(crate) fn of(force: bool) -> Self {
+        if force { Self::Always } else { Self::NoClients }
+    }
+}
+
+/// The deletion of a topic with its partitions, policies and schema.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TopicDeletion {
+    pub(crate) topic: TopicName,
+    /// `None` if the topic is not partitioned.
+    pub(crate) partitions: Option<u32>,
+    pub(crate) when: When,
+}
+
+impl TopicDeletion {
+    pub(crate) async fn run(self, control: &Control, turn: Turn) -> Result<()> {
+        // A call that is refused should not close the topic, not even for a moment.
+        check_clients(control, &self.names(), self.when).await?;
+        turn.run(Intent::DeleteTopic(self)).await
+    }
+
+    pub(crate) fn closed(&self) -> ClosedTopic {
+        let topic = self.topic.clone();
+        ClosedTopic { topic, from: -1 }
+    }
+
+    fn names(&self) -> Vec<TopicName> {
+        match self.partitions {
+            Some(count) => partition_names(&self.topic, count),
+            None => vec![self.topic.clone()],
+        }
+    }
+
+    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+        // The topic is closed now, so what this finds stays true. A lookup may have come just before.
+        scalable::refuse_taken(control, &self.topic).await?;
+        if self.partitions.is_none() && control.store.partitions(&self.topic).await?.is_some() {
+            return Err(error::concurrent_modification());
+        }
+        check_clients(control, &self.names(), self.when).await?;
+        if let Some(count) = self.partitions {
+            let (key, _) = Metadata::partitioned_entry(&self.topic, count);
+            control.store.delete(key).await?;
+        }
+        delete_topics(control, &self.names()).await?;
+        control
+            .store
+            .delete_all(keys::of_topic(self.topic.as_str()))
+            .await
+    }
+}
+
+/// Refuses to delete topics that do not meet the condition.
+pub(crate) async fn check_clients(
+    control: &Control,
+    names: &[TopicName],
+    when: When,
+) -> Result<()> {
+    for (name, answer) in control
+        .cores
+        .ask_topics(names, || TopicRequest::Clients)
+        .await?
+    {
+        match (when, answer) {
+            (_, Answer::NoTopic)
+            | (When::Always, Answer::Clients { .. })
+            | (
+                When::NoClients,
+                Answer::Clients {
+                    producers: 0,
+                    consumers: 0,
+                },
+            ) => {}
+            (_, other) => return Err(error::of_answer(name, "", other)),
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn delete_topics(control: &Control, names: &[TopicName]) -> Result<()> {
+    let request = || TopicRequest::Delete { force: true };
+    control.cores.change_topics(names, request).await
+}
+
+/// Refuses a namespace that cannot be deleted.
+pub(crate) async fn check_namespace(control: &Control, name: &str, force: bool) -> Result<()> {
+    control.cores.check_shards(name).await?;
+    check_coordinators(control, name).await?;
+    if !force && !is_empty(control, name).await? {
+        return Err(error::conflict("Cannot delete non empty namespace"));
+    }
+    Ok(())
+}
+
+/// Refuses the namespace of the coordinators once one of them has opened a transaction. Their topics
+/// refuse their deletion too, but only after the rest of the namespace has gone.
+async fn check_coordinators(control: &Control, namespace: &str) -> Result<()> {
+    let names = (0..COORDINATORS).filter_map(|id| coordinator_topic(id.into()));
+    let names = Vec::from_iter(names.filter(|name| name.namespace() == namespace));
+    let request = || TopicRequest::Transaction(TransactionRequest::DescribeCoordinator);
+    for (name, answer) in control.cores.ask_topics(&names, request).await? {
+        match answer {
+            Answer::Transaction(TransactionAnswer::Coordinator(stats)) if stats.last > 0 => {
+                return Err(error::not_allowed(&format!(
+                    "Namespace {namespace} has the outcomes of transactions, and cannot be deleted"
+                )));
+            }
+            Answer::Transaction(TransactionAnswer::Coordinator(_)) | Answer::NoTopic => {}
+            other => return Err(error::of_answer(name, "", other)),
+        }
+    }
+    Ok(())
+}
+
+async fn is_empty(control: &Control, name: &str) -> Result<bool> {
+    for domain in DOMAINS {
+        let partitioned = control.store.partitioned_of(domain, name).await?;
+        if !parsed(&partitioned).iter().all(is_events_topic) {
+            return Ok(false);
+        }
+    }
+    if !control
+        .store
+        .names(&Table::Scalable.below(name))
+        .await?
+        .is_empty()
+    {
+        return Ok(false);
+    }
+    let mut topics = TopicList::new(control, name, &DOMAINS);
+    while let Some(names) = topics.next().await? {
+        if !names.iter().all(|topic| is_system(topic)) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Deletes a namespace; with `force` its topics too.
+pub(crate) async fn namespace(control: &Control, name: &str, force: bool) -> Result<()> {
+    // Every core has applied the mark when this returns, so no more topics can appear.
+    if !control.store.mark_deleted(name, true).await? {
+        return Ok(());
+    }
+    // A shard answers a deletion only after those that are not committed yet, which lists leave out,
+    // and after the definitions of topics that it has under way.
+    delete_topics(control, &barriers(name, control.cores.routing.shards())).await?;
+    if let Err(error) = check_namespace(control, name, force).await {
+        if error.is_refusal() {
+            control.store.mark_deleted(name, false).await?;
+        }
+        return Err(error);
+    }
+    for table in [Table::Partitioned, Table::Scalable] {
+        control
+            .store
+            .delete_all(keys::in_namespace(table, name))
+            .await?;
+    }
+    let topics = TopicList::new(control, name, &WITH_SEGMENTS);
+    topics
+        .change(|| TopicRequest::Delete { force: true })
+        .await?;
+    control.store.delete_all(keys::of_namespace(name)).await
+}
+
+/// For each shard, a name of a system topic that nobody uses.
+fn barriers(namespace: &str, shards: u32) -> Vec<TopicName> {
+    let name =
+        |number| TopicName::parse(&format!("persistent://{namespace}/__deleted_{number}")).ok();
+    let mut seen = BTreeSet::new();
+    let names = (0..u32::MAX).map_while(name);
+    let firsts = names.filter(|name| seen.insert(name.shard(shards)));
+    firsts.take(shards as usize).collect()
+}
+
+/// The namespaces of a tenant, as `tenant/namespace`.
+pub(crate) async fn namespaces_of(control: &Control, tenant: &str) -> Result<Vec<String>> {
+    let names = control.store.names(&Table::Namespace.below(tenant)).await?;
+    Ok(names
+        .iter()
+        .map(|name| format!("{tenant}/{name}"))
+        .collect())
+}
+
+/// Deletes a tenant with all that it has.
+pub(crate) async fn tenant(control: &Control, name: &str) -> Result<()> {
+    for each in namespaces_of(control, name).await? {
+        namespace(control, &each, true).await?;
+    }
+    control.store.delete(Table::Tenant.key(name)).await?;
+    Ok(())
+}

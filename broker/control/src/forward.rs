@@ -1,0 +1,333 @@
+//! Requests about shards in a cluster. They go to the owner, wait while there is none, and follow a
+//! shard that moves.
+
+use crate::cores::CoreClient;
+use crate::host::{CallError, CallLimits};
+use crate::signal::before;
+use crate::{Control, ErrorKind, Result, error};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use vela_engine::admin::{Answer, NameRange, Request, ShardInventory, TopicRequest};
+use vela_engine::cluster::{BrokerId, ClusterMap, Peer};
+use vela_engine::message::CoreId;
+use vela_engine::name::TopicName;
+
+/// The pause before an owner is asked again, unless the map changes sooner; milliseconds.
+const RETRY_MS: u64 = 50;
+
+/// The variants of [`Request`] that concern one shard.
+#[derive(Clone, Serialize, Deserialize)]
+pub enum ShardRequest {
+    /// See [`Request::Topic`].
+    Topic(TopicName, TopicRequest),
+    /// See [`Request::Create`].
+    Create(Vec<TopicName>, Vec<(String, String)>),
+    /// See [`Request::MoveShard`].
+    MoveToCore(u32, CoreId),
+}
+
+impl ShardRequest {
+    /// Gives any other request back.
+    pub(crate) fn of(request: Request) -> Result<Self, Box<Request>> {
+        match request {
+            Request::Topic { name, request } => Ok(Self::Topic(name, request)),
+            Request::Create { names, properties } => Ok(Self::Create(names, properties)),
+            Request::MoveShard { shard, to } => Ok(Self::MoveToCore(shard, to)),
+            other => Err(Box::new(other)),
+        }
+    }
+
+    fn into_request(self) -> Request {
+        match self {
+            Self::Topic(name, request) => Request::Topic { name, request },
+            Self::Create(names, properties) => Request::Create { names, properties },
+            Self::MoveToCore(shard, to) => Request::MoveShard { shard, to },
+        }
+    }
+
+    fn shard(&self, shards: u32) -> u32 {
+        match self {
+            Self::Topic(name, _) => name.shard(shards),
+            Self::Create(names, _) => names.first().map_or(0, |name| name.shard(shards)),
+            Self::MoveToCore(shard, _) => *shard,
+        }
+    }
+
+    /// Whether it may be repeated.
+    pub fn only_reads(&self) -> bool {
+        matches!(self, Self::Topic(_, request) if request.only_reads())
+    }
+}
+
+/// A stored intent. Its steps are carried out only while it is stored. Otherwise a broker that has
+/// lost the lock could delete a topic that was made anew, after another had completed the call.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct IntentFence {
+    pub(crate) key: String,
+    pub(crate) version: u64,
+}
+
+/// A request to the owner of a shard.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ShardCall {
+    /// The request.
+    pub request: ShardRequest,
+    /// The intent whose step it is.
+    pub fence: Option<IntentFence>,
+}
+
+/// Attempts until a deadline, each with the newest map.
+struct Attempts<'a> {
+    cores: &'a CoreClient,
+    map: Arc<ClusterMap>,
+    limits: CallLimits,
+}
+
+impl<'a> Attempts<'a> {
+    fn new(cores: &'a CoreClient) -> Self {
+        Self {
+            cores,
+            map: cores.host.map().unwrap_or_default(),
+            limits: cores.limits(),
+        }
+    }
+
+    fn refuse_stuck(&self, shard: u32) -> Result<()> {
+        let refusal = self.cores.routing.stuck_refusal(shard);
+        refusal.map_or(Ok(()), |text| Err(ErrorKind::Stuck.with(&text)))
+    }
+
+    /// Waits until another attempt is due, or fails if the time is up. `why` is what the last has found.
+    async fn pause(&mut self, shard: u32, why: &str) -> Result<()> {
+        self.refuse_stuck(shard)?;
+        let host = &self.cores.host;
+        if host.now_ms() + RETRY_MS >= self.limits.deadline_ms {
+            let seconds = self.cores.timeout.as_secs();
+            return Err(error::unavailable(&format!(
+                "Shard {shard} has not been available for {seconds} s. {why}; see `vela why`"
+            )));
+        }
+        before(host.sleep(RETRY_MS), host.map_changed(&self.map)).await;
+        self.map = host.map().unwrap_or_default();
+        Ok(())
+    }
+}
+
+/// The live owner of a shard.
+pub fn owner(map: &ClusterMap, shard: u32) -> Option<&Peer> {
+    map.peer(map.placement(shard).owner?)
+}
+
+const NO_OWNER: &str = "No broker has taken it over";
+
+fn not_loaded(peer: &Peer) -> String {
+    format!("Broker {} has not loaded it", peer.name)
+}
+
+/// The other broker that clients of a topic are sent to; `None` for this one. It waits while the topic's shard is in
+/// transit, because clients pause longer after each failure.
+pub async fn locate(control: &Control, topic: &TopicName) -> Result<Option<Peer>> {
+    if control.host.map().is_none() {
+        return Ok(None);
+    }
+    let shard = topic.shard(control.cores.routing.shards());
+    let mut attempts = Attempts::new(&control.cores);
+    loop {
+        attempts.refuse_stuck(shard)?;
+        let map = Arc::clone(&attempts.map);
+        let why = match (map.serving(shard), owner(&map, shard)) {
+            (Some(peer), _) => return Ok((peer.id != map.me).then(|| peer.clone())),
+            (None, Some(owner)) => format!("It is leaving broker {}", owner.name),
+            (None, None) => NO_OWNER.to_owned(),
+        };
+        attempts.pause(shard, &why).await?;
+    }
+}
+
+/// The answer of the shard's owner, which is never [`Answer::NotOwner`].
+pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Answer> {
+    let (shard, only_reads) = (request.shard(cores.routing.shards()), request.only_reads());
+    let call = ShardCall {
+        request,
+        fence: cores.fence.clone(),
+    };
+    let mut attempts = Attempts::new(cores);
+    loop {
+        let (map, limits) = (Arc::clone(&attempts.map), attempts.limits);
+        let Some(owner) = owner(&map, shard) else {
+            attempts.pause(shard, NO_OWNER).await?;
+            continue;
+        };
+        let outcome = match owner.id == map.me {
+            true => Ok(ask_here(cores, call.clone(), limits).await?),
+            false => cores.host.call_shard(owner.id, &call, limits).await,
+        };
+        let why = match outcome {
+            Ok(Answer::NotOwner) if !is_current(cores, &call).await? => {
+                return Err(ErrorKind::OutcomeUnknown.with("Another broker has completed the call"));
+            }
+            Ok(Answer::NotOwner) => not_loaded(owner),
+            Ok(answer) => return Ok(answer),
+            Err(CallError::NotSent(why)) => why,
+            Err(CallError::Lost(why)) if only_reads => why,
+            Err(CallError::Lost(why)) => {
+                let text = format!("{why}; whether a change was made is not known");
+                return Err(ErrorKind::OutcomeUnknown.with(&text));
+            }
+            Err(CallError::Answered(error))
+                if only_reads && error.kind() == ErrorKind::Unavailable =>
+            {
+                error.to_string()
+            }
+            Err(CallError::Answered(error)) => return Err(error),
+        };
+        attempts.pause(shard, &why).await?;
+    }
+}
+
+/// False for a step of an intent that this broker does not have, or not yet.
+async fn is_current(cores: &CoreClient, call: &ShardCall) -> Result<bool> {
+    let Some(IntentFence { key, version }) = &call.fence else {
+        return Ok(true);
+    };
+    Ok(cores
+        .host
+        .get(key.clone())
+        .await?
+        .is_some_and(|it| it.version == *version))
+}
+
+async fn ask_here(cores: &CoreClient, call: ShardCall, limits: CallLimits) -> Result<Answer> {
+    let shard = call.request.shard(cores.routing.shards());
+    // A request that waited in a core for the shard to be loaded would hold up those for other shards.
+    if !is_current(cores, &call).await? || !cores.routing.is_here(shard) {
+        return Ok(Answer::NotOwner);
+    }
+    // The core looks again, since this thread may stall. It does not know the versions of keys.
+    let request = match (call.request.into_request(), call.fence) {
+        (request, None) => request,
+        (request, Some(fence)) => Request::Fenced {
+            intent: fence.key,
+            request: Box::new(request),
+        },
+    };
+    cores
+        .host
+        .ask_core(cores.routing.owner(shard), request, limits)
+        .await
+}
+
+/// Answers another broker's request.
+pub async fn answer(cores: &CoreClient, call: ShardCall) -> Result<Answer> {
+    ask_here(cores, call, cores.limits()).await
+}
+
+/// The shards that an inventory is about, and the namespace whose topics it lists.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct InventoryCall {
+    shards: Vec<u32>,
+    namespace: Option<String>,
+    /// A broker of an earlier version sends none, and ignores it.
+    range: Option<NameRange>,
+}
+
+/// Every shard of the cluster exactly once, as its owner has it. Shards that are in transit are asked for again.
+pub(crate) async fn inventory(
+    cores: &CoreClient,
+
+    namespace: &str,
+    range: &NameRange,
+) -> Result<Vec<ShardInventory>> {
+    let mut missing: BTreeSet<u32> = (0..cores.routing.shards()).collect();
+    let (mut attempts, mut whole) = (Attempts::new(cores), Vec::new());
+    loop {
+        let (map, limits) = (Arc::clone(&attempts.map), attempts.limits);
+        let mut by_owner: BTreeMap<BrokerId, Vec<u32>> = BTreeMap::new();
+        for shard in &missing {
+            if let Some(owner) = owner(&map, *shard) {
+                by_owner.entry(owner.id).or_default().push(*shard);
+            }
+        }
+        let me = map.me;
+        let asked = by_owner.into_iter().map(|(id, shards)| async move {
+            let (namespace, range) = (Some(namespace.to_owned()), Some(range.clone()));
+            let wanted = InventoryCall {
+                shards,
+                namespace,
+                range,
+            };
+            match id == me {
+                true => own_inventory(cores, wanted)
+                    .await
+                    .map(|found| (id, Ok(found))),
+                false => Ok((id, cores.host.call_inventory(id, &wanted, limits).await)),
+            }
+        });
+        let mut failures = BTreeMap::new();
+        for outcome in join_all(asked).await {
+            match outcome? {
+                (_, Ok(found)) => {
+                    whole.extend(found.into_iter().filter(|it| missing.remove(&it.shard)))
+                }
+                (id, Err(error)) => drop(failures.insert(id, error.to_string())),
+            }
+        }
+        let Some(&shard) = missing.first() else {
+            return Ok(whole);
+        };
+        let why = match owner(&map, shard) {
+            Some(owner) => failures
+                .remove(&owner.id)
+                .unwrap_or_else(|| not_loaded(owner)),
+            None => NO_OWNER.to_owned(),
+        };
+        attempts.pause(shard, &why).await?;
+    }
+}
+
+/// Those of the wanted shards that this broker's cores have. One that moves between them may be there twice.
+/// One that the broker cannot load is among them if it is known to have nothing of the namespace.
+pub async fn own_inventory(
+    cores: &CoreClient,
+    InventoryCall {
+        shards,
+        namespace,
+        range,
+    }: InventoryCall,
+) -> Result<Vec<ShardInventory>> {
+    let limits = cores.limits();
+    let asked = cores.ids().map(|core| {
+        let (shards, namespace) = (shards.clone(), namespace.clone());
+        let request = match range.clone() {
+            Some(range) => Request::InventoryPage { shards, range },
+            None => Request::Inventory { shards, namespace },
+        };
+        cores.host.ask_core(core, request, limits)
+    });
+    let mut all = Vec::new();
+    for answer in join_all(asked).await {
+        match answer? {
+            Answer::Inventory(more) => all.extend(more),
+            other => return Err(error::unexpected(&other)),
+        }
+    }
+    if let Some(namespace) = namespace
+        && shards.iter().any(|it| cores.routing.is_stuck(*it))
+    {
+        let end = cores
+            .host
+            .sleep(limits.deadline_ms.saturating_sub(cores.host.now_ms()));
+        let empty = before(end, cores.host.stuck_without(namespace)).await;
+        // Without an answer they are missing, which fails the list.
+        for shard in empty.into_iter().flatten().flatten() {
+            all.push(ShardInventory {
+                shard,
+                topics: Vec::new(),
+                damage: None,
+            });
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,230 @@
+//! Applies the events of other clusters. An event that is refused is logged and passed over; after any other failure
+//! it is read again.
+
+use super::Version;
+use crate::geo::events::event::Event;
+use crate::geo::events::{ROUND, channel};
+use crate::geo::lists;
+use crate::intents::Turn;
+use crate::{Control, ControlError, Result, error, schemas};
+use serde_json::{Value, json};
+use std::fmt::Display;
+use vela_codec::entry::Entry;
+use vela_codec::weight;
+use vela_engine::admin::{Answer, SkippedId, SubscriptionRequest};
+use vela_engine::cost::json_tree;
+use vela_engine::metadata::cluster_list::{CONFIRMED, OF_TOPIC};
+use vela_engine::metadata::topic_policies_key;
+use vela_engine::name::TopicName;
+use vela_engine::schema::avro::Avro;
+use vela_engine::schema::{SchemaId, read_version};
+use vela_metadata::Document;
+use vela_metadata::policy::topic::GLOBAL;
+
+/// Applies the next events of a namespace.
+pub(crate) async fn apply_waiting(control: &Control, namespace: &str) -> Result<()> {
+    let events = channel::name(namespace)?;
+    let mut left = ROUND;
+    for part in channel::parts(control, &events).await? {
+        // A peek would create a missing subscription, at the first message.
+        let probe = channel::about(SubscriptionRequest::Properties);
+        match control.cores.ask(&part, probe).await? {
+            Answer::Properties(_) => {}
+            Answer::NoTopic if part.partition() < 0 => {
+                return channel::follow_missing(control, &events).await;
+            }
+            Answer::NoTopic | Answer::NoSubscription => {
+                return channel::follow(control, &events, false).await;
+            }
+            other => return Err(error::of_answer(&part, "", other)),
+        }
+        while left > 0 && apply_next(control, &part).await? {
+            left -= 1;
+        }
+    }
+    Ok(())
+}
+
+/// False if no event was waiting.
+async fn apply_next(control: &Control, events: &TopicName) -> Result<bool> {
+    let peek = channel::about(SubscriptionRequest::Peek(1));
+    let (position, data) = match control.cores.ask(events, peek).await? {
+        Answer::Entry { position, data } => (position, data),
+        Answer::NoMessage => return Ok(false),
+        other => return Err(error::of_answer(events, "", other)),
+    };
+    if let Err(error) = apply_entry(control, events, &data).await {
+        let error = refusal(error)?;
+        tracing::warn!(topic = %events, %position, error, "an event of global topic policies is passed over");
+    }
+    let id = SkippedId {
+        position,
+        batch_index: None,
+        first_chunk: None,
+    };
+    let skip = channel::about(SubscriptionRequest::SkipIds(vec![id]));
+    match control.cores.ask(events, skip).await? {
+        Answer::Done => Ok(true),
+        other => Err(error::of_answer(events, "", other)),
+    }
+}
+
+/// The text of an error that a further attempt would have too. Any other error is returned.
+fn refusal(error: ControlError) -> Result<String> {
+    if !error.is_refusal() {
+        return Err(error);
+    }
+    Ok(error.to_string())
+}
+
+fn unreadable(cause: impl Display) -> ControlError {
+    error::invalid(&format!("It cannot be read: {cause}"))
+}
+
+async fn apply_entry(control: &Control, events: &TopicName, data: &[u8]) -> Result<()> {
+    let entry = Entry::parse(data).map_err(unreadable)?;
+    let mut lease = control.empty_lease().await;
+    lease.grow_to((data.len() + entry.metadata.map_or(0, weight::of_metadata)) as u64)?;
+    let metadata = entry.decode_metadata().map_err(unreadable)?;
+    let (Some(cluster), None) = (metadata.replicated_from.clone(), metadata.marker_type) else {
+        return Ok(());
+    };
+    if !lists::of_tenant(control, events.tenant())
+        .await?
+        .contains(&cluster)
+    {
+        return Err(lists::not_of_tenant(
+            &format!("{cluster:.256}"),
+            events.tenant(),
+        ));
+    }
+    let event = if entry.payload.is_empty() {
+        metadata.partition_key.as_deref().and_then(Event::of_key)
+    } else {
+        let schema = metadata.schema_version.as_deref().and_then(read_version);
+        let value = decode(control, events, schema, entry.payload).await?;
+        Event::of_value(&value)
+    };
+    let version = Version {
+        // Pulsar publishes a change when it is made, and gives it no event time.
+        at_ms: metadata
+            .event_time
+            .filter(|at| *at > 0)
+            .unwrap_or(metadata.publish_time),
+        cluster,
+        is_unsent: false,
+    };
+    match event {
+        Some(event) if event.topic.namespace() == events.namespace() => {
+            apply(control, event, version).await
+        }
+        Some(event) => Err(error::invalid(&format!(
+            "{} is in another namespace",
+            event.topic
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Reads a payload with the schema that it was written with: each release of Pulsar has its own.
+async fn decode(
+    control: &Control,
+    events: &TopicName,
+    version: Option<u64>,
+    payload: &[u8],
+) -> Result<Value> {
+    let (record, _) = {
+        // The schema may be new, and taking the lock brings this broker's replica up to date.
+        let _changing = control.lock().await?;
+        schemas::read_record(&control.store, SchemaId::of(events)).await?
+    };
+    let found = match version {
+        Some(version) => schemas::read_version(&control.store, &record, version).await?,
+        None => None,
+    };
+    let schema = &found
+        .ok_or_else(|| unreadable("its schema is not known"))?
+        .schema;
+    let mut lease = control.empty_lease().await;
+    lease.grow_to(schema.parsed_size())?;
+    let avro = Avro::parse(&schema.data).map_err(unreadable)?;
+    avro.decode_plain(payload).map_err(unreadable)
+}
+
+/// Stores the policies, also for a topic that has not been replicated to here yet.
+async fn apply(control: &Control, mut event: Event, version: Version) -> Result<()> {
+    let mut lease = control.empty_lease().await;
+    lease.grow_to(json_tree(
+        &serde_json::to_vec(&event.policies).map_err(unreadable)?,
+    ))?;
+    let _turn = Turn::of_topic(control, &event.topic).await?;
+    // Policies that outlast their namespace would never be freed.
+    if control
+        .store
+        .namespace(event.topic.namespace())
+        .await?
+        .is_none()
+    {
+        return Err(error::not_found("Namespace does not exist"));
+    }
+    let (key, cluster) = (topic_policies_key(&event.topic), version.cluster.as_str());
+    let mut document = control
+        .store
+        .document(key.clone())
+        .await?
+        .unwrap_or_default();
+    if version.is_before(&Version::of(&document)) {
+        tracing::info!(topic = %event.topic, cluster, "global topic policies are older than the stored ones, which stay");
+        return Ok(());
+    }
+    judge_list(control, &mut event).await?;
+    version.store(&mut document);
+    document.insert(GLOBAL.to_owned(), Value::Object(event.policies));
+    control.store.set(key, document).await?;
+    tracing::info!(topic = %event.topic, cluster, "global topic policies were changed by another cluster");
+    Ok(())
+}
+
+/// Confirms the event's list of clusters if a request could set it. Otherwise only those that are usable here, so
+/// that one unknown cluster does not cost the others their backlogs.
+async fn judge_list(control: &Control, event: &mut Event) -> Result<()> {
+    let (topic, clusters) = (&event.topic, lists::names(event.policies.get(OF_TOPIC)));
+    if clusters.is_empty() {
+        return Ok(());
+    }
+    let namespace = control.store.namespace_of(topic).await?;
+    match lists::check(control, topic.tenant(), &namespace, &clusters).await {
+        Ok(()) => lists::confirm(control, &mut event.policies, OF_TOPIC),
+        Err(error) => {
+            let error = refusal(error)?;
+            let usable = usable(control, topic, &namespace, &clusters).await?;
+            tracing::warn!(%topic, error, ?usable, "the global list of clusters is refused here: the topic stays, and is replicated only to the usable ones");
+            event.policies.insert(CONFIRMED.to_owned(), json!(usable));
+        }
+    }
+    Ok(())
+}
+
+/// The part of a list that a request could set. It is empty if the list lacks this cluster.
+async fn usable(
+    control: &Control,
+    topic: &TopicName,
+    namespace: &Document,
+    clusters: &[String],
+) -> Result<Vec<String>> {
+    let own = control.cluster.to_string();
+    if !clusters.contains(&own) {
+        return Ok(Vec::new());
+    }
+    let mut others = lists::of_tenant(control, topic.tenant()).await?;
+    others.retain(|it| *it != own && clusters.contains(it));
+    let mut usable = vec![own];
+    for other in others {
+        usable.push(other);
+        if let Err(error) = lists::check(control, topic.tenant(), namespace, &usable).await {
+            refusal(error)?;
+            usable.pop();
+        }
+    }
+    Ok(usable)
+}

@@ -1,0 +1,91 @@
+//! Publishes the changes of global policies that were made on this cluster.
+
+use super::Version;
+use crate::geo::events::{channel, event};
+use crate::geo::lists;
+use crate::{Control, Result, error};
+use bytes::Bytes;
+use serde_json::Value;
+use vela_engine::metadata::topic_policies_key;
+use vela_engine::name::TopicName;
+use vela_metadata::Document;
+use vela_metadata::policy::topic::GLOBAL;
+
+fn payload(topic: &TopicName, document: &Document) -> Result<Bytes> {
+    let global = document.get(GLOBAL).and_then(Value::as_object);
+    let encoded = event::encode(topic, global.unwrap_or(&Document::new()));
+    encoded.map(Bytes::from).map_err(|error| {
+        error::invalid(&format!(
+            "The global policies of {topic} cannot be sent to other clusters: {error}"
+        ))
+    })
+}
+
+/// Marks the global policies in a topic's document for sending, if its namespace is replicated.
+///
+/// Refuses those that do not fit into an event.
+pub(crate) async fn mark_unsent(
+    control: &Control,
+    topic: &TopicName,
+    document: &mut Document,
+) -> Result<()> {
+    let namespace = control.store.namespace_of(topic).await?;
+    let before = Version::of(document);
+    if before.is_unsent || !lists::targets_of_namespace(control, &namespace).is_empty() {
+        payload(topic, document)?;
+        let version = Version {
+            // The change must win over the one that it replaces, even if that cluster's clock is ahead.
+            at_ms: control.wall_ms().max(before.at_ms.saturating_add(1)),
+            cluster: control.cluster.to_string(),
+            is_unsent: true,
+        };
+        version.store(document);
+    }
+    Ok(())
+}
+
+/// Publishes the global policies of these topics of a namespace, and removes their marks.
+pub(crate) async fn publish(
+    control: &Control,
+    namespace: &str,
+    topics: &[TopicName],
+) -> Result<()> {
+    if topics.is_empty() {
+        return Ok(());
+    }
+    let events = channel::name(namespace)?;
+    channel::create(control, &events).await?;
+    let producer = control.host.open_events(&events, event::DEFINITION).await?;
+    for topic in topics {
+        let key = topic_policies_key(topic);
+        let document = control
+            .store
+            .document(key.clone())
+            .await?
+            .unwrap_or_default();
+        let version = Version::of(&document);
+        // Since the survey, the topic may have been deleted or a later event applied.
+        if version.is_unsent {
+            producer
+                .send(event::key(topic), payload(topic, &document)?, version.at_ms)
+                .await?;
+            mark_sent(control, key, version).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn mark_sent(control: &Control, key: String, mut sent: Version) -> Result<()> {
+    let _changing = control.lock().await?;
+    let mut document = control
+        .store
+        .document(key.clone())
+        .await?
+        .unwrap_or_default();
+    if Version::of(&document) == sent {
+        sent.is_unsent = false;
+        sent.store(&mut document);
+        control.store.admitted().set(key, document).await?;
+    }
+    Ok(())
+}

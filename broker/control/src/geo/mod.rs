@@ -1,0 +1,45 @@
+//! What the control plane does for geo-replication: it guards the lists of clusters, makes topics on
+//! the other clusters, and exchanges global topic policies with them.
+
+pub(crate) mod events;
+pub mod list_changes;
+pub mod lists;
+pub(crate) mod remote_topics;
+mod survey;
+
+pub use self::survey::Unconfirmed;
+
+use crate::Control;
+use crate::jobs::JobReport;
+
+/// Surveys the metadata for as long as the broker runs. The leader also sends and applies global policies.
+pub(crate) async fn watch(control: Control) {
+    let (mut exchange, mut is_failing) = (events::Exchange::default(), false);
+    let mut known = Unconfirmed::default();
+    loop {
+        let mut pause = survey::PAUSE;
+        match survey::Survey::take(&control).await {
+            Ok(survey) => {
+                (pause, is_failing) = (survey.pause(), false);
+                if survey.unconfirmed.count > 0 && survey.unconfirmed != known {
+                    tracing::warn!(
+                        count = survey.unconfirmed.count,
+                        of = ?survey.unconfirmed.first,
+                        "stored lists of replication clusters have no effect until they are set again"
+                    );
+                }
+                known = survey.unconfirmed;
+                control.host.report(JobReport::Unconfirmed(known.clone()));
+                if control.is_leader() {
+                    exchange.round(&control, survey.namespaces).await;
+                }
+            }
+            Err(_) if is_failing => {}
+            Err(error) => {
+                is_failing = true;
+                tracing::warn!(%error, "cannot read the lists of replication clusters");
+            }
+        }
+        control.sleep(pause).await;
+    }
+}

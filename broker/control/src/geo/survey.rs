@@ -1,0 +1,130 @@
+//! Walks over the policies of all namespaces and topics.
+
+use crate::geo::events;
+use crate::store::document;
+use crate::{Control, Result};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use vela_engine::metadata::cluster_list::ClusterList;
+use vela_engine::name::TopicName;
+use vela_metadata::keys::DOMAINS;
+use vela_metadata::policy::topic::GLOBAL;
+use vela_metadata::{Document, Table};
+
+/// The shortest pause between two surveys.
+pub(crate) const PAUSE: Duration = Duration::from_secs(1);
+/// The pause grows with the work, so that surveys take a fixed share of the thread at most.
+const PAUSE_PER_DOCUMENT: Duration = Duration::from_millis(1);
+const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(10);
+/// Lists without effect that are named. Further ones are only counted.
+const NAMED: usize = 20;
+
+/// The policies of a namespace or a topic.
+pub(crate) struct Holder<'a> {
+    pub(crate) name: &'a str,
+    /// `None` for a namespace.
+    pub(crate) topic: Option<&'a TopicName>,
+    policies: Document,
+}
+
+impl Holder<'_> {
+    /// Its lists, of which the first is in force: a topic may have a local and a global one.
+    pub(crate) fn lists(&self) -> impl Iterator<Item = ClusterList> {
+        let own = match self.topic {
+            Some(_) => ClusterList::of_topic(&self.policies),
+            None => ClusterList::of_namespace(&self.policies),
+        };
+        let global = self.policies.get(GLOBAL).and_then(Value::as_object);
+        own.into_iter()
+            .chain(global.and_then(ClusterList::of_topic))
+    }
+}
+
+/// Visits what is inside `within`, which is empty, `tenant/` or `tenant/namespace/`.
+pub(crate) async fn walk(
+    control: &Control,
+    within: &str,
+    mut visit: impl FnMut(Holder<'_>),
+) -> Result<()> {
+    let of_topics = DOMAINS.map(|domain| Table::TopicPolicies.below(domain));
+    for table in [Table::Namespace.key("")].into_iter().chain(of_topics) {
+        for (key, stored) in control.store.list(format!("{table}{within}")).await? {
+            control.host.give_way().await;
+            let topic = Table::TopicPolicies.topic(&key);
+            let topic = topic.and_then(|it| TopicName::parse(&it).ok());
+            let (topic, policies) = (topic.as_ref(), document(&stored));
+            if let Some(name) = topic.map(TopicName::as_str).or(Table::Namespace.name(&key)) {
+                visit(Holder {
+                    name,
+                    topic,
+                    policies,
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The lists that name another cluster, and have no effect until they are set again.
+#[derive(Clone, Default, PartialEq)]
+pub struct Unconfirmed {
+    /// How many they are.
+    pub count: usize,
+    /// The namespaces and topics of the first few.
+    pub first: Vec<String>,
+}
+
+/// What the stored policies ask of the broker.
+#[derive(Default)]
+pub(crate) struct Survey {
+    pub(crate) unconfirmed: Unconfirmed,
+    /// The namespaces that exchange global policies, each with the topics whose policies are to be sent next.
+    pub(crate) namespaces: BTreeMap<String, Vec<TopicName>>,
+    documents: u32,
+}
+
+impl Survey {
+    /// Reads no policies unless another cluster is known.
+    pub(crate) async fn take(control: &Control) -> Result<Self> {
+        let (mut survey, own) = (Self::default(), control.cluster.as_ref());
+        let clusters = control.store.names(Table::Cluster.all()).await?;
+        if clusters.iter().any(|name| name != own) {
+            walk(control, "", |holder| survey.add(&holder, own)).await?;
+        }
+        Ok(survey)
+    }
+
+    fn add(&mut self, holder: &Holder<'_>, own: &str) {
+        self.documents += 1;
+        let list = holder.lists().next();
+        if list.as_ref().is_some_and(|it| it.awaits_confirmation(own)) {
+            self.unconfirmed.count += 1;
+            if self.unconfirmed.first.len() < NAMED {
+                self.unconfirmed.first.push(holder.name.to_owned());
+            }
+        }
+        let Some(topic) = holder.topic else {
+            if list.is_some_and(|it| it.targets(own).count() > 0) {
+                self.namespaces.entry(holder.name.to_owned()).or_default();
+            }
+            return;
+        };
+        let is_unsent = events::is_unsent(&holder.policies);
+        if is_unsent || events::is_followed(&holder.policies) {
+            let unsent = self
+                .namespaces
+                .entry(topic.namespace().to_owned())
+                .or_default();
+            if is_unsent && unsent.len() < events::ROUND {
+                unsent.push(topic.clone());
+            }
+        }
+    }
+
+    /// The time until the next survey.
+    pub(crate) fn pause(&self) -> Duration {
+        let namespaces = u32::try_from(self.namespaces.len()).unwrap_or(u32::MAX);
+        PAUSE.max(PAUSE_PER_DOCUMENT * self.documents + PAUSE_PER_NAMESPACE * namespaces)
+    }
+}

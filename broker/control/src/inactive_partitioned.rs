@@ -1,0 +1,94 @@
+//! Deletes partitioned topics that have no partitions left (`brokerDeleteInactivePartitionedTopicMetadataEnabled`).
+//! Inactive partitions are deleted by their cores; this task deletes the topic's metadata, policies and schema.
+
+use crate::cores::CoreClient;
+use crate::deletion::{TopicDeletion, When};
+use crate::geo::lists;
+use crate::intents::{Intent, Scope, Turn};
+use crate::partitioned::partition_names;
+use crate::{Control, Result, error, scalable};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::metadata::PartitionedTopic;
+use vela_engine::name::{Domain, TopicName};
+use vela_metadata::Table;
+
+/// The topics that had no partitions at the last scan, and the versions of their metadata.
+type Idle = BTreeMap<String, u64>;
+
+/// Scans periodically for as long as the server runs.
+pub(crate) async fn watch(control: Control) {
+    let mut idle = Idle::new();
+    loop {
+        let every = control
+            .settings()
+            .broker_delete_inactive_topics_frequency_seconds;
+        control.sleep(Duration::from_secs(every.max(1))).await;
+        let settings = control.settings();
+        let wanted = control.is_leader()
+            && settings.broker_delete_inactive_topics_enabled
+            && !settings.broker_close_inactive_topics_enabled
+            && settings.broker_delete_inactive_partitioned_topic_metadata_enabled;
+        if wanted {
+            if let Err(error) = scan(&control, &mut idle).await {
+                tracing::debug!(%error, "inactive partitioned topics wait for the next scan");
+            }
+        } else {
+            idle.clear();
+        }
+    }
+}
+
+async fn scan(control: &Control, idle: &mut Idle) -> Result<()> {
+    let before = std::mem::take(idle);
+    for (key, stored) in control
+        .store
+        .list(Table::Partitioned.below("persistent"))
+        .await?
+    {
+        let full = Table::Partitioned.topic(&key).unwrap_or_default();
+        let Ok(name) = TopicName::parse(&full) else {
+            continue;
+        };
+        let Some(topic) = PartitionedTopic::read(&stored.value) else {
+            continue;
+        };
+        if name.domain() != Domain::Persistent
+            || topic.unfinished
+            || scalable::is_taken(control, &name).await?
+            || has_partitions(&control.cores, &name, topic.count).await?
+            || !lists::targets_of_topic(control, &name).await?.is_empty()
+        {
+            continue;
+        }
+        if before.get(name.as_str()) != Some(&stored.version) {
+            idle.insert(name.to_string(), stored.version);
+            continue;
+        }
+        let turn = Turn::take(control, Scope::topic(&name)).await?;
+        if control
+            .store
+            .partitions(&name)
+            .await?
+            .map(|now| now.version)
+            != Some(stored.version)
+        {
+            continue;
+        }
+        let deletion = TopicDeletion {
+            topic: name,
+            partitions: Some(topic.count),
+            when: When::NoPartitions,
+        };
+        error::unless_refused(turn.run(Intent::DeleteTopic(deletion)).await)?;
+    }
+    Ok(())
+}
+
+async fn has_partitions(cores: &CoreClient, name: &TopicName, count: u32) -> Result<bool> {
+    let names = partition_names(name, count);
+    let answers = cores.ask_topics(&names, || TopicRequest::Clients).await?;
+    let exists = |(_, answer): &(_, Answer)| !matches!(answer, Answer::NoTopic);
+    Ok(answers.iter().any(exists))
+}

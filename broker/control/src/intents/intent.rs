@@ -1,0 +1,101 @@
+//! The calls that have an intent.
+
+use crate::deletion::{self, TopicDeletion};
+use crate::namespaces::NewNamespace;
+use crate::partition_steps::Partitioning;
+use crate::permissions::TopicGrants;
+use crate::scalable::ScalableCall;
+use crate::subscriptions::NewSubscription;
+use crate::{Control, Result, topics};
+use serde::{Deserialize, Serialize};
+use vela_engine::metadata::ClosedTopic;
+use vela_engine::name::TopicName;
+use vela_log::Position;
+use vela_metadata::keys;
+
+/// A call that has passed its checks, with all that its steps need. The names of variants and fields are stored.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Intent {
+    Partition(Partitioning),
+    Subscribe(NewSubscription),
+    Terminate(TopicName),
+    Grant(TopicGrants),
+    CreateNamespace(NewNamespace),
+    DeleteTopic(TopicDeletion),
+    DeleteNamespace { name: String, force: bool },
+    DeleteTenant(String),
+    DeleteCluster(String),
+    Scalable(ScalableCall),
+}
+
+/// The answer to a call whose steps have ended. A termination has the last position of each partition.
+pub(crate) type CallEnd = Result<Vec<Position>>;
+
+impl Intent {
+    /// Makes all steps. An error that is no refusal asks for another attempt.
+    pub(crate) async fn carry_out(&self, control: &Control) -> Result<CallEnd> {
+        match self {
+            Self::Subscribe(call) => return call.carry_out(control).await,
+            Self::Terminate(name) => return topics::terminate_all(control, name).await,
+            Self::Partition(call) => call.carry_out(control).await?,
+            Self::Grant(call) => call.carry_out(control).await?,
+            Self::CreateNamespace(call) => call.carry_out(control).await?,
+            Self::DeleteTopic(call) => call.carry_out(control).await?,
+            Self::Scalable(call) => call.carry_out(control).await?,
+            Self::DeleteNamespace { name, force } => {
+                deletion::namespace(control, name, *force).await?
+            }
+            Self::DeleteTenant(name) => deletion::tenant(control, name).await?,
+            Self::DeleteCluster(name) => control.store.delete_all(keys::of_cluster(name)).await?,
+        }
+        Ok(Ok(Vec::new()))
+    }
+
+    /// What clients must stay out of until the call has ended. A namespace has a mark of its own.
+    pub(crate) fn closed(&self) -> Option<ClosedTopic> {
+        match self {
+            Self::Partition(call) => call.closed(),
+            Self::DeleteTopic(call) => Some(call.closed()),
+            Self::Scalable(call) => call.closed(),
+            _ => None,
+        }
+    }
+
+    /// Whether the call is refused while memory is full.
+    pub(crate) fn adds_metadata(&self) -> bool {
+        match self {
+            Self::Partition(_) | Self::CreateNamespace(_) => true,
+            Self::Grant(call) => call.grants,
+            Self::Scalable(call) => call.adds_metadata(),
+            Self::Subscribe(_)
+            | Self::Terminate(_)
+            | Self::DeleteTopic(_)
+            | Self::DeleteNamespace { .. }
+            | Self::DeleteTenant(_)
+            | Self::DeleteCluster(_) => false,
+        }
+    }
+
+    /// Whether policies, schemas and cursors in its scope may change before the call has ended.
+    pub(crate) fn may_be_overtaken(&self) -> bool {
+        matches!(self, Self::Partition(_) | Self::Terminate(_))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::super::StoredIntent;
+
+    #[test]
+    fn stored_intents_keep_their_form() {
+        for line in include_str!("../../../../tests/data/admin/intents.jsonl").lines() {
+            let StoredIntent { call, .. } = serde_json::from_str(line).unwrap();
+            let closed = call.closed();
+            assert_eq!(
+                serde_json::to_string(&StoredIntent { call, closed }).unwrap(),
+                line
+            );
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Admin calls of several steps. The intent is stored before the first step and deleted after the last, and an intent
+//! that is found is carried out again from its beginning. So each step must be harmless when it is repeated.
+
+mod intent;
+mod scope;
+
+pub(crate) use self::intent::{CallEnd, Intent};
+pub use self::scope::Scope;
+
+use crate::forward::IntentFence;
+use crate::host::Guard;
+use crate::signal::before;
+use crate::{Control, Host, Result, error};
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use vela_engine::cluster::ClusterMap;
+use vela_engine::metadata::ClosedTopic;
+use vela_engine::name::TopicName;
+use vela_metadata::Table;
+
+/// Calls that have begun and not ended. Further ones have to come again.
+const INTENTS_MAX: usize = 256;
+/// The first and the longest pause between attempts. Other changes need the lock meanwhile.
+const PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(16);
+
+/// The value of a key of [`Table::Intent`].
+#[derive(Serialize, Deserialize)]
+struct StoredIntent {
+    call: Intent,
+    closed: Option<ClosedTopic>,
+}
+
+fn read(key: &str, value: &[u8]) -> Result<Intent> {
+    let stored = serde_json::from_slice::<StoredIntent>(value).map_err(|error| {
+        error::unavailable(&format!(
+            "This version of Vela cannot complete the admin call {key:?}: {error}"
+        ))
+    })?;
+    Ok(stored.call)
+}
+
+/// The lock of changes, taken when no earlier call was left unfinished on a scope.
+pub(crate) struct Turn {
+    control: Control,
+    scope: Scope,
+    _changing: Guard,
+}
+
+impl Turn {
+    /// Takes the lock, and completes the calls on `scope` and on what contains it.
+    pub(crate) async fn take(control: &Control, scope: Scope) -> Result<Self> {
+        let turn = Self {
+            _changing: control.lock().await?,
+            control: control.clone(),
+            scope,
+        };
+        turn.complete(|key| turn.scope.is_within(key)).await?;
+        Ok(turn)
+    }
+
+    /// The same for a topic, unless its namespace was deleted while the request waited.
+    pub(crate) async fn of_topic(control: &Control, name: &TopicName) -> Result<Self> {
+        let turn = Self::take(control, Scope::topic(name)).await?;
+        match control.store.namespace(name.namespace()).await? {
+            Some(_) => Ok(turn),
+            None => Err(error::not_found("Namespace not found")),
+        }
+    }
+
+    /// Completes the calls inside the scope too, which would otherwise outlive its deletion.
+    pub(crate) async fn for_deletion(control: &Control, scope: Scope) -> Result<Self> {
+        let turn = Self::take(control, scope).await?;
+        turn.complete(|key| turn.scope.contains(key)).await?;
+        Ok(turn)
+    }
+
+    async fn complete(&self, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
+        for (key, stored) in self.control.store.list(Table::Intent.all().into()).await? {
+            if is_wanted(&key) {
+                let intent = read(&key, &stored.value)?;
+                let fence = IntentFence {
+                    key: key.clone(),
+                    version: stored.version,
+                };
+                let refusal = self
+                    .finish(fence, &intent)
+                    .await?
+                    .err()
+                    .map(|it| it.to_string());
+                tracing::info!(intent = key, refusal, "completed an interrupted admin call");
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores an intent and carries it out, even if the client disconnects.
+    pub(crate) async fn run(self, call: Intent) -> Result<()> {
+        self.run_for_answer(call).await.map(drop)
+    }
+
+    pub(crate) async fn run_for_answer(self, call: Intent) -> CallEnd {
+        let control = self.control.clone();
+        let work = async move {
+            let outcome = self.store_and_finish(call).await;
+            outcome.inspect_err(|_| self.control.interrupted.raise())?
+        };
+        control.detach(Box::pin(work)).await
+    }
+
+    async fn store_and_finish(&self, call: Intent) -> Result<CallEnd> {
+        let (store, key) = (&self.control.store, self.scope.key());
+        if store.list(Table::Intent.all().into()).await?.len() >= INTENTS_MAX {
+            return Err(error::unavailable(&format!(
+                "Nothing was changed, because {INTENTS_MAX} interrupted admin calls are not completed yet; see `vela why`"
+            )));
+        }
+
+        let closed = call.closed();
+        let stored = StoredIntent { call, closed };
+        let value =
+            serde_json::to_vec(&stored).map_err(|error| error::internal(&error.to_string()))?;
+        // The intent holds all that the call stores, so its admission is that of the call.
+        if stored.call.adds_metadata() {
+            store.admit(key, &value).await?;
+        }
+        let version = self
+            .control
+            .host
+            .put(key.to_owned(), value.into(), Some(0))
+            .await?;
+        let (key, version) = (
+            key.to_owned(),
+            version.ok_or_else(error::concurrent_modification)?,
+        );
+        self.finish(IntentFence { key, version }, &stored.call)
+            .await
+    }
+
+    /// Makes the steps and deletes the intent. After an error it stays. Boxed, because each turn may need it.
+    fn finish<'a>(&self, fence: IntentFence, intent: &'a Intent) -> BoxFuture<'a, Result<CallEnd>> {
+        let (mut control, key) = (self.control.clone(), fence.key.clone());
+        // A step that waited for memory would hold up the deletions that free it.
+        (control.store, control.cores.fence) = (control.store.admitted(), Some(fence));
+        Box::pin(async move {
+            let end = match intent.carry_out(&control).await {
+                Err(error) if error.is_refusal() => Err(error),
+                outcome => outcome?,
+            };
+            control.store.delete(key).await?;
+            Ok(end)
+        })
+    }
+}
+
+/// Completes the calls that would later undo a change within a scope.
+pub async fn complete_first(control: &Control, scope: Scope) -> Result<()> {
+    let pending = control.store.list(Table::Intent.all().into()).await?;
+    if pending.iter().any(|(key, stored)| {
+        scope.is_within(key) && !read(key, &stored.value).is_ok_and(|it| it.may_be_overtaken())
+    }) {
+        Turn::take(control, scope).await?;
+    }
+    Ok(())
+}
+
+/// Completes interrupted calls: at the start, after a call has failed, and when the members of a
+/// cluster change.
+///
+/// Every broker tries once, because the leader may be of a release without intents. Only the leader
+/// and the broker whose call has failed keep trying, because each attempt holds the lock.
+pub(crate) async fn watch(control: Control) {
+    let (mut has_failed, mut pause) = (false, PAUSE);
+    loop {
+        let map = control.host.map();
+        let is_done = complete_all(&control, has_failed).await;
+        has_failed &= !is_done;
+        let due = async {
+            match !is_done && (has_failed || control.is_leader()) {
+                true => control.sleep(pause).await,
+                false => std::future::pending().await,
+            }
+        };
+        let news = before(
+            members_changed(&*control.host, map),
+            control.interrupted.raised(),
+        );
+        pause = match before(due, news).await {
+            None => (2 * pause).min(PAUSE_MAX),
+            Some(None) => PAUSE,
+            Some(Some(())) => {
+                has_failed = true;
+                control.sleep(PAUSE).await;
+                if is_done { PAUSE } else { pause }
+            }
+        };
+    }
+}
+
+/// Returns when the brokers are others than those of a map.
+async fn members_changed(host: &dyn Host, map: Option<Arc<ClusterMap>>) {
+    let Some(mut map) = map else {
+        return std::future::pending().await;
+    };
+    let ids = |map: &ClusterMap| Vec::from_iter(map.brokers.iter().map(|each| each.id));
+    let members = ids(&map);
+    while ids(&map) == members {
+        host.map_changed(&map).await;
+        map = host.map().unwrap_or_default();
+    }
+}
+
+/// Tries each interrupted call once. Returns whether none is left.
+pub async fn complete_all(control: &Control, has_failed: bool) -> bool {
+    let mut outcomes = vec![(
+        None,
+        crate::partition_steps::adopt_unfinished(control).await,
+    )];
+    match pending(control, has_failed).await {
+        Err(error) => outcomes.push((None, Err(error))),
+        Ok(scopes) => {
+            for scope in scopes {
+                let key = scope.key().to_owned();
+                outcomes.push((Some(key), Turn::take(control, scope).await.map(drop)));
+            }
+        }
+    }
+    let is_done = outcomes.iter().all(|(_, outcome)| outcome.is_ok());
+    for (intent, outcome) in outcomes {
+        if let Err(error) = outcome {
+            let error = error.to_string();
+            tracing::warn!(intent, error, "cannot complete interrupted admin calls yet");
+        }
+    }
+    is_done
+}
+
+async fn pending(control: &Control, has_failed: bool) -> Result<Vec<Scope>> {
+    if has_failed {
+        // The write of the intent may have had an unknown outcome. Taking the lock brings the replica up to date.
+        control.lock().await?;
+    }
+    let found = control.store.list(Table::Intent.all().into()).await?;
+    Ok(found
+        .into_iter()
+        .map(|(key, _)| Scope::of_key(key))
+        .collect())
+}

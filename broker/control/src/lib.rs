@@ -1,0 +1,41 @@
+//! The control plane: admin calls that change something, the leader's jobs, and the way of a request
+//! to the owner of a shard. It has no IO and no clock. The HTTP thread and the simulator run it,
+//! each as a [`Host`].
+//!
+//! This crate is internal: any release may change its API.
+
+pub mod audit;
+pub mod bundles;
+pub mod clusters;
+pub mod configuration;
+mod control;
+pub mod cores;
+mod deletion;
+pub mod engine_calls;
+pub mod error;
+pub mod forward;
+pub mod geo;
+pub mod host;
+mod inactive_partitioned;
+pub mod intents;
+pub mod jobs;
+pub mod migration;
+pub mod names;
+pub mod namespaces;
+mod partition_steps;
+pub mod partitioned;
+pub mod permissions;
+pub mod policies;
+pub mod resource_groups;
+pub mod scalable;
+pub mod schemas;
+mod signal;
+pub mod store;
+pub mod subscriptions;
+pub mod tenants;
+pub mod topic_list;
+pub mod topics;
+
+pub use self::control::Control;
+pub use self::error::{ControlError, ErrorKind, Refusal, Result};
+pub use self::host::Host;

@@ -1,0 +1,167 @@
+//! Brings the stored [`Migration`] of each namespace in line with the [`MigrationPlan`]. Every step can be repeated, so after a
+//! crash, or on a new leader, the work just begins again.
+
+use crate::jobs::{Failures, JobReport};
+use crate::migration::MigrationPlan;
+use crate::scalable::policy::FIELD;
+use crate::signal::before;
+use crate::store::document;
+use crate::{Control, Result, error};
+use serde_json::json;
+use std::sync::Arc;
+use std::time::Duration;
+use vela_engine::metadata::migration::Migration;
+use vela_metadata::{Document, Table};
+
+/// Between two looks for new namespaces, and for calls that other brokers have taken. It doubles after each failure.
+const PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// Runs for as long as the server.
+pub(crate) async fn watch(control: Control) {
+    let mut pause = PAUSE;
+    loop {
+        let outcome = pass(&control).await;
+        let polls = control.host.map().is_some() || !matches!(outcome, Ok(None));
+        if let Ok(failures) = &outcome {
+            control
+                .host
+                .report(JobReport::Migration(failures.clone().unwrap_or_default()));
+        }
+        pause = match outcome {
+            Ok(None | Some(Failures { count: 0, .. })) => PAUSE,
+            _ => (2 * pause).min(LONGEST_PAUSE),
+        };
+        if let Err(error) = outcome {
+            // The metadata store reports its own failures.
+            let error = error.to_string();
+            tracing::debug!(error, "the state of migrations cannot be read");
+        }
+        let changed = control.migration_changed.raised();
+        if !polls {
+            changed.await;
+        } else if before(control.sleep(pause), changed).await.is_some() {
+            pause = PAUSE;
+        }
+    }
+}
+
+/// Returns the namespaces that have failed; `None` if this broker has no plan to follow.
+async fn pass(control: &Control) -> Result<Option<Failures>> {
+    if !control.is_leader() {
+        return Ok(None);
+    }
+    let Some(plan) = MigrationPlan::load(control, &control.cluster).await? else {
+        return Ok(None);
+    };
+    let mut failures = Failures::default();
+    for (key, stored) in control.store.list(Table::Namespace.all().into()).await? {
+        let (name, policies) = (
+            Table::Namespace.name(&key).unwrap_or_default(),
+            document(&stored),
+        );
+        let state = Migration::read(policies.get(FIELD));
+        let mut namespace = Namespace {
+            control,
+            plan: &plan,
+            name,
+            state,
+        };
+        if let Err(failure) = namespace.advance(&policies).await {
+            let error = failure.to_string();
+            tracing::warn!(
+                namespace = name,
+                error,
+                "the migration cannot go on, and is tried again"
+            );
+            failures.add(name, error);
+        }
+    }
+    Ok(Some(failures))
+}
+
+struct Namespace<'a> {
+    control: &'a Control,
+    plan: &'a MigrationPlan,
+    name: &'a str,
+    /// As this task has last read or stored it.
+    state: Option<Migration>,
+}
+
+impl Namespace<'_> {
+    async fn advance(&mut self, policies: &Document) -> Result<()> {
+        if !self.plan.includes(self.name, policies) {
+            return self.store(None).await;
+        }
+        let has_moved = matches!(self.state, Some(Migration::Moved(_)));
+        if !has_moved && let Err(failure) = self.prepare(policies).await {
+            self.store(Some(Migration::Failed(failure.to_string())))
+                .await?;
+            return Err(failure);
+        }
+        let to = Arc::new(self.plan.new_cluster());
+        self.store(Some(Migration::Moved(to))).await
+    }
+
+    async fn prepare(&mut self, policies: &Document) -> Result<()> {
+        self.check_wanted().await?;
+        if !self
+            .control
+            .settings()
+            .cluster_migration_auto_resource_creation
+        {
+            return Ok(());
+        }
+        let (control, plan, name) = (self.control, self.plan, self.name);
+        // First, so that no subscriber has to wait for a cluster that is away.
+        control
+            .host
+            .copy_namespace(control, plan, name, policies)
+            .await?;
+        self.store(Some(Migration::Copying)).await?;
+        control.host.copy_topics(control, plan, name).await?;
+        self.check_wanted().await
+    }
+
+    /// Copying takes long, and clients that were sent away cannot be called back.
+    async fn check_wanted(&self) -> Result<()> {
+        let plan = MigrationPlan::load(self.control, &self.control.cluster).await?;
+        let policies = self.control.store.namespace(self.name).await?;
+        let is_wanted = policies.is_some_and(|it| self.plan.includes(self.name, &it));
+        match is_wanted && plan.as_ref() == Some(self.plan) {
+            true => Ok(()),
+            false => Err(error::conflict("the migration was changed meanwhile")),
+        }
+    }
+
+    /// Changes the state, unless another leader has done so.
+    async fn store(&mut self, next: Option<Migration>) -> Result<()> {
+        if self.state == next {
+            return Ok(());
+        }
+
+        let change = |policies: &mut Document| {
+            if Migration::read(policies.get(FIELD)) == self.state {
+                match &next {
+                    Some(next) => policies.insert(FIELD.into(), json!(next)),
+                    None => policies.remove(FIELD),
+                };
+            }
+        };
+        // A tenant that is short of memory must not stay halfway.
+        let store = self.control.store.admitted();
+        store.change_policies(self.name, change).await?;
+        let namespace = self.name;
+        match &next {
+            Some(Migration::Moved(to)) => tracing::info!(
+                namespace,
+                url = to.url(),
+                "clients are sent to the new cluster"
+            ),
+            None => tracing::info!(namespace, "the migration was taken back"),
+            Some(_) => {}
+        }
+        self.state = next;
+        Ok(())
+    }
+}

@@ -1,0 +1,145 @@
+//! Creating and deleting namespaces.
+
+use crate::audit::Actor;
+use crate::bundles::set_bundles;
+use crate::deletion::check_namespace;
+use crate::geo::{events, lists};
+use crate::intents::{Intent, Scope, Turn};
+use crate::permissions::{self, change_topic_permissions};
+use crate::{Control, Result, error, policies};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use vela_engine::authorization::permissions::AUTH_POLICIES;
+use vela_engine::metadata::cluster_list::OF_NAMESPACE;
+use vela_engine::name::TopicName;
+use vela_metadata::policy::{AutoCreation, namespace};
+use vela_metadata::{Document, Table};
+
+/// What the first use of this topic creates, if the topic is missing.
+pub async fn auto_creation(control: &Control, topic: &TopicName) -> Result<AutoCreation> {
+    let stored = control.store.namespace_of(topic).await?;
+    let settings = control.settings();
+    let most = u32::try_from(settings.max_num_partitions_per_partitioned_topic).unwrap_or(0);
+    let applied = namespace::applied(&stored, &settings);
+    Ok(applied.auto_creation.capped(most))
+}
+
+/// Creates `tenant/namespace` with policies that have passed their parser, and its list of clusters.
+pub async fn create(
+    control: &Control,
+    actor: Actor,
+    name: &str,
+    mut stored: Document,
+    clusters: &[String],
+) -> Result<()> {
+    let (tenant, _) = name.split_once('/').unwrap_or_default();
+    let turn = Turn::take(control, Scope::named(name)).await?;
+    let Some(owner) = control.store.tenant(tenant).await? else {
+        return Err(error::not_found("Tenant does not exist"));
+    };
+    stored.remove(OF_NAMESPACE);
+
+    let allowed = lists::names(owner.get("allowedClusters"));
+    if let Some(cluster) = clusters.iter().find(|it| !allowed.contains(it)) {
+        return Err(lists::not_of_tenant(cluster, tenant));
+    }
+    if !clusters.is_empty() {
+        stored.insert(OF_NAMESPACE.into(), json!(clusters));
+    }
+    // A Pulsar that migrates its clients to here sends a list without this cluster, which stays without effect.
+    if lists::has_own(control, clusters) {
+        lists::check(control, tenant, &stored, clusters).await?;
+        lists::confirm(control, &mut stored, OF_NAMESPACE);
+    }
+    set_bundles(
+        &mut stored,
+        control.settings().default_number_of_namespace_bundles,
+    )?;
+    if control
+        .store
+        .get(Table::Namespace.key(name))
+        .await?
+        .is_some()
+    {
+        return Err(error::conflict("Namespace already exists"));
+    }
+    let call = NewNamespace {
+        of_topics: permissions::take_of_topics(name, &mut stored),
+        name: name.to_owned(),
+        policies: stored,
+        actor,
+    };
+    if !call.of_topics.is_empty() {
+        return turn.run(Intent::CreateNamespace(call)).await;
+    }
+    call.carry_out(control).await
+}
+
+/// A namespace that is to be created.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NewNamespace {
+    name: String,
+    policies: Document,
+    /// Actions by role of its topics. Each topic's are a key of their own.
+    of_topics: Vec<(TopicName, Document)>,
+    #[serde(skip)]
+    actor: Actor,
+}
+
+impl NewNamespace {
+    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+        let (name, actor) = (&self.name, &self.actor);
+        let (key, text) = (Table::Namespace.key(name), json!(self.policies).to_string());
+        // Otherwise an earlier attempt has stored it.
+        if control.store.put(key, text, Some(0)).await? {
+            policies::warn_of_document(control, name, &self.policies);
+            lists::warn_if_foreign(
+                control,
+                name,
+                &lists::names(self.policies.get(OF_NAMESPACE)),
+            );
+            lists::log_change(
+                name,
+                &[],
+                &lists::targets_of_namespace(control, &self.policies),
+            );
+            events::expect_first(control, name).await?;
+            let auth = self.policies.get(AUTH_POLICIES).and_then(Value::as_object);
+            let none = Document::new();
+            for (part, granted) in auth.into_iter().flatten() {
+                actor.log_changes(part, name, &none, granted.as_object().unwrap_or(&none));
+            }
+        }
+        for (topic, given) in &self.of_topics {
+            let change = |by_role: &mut Document| by_role.clone_from(given);
+            change_topic_permissions(&control.store, actor, topic, change).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes `tenant/namespace`; with `force` its topics too.
+pub async fn delete(control: &Control, full: String, force: bool) -> Result<()> {
+    if force && !control.settings().force_delete_namespace_allowed {
+        return Err(error::not_allowed(
+            "Broker doesn't allow forced deletion of namespaces",
+        ));
+    }
+
+    let turn = Turn::for_deletion(control, Scope::named(&full)).await?;
+    let Some(stored) = control.store.document(Table::Namespace.key(&full)).await? else {
+        return Err(error::not_found(&format!(
+            "Namespace {full} does not exist."
+        )));
+    };
+    let clusters = stored.get(OF_NAMESPACE).and_then(Value::as_array);
+    if clusters.is_some_and(|all| all.iter().any(|it| Some(it) != all.first())) {
+        return Err(error::precondition(&format!(
+            "Cannot delete the global namespace {full}. There are still more than one replication clusters configured or \
+             replication clusters is empty."
+        )));
+    }
+    check_namespace(control, &full, force).await?;
+    turn.run(Intent::DeleteNamespace { name: full, force })
+        .await
+}

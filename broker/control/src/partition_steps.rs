@@ -1,0 +1,230 @@
+//! The steps that create or grow a partitioned topic. They run under an intent.
+
+use crate::cores::CoreClient;
+use crate::intents::{Intent, Scope, Turn};
+use crate::partitioned::partition_names;
+use crate::subscriptions::cursor_at;
+use crate::{Control, Result, error, names};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use vela_engine::admin::{Answer, Definition, SubscriptionRequest, TopicRequest};
+use vela_engine::cost;
+use vela_engine::metadata::{ClosedTopic, PartitionedTopic};
+use vela_engine::name::{Domain, TopicName};
+use vela_limiter::{Kind, Owner};
+use vela_log::Position;
+use vela_metadata::Table;
+
+/// Gives a topic a number of partitions, and each of them the subscriptions of the first.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Partitioning {
+    topic: TopicName,
+    /// The previous number; 0 for a new topic.
+    before: u32,
+    count: u32,
+    /// Those of a new topic.
+    properties: BTreeMap<String, String>,
+    /// The partitions that existed before the call. On all others a subscription starts at the first message.
+    existed: BTreeSet<i32>,
+}
+
+impl Partitioning {
+    pub(crate) fn create(topic: &TopicName, wanted: PartitionedTopic) -> Self {
+        Self {
+            properties: wanted.properties,
+            ..Self::grow(topic, 0, wanted.count)
+        }
+    }
+
+    pub(crate) fn grow(topic: &TopicName, before: u32, count: u32) -> Self {
+        Self {
+            topic: topic.clone(),
+            before,
+            count,
+            properties: BTreeMap::new(),
+            existed: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) async fn run(mut self, control: &Control, turn: Turn) -> Result<()> {
+        // Non-persistent partitions are created by their first client, which leaves one step.
+        if self.topic.domain() == Domain::NonPersistent {
+            self.store_count(control).await?;
+            return Ok(());
+        }
+        if self.before > 0 {
+            // The names alone can take 40 MB.
+            self.admit_bytes(
+                control,
+                u64::from(self.count) * self.topic.as_str().len() as u64,
+            )?;
+            let names = partition_names(&self.topic, self.count);
+            let request = || TopicRequest::Clients;
+            for (name, answer) in control.cores.ask_topics(&names, request).await? {
+                match answer {
+                    Answer::NoTopic => continue,
+                    Answer::Clients { .. } => self.existed.insert(name.partition()),
+                    other => return Err(error::of_answer(name, "", other)),
+                };
+            }
+        }
+        self.admit(control).await?;
+        turn.run(Intent::Partition(self)).await
+    }
+
+    /// Refuses the call unless all new partitions fit into memory, and the subscriptions that partitions lack.
+    async fn admit(&self, control: &Control) -> Result<()> {
+        let (mut wanted, mut each) = (0, 0);
+        let names = partition_names(&self.topic, self.before);
+        let request = TopicRequest::Stats { oldest: false };
+        if let Some(first) = names.first()
+            && let Answer::Stats(stats) = control.cores.ask(first, request).await?
+        {
+            for (name, stats) in stats.subscriptions.iter().filter(|(_, it)| it.durable) {
+                wanted += 1;
+                each += cost::SUBSCRIPTION + 3 * name.len() as u64 + cost::pairs(&stats.properties);
+            }
+        }
+        let new = u64::from(self.count).saturating_sub(self.existed.len() as u64);
+        let mut bytes = new * (cost::TOPIC + 2 * self.topic.as_str().len() as u64 + each);
+        // The last of the old partitions stands for all of them.
+        if let Some(last) = names.last().filter(|_| wanted > 0)
+            && let Answer::Names(has) = control.cores.ask(last, TopicRequest::Subscriptions).await?
+        {
+            bytes +=
+                each / wanted * wanted.saturating_sub(has.len() as u64) * self.existed.len() as u64;
+        }
+        self.admit_bytes(control, bytes)
+    }
+
+    fn admit_bytes(&self, control: &Control, bytes: u64) -> Result<()> {
+        // Twice, for the copy in a checkpoint and for what the estimates leave out.
+        let admitted =
+            control
+                .account
+                .admit(Kind::Topics, Owner::tenant(self.topic.tenant()), 2 * bytes);
+        admitted.map_err(|cause| error::unavailable(&cause.to_string()))
+    }
+
+    /// The added partitions. Without its subscriptions a partition keeps no messages, and a consumer that came first
+    /// would subscribe at its end.
+    pub(crate) fn closed(&self) -> Option<ClosedTopic> {
+        (self.before > 0).then(|| ClosedTopic {
+            topic: self.topic.clone(),
+            from: self.before.into(),
+        })
+    }
+
+    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+        self.store_count(control).await?;
+        let names = partition_names(&self.topic, self.count);
+        control.cores.create_topics(names.clone(), &[]).await?;
+        copy_subscriptions(&control.cores, &names, &self.existed).await
+    }
+
+    /// Refuses if a client has taken the name meanwhile.
+    async fn store_count(&self, control: &Control) -> Result<()> {
+        let topic = |properties| PartitionedTopic {
+            count: self.count,
+            properties,
+            unfinished: false,
+        };
+        let mut stored = control.store.partitions(&self.topic).await?;
+        if stored.is_none() && self.before == 0 {
+            let definition = Definition::Partitioned(topic(self.properties.clone()).write());
+            if names::define(control, &self.topic, definition).await? {
+                return Ok(());
+            }
+            stored = control.store.partitions(&self.topic).await?;
+        }
+        // An earlier attempt may have stored the count, which not every core has applied then.
+        if let Some(now) = stored.filter(|it| [self.before, self.count].contains(&it.topic.count))
+            && control
+                .store
+                .put_partitions(&self.topic, &topic(now.topic.properties), now.version)
+                .await?
+        {
+            return Ok(());
+        }
+        Err(match self.before {
+            0 => error::exists(),
+            _ => error::concurrent_modification(),
+        })
+    }
+}
+
+/// Gives every partition the durable subscriptions of the first, as Pulsar does whenever the number of partitions is
+/// set. So a consumer that is offline while a topic grows misses nothing on the new partitions.
+async fn copy_subscriptions(
+    cores: &CoreClient,
+    names: &[TopicName],
+    existed: &BTreeSet<i32>,
+) -> Result<()> {
+    let Some((first, others)) = names.split_first() else {
+        return Ok(());
+    };
+    let request = TopicRequest::Stats { oldest: false };
+    let mut wanted = match cores.ask(first, request).await? {
+        Answer::Stats(stats) => stats.subscriptions,
+        Answer::NoTopic => return Ok(()),
+        other => return Err(error::of_answer(first, "", other)),
+    };
+    wanted.retain(|_, stats| stats.durable);
+    let is_old = |name: &TopicName| existed.contains(&name.partition());
+    let (old, new): (Vec<_>, Vec<_>) = others.iter().cloned().partition(is_old);
+    for (subscription, stats) in wanted {
+        for (names, position) in [(&new, Position::EARLIEST), (&old, Position::LATEST)] {
+            let request = || TopicRequest::Subscription {
+                name: subscription.clone(),
+                request: SubscriptionRequest::Create {
+                    at: cursor_at(position),
+                    properties: stats.properties.clone(),
+                    create_topic: false,
+                },
+            };
+            for (name, answer) in cores.ask_topics(names, request).await? {
+                match answer {
+                    Answer::Done | Answer::Exists | Answer::NoTopic => {}
+                    // The partition is at its limit of subscriptions, which is no reason to undo the partitions.
+                    Answer::Conflict(text) => {
+                        tracing::warn!(%name, %subscription, %text, "a partition lacks a subscription of its topic");
+                    }
+                    other => return Err(error::of_answer(name, &subscription, other)),
+                }
+            }
+        }
+        if stats.replicated {
+            crate::subscriptions::replicate(cores, &new, &subscription).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Completes the topics that a release without intents has marked as `unfinished`.
+pub(crate) async fn adopt_unfinished(control: &Control) -> Result<()> {
+    for (key, stored) in control.store.list(Table::Partitioned.all().into()).await? {
+        let full = Table::Partitioned.topic(&key).unwrap_or_default();
+        if PartitionedTopic::read(&stored.value).is_some_and(|topic| topic.unfinished)
+            && let Ok(name) = TopicName::parse(&full)
+        {
+            adopt(
+                control,
+                Turn::take(control, Scope::topic(&name)).await?,
+                &name,
+            )
+            .await?;
+        }
+    }
+    Ok(())
+}
+
+/// The same for one topic. The mark does not say which partitions are new, so all count as new and none skips a message.
+pub(crate) async fn adopt(control: &Control, turn: Turn, name: &TopicName) -> Result<()> {
+    if let Some(stored) = control.store.partitions(name).await?
+        && stored.topic.unfinished
+    {
+        let call = Partitioning::create(name, stored.topic);
+        error::unless_refused(turn.run(Intent::Partition(call)).await)?;
+    }
+    Ok(())
+}

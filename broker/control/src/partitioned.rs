@@ -1,0 +1,223 @@
+//! Partitioned topics: their count and properties in the metadata store, their partitions on the cores.
+
+use crate::deletion::{TopicDeletion, When};
+use crate::geo::{events, lists, remote_topics};
+use crate::intents::{Scope, Turn};
+use crate::names::{self, NameKind};
+use crate::namespaces::auto_creation;
+use crate::partition_steps::{Partitioning, adopt};
+use crate::topics::is_full;
+use crate::{Control, Refusal, Result, error, scalable};
+use vela_engine::TOO_MANY;
+use vela_engine::admin::Definition;
+use vela_engine::metadata::{PartitionedTopic, may_be_partitioned};
+use vela_engine::name::TopicName;
+
+/// Most partitions of one topic: each is a topic that takes memory.
+pub const PARTITIONS_MAX: u32 = 10_000;
+
+/// The name of a partition, unless it is too long.
+pub fn partition(base: &TopicName, index: u32) -> Option<TopicName> {
+    TopicName::parse(&format!("{base}-partition-{index}")).ok()
+}
+
+/// The names of so many partitions.
+pub fn partition_names(base: &TopicName, count: u32) -> Vec<TopicName> {
+    (0..count)
+        .filter_map(|index| partition(base, index))
+        .collect()
+}
+
+/// A partitioned topic as it is stored.
+#[derive(Debug, Clone)]
+pub struct Partitions {
+    /// Its count and properties.
+    pub topic: PartitionedTopic,
+    /// The version of its key.
+    pub version: u64,
+}
+
+impl Partitions {
+    /// The names of the partitions.
+    pub fn names(&self, base: &TopicName) -> Vec<TopicName> {
+        partition_names(base, self.topic.count)
+    }
+}
+
+/// `maxNumPartitionsPerPartitionedTopic`, unless it is off.
+pub fn configured_max_partitions(control: &Control) -> Option<u32> {
+    let most = control.settings().max_num_partitions_per_partitioned_topic;
+    u32::try_from(most).ok().filter(|most| *most > 0)
+}
+
+/// Most partitions that a request may give a topic.
+pub fn max_partitions(control: &Control) -> u32 {
+    let most = configured_max_partitions(control);
+    most.map_or(PARTITIONS_MAX, |most| most.min(PARTITIONS_MAX))
+}
+
+/// Refuses a name that a partitioned topic cannot have.
+pub fn check_name(name: &TopicName) -> Result<()> {
+    if name.local().contains("-partition-") {
+        let text = "Partitioned Topic Name should not contain '-partition-'";
+        return Err(error::precondition(text));
+    }
+    Ok(())
+}
+
+/// Creates a missing topic if auto-creation makes it a partitioned one, as PARTITIONED_METADATA does.
+/// The partitions are created by their first clients. `None`: the topic is not partitioned.
+/// `when_full` is the refusal at `maxTopicsPerNamespace`.
+pub async fn partitions_on_first_use(
+    control: &Control,
+    name: &TopicName,
+    when_full: Refusal,
+) -> Result<Option<Partitions>> {
+    let creation = auto_creation(control, name).await?;
+    if !creation.allowed || creation.partitions == 0 || !may_be_partitioned(name) {
+        return Ok(None);
+    }
+    let _turn = Turn::take(control, Scope::topic(name)).await?;
+    if let NameKind::Absent = names::resolve(control, name).await? {
+        // The namespace may have been deleted while this request waited for the lock.
+        if control.store.namespace(name.namespace()).await?.is_none() {
+            return Err(error::missing(name.as_str()));
+        }
+        if is_full(control, name, creation.partitions).await? {
+            return Err(when_full.with(TOO_MANY));
+        }
+        let topic = PartitionedTopic {
+            count: creation.partitions,
+            ..PartitionedTopic::default()
+        };
+        // If a client of the binary protocol was first, its topic is returned.
+        names::define(control, name, Definition::Partitioned(topic.write())).await?;
+    }
+    control.store.partitions(name).await
+}
+
+/// Creates a partitioned topic, and unless it `is_local` also on the clusters that it is replicated to.
+pub async fn create(
+    control: &Control,
+    name: &TopicName,
+    topic: PartitionedTopic,
+    is_local: bool,
+) -> Result<()> {
+    let (turn, count) = (Turn::of_topic(control, name).await?, topic.count);
+    match names::resolve(control, name).await? {
+        NameKind::Absent => {}
+        NameKind::Plain => return Err(error::exists()),
+        NameKind::Partitioned(_) => {
+            return adopt(control, turn, name).await.and(Err(error::exists()));
+        }
+        NameKind::Scalable => return Err(scalable::taken(name)),
+    }
+    if is_full(control, name, count).await? {
+        return Err(error::precondition(TOO_MANY));
+    }
+    Partitioning::create(name, topic).run(control, turn).await?;
+    events::follow_created(control, name).await?;
+    if !is_local {
+        remote_topics::spread(control, name, count).await?;
+    }
+    Ok(())
+}
+
+/// Raises the number of partitions likewise.
+pub async fn grow(control: &Control, name: &TopicName, wanted: u32, is_local: bool) -> Result<()> {
+    let turn = Turn::take(control, Scope::topic(name)).await?;
+    scalable::refuse_taken(control, name).await?;
+    // A namespace that is being deleted still has its partitioned topics for a moment.
+    let namespace = control.store.namespace(name.namespace()).await?;
+    let Some(stored) = namespace.and(control.store.partitions(name).await?) else {
+        let text = format!("Topic {} is not the partitioned topic.", name);
+        return Err(error::conflict(&text));
+    };
+    let now = stored.topic.count;
+    let refuse = |text: String| Refusal::Unprocessable.with(&text);
+    if wanted < now {
+        return Err(refuse(format!(
+            "Desired partitions {wanted} can't be less than the current partitions {now}."
+        )));
+    }
+    let most = max_partitions(control);
+    if wanted > most.max(now) {
+        return Err(refuse(format!(
+            "Desired partitions {wanted} can't be greater than the maximum partitions per topic {most}."
+        )));
+    }
+    Partitioning::grow(name, now, wanted)
+        .run(control, turn)
+        .await?;
+    if !is_local {
+        remote_topics::spread(control, name, wanted).await?;
+    }
+    Ok(())
+}
+
+/// Creates the partitions that were deleted, or that no client has used yet.
+pub async fn create_missed(control: &Control, name: &TopicName) -> Result<()> {
+    let turn = Turn::of_topic(control, name).await?;
+    scalable::refuse_taken(control, name).await?;
+
+    let Some(stored) = control.store.partitions(name).await? else {
+        return Err(error::not_found(&format!(
+            "Partitioned Topic {name} not found"
+        )));
+    };
+    let count = stored.topic.count;
+    Partitioning::grow(name, count, count)
+        .run(control, turn)
+        .await
+}
+
+/// Deletes a partitioned topic; with `force` even if it has clients or is replicated.
+pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<()> {
+    let turn = Turn::of_topic(control, name).await?;
+    let count = match names::resolve(control, name).await? {
+        NameKind::Partitioned(partitions) => partitions.topic.count,
+        NameKind::Scalable => return Err(scalable::taken(name)),
+        NameKind::Plain | NameKind::Absent if name.partition() >= 0 => return check_name(name),
+        NameKind::Plain => {
+            return Err(error::conflict(&format!(
+                "{name} is a non-partitioned topic. Instead of calling delete-partitioned-topic please call delete."
+            )));
+        }
+        NameKind::Absent => return Err(error::not_found(&format!("Topic {name} not found."))),
+    };
+    if !force {
+        lists::check_deletion(control, name).await?;
+    }
+    let deletion = TopicDeletion {
+        topic: name.clone(),
+        partitions: Some(count),
+        when: When::of(force),
+    };
+    deletion.run(control, turn).await
+}
+
+/// Sets and removes properties.
+pub async fn set_properties(
+    control: &Control,
+    name: &TopicName,
+    changes: Vec<(String, Option<String>)>,
+) -> Result<()> {
+    let _changing = control.lock().await?;
+    let Some(mut stored) = control.store.partitions(name).await? else {
+        return Err(error::missing(name.as_str()));
+    };
+    for (key, value) in changes {
+        match value {
+            Some(value) => stored.topic.properties.insert(key, value),
+            None => stored.topic.properties.remove(&key),
+        };
+    }
+    let done = control
+        .store
+        .put_partitions(name, &stored.topic, stored.version)
+        .await?;
+    if !done {
+        return Err(error::concurrent_modification());
+    }
+    Ok(())
+}

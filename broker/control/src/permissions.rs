@@ -1,0 +1,212 @@
+//! Granting and revoking permissions of namespaces, subscriptions and topics.
+
+use crate::audit::Actor;
+use crate::intents::{Intent, Scope, Turn};
+use crate::policies::topic_policies;
+use crate::store::{StoreClient, document};
+use crate::{Control, Result, error};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use vela_engine::authorization::permissions::{AUTH_POLICIES, DESTINATION_AUTH};
+use vela_engine::metadata::topic_policies_key;
+use vela_engine::name::TopicName;
+use vela_metadata::Document;
+
+/// Takes an object out of another; an empty one if there is none.
+pub fn take(parent: &mut Document, field: &str) -> Document {
+    match parent.remove(field) {
+        Some(Value::Object(object)) => object,
+        _ => Document::new(),
+    }
+}
+
+/// Changes an object within another, and removes it if it is empty afterwards.
+pub fn edit(parent: &mut Document, field: &str, change: impl FnOnce(&mut Document)) {
+    let mut object = take(parent, field);
+    change(&mut object);
+    if !object.is_empty() {
+        parent.insert(field.to_owned(), Value::Object(object));
+    }
+}
+
+/// Replaces a role's actions, or with `None` removes the role.
+pub fn assign(by_role: &mut Document, role: &str, actions: Option<Value>) {
+    match actions {
+        Some(actions) => by_role.insert(role.to_owned(), actions),
+        None => by_role.remove(role),
+    };
+}
+
+/// Takes the permissions of its own topics out of the document that a namespace is created from.
+pub(crate) fn take_of_topics(
+    namespace: &str,
+    policies: &mut Document,
+) -> Vec<(TopicName, Document)> {
+    let mut by_name = Document::new();
+    edit(policies, AUTH_POLICIES, |auth| {
+        by_name = take(auth, DESTINATION_AUTH)
+    });
+    let own = |(name, by_role): (String, Value)| match (TopicName::parse(&name), by_role) {
+        (Ok(name), Value::Object(by_role)) if name.namespace() == namespace => {
+            Some((name, by_role))
+        }
+        _ => None,
+    };
+    by_name.into_iter().filter_map(own).collect()
+}
+
+/// Changes one table of the permissions of `tenant/namespace`.
+pub async fn change_permissions(
+    control: &Control,
+    actor: &Actor,
+    name: &str,
+    part: &str,
+    change: impl Fn(&mut Document),
+) -> Result<()> {
+    let _changing = control.lock().await?;
+    let mut policies = control.store.policies_of(name).await?;
+    let before = take(&mut take(&mut policies, AUTH_POLICIES), part);
+    let mut after = before.clone();
+    change(&mut after);
+    let apply = |policies: &mut Document| {
+        edit(policies, AUTH_POLICIES, |auth| {
+            edit(auth, part, |table| table.clone_from(&after))
+        });
+    };
+    control.store.change_policies(name, apply).await?;
+    actor.log_changes(part, name, &before, &after);
+    Ok(())
+}
+
+/// Changes a topic's actions by role. The caller holds the lock.
+pub(crate) async fn change_topic_permissions(
+    store: &StoreClient,
+    actor: &Actor,
+    topic: &TopicName,
+    change: impl FnOnce(&mut Document),
+) -> Result<()> {
+    let key = topic_policies_key(topic);
+    let found = store.get(key.clone()).await?;
+    let (mut own, version) =
+        found.map_or_else(Default::default, |found| (document(&found), found.version));
+    let before = granted_on(topic, own.clone());
+    edit(&mut own, DESTINATION_AUTH, |by_name| {
+        edit(by_name, topic.as_str(), change)
+    });
+    let after = granted_on(topic, own.clone());
+    if own.is_empty() {
+        store.delete(key).await?;
+    } else if !store
+        .put(key, Value::Object(own).to_string(), Some(version))
+        .await?
+    {
+        // The topic was deleted meanwhile.
+        return Err(error::concurrent_modification());
+    }
+    actor.log_changes(DESTINATION_AUTH, topic.as_str(), &before, &after);
+    Ok(())
+}
+
+/// The document with a topic's permissions. The topic must exist, unless `allowAclChangesOnNonExistentTopics` is set.
+pub async fn topic_document(control: &Control, name: &TopicName) -> Result<Document> {
+    if !control.settings().allow_acl_changes_on_non_existent_topics {
+        return Ok(topic_policies(control, name).await?.0);
+    }
+    // Permissions without a namespace would pass to the next one of its name.
+    if control.store.namespace(name.namespace()).await?.is_none() {
+        return Err(error::not_found("Namespace not found"));
+    }
+    let stored = control.store.document(topic_policies_key(name)).await?;
+    Ok(stored.unwrap_or_default())
+}
+
+/// Refuses unless the topic exists or has permissions. A non-persistent topic does not survive a restart, but its
+/// permissions do.
+async fn check_revocable(control: &Control, name: &TopicName) -> Result<()> {
+    let key = topic_policies_key(name);
+    let stored = control.store.document(key).await?.unwrap_or_default();
+    if granted_on(name, stored).is_empty() {
+        topic_document(control, name).await?;
+    }
+    Ok(())
+}
+
+/// The actions by role that a topic's document grants on exactly this name.
+pub fn granted_on(topic: &TopicName, mut document: Document) -> Document {
+    take(&mut take(&mut document, DESTINATION_AUTH), topic.as_str())
+}
+
+async fn check_changeable(control: &Control, topic: &TopicName, grants: bool) -> Result<()> {
+    match grants {
+        true => topic_document(control, topic).await.map(drop),
+        false => check_revocable(control, topic).await,
+    }
+}
+
+/// Replaces a role's actions on a topic, or with `None` revokes them.
+pub async fn set_on_topic(
+    control: &Control,
+    actor: &Actor,
+    topic: &TopicName,
+    role: &str,
+    actions: Option<Value>,
+) -> Result<()> {
+    let _changing = control.lock().await?;
+    check_changeable(control, topic, actions.is_some()).await?;
+    change_topic_permissions(&control.store, actor, topic, |by_role| {
+        assign(by_role, role, actions)
+    })
+    .await
+}
+
+/// Grants or revokes actions by role on several topics of one namespace: on all of them, or on none.
+pub async fn set_on_topics(
+    control: &Control,
+    actor: Actor,
+    by_topic: BTreeMap<TopicName, Document>,
+    grants: bool,
+) -> Result<()> {
+    let Some(namespace) = by_topic.keys().next().map(TopicName::namespace) else {
+        return Ok(());
+    };
+    if by_topic.keys().any(|it| it.namespace() != namespace) {
+        return Err(error::invalid(
+            "The namespace should be the same for all topics: send one request for each",
+        ));
+    }
+    let turn = Turn::take(control, Scope::named(namespace)).await?;
+    for topic in by_topic.keys() {
+        check_changeable(control, topic, grants).await?;
+    }
+    let by_topic = by_topic.into_iter().collect();
+    turn.run(Intent::Grant(TopicGrants {
+        by_topic,
+        grants,
+        actor,
+    }))
+    .await
+}
+
+/// Permissions on several topics that are to be granted or revoked.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TopicGrants {
+    by_topic: Vec<(TopicName, Document)>,
+    pub(crate) grants: bool,
+    #[serde(skip)]
+    actor: Actor,
+}
+
+impl TopicGrants {
+    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+        for (topic, given) in &self.by_topic {
+            let change = |by_role: &mut Document| {
+                for (role, actions) in given {
+                    assign(by_role, role, self.grants.then(|| actions.clone()));
+                }
+            };
+            change_topic_permissions(&control.store, &self.actor, topic, change).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,155 @@
+//! Changes of the policies of namespaces and topics. [`vela_metadata::policy`] knows their values.
+
+use crate::geo::events;
+use crate::names::{self, NameKind};
+use crate::store::{TRIES, document};
+use crate::{Control, ControlError, Result, error};
+use serde_json::Value;
+use vela_engine::authorization::permissions::DESTINATION_AUTH;
+use vela_engine::metadata::topic_policies_key;
+use vela_engine::name::TopicName;
+use vela_metadata::Document;
+use vela_metadata::policy::topic::{GLOBAL, PolicyScope};
+use vela_metadata::policy::{Policy, PolicyLevel, PolicySources};
+
+/// Changes the document of `tenant/namespace`. `absent` is the reason for a namespace that is missing
+/// or being deleted.
+pub async fn change_namespace<E: From<ControlError>>(
+    control: &Control,
+    name: &str,
+    absent: &str,
+    change: impl Fn(&mut Document) -> Result<(), E>,
+) -> Result<(), E> {
+    let _changing = control.lock().await?;
+    control
+        .store
+        .namespace(name)
+        .await?
+        .ok_or_else(|| error::not_found(absent))?;
+    control
+        .store
+        .try_change_policies(name, absent, change)
+        .await
+}
+
+/// The document of a topic, which must exist, and its version.
+pub async fn topic_policies(control: &Control, name: &TopicName) -> Result<(Document, u64)> {
+    let exists = match names::resolve(control, name).await? {
+        NameKind::Absent => false,
+        NameKind::Plain | NameKind::Partitioned(_) => true,
+        NameKind::Scalable => name.partition() < 0 || control.cores.exists(name).await?,
+    };
+    if !exists {
+        return Err(error::missing(name.as_str()));
+    }
+    let found = control.store.get(topic_policies_key(name)).await?;
+    Ok(found.map_or_else(Default::default, |found| (document(&found), found.version)))
+}
+
+/// The limit of a topic's subscriptions; 0 is none.
+pub(crate) async fn max_subscriptions(control: &Control, name: &TopicName) -> Result<u64> {
+    let sources = PolicySources {
+        topic: &PolicyScope::Local.applied(topic_policies(control, name).await?.0),
+        namespace: &control.store.namespace_of(name).await?,
+        settings: &control.settings(),
+    };
+    Ok(sources.applied().max_subscriptions.into())
+}
+
+/// Changes the policies of one scope of a topic.
+pub async fn change_topic<E: From<ControlError>>(
+    control: &Control,
+    name: &TopicName,
+    scope: PolicyScope,
+    change: impl Fn(&mut Document, &PolicySources<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    let _changing = control.lock().await?;
+    change_locked_topic(control, name, scope, change).await
+}
+
+/// [`change_topic`] for a caller that holds the lock. An emptied document stays until the topic or
+/// all of its policies are deleted, as in Pulsar, where GET can tell the difference.
+pub(crate) async fn change_locked_topic<E: From<ControlError>>(
+    control: &Control,
+    name: &TopicName,
+    scope: PolicyScope,
+    change: impl Fn(&mut Document, &PolicySources<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    let namespace = control.store.namespace_of(name).await?;
+    for _ in 0..TRIES {
+        let (before, version) = topic_policies(control, name).await?;
+        let mut own = before.clone();
+        scope.change(&mut own, |own| {
+            let sources = PolicySources {
+                topic: &scope.applied(before.clone()),
+                namespace: &namespace,
+                settings: &control.settings(),
+            };
+            change(own, &sources)
+        })?;
+        // Setting a global policy again sends it again, for a cluster that has joined since.
+        if scope == PolicyScope::Global && own.contains_key(GLOBAL) {
+            events::mark_unsent(control, name, &mut own).await?;
+        }
+        let key = topic_policies_key(name);
+        let (is_same, text) = (own == before, Value::Object(own).to_string());
+        if is_same || control.store.put(key, text, Some(version)).await? {
+            return Ok(());
+        }
+    }
+    Err(error::concurrent_modification().into())
+}
+
+/// Removes the local and the global policies of a topic. Its permissions stay.
+pub async fn remove_all(control: &Control, name: &TopicName) -> Result<()> {
+    let _changing = control.lock().await?;
+    let (mut own, _) = topic_policies(control, name).await?;
+    if own.remove(GLOBAL).is_some() {
+        events::mark_unsent(control, name, &mut own).await?;
+    }
+    own.retain(|field, _| [DESTINATION_AUTH, events::VERSION].contains(&field.as_str()));
+    let key = topic_policies_key(name);
+    match own.is_empty() {
+        true => control.store.delete(key).await?,
+        false => control.store.set(key, own).await?,
+    };
+    Ok(())
+}
+
+/// Says that a policy is only stored, so that scripts written for Pulsar keep working.
+pub fn warn_of_no_effect(of: &str, policy: &str, reason: &str) {
+    tracing::warn!(
+        of,
+        policy,
+        "the policy is stored and has no effect: {reason}"
+    );
+}
+
+/// Warns if the policy that was set on the namespace or topic `of` has no effect.
+pub fn warn_if_inert(control: &Control, of: &str, policy: &Policy, level: PolicyLevel) {
+    let name = policy.name(level);
+    let has_bucket = control.settings().storage_url.is_some();
+    let reason = match (policy.inert, name.starts_with("offload")) {
+        (Some(reason), _) => reason,
+        (None, true) if control.host.map().is_some() => {
+            "a cluster keeps all messages in its bucket"
+        }
+        (None, true) if !has_bucket => "the broker has no --storage-url",
+        (None, _) => return,
+    };
+    warn_of_no_effect(of, name, reason);
+}
+
+/// Warns of the inert policies of a new namespace. Admin clients send empty values for unset ones.
+pub(crate) fn warn_of_document(control: &Control, of: &str, policies: &Document) {
+    let is_set = |value: &Value| match value {
+        Value::Object(members) => !members.is_empty(),
+        Value::Array(items) => !items.is_empty(),
+        other => other == true || other.as_u64() > Some(0),
+    };
+    for (policy, place) in Policy::all(PolicyLevel::Namespace) {
+        if policies.get(place.field).is_some_and(is_set) {
+            warn_if_inert(control, of, policy, PolicyLevel::Namespace);
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Resource groups: the rates that namespaces share.
+
+use crate::host::Versioned;
+use crate::store::document;
+use crate::{Control, Result, error, policies};
+use serde_json::Value;
+use vela_metadata::{Document, Table};
+
+/// The field in the document of a namespace.
+pub const GROUP: &str = "resource_group_name";
+
+/// The reason for a missing group.
+pub const NO_GROUP: &str = "ResourceGroup does not exist";
+
+/// Puts `tenant/namespace` into a group.
+pub async fn join(control: &Control, name: &str, group: &str) -> Result<()> {
+    let _changing = control.lock().await?;
+    let found = control.store.get(Table::ResourceGroup.key(group)).await?;
+    found.ok_or_else(|| error::precondition(NO_GROUP))?;
+    let join = |policies: &mut Document| {
+        policies.insert(GROUP.to_owned(), Value::from(group));
+    };
+    control.store.change_policies(name, join).await
+}
+
+/// Takes it out of its group.
+pub async fn leave(control: &Control, name: &str) -> Result<()> {
+    let leave = |policies: &mut Document| {
+        policies.remove(GROUP);
+        Ok(())
+    };
+    policies::change_namespace(control, name, "Namespace policies does not exist", leave).await
+}
+
+/// Creates a group, or changes those of its rates that are given.
+pub async fn set(
+    control: &Control,
+    group: &str,
+    changes: Vec<(&'static str, Option<i64>)>,
+) -> Result<()> {
+    let _changing = control.lock().await?;
+    let key = Table::ResourceGroup.key(group);
+    let mut stored = control
+        .store
+        .document(key.clone())
+        .await?
+        .unwrap_or_default();
+    for (name, change) in changes {
+        let value = match (change, stored.remove(name)) {
+            (Some(new), _) => Value::from(new),
+            (None, Some(old)) => old,
+            (None, None) => Value::from(-1),
+        };
+        stored.insert(name.to_owned(), value);
+    }
+    // No version check: groups change only under the lock.
+    control.store.set(key, stored).await?;
+    Ok(())
+}
+
+/// Deletes a group that has no namespaces.
+pub async fn delete(control: &Control, group: &str) -> Result<()> {
+    let _changing = control.lock().await?;
+    let namespaces = control.store.list(Table::Namespace.all().into()).await?;
+    let uses =
+        |stored: &Versioned| document(stored).get(GROUP).and_then(Value::as_str) == Some(group);
+    if namespaces.iter().any(|(_, stored)| uses(stored)) {
+        return Err(error::precondition("ResourceGroup is in use"));
+    }
+    if !control
+        .store
+        .delete(Table::ResourceGroup.key(group))
+        .await?
+    {
+        return Err(error::internal(&format!(
+            "path /admin/resourcegroups/{group} not found."
+        )));
+    }
+    Ok(())
+}

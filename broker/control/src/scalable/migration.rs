@@ -1,0 +1,169 @@
+//! Makes an ordinary or partitioned topic a scalable one. Its logs become the first sealed segments.
+
+use super::{admit, bucket_budget, check_new};
+use crate::intents::{Intent, Turn};
+use crate::names::{self, NameKind};
+use crate::partitioned::partition_names;
+use crate::scalable::ScalableCall;
+use crate::scalable::steps::seal;
+use crate::{Control, Result, error};
+use std::collections::BTreeSet;
+use vela_engine::admin::{Answer, TopicRequest, TopicStats};
+use vela_engine::metadata::scalable::{
+    Registration, record_key, subscription_key, subscription_refusal,
+};
+use vela_engine::name::TopicName;
+use vela_engine::scalable::{MANAGED, MAX_MIGRATED, ScalableTopic};
+use vela_log::summary::COMPACTION_CURSOR;
+
+fn topics(name: &TopicName, partitions: Option<u32>) -> Vec<TopicName> {
+    partitions.map_or_else(|| vec![name.clone()], |count| partition_names(name, count))
+}
+
+/// `None` for a partition that no client has used yet.
+async fn stats(control: &Control, name: &TopicName) -> Result<Option<Box<TopicStats>>> {
+    match control
+        .cores
+        .ask(name, TopicRequest::Stats { oldest: false })
+        .await?
+    {
+        Answer::Stats(stats) => Ok(Some(stats)),
+        Answer::NoTopic => Ok(None),
+        other => Err(error::of_answer(name, "", other)),
+    }
+}
+
+/// The clients of a topic that would not follow it. Stream consumers send no metadata, but name themselves by segment.
+fn count_old_clients(name: &TopicName, stats: &TopicStats) -> usize {
+    let suffix = format!("-seg-{}", name.partition().max(0));
+    let is_old = |name: &str, metadata: &[(String, String)]| {
+        !name.ends_with(&suffix) && metadata.iter().all(|(key, _)| key != MANAGED)
+    };
+    let consumers = stats.subscriptions.values().flat_map(|it| &it.consumers);
+    stats
+        .publishers
+        .iter()
+        .filter(|it| is_old(&it.name, &it.metadata))
+        .count()
+        + consumers
+            .filter(|it| is_old(&it.name, &it.metadata))
+            .count()
+}
+
+/// Migrates a topic; with `force` even if it has clients that would not follow it.
+pub async fn migrate(control: &Control, name: &TopicName, force: bool) -> Result<()> {
+    let turn = Turn::of_topic(control, name).await?;
+    let partitions = match names::resolve(control, name).await? {
+        NameKind::Absent => return Err(error::missing(name.as_str())),
+        NameKind::Plain => None,
+        NameKind::Partitioned(stored) => Some(stored.topic.count),
+        NameKind::Scalable => {
+            return Err(error::conflict(&format!(
+                "{} is a scalable topic already",
+                name.scalable()
+            )));
+        }
+    };
+    check_new(control, name).await?;
+    if let Some(count) = partitions.filter(|count| *count > MAX_MIGRATED) {
+        return Err(error::precondition(&format!(
+            "{name} has {count} partitions, at most {MAX_MIGRATED} can be migrated"
+        )));
+    }
+    let (mut clients, mut subscriptions) = (0, BTreeSet::new());
+    for topic in topics(name, partitions) {
+        let stats = stats(control, &topic).await?.unwrap_or_default();
+        clients += count_old_clients(&topic, &stats);
+        let durable = stats.subscriptions.into_iter().filter(|(_, it)| it.durable);
+        for (subscription, _) in durable.filter(|(name, _)| name != COMPACTION_CURSOR) {
+            if !subscriptions.contains(&subscription)
+                && let Some(text) = subscription_refusal(name, subscriptions.len(), &subscription)
+            {
+                return Err(error::precondition(&text));
+            }
+            subscriptions.insert(subscription);
+        }
+    }
+    if clients > 0 && !force {
+        return Err(error::conflict(&format!(
+            "{name} has {clients} producers and consumers that do not use the V5 API and would find it terminated; close them, or use force=true"
+        )));
+    }
+    let record = ScalableTopic::migrated(partitions, bucket_budget(control), control.wall_ms());
+    admit(control, name, &record, record.segments().len()).await?;
+    let topic = name.clone();
+    turn.run(Intent::Scalable(ScalableCall::Migrate {
+        topic,
+        partitions,
+    }))
+    .await
+}
+
+/// The steps. Subscriptions are registered before the successors can take a message, and again for those that were
+/// created until the topics knew that they are segments.
+pub(crate) async fn carry_out(
+    control: &Control,
+    name: &TopicName,
+    partitions: Option<u32>,
+) -> Result<()> {
+    let topics = topics(name, partitions);
+    let mut record = ScalableTopic::migrated(partitions, bucket_budget(control), control.wall_ms());
+    record.properties = match (
+        control.store.partitions(name).await?,
+        control.cores.ask(name, TopicRequest::Properties).await?,
+    ) {
+        (Some(stored), _) => stored.topic.properties,
+        (None, Answer::Properties(properties)) => properties,
+        (None, _) => Default::default(),
+    };
+    control.cores.create_topics(topics.clone(), &[]).await?;
+    register(control, name, &topics).await?;
+    seal(control, &topics).await?;
+    // An earlier attempt may have stored it.
+    control
+        .store
+        .put(record_key(name), record.write(), Some(0))
+        .await?;
+    register(control, name, &topics).await?;
+    tracing::info!(
+        topic = name.scalable(),
+        "the topic was migrated to a scalable one"
+    );
+    Ok(())
+}
+
+async fn register(control: &Control, name: &TopicName, topics: &[TopicName]) -> Result<()> {
+    let mut known = BTreeSet::from_iter(control.store.names(&subscription_key(name, "")).await?);
+    for topic in topics {
+        for (subscription, stats) in stats(control, topic)
+            .await?
+            .unwrap_or_default()
+            .subscriptions
+        {
+            if !stats.durable || subscription == COMPACTION_CURSOR || known.contains(&subscription)
+            {
+                continue;
+            }
+            // It was created after the check, which is no reason to leave the topic terminated.
+            if let Some(text) = subscription_refusal(name, known.len(), &subscription) {
+                tracing::warn!(%topic, text, "a subscription does not follow its topic to the new segments");
+                continue;
+            }
+            let registration = Registration {
+                since: topics.len() as u64,
+                queue: stats.kind == "Shared",
+                properties: stats.properties,
+            };
+            control
+                .store
+                .put(
+                    subscription_key(name, &subscription),
+                    registration.write(),
+                    Some(0),
+                )
+                .await?;
+            known.insert(subscription);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! The calls of several steps on a scalable topic. They run under an intent, so each step can be repeated.
+
+use super::{migration, refusal, subscriptions};
+use crate::deletion::{When, check_clients, delete_topics};
+use crate::partitioned::partition_names;
+use crate::scalable::StoredTopic;
+use crate::topic_list::TopicList;
+use crate::{Control, Result, error};
+use serde::{Deserialize, Serialize};
+use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::metadata::scalable::{drained_key, record_key};
+use vela_engine::metadata::{ClosedTopic, Metadata};
+use vela_engine::name::TopicName;
+use vela_engine::scalable::{Change, ScalableTopic};
+use vela_metadata::keys::{self, KeySet};
+
+/// A call that has passed its checks. The names of variants and fields are stored.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum ScalableCall {
+    /// Changes the layout that has this epoch.
+    Change {
+        topic: TopicName,
+        epoch: u64,
+        change: Change,
+    },
+    /// Makes an ordinary topic a scalable one.
+    Migrate {
+        topic: TopicName,
+        partitions: Option<u32>,
+    },
+    /// Deletes sealed segments, each with its id and its topic.
+    Retire {
+        topic: TopicName,
+        segments: Vec<(u64, TopicName)>,
+    },
+    Unsubscribe {
+        topic: TopicName,
+        subscription: String,
+    },
+    Delete {
+        topic: TopicName,
+        when: When,
+    },
+}
+
+impl ScalableCall {
+    pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
+        match self {
+            Self::Change {
+                topic,
+                epoch,
+                change,
+            } => change_layout(control, topic, *epoch, *change).await,
+            Self::Migrate { topic, partitions } => {
+                migration::carry_out(control, topic, *partitions).await
+            }
+            Self::Retire { topic, segments } => retire(control, topic, segments).await,
+            Self::Unsubscribe {
+                topic,
+                subscription,
+            } => subscriptions::delete(control, topic, subscription).await,
+            Self::Delete { topic, when } => delete(control, topic, *when).await,
+        }
+    }
+
+    pub(crate) fn closed(&self) -> Option<ClosedTopic> {
+        let Self::Delete { topic, .. } = self else {
+            return None;
+        };
+        let topic = topic.clone();
+        Some(ClosedTopic { topic, from: -1 })
+    }
+
+    pub(crate) fn adds_metadata(&self) -> bool {
+        matches!(self, Self::Change { .. } | Self::Migrate { .. })
+    }
+}
+
+/// Terminates topics that exist. When this returns, all that they will ever have is committed.
+pub(crate) async fn seal(control: &Control, names: &[TopicName]) -> Result<()> {
+    for (name, answer) in control
+        .cores
+        .ask_topics(names, || TopicRequest::Terminate)
+        .await?
+    {
+        match answer {
+            Answer::Id { .. } => {}
+            // No answer may end the call, which would leave a sealed segment in the layout as an active one.
+            other => {
+                let why = error::of_answer(name, "", other).to_string();
+                return Err(error::unavailable(&format!(
+                    "{name} is not sealed yet: {why}"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The parents are sealed before any client hears of the children. A reader that has reached the end of a sealed segment
+/// goes on to its children, so nothing may be added to it later.
+async fn change_layout(
+    control: &Control,
+    name: &TopicName,
+    epoch: u64,
+    change: Change,
+) -> Result<()> {
+    let stored = StoredTopic::load(control, name).await?;
+    if stored.record.epoch() != epoch {
+        // An earlier attempt has stored the record, which not every core may have applied then.
+        return stored.replace(control, &stored.record).await;
+    }
+    let next = stored
+        .record
+        .changed(change, control.wall_ms())
+        .map_err(|it| refusal(name, &it))?;
+    let topics = |ids: Vec<u64>| {
+        let segments = ids.into_iter().filter_map(|id| next.segment(id));
+        Vec::from_iter(segments.map(|segment| next.topic_of(name, segment)))
+    };
+    let parents = topics(change.parents());
+    let children = topics((stored.record.next_id()..next.next_id()).collect());
+    // Producers wait from the seal on, so the children's shards must have shown that they can write.
+    control
+        .cores
+        .create_topics([&parents[..], &children[..]].concat(), &[])
+        .await?;
+    seal(control, &parents).await?;
+    stored.replace(control, &next).await?;
+    tracing::info!(
+        topic = name.scalable(),
+        ?change,
+        epoch = next.epoch(),
+        "the layout has changed"
+    );
+    Ok(())
+}
+
+/// The segments leave the layout first, so that no client creates them again.
+async fn retire(control: &Control, name: &TopicName, segments: &[(u64, TopicName)]) -> Result<()> {
+    let stored = StoredTopic::load(control, name).await?;
+    let (ids, topics): (Vec<u64>, Vec<TopicName>) = segments.iter().cloned().unzip();
+    let next = stored.record.without(&ids);
+    stored.replace(control, &next).await?;
+    if !next.has_partitions() {
+        control
+            .store
+            .delete(Metadata::partitioned_entry(name, 0).0)
+            .await?;
+    }
+    delete_topics(control, &topics).await?;
+    for id in &ids {
+        control
+            .store
+            .delete_all(vec![KeySet::Below(drained_key(name, *id, ""))])
+            .await?;
+    }
+    tracing::info!(topic = name.scalable(), segments = ?ids, "deleted sealed segments that nobody needs");
+    Ok(())
+}
+
+/// The record goes last: while it exists, no ordinary topic takes the name.
+async fn delete(control: &Control, name: &TopicName, when: When) -> Result<()> {
+    let Some(stored) = control.store.get(record_key(name)).await? else {
+        return Ok(());
+    };
+    // An unreadable record names no segments. They are found by their names.
+    let listed =
+        ScalableTopic::read(&stored.value).map_or_else(|_| Vec::new(), |it| it.topics(name));
+    // The topic is closed now, so what this finds stays true.
+    check_clients(control, &listed, when).await?;
+    // A shard answers for a topic that is gone only when its deletion is committed, which a list does not wait for.
+    delete_topics(control, &listed).await?;
+    let segments = TopicList::segments_of(control, name);
+    segments
+        .change(|| TopicRequest::Delete { force: true })
+        .await?;
+    let count = control
+        .store
+        .partitions(name)
+        .await?
+        .map_or(0, |it| it.topic.count);
+    delete_topics(
+        control,
+        &[partition_names(name, count), vec![name.clone()]].concat(),
+    )
+    .await?;
+    control
+        .store
+        .delete_all(keys::of_topic(name.as_str()))
+        .await
+}

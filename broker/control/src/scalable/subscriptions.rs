@@ -1,0 +1,197 @@
+//! The subscriptions of a scalable topic. Each is a key of the metadata store, and a cursor on every segment.
+
+use crate::intents::{Intent, Turn};
+use crate::scalable::{ScalableCall, StoredTopic};
+use crate::subscriptions::CONNECTED;
+use crate::{Control, Result, error, policies};
+use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
+use vela_engine::cost;
+use vela_engine::metadata::scalable::{
+    MAX_SUBSCRIPTION_NAME, Registration, drained_key, subscription_key, subscription_refusal,
+};
+use vela_engine::name::TopicName;
+use vela_limiter::{Kind, Owner};
+use vela_metadata::Table;
+
+async fn is_registered(control: &Control, topic: &TopicName, name: &str) -> Result<bool> {
+    Ok(name.len() <= MAX_SUBSCRIPTION_NAME
+        && control
+            .store
+            .get(subscription_key(topic, name))
+            .await?
+            .is_some())
+}
+
+/// Creates a subscription for queue or stream consumers at the first message, unless it exists.
+pub async fn create(control: &Control, topic: &TopicName, name: &str, queue: bool) -> Result<()> {
+    let _turn = Turn::of_topic(control, topic).await?;
+    let stored = StoredTopic::load(control, topic).await?;
+    if !is_registered(control, topic, name).await? {
+        let count = control
+            .store
+            .names(&subscription_key(topic, ""))
+            .await?
+            .len();
+        if let Some(text) = subscription_refusal(topic, count, name) {
+            return Err(error::precondition(&text));
+        }
+        let limit = policies::max_subscriptions(control, topic).await?;
+        if limit > 0 && count as u64 >= limit {
+            let topic = topic.scalable();
+            return Err(error::precondition(&format!(
+                "Topic {topic} has reached its limit of subscriptions: maxSubscriptionsPerTopic is {limit}"
+            )));
+        }
+        let bytes =
+            (cost::SUBSCRIPTION + 2 * name.len() as u64) * stored.record.segments().len() as u64;
+        let admitted = control
+            .account
+            .admit(Kind::Topics, Owner::tenant(topic.tenant()), bytes);
+        admitted.map_err(|cause| error::unavailable(&cause.to_string()))?;
+        let registration = Registration {
+            since: 0,
+            queue,
+            properties: Vec::new(),
+        };
+        // A consumer may have been first.
+        control
+            .store
+            .put(subscription_key(topic, name), registration.write(), Some(0))
+            .await?;
+    }
+    Ok(())
+}
+
+/// Deletes a subscription, if it exists, and closes its consumers.
+pub async fn unsubscribe(control: &Control, topic: &TopicName, name: &str) -> Result<()> {
+    let turn = Turn::of_topic(control, topic).await?;
+    StoredTopic::load(control, topic).await?;
+    if name.len() > MAX_SUBSCRIPTION_NAME {
+        return Ok(());
+    }
+    let (topic, subscription) = (topic.clone(), name.to_owned());
+    turn.run(Intent::Scalable(ScalableCall::Unsubscribe {
+        topic,
+        subscription,
+    }))
+    .await
+}
+
+/// Deletes a subscription from the scalable topics of a namespace, up to the first on which it has consumers.
+pub async fn unsubscribe_namespace(control: &Control, namespace: &str, name: &str) -> Result<()> {
+    for local in control
+        .store
+        .names(&Table::Scalable.below(namespace))
+        .await?
+    {
+        let topic = TopicName::parse(&format!("{namespace}/{local}"))
+            .map_err(|it| error::internal(&it.to_string()))?;
+        if !is_registered(control, &topic, name).await? {
+            continue;
+        }
+        for segment in StoredTopic::load(control, &topic).await?.topics() {
+            if let Answer::Stats(stats) = control
+                .cores
+                .ask(&segment, TopicRequest::Stats { oldest: false })
+                .await?
+                && stats
+                    .subscriptions
+                    .get(name)
+                    .is_some_and(|it| !it.consumers.is_empty())
+            {
+                return Err(error::precondition(CONNECTED));
+            }
+        }
+        unsubscribe(control, &topic, name).await?;
+    }
+    Ok(())
+}
+
+fn about(name: &str, request: SubscriptionRequest) -> TopicRequest {
+    let name = name.to_owned();
+    TopicRequest::Subscription { name, request }
+}
+
+/// The steps of a deletion. The key goes first, or the segments would create their cursors again.
+pub(crate) async fn delete(control: &Control, topic: &TopicName, name: &str) -> Result<()> {
+    control.store.delete(subscription_key(topic, name)).await?;
+    let topics = StoredTopic::load(control, topic).await?.topics();
+    let request = || about(name, SubscriptionRequest::Delete { force: true });
+    for (segment, answer) in control.cores.ask_topics(&topics, request).await? {
+        match answer {
+            Answer::Done | Answer::NoTopic | Answer::NoSubscription => {}
+            // A consumer has subscribed again.
+            Answer::Conflict(_) if is_registered(control, topic, name).await? => {}
+            Answer::Conflict(_) => {
+                return Err(error::unavailable(&format!(
+                    "The broker of {segment} has not seen the deletion yet"
+                )));
+            }
+            other => return Err(error::of_answer(segment, name, other)),
+        }
+    }
+    forget_drained(control, topic, name).await
+}
+
+/// Deletes the marks of a subscription.
+async fn forget_drained(control: &Control, topic: &TopicName, name: &str) -> Result<()> {
+    for key in control
+        .store
+        .names(&Table::Drained.below(topic.path()))
+        .await?
+    {
+        if let Some((id, _)) = key.split_once('/').filter(|(_, of)| *of == name)
+            && let Ok(id) = id.parse()
+        {
+            control.store.delete(drained_key(topic, id, name)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Moves a subscription's cursors. It has no intent, because a cursor that was moved after a restart would skip or
+/// repeat messages that the caller has not meant. The lock keeps the layout as it is.
+pub async fn move_cursors(
+    control: &Control,
+    topic: &TopicName,
+    name: &str,
+    request: SubscriptionRequest,
+) -> Result<()> {
+    let _turn = Turn::of_topic(control, topic).await?;
+    let StoredTopic { record, .. } = StoredTopic::load(control, topic).await?;
+    if !is_registered(control, topic, name).await? {
+        let topic = topic.scalable();
+        return Err(error::not_found(&format!(
+            "Subscription {name} not found for topic {topic}"
+        )));
+    }
+    let mut together = Vec::new();
+    for segment in record.segments() {
+        let log = record.topic_of(topic, segment);
+        if segment.is_active() || !matches!(request, SubscriptionRequest::ResetToTime(_)) {
+            together.push(log);
+            continue;
+        }
+        // A group must go back to each segment before a descendant delivers anything again. Parents have lower ids.
+        ask_each(control, &[log], name, &request).await?;
+        (control.store.delete(drained_key(topic, segment.id, name))).await?;
+    }
+    ask_each(control, &together, name, &request).await?;
+    Ok(())
+}
+
+async fn ask_each(
+    control: &Control,
+    segments: &[TopicName],
+    name: &str,
+    request: &SubscriptionRequest,
+) -> Result<()> {
+    let request = || about(name, request.clone());
+    for (segment, answer) in control.cores.ask_topics(segments, request).await? {
+        match answer {
+            Answer::Done | Answer::NoTopic => {}
+            other => return Err(error::of_answer(segment, name, other)),
+        }
+    }
+    Ok(())
+}

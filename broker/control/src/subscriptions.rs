@@ -1,0 +1,124 @@
+//! Creating subscriptions of ordinary topics.
+
+use crate::cores::CoreClient;
+use crate::intents::{CallEnd, Intent, Turn};
+use crate::namespaces::auto_creation;
+use crate::partitioned::partitions_on_first_use;
+use crate::{Control, Refusal, Result, error};
+use serde::{Deserialize, Serialize};
+use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::name::TopicName;
+use vela_log::Position;
+
+/// Why a subscription is not deleted.
+pub const CONNECTED: &str = "Subscription has active connected consumers";
+
+/// The start of the entry at `position`.
+pub fn cursor_at(position: Position) -> CursorTarget {
+    CursorTarget {
+        position,
+        batch_index: -1,
+        excluded: false,
+    }
+}
+
+/// A subscription that is to be created.
+#[derive(Serialize, Deserialize)]
+pub struct NewSubscription {
+    /// A plain or partitioned topic.
+    pub topic: TopicName,
+    /// Its own name.
+    pub name: String,
+    /// Where it begins.
+    pub at: CursorTarget,
+    /// Its properties.
+    pub properties: Vec<(String, String)>,
+    /// Whether other clusters follow it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replicated: bool,
+}
+
+impl NewSubscription {
+    /// Creates it, and its topic if auto-creation allows that.
+    pub async fn create(self, control: &Control) -> Result<()> {
+        let (store, topic) = (&control.store, &self.topic);
+        if store.partitions(topic).await?.is_some()
+            || partitions_on_first_use(control, topic, Refusal::Precondition)
+                .await?
+                .is_some()
+        {
+            let turn = Turn::of_topic(control, topic).await?;
+            return turn.run(Intent::Subscribe(self)).await;
+        }
+        let create_topic = store.parent(topic).await?.is_some() && !store.is_beyond(topic).await?
+            || topic.partition() < 0 && auto_creation(control, topic).await?.allowed;
+        let answer = control.cores.ask(topic, self.request(create_topic)).await?;
+        if self.replicated && matches!(answer, Answer::Done) {
+            replicate(&control.cores, std::slice::from_ref(topic), &self.name).await?;
+        }
+        self.outcome(vec![(topic, answer)])
+    }
+
+    /// Creates it on all partitions. A partition's refusal is the answer.
+    pub(crate) async fn carry_out(&self, control: &Control) -> Result<CallEnd> {
+        let names = control.store.partition_names(&self.topic).await?;
+        let answers = control
+            .cores
+            .ask_topics(&names, || self.request(true))
+            .await?;
+        if self.replicated {
+            replicate(&control.cores, &names, &self.name).await?;
+        }
+        Ok(self.outcome(answers).map(|()| Vec::new()))
+    }
+
+    fn request(&self, create_topic: bool) -> TopicRequest {
+        TopicRequest::Subscription {
+            name: self.name.clone(),
+            request: SubscriptionRequest::Create {
+                at: self.at,
+                properties: self.properties.clone(),
+                create_topic,
+            },
+        }
+    }
+
+    fn outcome(&self, answers: Vec<(&TopicName, Answer)>) -> Result<()> {
+        let (mut created, mut existed) = (false, false);
+        for (name, answer) in answers {
+            match answer {
+                Answer::Done => created = true,
+                Answer::Exists => existed = true,
+                Answer::NoTopic => {
+                    return Err(error::precondition(
+                        "Topic does not exist and cannot be auto-created",
+                    ));
+                }
+                other => return Err(error::of_answer(name, &self.name, other)),
+            }
+        }
+        if existed && !created {
+            return Err(error::conflict("Subscription already exists for topic"));
+        }
+        Ok(())
+    }
+}
+
+/// Makes a new subscription a replicated one, where it exists and the broker allows that.
+pub(crate) async fn replicate(
+    cores: &CoreClient,
+    topics: &[TopicName],
+    subscription: &str,
+) -> Result<()> {
+    let request = || TopicRequest::Subscription {
+        name: subscription.to_owned(),
+        request: SubscriptionRequest::SetReplicated(true),
+    };
+    for (name, answer) in cores.ask_topics(topics, request).await? {
+        match answer {
+            Answer::Done | Answer::NoTopic | Answer::NoSubscription | Answer::NotAllowed(_) => {}
+            other => return Err(error::of_answer(name, subscription, other)),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! Creating, changing and deleting tenants.
+
+use crate::audit::Actor;
+use crate::deletion::{check_namespace, namespaces_of};
+use crate::geo::lists;
+use crate::intents::{Intent, Scope, Turn};
+use crate::{Control, Result, error};
+use serde_json::{Map, Value};
+use vela_metadata::{Document, Table};
+
+async fn check_clusters(control: &Control, tenant: &Document) -> Result<()> {
+    let known = control.store.names(Table::Cluster.all()).await?;
+    match lists::names(tenant.get("allowedClusters"))
+        .iter()
+        .all(|it| known.contains(it))
+    {
+        true => Ok(()),
+        false => Err(error::precondition("Clusters do not exist")),
+    }
+}
+
+/// Creates a tenant with its roles and clusters.
+pub async fn create(control: &Control, actor: &Actor, name: &str, stored: Document) -> Result<()> {
+    let _turn = Turn::take(control, Scope::named(name)).await?;
+    check_clusters(control, &stored).await?;
+    let text = Value::Object(stored.clone()).to_string();
+    let key = Table::Tenant.key(name);
+    if !control.store.put(key, text, Some(0)).await? {
+        return Err(error::conflict("Tenant already exist"));
+    }
+    actor.log_changes("tenant", name, &Map::new(), &stored);
+    Ok(())
+}
+
+/// Replaces them.
+pub async fn update(control: &Control, actor: &Actor, name: &str, stored: Document) -> Result<()> {
+    let _changing = control.lock().await?;
+    check_clusters(control, &stored).await?;
+    let Some(before) = control.store.tenant(name).await? else {
+        return Err(error::not_found(&format!("Tenant {name} not found")));
+    };
+    let allowed = lists::names(stored.get("allowedClusters"));
+    lists::check_narrowing(control, &format!("{name}/"), &allowed).await?;
+    let text = Value::Object(stored.clone()).to_string();
+    control
+        .store
+        .put(Table::Tenant.key(name), text, None)
+        .await?;
+    actor.log_changes("tenant", name, &before, &stored);
+    Ok(())
+}
+
+/// Deletes a tenant; with `force` its namespaces too.
+pub async fn delete(control: &Control, name: String, force: bool) -> Result<()> {
+    if force && !control.settings().force_delete_tenant_allowed {
+        return Err(error::not_allowed(
+            "Broker doesn't allow forced deletion of tenants",
+        ));
+    }
+    let turn = Turn::for_deletion(control, Scope::named(&name)).await?;
+    if control.store.tenant(&name).await?.is_none() {
+        return Err(error::not_found("Tenant doesn't exist"));
+    }
+    let namespaces = namespaces_of(control, &name).await?;
+    if !namespaces.is_empty() && !force {
+        return Err(error::conflict("The tenant still has active namespaces"));
+    }
+    if let Some(text) = lists::find_use(control, &format!("{name}/"), |_| true).await? {
+        return Err(error::precondition(&text));
+    }
+    for namespace in &namespaces {
+        check_namespace(control, namespace, true).await?;
+    }
+    turn.run(Intent::DeleteTenant(name)).await
+}

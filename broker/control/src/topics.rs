@@ -1,0 +1,220 @@
+//! Creating, deleting and terminating topics.
+
+use crate::deletion::{TopicDeletion, When};
+use crate::geo::{events, lists, remote_topics};
+use crate::intents::{CallEnd, Intent, Turn};
+use crate::topic_list::TopicList;
+use crate::{Control, Result, error, scalable};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use vela_engine::TOO_MANY;
+use vela_engine::admin::{Answer, SkippedId, SubscriptionRequest, TopicRequest};
+use vela_engine::name::{Domain, TopicName};
+use vela_engine::watch::is_system_topic;
+use vela_log::Position;
+use vela_metadata::Table;
+use vela_metadata::keys::{self, DOMAINS};
+
+/// Whether `more` new topics would exceed the limit of the namespace of `name`. False if `name` exists already. As in
+/// Pulsar, non-persistent topics do not count, but partitioned ones are refused like others.
+pub async fn is_full(control: &Control, name: &TopicName, more: u32) -> Result<bool> {
+    let namespace = control.store.namespace_of(name).await?;
+    let limit = namespace.get("max_topics_per_namespace");
+    let limit = limit
+        .and_then(Value::as_u64)
+        .unwrap_or_else(|| control.settings().max_topics_per_namespace);
+    if limit == 0
+        || is_system_topic(name.local())
+        || name.domain() == Domain::NonPersistent && more == 1
+    {
+        return Ok(false);
+    }
+    let mut list = TopicList::new(control, name.namespace(), &DOMAINS);
+    let scalable = control
+        .store
+        .names(&Table::Scalable.below(name.namespace()))
+        .await?;
+    let mut after = u64::from(more) + scalable.len() as u64;
+    while let Some(topics) = list.next().await? {
+        if topics.iter().any(|topic| topic == name.as_str()) {
+            return Ok(false);
+        }
+        let counted = topics
+            .iter()
+            .filter(|topic| topic.starts_with("persistent://"))
+            .filter(|topic| !topic.rsplit('/').next().is_some_and(is_system_topic));
+        after += counted.count() as u64;
+    }
+    Ok(after > limit)
+}
+
+/// Creates a plain topic, or a missing partition.
+pub async fn create(
+    control: &Control,
+    name: &TopicName,
+    properties: &[(String, String)],
+) -> Result<()> {
+    let turn = Turn::of_topic(control, name).await?;
+    scalable::refuse_taken(control, name).await?;
+    if control.store.partitions(name).await?.is_some() {
+        return Err(error::exists());
+    }
+    if name.partition() >= 0 {
+        let local = name.local();
+        let base = name.base().rsplit('/').next().unwrap_or_default();
+        match control.store.parent(name).await? {
+            None => {
+                return Err(error::precondition(&format!(
+                    "Can't create topic {local} with \"-partition-\" followed by numeric value if there isn't a partitioned \
+                     topic {base} created."
+                )));
+            }
+            Some(parent) if name.partition().unsigned_abs() >= parent.topic.count => {
+                return Err(error::precondition(&format!(
+                    "Can't create topic {local} with \"-partition-\" followed by a number smaller than number of partition of \
+                     partitioned topic {base}"
+                )));
+            }
+            Some(_) => {}
+        }
+    }
+    if name.partition() < 0 && is_full(control, name, 1).await? {
+        // A conflict here, as in Pulsar.
+        return Err(error::conflict(TOO_MANY));
+    }
+    let before = control
+        .cores
+        .create_topics(vec![name.clone()], properties)
+        .await?;
+    if !before.is_empty() {
+        return Err(error::exists());
+    }
+    drop(turn);
+    events::follow_created(control, name).await?;
+    remote_topics::spread(control, name, 0).await?;
+    Ok(())
+}
+
+/// Deletes a plain topic or a partition; with `force` even if it has clients or is replicated.
+pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<()> {
+    scalable::refuse_taken(control, name).await?;
+    if control.store.partitions(name).await?.is_some() {
+        let text = format!(
+            "{name} is a partitioned topic, instead of calling delete topic, please call delete-partitioned-topic."
+        );
+        return Err(error::conflict(&text));
+    }
+
+    if !force
+        && let Err(refusal) = lists::check_deletion(control, name).await
+        && control.cores.exists(name).await?
+    {
+        return Err(refusal);
+    }
+    // As in Pulsar, its schemas and policies are deleted too, whatever `deleteSchema` says.
+    if name.partition() < 0 && has_metadata(control, name).await? {
+        let turn = Turn::of_topic(control, name).await?;
+        scalable::refuse_taken(control, name).await?;
+        if control.cores.exists(name).await? {
+            let deletion = TopicDeletion {
+                topic: name.clone(),
+                partitions: None,
+                when: When::of(force),
+            };
+            return deletion.run(control, turn).await;
+        }
+    }
+    match control
+        .cores
+        .ask(name, TopicRequest::Delete { force })
+        .await?
+    {
+        Answer::Done => Ok(()),
+        // As in Pulsar: a non-persistent topic stores nothing that could be missing.
+        Answer::NoTopic if name.domain() == Domain::NonPersistent => Ok(()),
+        other => Err(error::of_answer(name, "", other)),
+    }
+}
+
+/// Whether a topic has keys of its own. Otherwise its deletion is one step.
+async fn has_metadata(control: &Control, name: &TopicName) -> Result<bool> {
+    for keys in keys::of_topic(name.as_str()) {
+        if !control.store.existing(keys).await?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Terminates all partitions, and returns the last position of each.
+pub async fn terminate_partitions(control: &Control, name: &TopicName) -> Result<Vec<Position>> {
+    let turn = Turn::of_topic(control, name).await?;
+    turn.run_for_answer(Intent::Terminate(name.clone())).await
+}
+
+/// The steps of that. Whatever a partition answers ends the call.
+pub(crate) async fn terminate_all(control: &Control, topic: &TopicName) -> Result<CallEnd> {
+    let names = control.store.partition_names(topic).await?;
+    let answers = control
+        .cores
+        .ask_topics(&names, || TopicRequest::Terminate)
+        .await?;
+    let last = answers.into_iter().map(|(name, answer)| match answer {
+        Answer::Id { position, .. } => Ok(position),
+        other => Err(error::of_answer(name, "", other)),
+    });
+    Ok(last.collect())
+}
+
+/// Refuses to move cursors of a scalable topic by its ordinary name, which reaches only the segments
+/// that it was migrated from.
+pub async fn check_change(
+    control: &Control,
+    name: &TopicName,
+    request: &TopicRequest,
+) -> Result<()> {
+    use SubscriptionRequest::*;
+    let moves_cursors = match request {
+        TopicRequest::Subscription { request, .. } => match request {
+            SkipIds(ids) => return check_ids(control, name, ids).await,
+            SkipAll | Skip(_) | ResetTo(_) | ResetToTime(_) | ExpireBefore(_) | ExpireTo(_) => true,
+            Create { .. }
+            | Delete { .. }
+            | Peek(_)
+            | Analyze(_)
+            | Scheduled { .. }
+            | Properties
+            | SetProperties(_)
+            | IsReplicated
+            | SetReplicated(_) => false,
+        },
+        other => matches!(
+            other,
+            TopicRequest::Truncate | TopicRequest::ClearBacklog | TopicRequest::ExpireAll { .. }
+        ),
+    };
+    match moves_cursors {
+        true => scalable::refuse_taken(control, name).await,
+        false => Ok(()),
+    }
+}
+
+/// Ids of those segments pass. One of a later segment could look like an acknowledged one there.
+async fn check_ids(control: &Control, name: &TopicName, ids: &[SkippedId]) -> Result<()> {
+    if !scalable::is_taken(control, name).await? {
+        return Ok(());
+    }
+    let mut ledgers = BTreeSet::new();
+    for id in ids {
+        let request = TopicRequest::Entry(id.position);
+        if ledgers.insert(id.position.ledger)
+            && !matches!(
+                control.cores.ask(name, request).await?,
+                Answer::Entry { .. }
+            )
+        {
+            return Err(scalable::taken(name));
+        }
+    }
+    Ok(())
+}

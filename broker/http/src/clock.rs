@@ -1,0 +1,43 @@
+//! The time of day, and its text.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The end of the year 9999, milliseconds since the Unix epoch.
+const LAST_MS: u64 = 253_402_300_799_999;
+
+/// Milliseconds since the Unix epoch.
+pub(super) fn wall_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A time in the format of Pulsar's headers: without trailing zeros in the fraction.
+pub(super) fn time(milliseconds: u64) -> String {
+    // The time comes from a client, and the formatter supports only four-digit years.
+    let at = SystemTime::UNIX_EPOCH + Duration::from_millis(milliseconds.min(LAST_MS));
+    let text = humantime::format_rfc3339_millis(at).to_string();
+    // The fraction is always present, so the zeros of the seconds stay.
+    let text = text.trim_end_matches(['Z', '0']).trim_end_matches('.');
+    format!("{text}Z")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::time;
+
+    #[test]
+    fn times_end_where_their_digits_do() {
+        assert_eq!(time(1_796_020_866_884), "2026-11-30T06:41:06.884Z");
+        assert_eq!(time(1_796_020_870_940), "2026-11-30T06:41:10.94Z");
+        assert_eq!(time(1_796_020_870_000), "2026-11-30T06:41:10Z");
+        assert_eq!(time(0), "1970-01-01T00:00:00Z");
+    }
+
+    /// A publish time or an event time is whatever its producer says.
+    #[test]
+    fn times_beyond_the_calendar_are_its_end() {
+        for far in [253_402_300_800_000, u64::MAX / 2, u64::MAX] {
+            assert_eq!(time(far), "9999-12-31T23:59:59.999Z");
+        }
+    }
+}

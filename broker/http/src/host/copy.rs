@@ -1,0 +1,187 @@
+//! Creates on the new cluster what the clients of a namespace need there. What exists is left as it is.
+
+use super::unreached;
+use axum::http::{Method, StatusCode};
+use futures_util::future::try_join_all;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use vela_control::migration::MigrationPlan;
+use vela_control::store::document;
+use vela_control::topic_list::{TopicList, parsed};
+use vela_control::{Control, Result};
+use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::authorization::permissions::{AUTH_POLICIES, DESTINATION_AUTH};
+use vela_engine::name::TopicName;
+use vela_engine::watch::is_system_topic;
+use vela_log::summary::COMPACTION_CURSOR;
+use vela_metadata::keys::DOMAINS;
+use vela_metadata::policy::namespace;
+use vela_metadata::{Document, Table};
+use vela_remote::{RemoteCluster, encode, topic_path};
+
+/// Topics that are copied at once. The others wait.
+const AT_ONCE: usize = 8;
+/// Policies that name something of this cluster, or may hold its credentials.
+const NOT_COPIED: [&str; 4] = [
+    "allowed_clusters",
+    "migrated",
+    "offload_policies",
+    "resource_group_name",
+];
+
+pub(super) struct Copier<'a> {
+    api: &'a Control,
+    remote: RemoteCluster,
+    /// `tenant/namespace`.
+    name: &'a str,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(api: &'a Control, plan: &MigrationPlan, name: &'a str) -> Result<Self> {
+        let remote = RemoteCluster::new(plan.new_cluster().url(), &plan.urls, &api.settings())
+            .map_err(unreached)?;
+        Ok(Self { api, remote, name })
+    }
+
+    async fn get(&self, path: &str) -> Result<Option<Value>> {
+        let answer = self
+            .remote
+            .call(Method::GET, path, None)
+            .await
+            .map_err(unreached)?;
+        match answer.status {
+            StatusCode::OK => Ok(Some(answer.json())),
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => Err(unreached(format!(
+                "the new cluster refused GET {path}: {}",
+                answer.refusal()
+            ))),
+        }
+    }
+
+    /// 409 is a failure too, because it may mean a limit. What exists is found by the next attempt.
+    async fn create(&self, path: &str, body: Value) -> Result<()> {
+        let answer = self
+            .remote
+            .call(Method::PUT, path, Some(&body))
+            .await
+            .map_err(unreached)?;
+        match answer.status.is_success() {
+            true => Ok(()),
+            false => Err(unreached(format!(
+                "the new cluster refused PUT {path}: {}",
+                answer.refusal()
+            ))),
+        }
+    }
+
+    /// The tenant, and the namespace with its policies and permissions.
+    pub(super) async fn namespace(&self, policies: &Document) -> Result<()> {
+        let (tenant, local) = self.name.split_once('/').unwrap_or_default();
+        let path = format!("/admin/v2/namespaces/{}/{}", encode(tenant), encode(local));
+        if let Some(there) = self.get(&path).await? {
+            // Its clients would be sent to and fro.
+            return match there.get("migrated").and_then(Value::as_bool) {
+                Some(true) => Err(unreached(format!(
+                    "the namespace is marked as migrated on the new cluster too: POST false to its {path}/migration"
+                ))),
+                _ => Ok(()),
+            };
+        }
+        let settings = self.get("/admin/v2/brokers/configuration/runtime").await?;
+        let cluster = settings
+            .as_ref()
+            .and_then(|it| it.get("clusterName")?.as_str());
+        let cluster = cluster
+            .ok_or_else(|| unreached("the new cluster does not tell its clusterName".to_owned()))?;
+        let of_tenant = format!("/admin/v2/tenants/{}", encode(tenant));
+        if self.get(&of_tenant).await?.is_none() {
+            let mut owner = self.api.store.tenant(tenant).await?.unwrap_or_default();
+            owner.insert("allowedClusters".into(), json!([cluster]));
+            self.create(&of_tenant, owner.into()).await?;
+        }
+        let policies = self.policies_for(cluster, policies.clone()).await?;
+        self.create(&path, policies.into()).await
+    }
+
+    async fn policies_for(&self, cluster: &str, policies: Document) -> Result<Document> {
+        let mut policies = namespace::moved(policies, &self.api.cluster, cluster);
+        policies.retain(|field, _| !NOT_COPIED.contains(&field.as_str()));
+        policies.insert("replication_clusters".into(), json!([cluster]));
+        let mut of_topics = Document::new();
+        for domain in DOMAINS {
+            let prefix = Table::TopicPolicies.below(format!("{domain}/{}", self.name));
+            for (_, stored) in self.api.store.list(prefix).await? {
+                if let Some(Value::Object(granted)) = document(&stored).remove(DESTINATION_AUTH) {
+                    of_topics.extend(granted);
+                }
+            }
+        }
+        if let Value::Object(auth) = policies.entry(AUTH_POLICIES).or_insert_with(|| json!({})) {
+            auth.insert(DESTINATION_AUTH.into(), of_topics.into());
+        }
+        Ok(policies)
+    }
+
+    /// The topics, with their partitions and durable subscriptions.
+    pub(super) async fn topics(&self) -> Result<()> {
+        // The list leaves out the topics of a damaged shard.
+        self.api.cores.check_shards(self.name).await?;
+        for domain in DOMAINS {
+            let names = self.api.store.partitioned_of(domain, self.name).await?;
+            for name in parsed(&names) {
+                let found = self.api.store.partitions(&name).await?;
+                if let Some(found) = found.filter(|_| !is_system_topic(name.local())) {
+                    self.remote
+                        .ensure_topic(name.as_str(), found.topic.count, true)
+                        .await
+                        .map_err(|why| unreached(format!("{name}: {why}")))?;
+                }
+            }
+        }
+        let mut list = TopicList::new(self.api, self.name, &["persistent"]);
+        loop {
+            let Some(mut names) = list.next_parsed().await? else {
+                return Ok(());
+            };
+            names.retain(|name| !is_system_topic(name.local()));
+            for some in names.chunks(AT_ONCE) {
+                let copies = Vec::from_iter(some.iter().map(|name| self.topic(name)));
+                try_join_all(copies).await?;
+            }
+        }
+    }
+
+    async fn topic(&self, name: &TopicName) -> Result<()> {
+        let request = TopicRequest::Stats { oldest: false };
+        let mut subscriptions = match self.api.cores.ask(name, request).await? {
+            Answer::Stats(stats) => stats.subscriptions,
+            Answer::NoTopic => return Ok(()),
+            other => return Err(vela_control::error::unexpected(&other)),
+        };
+        if name.partition() < 0 {
+            self.remote
+                .ensure_topic(name.as_str(), 0, true)
+                .await
+                .map_err(|why| unreached(format!("{name}: {why}")))?;
+        }
+        let topic = topic_path(name.as_str());
+        let there = self.get(&format!("{topic}/subscriptions")).await?;
+        if let Some(Value::Array(there)) = there {
+            for existing in there.iter().filter_map(Value::as_str) {
+                subscriptions.remove(existing);
+            }
+        }
+        for (subscription, stats) in subscriptions {
+            // A durable subscription with a reader's name would lock that reader out.
+            if stats.durable && subscription != COMPACTION_CURSOR {
+                let (encoded, replicated) = (encode(&encode(&subscription)), stats.replicated);
+                let path = format!("{topic}/subscription/{encoded}?replicated={replicated}");
+                let properties = BTreeMap::from_iter(stats.properties);
+                let earliest = json!({ "ledgerId": -1, "entryId": -1, "properties": properties });
+                self.create(&path, earliest).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,95 @@
+//! The cores of this broker, through their mailboxes.
+
+use crate::Broker;
+use crate::pool::Pool;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use vela_control::{ErrorKind, Result};
+use vela_engine::admin::{Answer, Request, Responder, TopicRequest};
+use vela_engine::message::CoreId;
+use vela_limiter::Owner;
+
+/// Requests to cores that may be in flight at once; further ones wait.
+const IN_FLIGHT: u64 = 64;
+/// Requests for statistics are charged only when they are answered. So one at a time may be in flight to a core for
+/// every so many bytes of the account's working size; further ones wait.
+const MEMORY_PER_REPORT: u64 = 64 << 20;
+/// The pause before a full mailbox is tried again.
+const RETRY: Duration = Duration::from_millis(5);
+
+/// Sends requests to the cores, and bounds their number.
+pub(super) struct CoreMail {
+    broker: Arc<dyn Broker>,
+    in_flight: Pool,
+    /// By core.
+    reports: Vec<Pool>,
+    /// The time of a request, for errors.
+    timeout: Duration,
+}
+
+impl CoreMail {
+    pub(super) fn new(broker: Arc<dyn Broker>, timeout: Duration) -> Self {
+        let reports = broker.account().part(MEMORY_PER_REPORT, IN_FLIGHT).max(1);
+        Self {
+            reports: (0..broker.topology().routing.cores())
+                .map(|_| Pool::new(reports))
+                .collect(),
+            broker,
+            in_flight: Pool::new(IN_FLIGHT),
+            timeout,
+        }
+    }
+
+    /// Sends a request to a core of this broker.
+    pub(super) async fn ask(
+        &self,
+        core: CoreId,
+        request: Request,
+        owner: Owner,
+        deadline: Instant,
+    ) -> Result<Answer> {
+        let inner = match &request {
+            Request::Fenced { request, .. } => request,
+            other => other,
+        };
+        let pool = match inner {
+            Request::Topic {
+                request:
+                    TopicRequest::Stats { .. }
+                    | TopicRequest::InternalStats
+                    | TopicRequest::Subscriptions,
+                ..
+            } => self.reports.get(usize::from(core)),
+            _ => None,
+        };
+        let permit = pool.unwrap_or(&self.in_flight).take(owner);
+        let Ok(_permit) = tokio::time::timeout_at(deadline, permit).await else {
+            let seconds = self.timeout.as_secs();
+            return Err(ErrorKind::Unavailable.with(&format!(
+                "Other requests have been waiting for cores for {seconds} s; see GET /admin/v2/brokers/health"
+            )));
+        };
+        match tokio::time::timeout_at(deadline, self.tell(core, request)).await {
+    Ok(answer) => answer.ok_or_else(|| ErrorKind::Unavailable.with("The broker is stopping")),
+    Err(_) => Err(ErrorKind::OutcomeUnknown.with(&format!(
+        "Core {core} did not answer within {} s; whether a change was made is not known. See GET /admin/v2/brokers/health",
+        self.timeout.as_secs()
+    ))),
+}
+    }
+
+    /// The same without limits. `None` if the core has stopped.
+    pub(super) async fn tell(&self, core: CoreId, request: Request) -> Option<Answer> {
+        let (sender, receiver) = oneshot::channel();
+        // The HTTP client may have disconnected.
+        let responder = Responder::new(move |answer| drop(sender.send(answer)));
+        let mut message = (responder, Box::new(request));
+        while let Err(back) = self.broker.ask(core, message.0, message.1) {
+            message = back;
+            tokio::time::sleep(RETRY).await;
+        }
+        receiver.await.ok()
+    }
+}

@@ -1,0 +1,129 @@
+//! The metadata store, through its thread.
+
+use super::WebHost;
+use async_trait::async_trait;
+use bytes::Bytes;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use vela_control::host::{Guard, MetadataStore, Versioned};
+use vela_control::{ControlError, ErrorKind, Refusal, Result};
+use vela_store::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
+
+/// How long a change may take to be stored and applied by every core.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+fn callback() -> (
+    Box<dyn FnOnce(MetaResult) + Send>,
+    oneshot::Receiver<MetaResult>,
+) {
+    let (sender, receiver) = oneshot::channel();
+    let done = move |result: MetaResult| {
+        // The HTTP client may have disconnected.
+        let _ = sender.send(result);
+    };
+    (Box::new(done), receiver)
+}
+
+async fn reply(receiver: oneshot::Receiver<MetaResult>) -> Result<MetaResult> {
+    match tokio::time::timeout(TIMEOUT, receiver).await {
+        Ok(result) => Ok(result.unwrap_or(Err(MetaError::Closed))),
+        Err(_) => Err(ErrorKind::OutcomeUnknown.with(&format!(
+            "the change was not stored and taken over by every core within {} s; see GET /admin/v2/brokers/health",
+            TIMEOUT.as_secs()
+        ))),
+    }
+}
+
+/// The error for a result that its request has no use for.
+fn failure(result: MetaResult) -> ControlError {
+    let error = result.map_or_else(
+        |error| error,
+        |reply| MetaError::Unavailable(format!("unexpected answer {reply:?}")),
+    );
+    let kind = match error {
+        MetaError::Backpressure | MetaError::Closed => ErrorKind::Unavailable,
+        MetaError::TooLarge { .. } => ErrorKind::Refused(Refusal::TooLarge),
+        MetaError::Conflict { .. } => ErrorKind::Refused(Refusal::Conflict),
+        _ => ErrorKind::Internal,
+    };
+    kind.with(&error.to_string())
+}
+
+fn versioned(
+    vela_store::meta::Versioned { value, version }: vela_store::meta::Versioned,
+) -> Versioned {
+    Versioned { value, version }
+}
+
+impl WebHost {
+    async fn send(&self, request: MetaRequest) -> Result<MetaResult> {
+        let (done, receiver) = callback();
+        self.broker.metadata(request, done);
+        reply(receiver).await
+    }
+}
+
+#[async_trait]
+impl MetadataStore for WebHost {
+    async fn get(&self, key: String) -> Result<Option<Versioned>> {
+        match self.send(MetaRequest::Get { key }).await? {
+            Ok(MetaReply::Value(value)) => Ok(value.map(versioned)),
+            other => Err(failure(other)),
+        }
+    }
+
+    async fn list(&self, prefix: String, with_values: bool) -> Result<Vec<(String, Versioned)>> {
+        let (done, receiver) = callback();
+        match with_values {
+            true => self.broker.metadata(MetaRequest::List { prefix }, done),
+            false => self
+                .broker
+                .metadata_keys(prefix, done)
+                .map_err(|it| failure(Err(it)))?,
+        }
+        match reply(receiver).await? {
+            Ok(MetaReply::List(all)) => Ok(all
+                .into_iter()
+                .map(|(key, it)| (key, versioned(it)))
+                .collect()),
+            other => Err(failure(other)),
+        }
+    }
+
+    async fn put(&self, key: String, value: Bytes, expected: Option<u64>) -> Result<Option<u64>> {
+        match self
+            .send(MetaRequest::Put {
+                key,
+                value,
+                expected,
+            })
+            .await?
+        {
+            Ok(MetaReply::Version(version)) => Ok(Some(version)),
+            Err(MetaError::Conflict { .. }) => Ok(None),
+            other => Err(failure(other)),
+        }
+    }
+
+    async fn delete(&self, key: String) -> Result<bool> {
+        let expected = None;
+        match self.send(MetaRequest::Delete { key, expected }).await? {
+            Ok(_) => Ok(true),
+            Err(MetaError::Absent(_)) => Ok(false),
+            other => Err(failure(other)),
+        }
+    }
+
+    async fn lock(&self) -> Result<Guard> {
+        Ok(Box::new(self.changes.lock().await?))
+    }
+
+    async fn upgrade(&self) -> Result<(), String> {
+        if let Some(peers) = &self.peers {
+            return peers.cluster.node.upgrade().await;
+        }
+        let directory = self.broker.directory().ok_or("the broker is stopping")?;
+        let task = tokio::task::spawn_blocking(move || directory.upgrade());
+        task.await.map_err(|error| error.to_string())?
+    }
+}

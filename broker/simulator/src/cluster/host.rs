@@ -1,0 +1,315 @@
+//! A simulated process as the host of its control plane.
+
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
+use futures_util::lock::Mutex;
+use send_wrapper::SendWrapper;
+use vela_bucket::Clock;
+use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
+use vela_config::Settings;
+use vela_control::forward::{self, InventoryCall, ShardCall};
+use vela_control::host::{
+    CallError, CallLimits, EventProducer, Guard, MemoryLease, MetadataStore, OtherClusters,
+    ShardLinks, Versioned,
+};
+use vela_control::jobs::JobReport;
+use vela_control::migration::MigrationPlan;
+use vela_control::{Control, ErrorKind, Host, Refusal, Result, engine_calls};
+use vela_engine::CoreId;
+use vela_engine::admin::{Answer, Request, ShardInventory, TopicRequest};
+use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_engine::name::TopicName;
+use vela_limiter::Owner;
+use vela_log::{Format, Position};
+use vela_metadata::{Document, Table};
+
+use super::web::TIMEOUT_MS;
+use super::{Planted, Process};
+
+/// The control plane wants futures that can be sent, and the simulation has one thread.
+pub(super) struct SimulatedHost {
+    process: SendWrapper<Weak<Process>>,
+    settings: Arc<Settings>,
+    planted: Planted,
+    lock: Arc<Mutex<()>>,
+}
+
+/// Memory is not short here.
+struct AnyBytes;
+
+impl MemoryLease for AnyBytes {
+    fn grow_to(&mut self, _: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn set(&mut self, _: u64) {}
+}
+
+impl SimulatedHost {
+    pub(super) fn new(process: &Rc<Process>) -> Self {
+        Self {
+            process: SendWrapper::new(Rc::downgrade(process)),
+            settings: process.config.jobs.clone().unwrap_or_default(),
+            planted: process.config.planted,
+            lock: Arc::default(),
+        }
+    }
+
+    fn process(&self) -> Rc<Process> {
+        self.process.upgrade().expect("its tasks end with it")
+    }
+
+    fn on<'a, T, F: Future<Output = T> + 'a>(
+        &self,
+        work: impl FnOnce(Rc<Process>) -> F,
+    ) -> SendWrapper<LocalBoxFuture<'a, T>> {
+        SendWrapper::new(Box::pin(work(self.process())))
+    }
+
+    /// `None` is a conflict.
+    async fn metadata(&self, request: MetadataRequest) -> Result<Option<MetadataReply>> {
+        let ((sender, reply), deadline_ms) = (oneshot::channel(), self.now_ms() + TIMEOUT_MS);
+        self.process()
+            .handle()
+            .metadata(request, |reply| drop(sender.send(reply)));
+        match self
+            .on(|it| async move { it.by(deadline_ms, reply).await?.ok() })
+            .await
+        {
+            Some(Ok(reply)) => Ok(Some(reply)),
+            Some(Err(MetadataError::Conflict(_))) => Ok(None),
+            Some(Err(MetadataError::TooLarge(_))) => Err(Refusal::TooLarge.with("too large")),
+            other => Err(ErrorKind::OutcomeUnknown.with(&format!("{other:?}"))),
+        }
+    }
+
+    async fn read(&self, request: MetadataRequest) -> Result<Vec<(String, Versioned)>> {
+        let Some(MetadataReply::Found(all)) = self.metadata(request).await? else {
+            panic!("a read has changed something");
+        };
+        Ok(all
+            .into_iter()
+            .map(|(key, value, version)| (key, Versioned { value, version }))
+            .collect())
+    }
+
+    async fn change(
+        &self,
+        key: String,
+        value: Option<Bytes>,
+        expected: Option<u64>,
+    ) -> Result<Option<u64>> {
+        match self
+            .metadata(MetadataRequest::Change {
+                key,
+                value,
+                expected,
+            })
+            .await?
+        {
+            Some(MetadataReply::Changed(version)) => Ok(Some(version)),
+            _ => Ok(None),
+        }
+    }
+}
+
+#[async_trait]
+impl MetadataStore for SimulatedHost {
+    async fn get(&self, key: String) -> Result<Option<Versioned>> {
+        Ok(self
+            .read(MetadataRequest::Get(key))
+            .await?
+            .pop()
+            .map(|it| it.1))
+    }
+
+    async fn list(&self, prefix: String, _: bool) -> Result<Vec<(String, Versioned)>> {
+        self.read(MetadataRequest::List(prefix)).await
+    }
+
+    async fn put(&self, key: String, value: Bytes, expected: Option<u64>) -> Result<Option<u64>> {
+        self.change(key, Some(value), expected).await
+    }
+
+    async fn delete(&self, key: String) -> Result<bool> {
+        let is_left =
+            self.planted == Planted::KeyLeftByDeletion && Table::ScalableSubscription.has(&key);
+        Ok(is_left || self.change(key, None, None).await?.is_some())
+    }
+
+    async fn lock(&self) -> Result<Guard> {
+        if self.planted == Planted::NoLock {
+            return Ok(Box::new(()));
+        }
+        let local = Arc::clone(&self.lock).lock_owned().await;
+        let lock = self.on(|it| async move { it.handle().lock().await }).await;
+        Ok(Box::new((
+            lock.map_err(|why| ErrorKind::Unavailable.with(&why))?,
+            local,
+        )))
+    }
+
+    async fn upgrade(&self) -> Result<(), String> {
+        self.on(|it| async move { it.handle().upgrade().await })
+            .await
+    }
+}
+
+#[async_trait]
+impl ShardLinks for SimulatedHost {
+    fn map(&self) -> Option<Arc<ClusterMap>> {
+        Some(self.process().web.map())
+    }
+
+    async fn map_changed(&self, from: &Arc<ClusterMap>) {
+        self.on(|it| async move { it.web.map_changed(from).await })
+            .await;
+    }
+
+    async fn ask_core(&self, core: CoreId, request: Request, limits: CallLimits) -> Result<Answer> {
+        if self.planted == Planted::RecordBeforeSeal
+            && let Request::Fenced { request, .. } = &request
+            && let Request::Topic {
+                request: TopicRequest::Terminate,
+                ..
+            } = **request
+        {
+            return Ok(Answer::Id {
+                position: Position::EARLIEST,
+                batch: None,
+            });
+        }
+        let answer =
+            self.on(|it| async move { it.by(limits.deadline_ms, it.request(core, request)).await });
+        answer
+            .await
+            .flatten()
+            .ok_or_else(|| ErrorKind::OutcomeUnknown.with("The core did not answer"))
+    }
+
+    async fn tell_core(&self, core: CoreId, request: Request) -> Option<Answer> {
+        self.on(|it| async move { it.request(core, request).await })
+            .await
+    }
+
+    async fn call_shard(
+        &self,
+        to: BrokerId,
+        call: &ShardCall,
+        limits: CallLimits,
+    ) -> Result<Answer, CallError> {
+        let mut call = call.clone();
+        call.fence
+            .take_if(|_| self.planted == Planted::UnfencedStep);
+        let answer = async |peer: &Control| forward::answer(&peer.cores, call).await;
+        self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
+            .await
+    }
+
+    async fn call_inventory(
+        &self,
+        to: BrokerId,
+        wanted: &InventoryCall,
+        limits: CallLimits,
+    ) -> Result<Vec<ShardInventory>, CallError> {
+        let wanted = wanted.clone();
+        let answer = async |peer: &Control| forward::own_inventory(&peer.cores, wanted).await;
+        self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
+            .await
+    }
+
+    async fn call_tallies(
+        &self,
+        to: BrokerId,
+        namespaces: &[String],
+        limits: CallLimits,
+    ) -> Result<Vec<(u32, u32)>, CallError> {
+        let namespaces = namespaces.to_vec();
+        let answer = async |peer: &Control| engine_calls::own_tallies(peer, namespaces).await;
+        self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
+            .await
+    }
+
+    async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String> {
+        self.on(|it| async move { it.handle().stuck_without(namespace).await })
+            .await
+    }
+}
+
+/// The simulated cluster has no route to others.
+fn away<T>() -> Result<T> {
+    Err(ErrorKind::Unavailable.with("The other cluster is away"))
+}
+
+#[async_trait]
+impl OtherClusters for SimulatedHost {
+    async fn partitions(&self, _: &Control, _: &str, _: &TopicName) -> Result<Option<u32>> {
+        away()
+    }
+
+    async fn make_topic(&self, _: &Control, _: &str, _: &TopicName, _: u32) -> Result<()> {
+        away()
+    }
+
+    async fn copy_namespace(
+        &self,
+        _: &Control,
+        _: &MigrationPlan,
+        _: &str,
+        _: &Document,
+    ) -> Result<()> {
+        away()
+    }
+
+    async fn copy_topics(&self, _: &Control, _: &MigrationPlan, _: &str) -> Result<()> {
+        away()
+    }
+
+    async fn open_events(&self, _: &TopicName, _: &'static [u8]) -> Result<Box<dyn EventProducer>> {
+        away()
+    }
+}
+
+#[async_trait]
+impl Host for SimulatedHost {
+    fn now_ms(&self) -> u64 {
+        self.process().link.servers.now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.process().link.wall_ms()
+    }
+
+    async fn sleep(&self, ms: u64) {
+        self.on(|it| async move { it.link.sleep(ms).await }).await;
+    }
+
+    async fn give_way(&self) {}
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.process().web.spawn(task);
+    }
+
+    fn settings(&self) -> Arc<Settings> {
+        Arc::clone(&self.settings)
+    }
+
+    fn format(&self) -> Format {
+        self.process().web.map().format
+    }
+
+    async fn lease(&self, _: Owner, _: u64) -> Box<dyn MemoryLease> {
+        Box::new(AnyBytes)
+    }
+
+    async fn list_place(&self, _: Owner) -> Guard {
+        Box::new(())
+    }
+
+    fn report(&self, _: JobReport) {}
+}

@@ -1,0 +1,206 @@
+//! The HTTP thread of a process: the tasks of its control plane, and their way to cores and brokers.
+
+use std::cell::{OnceCell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use futures_channel::{mpsc, oneshot};
+use futures_util::StreamExt;
+use futures_util::future::{Either, LocalBoxFuture, poll_fn, select};
+use futures_util::stream::FuturesUnordered;
+use vela_control::host::CallError;
+use vela_control::{Control, ErrorKind, Result};
+use vela_engine::admin::{Answer, Request, Responder, TopicRequest};
+use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_engine::name::TopicName;
+use vela_engine::{CoreId, ToCore};
+
+use super::core::Order;
+use super::host::SimulatedHost;
+use super::threads::Thread;
+use super::{Cluster, Process};
+
+/// The time of a request to a shard or to the metadata.
+pub(super) const TIMEOUT_MS: u64 = 10_000;
+
+type WebTask = LocalBoxFuture<'static, ()>;
+
+#[derive(Default)]
+pub(super) struct WebThread {
+    pub(super) thread: Arc<Thread>,
+    map: RefCell<Arc<ClusterMap>>,
+    map_watchers: RefCell<Vec<Waker>>,
+    /// Set when the broker has joined.
+    started: OnceCell<(Control, mpsc::UnboundedSender<WebTask>)>,
+}
+
+impl WebThread {
+    /// Starts the control plane of a process that has joined, unless it runs already.
+    pub(super) fn start(cluster: &Cluster, process: &Rc<Process>) {
+        let web = &process.web;
+        if web.started.get().is_some() {
+            return;
+        }
+        let (host, routing) = (SimulatedHost::new(process), Arc::clone(&process.routing));
+        let control = Control::new(
+            Arc::new(host),
+            routing,
+            Default::default(),
+            Duration::from_millis(TIMEOUT_MS),
+        );
+        let ((sender, mut added), mut tasks) = (mpsc::unbounded(), FuturesUnordered::new());
+        let (control, _) = web.started.get_or_init(|| (control, sender));
+        let run = poll_fn(move |cx| {
+            while let Poll::Ready(Some(task)) = added.poll_next_unpin(cx) {
+                tasks.push(task);
+            }
+            while tasks.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
+            Poll::Pending
+        });
+        cluster.threads.spawn(&web.thread, run);
+        (cluster.servers.listeners.borrow_mut()).insert(process.id.get(), Rc::downgrade(process));
+        match cluster.config.jobs {
+            Some(_) => vela_control::jobs::start(control),
+            None => vela_control::engine_calls::serve_cores(control),
+        }
+    }
+
+    /// A process that has ended, or has not joined yet, drops the task.
+    pub(super) fn spawn(&self, task: WebTask) {
+        drop(
+            self.started
+                .get()
+                .map(|(_, tasks)| tasks.unbounded_send(task)),
+        );
+    }
+
+    pub(super) fn map(&self) -> Arc<ClusterMap> {
+        Arc::clone(&self.map.borrow())
+    }
+
+    pub(super) fn set_map(&self, map: &Arc<ClusterMap>) {
+        self.map.replace(Arc::clone(map));
+        self.map_watchers.take().into_iter().for_each(Waker::wake);
+    }
+
+    pub(super) async fn map_changed(&self, from: &Arc<ClusterMap>) {
+        let changed = poll_fn(|cx| {
+            if !Arc::ptr_eq(from, &self.map()) {
+                return Poll::Ready(());
+            }
+            self.map_watchers.borrow_mut().push(cx.waker().clone());
+            Poll::Pending
+        });
+        changed.await;
+    }
+}
+
+impl Process {
+    /// Has its control plane make a call, as a request to its web port does. The call begins at once.
+    pub fn admin<T: 'static, F>(&self, call: F) -> impl Future<Output = Result<T>> + use<T, F>
+    where
+        F: AsyncFnOnce(&Control) -> Result<T> + 'static,
+    {
+        let (sender, outcome) = oneshot::channel();
+        if let Some(control) = self.web.started.get().map(|it| it.0.clone()) {
+            self.web.spawn(Box::pin(
+                async move { drop(sender.send(call(&control).await)) },
+            ));
+        }
+        async {
+            outcome
+                .await
+                .map_err(|_| ErrorKind::OutcomeUnknown.with("The broker is gone"))?
+        }
+    }
+
+    /// The outcome of work, if it comes by that time.
+    pub(super) async fn by<T>(&self, deadline_ms: u64, work: impl Future<Output = T>) -> Option<T> {
+        let servers = &self.link.servers;
+        match select(
+            pin!(work),
+            pin!(servers.sleep(deadline_ms.saturating_sub(servers.now()))),
+        )
+        .await
+        {
+            Either::Left((outcome, _)) => Some(outcome),
+            Either::Right(_) => None,
+        }
+    }
+
+    /// A call to another broker. It may be lost on either way, or arrive long after its caller has given up.
+    pub(super) async fn call<T: 'static>(
+        &self,
+        to: BrokerId,
+        deadline_ms: u64,
+        call: impl AsyncFnOnce(&Control) -> Result<T> + 'static,
+    ) -> Result<T, CallError> {
+        let peer = self
+            .link
+            .servers
+            .listeners
+            .borrow()
+            .get(&to)
+            .cloned()
+            .unwrap_or_default();
+        if peer.upgrade().is_none_or(|it| it.is_dead()) {
+            return Err(CallError::NotSent(format!("Broker {to} does not listen")));
+        }
+        let deliver = move |_: &Rc<_>| {
+            peer.upgrade()
+                .map(|it| it.admin(async |it| Ok(call(it).await)))
+        };
+        let answer = async { self.link.request(|| 0, deliver).await??.await.ok() };
+        let answer = self.by(deadline_ms, answer).await.flatten();
+        let answer =
+            answer.ok_or_else(|| CallError::Lost(format!("Broker {to} did not answer")))?;
+        self.link.servers.count("calls between brokers");
+        answer.map_err(CallError::Answered)
+    }
+
+    /// The answer of a core. `None` if the process ends first.
+    pub(super) async fn request(&self, core: CoreId, request: Request) -> Option<Answer> {
+        if self.is_dead() {
+            return None;
+        }
+        let (sender, answer) = oneshot::channel();
+        let responder = Responder::new(move |answer| drop(sender.send(answer)));
+        let request = Box::new(request);
+        let message = ToCore::Admin { responder, request };
+        self.order(core, Order::Mail(core, vec![message.into()]));
+        answer.await.ok()
+    }
+
+    /// The answer of a topic as this broker has it. `None` if the process ends first.
+    pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Option<Answer> {
+        let (core, name) = (self.routing.route(name).core, name.clone());
+        self.request(core, Request::Topic { name, request }).await
+    }
+}
+
+impl Cluster {
+    /// Makes a call through any broker.
+    pub async fn admin<T: 'static>(
+        &self,
+        call: impl AsyncFnOnce(&Control) -> Result<T> + 'static,
+    ) -> Result<T> {
+        self.servers.sleep(1 + self.servers.below(5)).await;
+        let down = || ErrorKind::Unavailable.with("The broker is down");
+        self.any_machine()
+            .process()
+            .ok_or_else(down)?
+            .admin(call)
+            .await
+    }
+
+    /// Asks a topic that way. `None` if that fails.
+    pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Option<Answer> {
+        let name = name.clone();
+        self.admin(async move |it| it.cores.ask(&name, request).await)
+            .await
+            .ok()
+    }
+}

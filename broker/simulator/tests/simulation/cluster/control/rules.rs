@@ -1,0 +1,92 @@
+//! What must hold of keys and topics.
+
+use std::rc::Rc;
+
+use vela_control::topic_list::{TopicList, WITH_SEGMENTS, parsed};
+use vela_engine::name::TopicName;
+use vela_metadata::Table;
+use vela_metadata::keys::KeyOwner;
+
+use super::{NAMESPACE, Scene, producers};
+
+/// The key without which another must not exist.
+fn owner_of(key: &str) -> Option<String> {
+    let (table, name) = Table::of(key).unwrap();
+    let parts = Vec::from_iter(name.split('/'));
+    Some(match table.owner() {
+        KeyOwner::Broker | KeyOwner::Call | KeyOwner::Tenant => return None,
+        KeyOwner::Cluster | KeyOwner::BelowCluster => Table::Cluster.key(parts[0]),
+        // The simulated cluster is founded without a tenant.
+        KeyOwner::Namespace if name == "public/default" => return None,
+        KeyOwner::Namespace => Table::Tenant.key(parts[0]),
+        KeyOwner::Topic => Table::Namespace.key(parts[1..3].join("/")),
+        KeyOwner::Path => Table::Namespace.key(parts[..2].join("/")),
+        KeyOwner::BelowPath => Table::Scalable.key(parts[..3].join("/")),
+    })
+}
+
+/// While no intent is stored, each key has its owner, and no name has the keys of two kinds.
+pub(super) fn check_keys(scene: &Scene) {
+    if scene.has_intents() {
+        return;
+    }
+    let (keys, now) = (scene.keys(), scene.servers().now());
+    for key in &keys {
+        assert!(
+            owner_of(key).is_none_or(|it| keys.contains(&it)),
+            "{key} has no owner at {now}"
+        );
+    }
+    for name in scene
+        .names
+        .iter()
+        .filter(|it| scene.partitions(it).is_some())
+    {
+        assert!(
+            scene.layout(name).is_none_or(|it| it.has_partitions()),
+            "{name} is of two kinds at {now}"
+        );
+    }
+}
+
+/// Clients find a topic that exists by the keys of its name.
+pub(super) fn check_topic(scene: &Scene, topic: &TopicName) {
+    let name = TopicName::parse(topic.path()).unwrap();
+    let is_found = match (scene.layout(&name), scene.partitions(&name)) {
+        (Some(layout), _) => layout.segment_of(topic).is_some(),
+        (None, Some(count)) => (0..count as i32).contains(&topic.partition()),
+        (None, None) => *topic == name && scene.value(&Table::Namespace.key(NAMESPACE)).is_some(),
+    };
+    assert!(
+        is_found,
+        "{topic} has no owner, or its name is of two kinds, at {}: {:?}",
+        scene.servers().now(),
+        scene.keys()
+    );
+}
+
+/// Waits until no intent is stored while all topics are listed, and checks everything.
+pub(super) async fn check_at_rest(scene: Rc<Scene>) {
+    let begun = || (!scene.has_intents()).then(|| scene.servers().books.borrow().intents.len());
+    loop {
+        let before = begun();
+        let listed = scene.cluster.admin(async |it| {
+            TopicList::new(it, NAMESPACE, &WITH_SEGMENTS)
+                .collect()
+                .await
+        });
+        if let Ok(topics) = listed.await
+            && before.is_some()
+            && before == begun()
+        {
+            check_keys(&scene);
+            parsed(&topics)
+                .iter()
+                .for_each(|it| check_topic(&scene, it));
+            if producers::verify(&scene, usize::MAX).await {
+                return;
+            }
+        }
+        scene.servers().sleep(1000).await;
+    }
+}
