@@ -11,7 +11,6 @@ use vela_metadata::{Document, Table};
 /// The reason for a missing cluster.
 pub const NO_CLUSTER: &str = "Cluster does not exist";
 
-/// The document of a cluster; 404 if it is missing.
 /// The record of a cluster, which must exist.
 pub async fn load(control: &Control, name: &str) -> Result<Map<String, Value>> {
     let found = control.store.document(Table::Cluster.key(name)).await?;

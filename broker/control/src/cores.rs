@@ -136,8 +136,7 @@ impl CoreClient {
     }
 
     /// Sends a request to every core, again and again until no shard has moved meanwhile. The answers then cover each
-    /// shard exactly once.
-    /// Fails if shards keep moving until the timeout.
+    /// shard exactly once. Fails if shards keep moving until the timeout.
     async fn ask_every_shard(&self, request: impl Fn() -> Request) -> Result<Vec<Answer>> {
         let deadline = self.limits().deadline_ms;
         while self.host.now_ms() < deadline {

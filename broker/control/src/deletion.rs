@@ -1,6 +1,7 @@
 //! The steps that delete a topic, a namespace or a tenant. They run under an intent.
 
 use crate::intents::{Intent, Turn};
+use crate::names::{self, NameKind};
 use crate::partitioned::partition_names;
 use crate::topic_list::{TopicList, WITH_SEGMENTS, is_system, parsed};
 use crate::{Control, Result, error, scalable};
@@ -13,8 +14,9 @@ use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::metadata::global::is_events_topic;
 use vela_engine::metadata::{ClosedTopic, Metadata};
 use vela_engine::name::TopicName;
+use vela_engine::schema::SchemaId;
 use vela_metadata::Table;
-use vela_metadata::keys::{self, DOMAINS};
+use vela_metadata::keys::{self, DOMAINS, KeySet};
 
 /// The condition on which a topic is deleted.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -70,10 +72,20 @@ impl TopicDeletion {
             control.store.delete(key).await?;
         }
         delete_topics(control, &self.names()).await?;
-        control
-            .store
-            .delete_all(keys::of_topic(self.topic.as_str()))
-            .await
+        let mut doomed = keys::of_topic(self.topic.as_str());
+        // A non-persistent topic owns the schema of its name unless a persistent one does.
+        if self.partitions.is_some()
+            && let Ok(twin) = TopicName::parse(self.topic.path())
+            && twin != self.topic
+            && let NameKind::Absent = names::resolve(control, &twin).await?
+        {
+            let schema = SchemaId::of(&twin);
+            doomed.extend([
+                KeySet::One(schema.key()),
+                KeySet::Below(schema.version_prefix()),
+            ]);
+        }
+        control.store.delete_all(doomed).await
     }
 }
 
@@ -164,14 +176,17 @@ async fn is_empty(control: &Control, name: &str) -> Result<bool> {
 }
 
 /// Deletes a namespace; with `force` its topics too.
-pub(crate) async fn namespace(control: &Control, name: &str, force: bool) -> Result<()> {
+pub(crate) async fn namespace(
+    control: &Control,
+    name: &str,
+    force: bool,
+    is_resumed: bool,
+) -> Result<()> {
     // Every core has applied the mark when this returns, so no more topics can appear.
     if !control.store.mark_deleted(name, true).await? {
         return Ok(());
     }
-    // A shard answers a deletion only after those that are not committed yet, which lists leave out,
-    // and after the definitions of topics that it has under way.
-    delete_topics(control, &barriers(name, control.cores.routing.shards())).await?;
+    await_shards(control, "non-persistent", name).await?;
     if let Err(error) = check_namespace(control, name, force).await {
         if error.is_refusal() {
             control.store.mark_deleted(name, false).await?;
@@ -188,17 +203,27 @@ pub(crate) async fn namespace(control: &Control, name: &str, force: bool) -> Res
     topics
         .change(|| TopicRequest::Delete { force: true })
         .await?;
+    if is_resumed {
+        // The list lacks topics whose deletion is not committed yet.
+        await_shards(control, "persistent", name).await?;
+    }
     control.store.delete_all(keys::of_namespace(name)).await
 }
 
-/// For each shard, a name of a system topic that nobody uses.
-fn barriers(namespace: &str, shards: u32) -> Vec<TopicName> {
+/// Has each shard delete a missing system topic. It answers once its definitions of topics in the
+/// namespace have ended, and for a persistent name once its log is committed. A stuck shard has
+/// nothing under way.
+async fn await_shards(control: &Control, domain: &str, namespace: &str) -> Result<()> {
+    let (routing, mut seen) = (&control.cores.routing, BTreeSet::new());
     let name =
-        |number| TopicName::parse(&format!("persistent://{namespace}/__deleted_{number}")).ok();
-    let mut seen = BTreeSet::new();
-    let names = (0..u32::MAX).map_while(name);
-    let firsts = names.filter(|name| seen.insert(name.shard(shards)));
-    firsts.take(shards as usize).collect()
+        |number| TopicName::parse(&format!("{domain}://{namespace}/__deleted_{number}")).ok();
+    let shards = routing.shards();
+    let firsts = (0..u32::MAX)
+        .map_while(name)
+        .filter(|name| seen.insert(name.shard(shards)));
+    let mut names = Vec::from_iter(firsts.take(shards as usize));
+    names.retain(|name| !routing.is_stuck(name.shard(shards)));
+    delete_topics(control, &names).await
 }
 
 /// The namespaces of a tenant, as `tenant/namespace`.
@@ -211,9 +236,9 @@ pub(crate) async fn namespaces_of(control: &Control, tenant: &str) -> Result<Vec
 }
 
 /// Deletes a tenant with all that it has.
-pub(crate) async fn tenant(control: &Control, name: &str) -> Result<()> {
+pub(crate) async fn tenant(control: &Control, name: &str, is_resumed: bool) -> Result<()> {
     for each in namespaces_of(control, name).await? {
-        namespace(control, &each, true).await?;
+        namespace(control, &each, true, is_resumed).await?;
     }
     control.store.delete(Table::Tenant.key(name)).await?;
     Ok(())

@@ -41,6 +41,8 @@ pub enum ErrorKind {
     Stuck,
     /// A shard is damaged, or another broker has reported a failure.
     Failed,
+    /// Another broker is of a version without the call.
+    Unsupported,
     /// Another broker does not understand the request, or this one its answer.
     Incompatible,
     /// A store has failed, or has given what cannot be used.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use vela_engine::admin::{Answer, NameRange, Request, ShardInventory, TopicRequest};
 use vela_engine::cluster::{BrokerId, ClusterMap, Peer};
 use vela_engine::message::CoreId;
+use vela_engine::metadata::intent_id;
 use vela_engine::name::TopicName;
 
 /// The pause before an owner is asked again, unless the map changes sooner; milliseconds.
@@ -67,6 +68,18 @@ impl ShardRequest {
 pub struct IntentFence {
     pub(crate) key: String,
     pub(crate) version: u64,
+}
+
+impl IntentFence {
+    /// The name by which cores know the intent. `None` if this broker does not have it, or not yet.
+    async fn current_id(&self, cores: &CoreClient) -> Result<Option<String>> {
+        let stored = cores
+            .host
+            .get(self.key.clone())
+            .await?
+            .filter(|it| it.version == self.version);
+        Ok(stored.map(|it| intent_id(&self.key, &it.value)))
+    }
 }
 
 /// A request to the owner of a shard.
@@ -165,7 +178,10 @@ pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Ans
             false => cores.host.call_shard(owner.id, &call, limits).await,
         };
         let why = match outcome {
-            Ok(Answer::NotOwner) if !is_current(cores, &call).await? => {
+            Ok(Answer::NotOwner)
+                if let Some(fence) = &call.fence
+                    && fence.current_id(cores).await?.is_none() =>
+            {
                 return Err(ErrorKind::OutcomeUnknown.with("Another broker has completed the call"));
             }
             Ok(Answer::NotOwner) => not_loaded(owner),
@@ -187,32 +203,23 @@ pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Ans
     }
 }
 
-/// False for a step of an intent that this broker does not have, or not yet.
-async fn is_current(cores: &CoreClient, call: &ShardCall) -> Result<bool> {
-    let Some(IntentFence { key, version }) = &call.fence else {
-        return Ok(true);
-    };
-    Ok(cores
-        .host
-        .get(key.clone())
-        .await?
-        .is_some_and(|it| it.version == *version))
-}
-
 async fn ask_here(cores: &CoreClient, call: ShardCall, limits: CallLimits) -> Result<Answer> {
     let shard = call.request.shard(cores.routing.shards());
+    let mut request = call.request.into_request();
+    if let Some(fence) = call.fence {
+        let Some(intent) = fence.current_id(cores).await? else {
+            return Ok(Answer::NotOwner);
+        };
+        // The core looks again, since this thread may stall. It does not know the versions of keys.
+        request = Request::Fenced {
+            intent,
+            request: Box::new(request),
+        };
+    }
     // A request that waited in a core for the shard to be loaded would hold up those for other shards.
-    if !is_current(cores, &call).await? || !cores.routing.is_here(shard) {
+    if !cores.routing.is_here(shard) {
         return Ok(Answer::NotOwner);
     }
-    // The core looks again, since this thread may stall. It does not know the versions of keys.
-    let request = match (call.request.into_request(), call.fence) {
-        (request, None) => request,
-        (request, Some(fence)) => Request::Fenced {
-            intent: fence.key,
-            request: Box::new(request),
-        },
-    };
     cores
         .host
         .ask_core(cores.routing.owner(shard), request, limits)

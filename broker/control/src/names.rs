@@ -61,6 +61,7 @@ pub(crate) async fn ask_owner(
         Err(error) if error.kind() == ErrorKind::Incompatible => {
             let (key, value) = definition.entry(name);
             let is_stored = matches!(resolve(control, name).await?, NameKind::Absent)
+                && control.store.namespace(name.namespace()).await?.is_some()
                 && control.host.put(key, value, Some(0)).await?.is_some();
             Ok(if is_stored {
                 Answer::Done

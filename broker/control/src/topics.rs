@@ -207,13 +207,12 @@ async fn check_ids(control: &Control, name: &TopicName, ids: &[SkippedId]) -> Re
     let mut ledgers = BTreeSet::new();
     for id in ids {
         let request = TopicRequest::Entry(id.position);
-        if ledgers.insert(id.position.ledger)
-            && !matches!(
-                control.cores.ask(name, request).await?,
-                Answer::Entry { .. }
-            )
-        {
-            return Err(scalable::taken(name));
+        if ledgers.insert(id.position.ledger) {
+            match control.cores.ask(name, request).await? {
+                Answer::Entry { .. } => {}
+                Answer::Crowded(text) => return Err(error::unavailable(&text)),
+                _ => return Err(scalable::taken(name)),
+            }
         }
     }
     Ok(())

@@ -17,7 +17,8 @@ use bytes::Bytes;
 use serde_json::Value;
 use vela_metadata::Table;
 
-pub use self::closed::{ClosedTopic, INTENT};
+use self::closed::KnownIntent;
+pub use self::closed::{ClosedTopic, intent_id};
 pub use self::partitions::may_be_partitioned;
 pub use self::partitions::{PartitionCheck, PartitionedTopic};
 pub use self::policies::{MaxUnacked, NamespacePolicy, TopicPolicy};
@@ -28,24 +29,10 @@ pub use vela_metadata::policy::{DispatchRate, Rate, Retention, SubscribeRate};
 use super::authorization::Permissions;
 use super::name::TopicName;
 
-/// Keys of tenants: `tenant/NAME`, a JSON document.
-pub const TENANT: &str = Table::Tenant.all();
-/// Keys of namespaces: `namespace/TENANT/NAMESPACE`.
-pub const NAMESPACE: &str = Table::Namespace.all();
-/// Keys of partitioned topics: `partitioned/DOMAIN/TENANT/NAMESPACE/TOPIC`, the value is a [`PartitionedTopic`].
-pub const PARTITIONED: &str = Table::Partitioned.all();
-
-/// Keys of topics' own policies: `topic-policies/DOMAIN/TENANT/NAMESPACE/TOPIC`, a JSON document with Pulsar's names.
-/// The partitions of a topic share those of its base name.
-pub const TOPIC_POLICIES: &str = Table::TopicPolicies.all();
-
 /// The key of a topic's own policies.
 pub fn topic_policies_key(name: &TopicName) -> String {
     Table::TopicPolicies.topic_key(name.base())
 }
-
-/// Keys of resource groups: `resource-group/NAME`, a JSON document.
-pub const RESOURCE_GROUP: &str = Table::ResourceGroup.all();
 
 /// The rates that the namespaces of a resource group share, per second.
 #[derive(Copy, Clone, Debug, Default)]
@@ -79,7 +66,7 @@ pub struct Metadata {
     /// By `tenant/namespace/topic`.
     scalable: BTreeMap<String, scalable::Keys>,
     /// By key, each with the topic that it closes.
-    intents: BTreeMap<String, Option<ClosedTopic>>,
+    intents: BTreeMap<String, KnownIntent>,
     /// The records of [`Table::Member`] by key, until the core has its first map of the cluster.
     pub(crate) members: BTreeMap<String, Bytes>,
     /// The grace period of policies is not over.
@@ -118,7 +105,11 @@ impl Metadata {
             if Table::Member.has(key) {
                 set(&mut self.members, key, value.cloned());
             } else if Table::Intent.has(key) {
-                set(&mut self.intents, key, value.map(ClosedTopic::read));
+                set(
+                    &mut self.intents,
+                    key,
+                    value.map(|it| KnownIntent::read(key, it)),
+                );
             } else if let Some((path, item)) = scalable::parse_key(key) {
                 self.apply_scalable(path, item, value);
             }

@@ -189,7 +189,7 @@ const STATUSES: [(ErrorKind, StatusCode); 14] = [
     (ErrorKind::OutcomeUnknown, StatusCode::GATEWAY_TIMEOUT),
     (ErrorKind::Failed, StatusCode::INTERNAL_SERVER_ERROR),
     (ErrorKind::Incompatible, StatusCode::BAD_GATEWAY),
-    (ErrorKind::Incompatible, StatusCode::NOT_IMPLEMENTED),
+    (ErrorKind::Unsupported, StatusCode::NOT_IMPLEMENTED),
 ];
 
 impl From<ControlError> for ApiError {

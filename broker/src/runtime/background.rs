@@ -133,10 +133,8 @@ fn serve_on(
             Lane::new("merges", 500, 1),
         ]
     });
-    let (worker, running) = (
-        Rc::new(Worker::new(DirectIo { window })),
-        Rc::new(Cell::new(0_usize)),
-    );
+    let worker = Rc::new(Worker::new(DirectIo { window }));
+    let running = Rc::new(Cell::new(0_usize));
     let spawn = |task: Task| {
         let lane = match task.kind() {
             TaskKind::Read => &reads,

@@ -33,7 +33,7 @@ pub(crate) type CallEnd = Result<Vec<Position>>;
 
 impl Intent {
     /// Makes all steps. An error that is no refusal asks for another attempt.
-    pub(crate) async fn carry_out(&self, control: &Control) -> Result<CallEnd> {
+    pub(crate) async fn carry_out(&self, control: &Control, is_resumed: bool) -> Result<CallEnd> {
         match self {
             Self::Subscribe(call) => return call.carry_out(control).await,
             Self::Terminate(name) => return topics::terminate_all(control, name).await,
@@ -43,9 +43,9 @@ impl Intent {
             Self::DeleteTopic(call) => call.carry_out(control).await?,
             Self::Scalable(call) => call.carry_out(control).await?,
             Self::DeleteNamespace { name, force } => {
-                deletion::namespace(control, name, *force).await?
+                deletion::namespace(control, name, *force, is_resumed).await?
             }
-            Self::DeleteTenant(name) => deletion::tenant(control, name).await?,
+            Self::DeleteTenant(name) => deletion::tenant(control, name, is_resumed).await?,
             Self::DeleteCluster(name) => control.store.delete_all(keys::of_cluster(name)).await?,
         }
         Ok(Ok(Vec::new()))

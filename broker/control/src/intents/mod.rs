@@ -86,7 +86,7 @@ impl Turn {
                     version: stored.version,
                 };
                 let refusal = self
-                    .finish(fence, &intent)
+                    .finish(fence, &intent, true)
                     .await?
                     .err()
                     .map(|it| it.to_string());
@@ -135,17 +135,22 @@ impl Turn {
             key.to_owned(),
             version.ok_or_else(error::concurrent_modification)?,
         );
-        self.finish(IntentFence { key, version }, &stored.call)
+        self.finish(IntentFence { key, version }, &stored.call, false)
             .await
     }
 
     /// Makes the steps and deletes the intent. After an error it stays. Boxed, because each turn may need it.
-    fn finish<'a>(&self, fence: IntentFence, intent: &'a Intent) -> BoxFuture<'a, Result<CallEnd>> {
+    fn finish<'a>(
+        &self,
+        fence: IntentFence,
+        intent: &'a Intent,
+        is_resumed: bool,
+    ) -> BoxFuture<'a, Result<CallEnd>> {
         let (mut control, key) = (self.control.clone(), fence.key.clone());
         // A step that waited for memory would hold up the deletions that free it.
         (control.store, control.cores.fence) = (control.store.admitted(), Some(fence));
         Box::pin(async move {
-            let end = match intent.carry_out(&control).await {
+            let end = match intent.carry_out(&control, is_resumed).await {
                 Err(error) if error.is_refusal() => Err(error),
                 outcome => outcome?,
             };

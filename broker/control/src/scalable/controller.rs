@@ -78,7 +78,7 @@ pub async fn check(control: &Control, path: &str, scaler: &mut Scaler) -> Result
     // A topic that cannot be split for its many segments needs these all the more.
     expire(control, &stored, &usages).await?;
     if !expendable(control, &stored, &usages).is_empty() {
-        retire(control, &name).await?;
+        error::unless_refused(retire(control, &name).await)?;
     }
     scaled
 }
@@ -167,7 +167,9 @@ async fn expire(control: &Control, stored: &StoredTopic, usages: &Usages) -> Res
             subscription = name,
             "nobody was connected to the subscription for its expiration time: it is deleted"
         );
-        super::subscriptions::unsubscribe(control, &stored.name, name).await?;
+        error::unless_refused(
+            super::subscriptions::unsubscribe(control, &stored.name, name).await,
+        )?;
     }
     Ok(())
 }

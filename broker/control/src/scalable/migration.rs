@@ -117,6 +117,10 @@ pub(crate) async fn carry_out(
         (None, _) => Default::default(),
     };
     control.cores.create_topics(topics.clone(), &[]).await?;
+    // A plain topic can go without the lock, and a lookup can then give its name another kind.
+    if partitions.is_none() && !control.cores.exists(name).await? {
+        return Err(error::concurrent_modification());
+    }
     register(control, name, &topics).await?;
     seal(control, &topics).await?;
     // An earlier attempt may have stored it.

@@ -191,14 +191,14 @@ pub async fn create(
     properties: Vec<(String, String)>,
 ) -> Result<()> {
     let _turn = Turn::of_topic(control, name).await?;
-    match (
-        names::resolve(control, name).await?,
-        check_new(control, name).await,
-    ) {
-        (NameKind::Scalable, _) if name.partition() < 0 => return Err(error::exists()),
-        (_, Err(refusal)) => return Err(refusal),
-        (NameKind::Absent, Ok(())) => {}
-        (NameKind::Plain | NameKind::Partitioned(_) | NameKind::Scalable, Ok(())) => {
+    if name.partition() < 0 && is_taken(control, name).await? {
+        return Err(error::exists());
+    }
+    check_new(control, name).await?;
+    match names::resolve(control, name).await? {
+        NameKind::Absent => {}
+        NameKind::Scalable => return Err(error::exists()),
+        NameKind::Plain | NameKind::Partitioned(_) => {
             return Err(error::conflict(&format!(
                 "The ordinary topic {name} has this name; POST /admin/v2/scalable/{}/migrate makes it a scalable one",
                 name.path()

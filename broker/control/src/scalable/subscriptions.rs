@@ -102,7 +102,7 @@ pub async fn unsubscribe_namespace(control: &Control, namespace: &str, name: &st
                 return Err(error::precondition(CONNECTED));
             }
         }
-        unsubscribe(control, &topic, name).await?;
+        error::unless_refused(unsubscribe(control, &topic, name).await)?;
     }
     Ok(())
 }

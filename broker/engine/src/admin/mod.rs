@@ -220,7 +220,7 @@ pub enum Request {
     /// A step of an admin call. Its shard carries it out only while the metadata of its core has
     /// the call's intent, and answers [`Answer::NotOwner`] otherwise.
     Fenced {
-        /// The whole key of the intent.
+        /// See [`intent_id`](crate::metadata::intent_id).
         intent: String,
         /// A [`Request::Topic`] or a [`Request::Create`].
         request: Box<Request>,

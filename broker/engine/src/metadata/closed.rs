@@ -6,10 +6,6 @@ use serde::{Deserialize, Serialize};
 use super::Metadata;
 use crate::name::TopicName;
 
-/// Keys of admin calls that have begun and not ended: `intent/SCOPE`, a JSON document. The engine reads only its field
-/// `closed`, a [`ClosedTopic`].
-pub const INTENT: &str = vela_metadata::Table::Intent.all();
-
 /// A topic that is being deleted, or its new partitions until they have their subscriptions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClosedTopic {
@@ -20,7 +16,7 @@ pub struct ClosedTopic {
 }
 
 impl ClosedTopic {
-    pub(super) fn read(intent: &Bytes) -> Option<Self> {
+    fn read(intent: &Bytes) -> Option<Self> {
         #[derive(Deserialize)]
         struct Intent {
             closed: Option<ClosedTopic>,
@@ -29,15 +25,36 @@ impl ClosedTopic {
     }
 }
 
+/// What a core keeps of an intent.
+#[derive(Clone, Debug)]
+pub(super) struct KnownIntent {
+    id: String,
+    closed: Option<ClosedTopic>,
+}
+
+impl KnownIntent {
+    pub(super) fn read(key: &str, value: &Bytes) -> Self {
+        Self {
+            id: intent_id(key, value),
+            closed: ClosedTopic::read(value),
+        }
+    }
+}
+
+/// How a fenced request names its intent. All calls on a topic have the same key.
+pub fn intent_id(key: &str, value: &[u8]) -> String {
+    format!("{key}{:08x}", crc32c::crc32c(value))
+}
+
 impl Metadata {
     /// Whether a request is a step of an intent that has ended, or that this core has not seen yet.
     pub(crate) fn fences(&self, intent: Option<&str>) -> bool {
-        intent.is_some_and(|key| !self.intents.contains_key(key))
+        intent.is_some_and(|id| self.intents.values().all(|it| it.id != id))
     }
 
     /// The first closed partition of the topic that a name belongs to.
     fn closed_from(&self, name: &TopicName) -> Option<i64> {
-        let all = self.intents.values().flatten();
+        let all = self.intents.values().flat_map(|it| &it.closed);
         let own = all.filter(|closed| closed.topic.as_str() == name.base());
         own.map(|closed| closed.from).min()
     }

@@ -15,7 +15,7 @@ pub struct PartitionedTopic {
     pub count: u32,
     /// The topic's properties.
     pub properties: BTreeMap<String, String>,
-    /// A release without [intents](super::INTENT) has not created all partitions yet: `"unfinished":true`.
+    /// A release without intents has not created all partitions yet: `"unfinished":true`.
     pub unfinished: bool,
 }
 

@@ -12,16 +12,6 @@ use super::{Metadata, set};
 use crate::layout::scalable::{ScalableTopic, Segment};
 use crate::name::{Domain, TopicName};
 
-/// Keys of scalable topics: `scalable/TENANT/NAMESPACE/TOPIC`, a [`ScalableTopic`].
-pub const SCALABLE: &str = "scalable/";
-/// Keys of their subscriptions: `scalable-subscription/TENANT/NAMESPACE/TOPIC/SUBSCRIPTION`, a [`Registration`].
-pub const SUBSCRIPTION: &str = "scalable-subscription/";
-/// Keys without a value, of the sealed segments of which a stream subscription has acknowledged everything:
-/// `scalable-drained/TENANT/NAMESPACE/TOPIC/SEGMENT/SUBSCRIPTION`.
-pub const DRAINED: &str = "scalable-drained/";
-/// The prefixes of all these keys. Each is followed by the topic's path.
-pub const PREFIXES: [&str; 3] = [DRAINED, SUBSCRIPTION, SCALABLE];
-
 /// Subscriptions of a scalable topic, each of which has a cursor on every segment. More are refused.
 pub const MAX_SUBSCRIPTIONS: usize = 1000;
 /// Bytes of the name of such a subscription, which is part of keys. A longer one is refused.

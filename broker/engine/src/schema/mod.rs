@@ -26,9 +26,6 @@ pub use self::record::{SchemaChange, SchemaRecord};
 pub use self::versions::{Put, StoredSchema, Versions};
 use super::name::TopicName;
 
-/// What the keys of [`Table::Schema`] begin with.
-pub const SCHEMA: &str = Table::Schema.all();
-
 /// Largest schema, bytes: definition and properties together.
 pub const MAX_SCHEMA: usize = 1 << 20;
 /// Most versions that a topic's schema may have since it was last deleted.

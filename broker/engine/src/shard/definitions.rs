@@ -27,7 +27,7 @@ const RETRY_MS: u64 = 1000;
 /// Writes that a shard repeats after one pause. The others wait for the next.
 const MAX_RETRIES: usize = 64;
 /// For so long a write with an unknown outcome holds its name although the store refuses the
-/// repetitions for good, milliseconds.
+/// repetitions, milliseconds.
 const DOUBT_MS: u64 = 30_000;
 /// Bytes of a hold beside its name, key and value.
 const HOLD_BYTES: usize = 512;
@@ -270,7 +270,10 @@ pub(crate) fn written(
             hold.doubted_at.take_if(|at| *at + DOUBT_MS <= cx.now.ms);
             Answer::TooLarge(text)
         }
-        Err(WriteError::NotMade(text)) => Answer::Failed(text),
+        Err(WriteError::NotMade(text)) => {
+            hold.doubted_at.take_if(|at| *at + DOUBT_MS <= cx.now.ms);
+            Answer::Failed(text)
+        }
         Err(WriteError::Failed(text)) => {
             hold.doubted_at = Some(cx.now.ms);
             Answer::Failed(text)

@@ -126,7 +126,7 @@ impl ShardLinks for WebHost {
         if call.fence.is_some() {
             match self.call(to, FENCED_SHARD, call, limits).await {
                 // A broker of an earlier version knows no fences.
-                Err(CallError::Answered(error)) if error.kind() == ErrorKind::Incompatible => {}
+                Err(CallError::Answered(error)) if error.kind() == ErrorKind::Unsupported => {}
                 outcome => return outcome,
             }
         }

@@ -102,14 +102,14 @@ fn an_answer_that_fails_is_never_complete() {
 /// Handlers get a body only as `Given`. These files read stored metadata, the calls of other brokers, or no tree.
 #[test]
 fn no_route_parses_its_body_into_a_tree() {
-    let parsers = "cluster/calls.rs cluster/engine_calls.rs cluster/peers.rs gateway/rest/schema.rs given.rs \
-        intents/mod.rs migration/mod.rs scalable/policy.rs scalable/progress.rs store_client.rs";
+    let parsers = "cluster/calls.rs cluster/peers.rs gateway/rest/schema.rs given.rs response.rs \
+        scalable/policy.rs scalable/progress.rs";
     let rules = [
         ("serde_json::from_", parsers),
         (".tree(", "body.rs"),
         (
             "body::document",
-            "clusters.rs namespaces.rs policies/checks.rs scalable/policy.rs",
+            "clusters.rs namespaces.rs scalable/policy.rs",
         ),
     ];
     let root = vela_simulator::repository().join("broker/http/src");

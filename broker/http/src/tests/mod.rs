@@ -102,6 +102,11 @@ impl Fake {
                 engine.metadata_changed(&request.key, request.value.as_ref());
                 engine.metadata_done(request.token, Ok(done), NOW);
             }
+            for (shard, token, prefix) in std::mem::take(&mut engine.effects().metadata_lists) {
+                let found = self.meta.lock().unwrap().list(&prefix).unwrap();
+                let keys = found.into_iter().map(|(key, _)| key).collect();
+                engine.metadata_listed(shard, token, Ok(keys), NOW);
+            }
             if !more && requests.is_empty() && (writes.is_empty() || !durable) {
                 return;
             }

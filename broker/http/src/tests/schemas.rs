@@ -60,6 +60,11 @@ fn a_schema_outlasts_the_non_persistent_topic_of_its_name() {
             .status,
         200
     );
+    assert_eq!(
+        http.json("PUT", "/admin/v2/persistent/public/default/t", "")
+            .status,
+        204
+    );
     assert_eq!(http.json("PUT", twin, "2").status, 204);
     assert_eq!(http.call("DELETE", twin, "", "").status, 204);
     assert_eq!(http.get(schema).status, 200);

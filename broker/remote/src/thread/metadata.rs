@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::oneshot;
 use vela_config::Settings;
-use vela_engine::metadata::{PARTITIONED, PartitionedTopic};
+use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::TopicName;
+use vela_metadata::Table;
 use vela_replication::Target;
 
 async fn read<T: Send + 'static>(request: impl FnOnce(Done<T>)) -> Result<T, String> {
@@ -33,7 +34,7 @@ pub(super) async fn check_topic(
     if topic.partition() < 0 {
         return cluster.ensure_topic(topic.as_str(), 0, may_create).await;
     }
-    let key = format!("{PARTITIONED}{}", topic.base().replacen("://", "/", 1));
+    let key = Table::Partitioned.topic_key(topic.base());
     let stored = read(|done| host.metadata(key, done)).await?;
     match stored.and_then(|value| PartitionedTopic::read(&value)) {
         Some(parent) => {

@@ -65,14 +65,18 @@ pub struct Process {
 
 /// A lane with one end for each core. The thread serves them all.
 fn lane(link: &Link, cores: u16, all: &Threads, thread: &Arc<Thread>) -> Lane<Link> {
-    let narrow = || {
+    let mut ends = Vec::new();
+    let mut narrow = || {
         let (lane, end) = Lane::new();
         let files = Files::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
-        all.spawn(thread, files.serve(end));
+        ends.push(files.serve(end));
         lane
     };
     let mut lane = narrow();
     (1..cores).for_each(|_| lane.widen(narrow()));
+    all.spawn(thread, async {
+        drop(futures_util::future::join_all(ends).await)
+    });
     lane
 }
 

@@ -63,7 +63,8 @@ fn subscription(topic: &str) -> Request {
 }
 
 fn fenced(request: Request) -> Request {
-    let (intent, request) = (intent(), Box::new(request));
+    let intent = vela_engine::metadata::intent_id(&intent(), b"{}");
+    let request = Box::new(request);
     Request::Fenced { intent, request }
 }
 
@@ -367,4 +368,9 @@ fn a_fenced_request_is_carried_out_only_while_its_intent_exists() {
     world.run_except(|step| *step == Step::Arrive(shard));
     assert_eq!(kinds(&mut world), ["plain"]);
     assert_answer!(late, Answer::NotOwner);
+    world.apply_metadata(&intent(), r#"{"call":"a later one"}"#);
+    assert_answer!(
+        settled(&mut world, fenced(about(T, DELETE))),
+        Answer::NotOwner
+    );
 }

@@ -71,10 +71,8 @@ impl Topic {
             reading::dispatch(self, cx, &which);
         }
         if !self.is_persistent() {
-            return self
-                .subs
-                .values_mut(roles::any)
-                .for_each(non_persistent::end_pass);
+            let all = self.subs.values_mut(roles::any);
+            return all.for_each(non_persistent::end_pass);
         }
         let (rule, now) = (self.delay_rule(cx), cx.now);
         let (mut again, mut trims, mut releases) = (false, false, false);

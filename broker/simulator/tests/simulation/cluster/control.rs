@@ -164,12 +164,12 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
     (config.format, config.jobs) = (Format::NEWEST, Some(Arc::new(jobs)));
     let settings = &mut config.settings;
     settings.unload_at_once(seed % 3 == 2);
-    settings.broker_deduplication_enabled = false;
-    settings.default_retention_time_in_minutes = -1;
-    settings.default_retention_size_in_mb = -1;
-    if seed % 5 < 2 {
-        settings.allow_auto_topic_creation_type = vela_config::TopicType::Partitioned;
-    }
+    settings.policies.deduplication = false;
+    (
+        settings.policies.retention.time_ms,
+        settings.policies.retention.bytes,
+    ) = (None, None);
+    settings.policies.auto_creation.partitions = u32::from(seed % 5 < 2);
     config
 }
 
