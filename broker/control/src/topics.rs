@@ -5,7 +5,6 @@ use crate::geo::{events, lists, remote_topics};
 use crate::intents::{CallEnd, Intent, Turn};
 use crate::topic_list::TopicList;
 use crate::{Control, Result, error, scalable};
-use serde_json::Value;
 use std::collections::BTreeSet;
 use vela_engine::TOO_MANY;
 use vela_engine::admin::{Answer, SkippedId, SubscriptionRequest, TopicRequest};
@@ -14,15 +13,13 @@ use vela_engine::watch::is_system_topic;
 use vela_log::Position;
 use vela_metadata::Table;
 use vela_metadata::keys::{self, DOMAINS};
+use vela_metadata::policy::namespace::applied;
 
 /// Whether `more` new topics would exceed the limit of the namespace of `name`. False if `name` exists already. As in
 /// Pulsar, non-persistent topics do not count, but partitioned ones are refused like others.
 pub async fn is_full(control: &Control, name: &TopicName, more: u32) -> Result<bool> {
     let namespace = control.store.namespace_of(name).await?;
-    let limit = namespace.get("max_topics_per_namespace");
-    let limit = limit
-        .and_then(Value::as_u64)
-        .unwrap_or_else(|| control.settings().max_topics_per_namespace);
+    let limit = u64::from(applied(&namespace, &control.settings()).max_topics);
     if limit == 0
         || is_system_topic(name.local())
         || name.domain() == Domain::NonPersistent && more == 1

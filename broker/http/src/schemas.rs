@@ -17,10 +17,10 @@ use vela_control::schemas::{delete_leftovers, read_record, read_version, save};
 use vela_control::store::StoreClient;
 use vela_engine::name::TopicName;
 use vela_engine::schema::{
-    Put, Schema, SchemaError, SchemaId, SchemaRecord, SchemaRules, SchemaType, StoredSchema,
-    Strategy, Versions,
+    Put, Schema, SchemaError, SchemaId, SchemaRecord, SchemaType, StoredSchema, Strategy, Versions,
 };
 use vela_metadata::Table;
+use vela_metadata::policy::PolicySources;
 
 /// Attempts of a conditional write that conflicts with other writers.
 const TRIES: usize = 8;
@@ -102,13 +102,12 @@ async fn strategy(api: &ApiState, found: &TopicSchemas) -> Result<Strategy, ApiE
     let namespace = namespace_of(&api.store, found).await?;
     let key = Table::TopicPolicies.topic_key(&format!("persistent://{}", found.record.id()));
     let own = api.store.document(key).await?.unwrap_or_default();
-    let own = own.get("schemaCompatibilityStrategy");
-    if let Some(own) = own.and_then(Value::as_str).and_then(Strategy::from_name) {
-        return Ok(own);
-    }
-    let rules = SchemaRules::read(&Value::Object(namespace));
-    let default = api.settings().schema_compatibility_strategy;
-    Ok(rules.strategy.unwrap_or(default.into()))
+    let sources = PolicySources {
+        topic: &own,
+        namespace: &namespace,
+        settings: &api.settings(),
+    };
+    Ok(sources.applied().schema_strategy)
 }
 
 fn not_found() -> ApiError {

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use vela_metadata::Table;
 use vela_proto as proto;
 
-pub use self::policy::{SchemaPolicy, SchemaRules, Strategy};
+pub use self::policy::{SchemaPolicy, Strategy};
 pub use self::record::{SchemaChange, SchemaRecord};
 pub use self::versions::{Put, StoredSchema, Versions};
 use super::name::TopicName;

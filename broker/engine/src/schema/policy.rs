@@ -1,8 +1,6 @@
 //! Schema policies of namespaces and topics.
 
-use serde_json::Value;
 pub use vela_config::Strategy;
-use vela_metadata::policy::{PolicyLevel, PolicySet};
 
 /// The effective schema policy of a topic.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -21,23 +19,6 @@ impl Default for SchemaPolicy {
             strategy: Strategy::default(),
             auto_update: true,
             enforced: false,
-        }
-    }
-}
-
-/// The schema policies of a namespace.
-#[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub struct SchemaRules {
-    /// The compatibility strategy; `None` = the broker's setting.
-    pub strategy: Option<Strategy>,
-}
-
-impl SchemaRules {
-    /// Reads a namespace's document.
-    pub fn read(policies: &Value) -> SchemaRules {
-        let read = |it| PolicySet::read(PolicyLevel::Namespace, it, "").schema_strategy;
-        SchemaRules {
-            strategy: policies.as_object().and_then(read),
         }
     }
 }
