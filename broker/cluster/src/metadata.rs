@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use prost::Message;
 use vela_metadata::Table;
 
 use crate::etcd::{Check, Entry, Etcd, EtcdError, Op};
@@ -118,6 +119,8 @@ pub(crate) struct Metadata {
     /// The cores go by all metadata up to this revision.
     applied: Cell<u64>,
     changes: Cell<usize>,
+    /// A change that depends on this revision of the broker's record has had an unknown outcome.
+    doubted: Cell<u64>,
     /// The lock is in use here, or is being taken.
     wants_lock: Cell<bool>,
     held: RefCell<Option<Rc<Held>>>,
@@ -248,6 +251,97 @@ fn check_room(replica: &Replica, key: &str, value: &[u8]) -> Result<(), Metadata
     }
 }
 
+fn unavailable(error: EtcdError) -> MetadataError {
+    MetadataError::Unavailable(error.to_string())
+}
+
+fn lost_lease() -> MetadataError {
+    MetadataError::Unavailable("this broker has lost its lease in etcd".into())
+}
+
+fn lagging() -> MetadataError {
+    MetadataError::Unavailable(
+        "this broker lags behind etcd, and the change was not made; try again".into(),
+    )
+}
+
+/// The revision of this broker's record, once the replica has one after `outdated`.
+async fn registration<H: Host>(node: &Node<H>, outdated: u64) -> Result<u64, MetadataError> {
+    let own = |replica: &Replica| replica.registrations.get(&node.me.get()).copied();
+    match node
+        .until_within(CATCH_UP_MS, |it| own(it).is_none_or(|it| it > outdated))
+        .await
+    {
+        true => own(&node.replica.borrow()).ok_or_else(lost_lease),
+        false => Err(lagging()),
+    }
+}
+
+/// Commits a change while this broker is a member, and has the lock that it `held`. `None` if one
+/// of `checks` fails.
+///
+/// A change without an answer may reach etcd much later, and bring back a key that was deleted
+/// meanwhile. So each depends on the revision of the broker's record, which the next one then raises.
+async fn commit_as_member<H: Host>(
+    node: &Node<H>,
+    checks: &[Check],
+    op: Op,
+    held: Option<&Held>,
+) -> Result<Option<u64>, MetadataError> {
+    let (own_key, doubted) = (key(BROKERS, node.me.get()), &node.metadata.doubted);
+    // A broker that was taken over must not delete the schema of a topic that lives on elsewhere.
+    let mut is_live = vec![Check::Exists(own_key.clone())];
+    // The lock ends with the lease. Neither a new lease nor a late request may change what the next holder has read.
+    is_live.extend(held.map(|it| Check::Revision(LOCK.into(), it.revision)));
+    let (ops, mut revision) = ([op], 0);
+    loop {
+        revision = registration(node, revision).await?;
+        let is_current = [&is_live[..], &[Check::Revision(own_key.clone(), revision)]].concat();
+        if revision <= doubted.get() {
+            let record = node
+                .replica
+                .borrow()
+                .brokers
+                .get(&node.me.get())
+                .cloned()
+                .ok_or_else(lost_lease)?;
+            let same = Op::Put(
+                own_key.clone(),
+                record.encode_to_vec().into(),
+                Some(record.lease),
+            );
+            match node.etcd.commit(&is_current, &[same]).await {
+                Ok(Some(_)) => continue,
+                // A full etcd takes only deletions, which must go on.
+                Ok(None) | Err(EtcdError::Refused(_)) => {}
+                Err(error) => return Err(unavailable(error)),
+            }
+        }
+        let outcome = node
+            .etcd
+            .commit(&[&is_current, checks].concat(), &ops)
+            .await;
+        let outcome = outcome.inspect_err(|_| doubted.update(|it| it.max(revision)));
+        if let Some(changed) = outcome.map_err(unavailable)? {
+            return Ok(Some(changed));
+        }
+        if node
+            .etcd
+            .commit(&is_current, &[])
+            .await
+            .map_err(unavailable)?
+            .is_some()
+        {
+            return Ok(None);
+        }
+        node.etcd
+            .commit(&is_live, &[])
+            .await
+            .map_err(unavailable)?
+            .ok_or_else(lost_lease)?;
+    }
+}
+
 async fn change<H: Host>(
     node: &Node<H>,
     name: &str,
@@ -255,33 +349,11 @@ async fn change<H: Host>(
     expected: Option<u64>,
     held: Option<Rc<Held>>,
 ) -> Outcome {
-    let unavailable = |error: EtcdError| MetadataError::Unavailable(error.to_string());
-    // A broker that was taken over must not delete the schema of a topic that lives on elsewhere.
-    let mut is_live = vec![Check::Exists(key(BROKERS, node.me.get()))];
-    // The lock ends with the lease. Neither a new lease nor a late request may change what the next holder has read.
-    is_live.extend((held.as_ref()).map(|it| Check::Revision(LOCK.into(), it.revision)));
     let (key, is_deletion) = (format!("{META}{name}"), value.is_none());
-    let mut checks = is_live.clone();
-    checks.extend(expected.map(|version| Check::Revision(key.clone(), version)));
+    let mut checks = Vec::from_iter(expected.map(|version| Check::Revision(key.clone(), version)));
     checks.extend(is_deletion.then(|| Check::Exists(key.clone())));
     let op = value.map_or(Op::Delete(key.clone()), |value| Op::Put(key, value, None));
-    let Some(revision) = node
-        .etcd
-        .commit(&checks, &[op])
-        .await
-        .map_err(unavailable)?
-    else {
-        if node
-            .etcd
-            .commit(&is_live, &[])
-            .await
-            .map_err(unavailable)?
-            .is_none()
-        {
-            return Err(MetadataError::Unavailable(
-                "this broker has lost its lease in etcd".into(),
-            ));
-        }
+    let Some(revision) = commit_as_member(node, &checks, op, held.as_deref()).await? else {
         // The caller reads again, and is to find what it has conflicted with.
         let version = |replica: &Replica| {
             replica
@@ -295,9 +367,7 @@ async fn change<H: Host>(
         return Err(match node.until_within(CATCH_UP_MS, conflicts).await {
             true => MetadataError::Conflict(version(&node.replica.borrow())),
             // The replica lags, or the lease was gone for a moment. A conflict would say that a deletion is done.
-            false => MetadataError::Unavailable(
-                "this broker lags behind etcd, and the change was not made; try again".into(),
-            ),
+            false => lagging(),
         });
     };
     drop(held);

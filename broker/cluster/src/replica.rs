@@ -27,6 +27,8 @@ pub(crate) struct Replica {
     /// The highest id that a broker has taken.
     pub(crate) starts: BrokerId,
     pub(crate) brokers: BTreeMap<BrokerId, BrokerRecord>,
+    /// The revision of each of those records.
+    pub(crate) registrations: BTreeMap<BrokerId, u64>,
     pub(crate) journals: BTreeMap<BrokerId, Stored<JournalRecord>>,
     /// By number. One whose record cannot be read is `None`, and nobody touches it.
     pub(crate) shards: Vec<Option<Stored<ShardRecord>>>,
@@ -94,7 +96,14 @@ impl Replica {
             (format::STARTS, _) => self.starts = starts_in(entry),
             (repair::REPAIR, _) => self.repair = record(entry).map(|it| (it, revision)),
             (format::LOCK, _) => self.lock = value.map(|holder| (holder, revision)),
-            (format::BROKERS, Ok(id)) => set(&mut self.brokers, id, record(entry)),
+            (format::BROKERS, Ok(id)) => {
+                set(&mut self.brokers, id, record(entry));
+                set(
+                    &mut self.registrations,
+                    id,
+                    entry.value.as_ref().map(|_| revision),
+                );
+            }
             (format::JOURNALS, Ok(id)) => set(
                 &mut self.journals,
                 id,

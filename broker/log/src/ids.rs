@@ -36,12 +36,7 @@ pub struct LedgerIds {
 }
 
 impl LedgerIds {
-    /// The key of a shard's reservation in the metadata store.
-    pub fn key(shard: u32) -> String {
-        format!("ledgers/{shard}")
-    }
-
-    /// The ids of shard `shard` of `shards` from this start on, and what the store must hold under [`Self::key`] before
+    /// The ids of shard `shard` of `shards` from this start on, and what the store must hold under the shard's key before
     /// the first is assigned.
     ///
     /// `stored` is the key's current value. No id below `floor` is assigned. `reserve` numbers are reserved.

@@ -8,7 +8,6 @@ use self::rig::{Call, Rig};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use vela_engine::admin::{Answer, Request};
-use vela_log::LedgerIds;
 use vela_proto::base_command::Type;
 use vela_simulator::client::{Client, say};
 use vela_simulator::rng::seeds;
@@ -149,7 +148,7 @@ fn state(rig: &mut Rig) -> BTreeSet<String> {
         if vela_metadata::Table::Schema.has(key) {
             // The value has the time of day.
             state.insert(key.clone());
-        } else if (0..world.config.shards).all(|shard| *key != LedgerIds::key(shard)) {
+        } else if !vela_metadata::Table::Ledgers.has(key) {
             state.insert(format!("{key} {value:?}"));
         }
     }

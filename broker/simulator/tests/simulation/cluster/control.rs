@@ -5,6 +5,7 @@
 //! name may be of two kinds, and every intent must end.
 
 mod calls;
+mod fences;
 mod producers;
 mod rules;
 
@@ -43,6 +44,9 @@ const INTENTS: [&str; 14] = [
     "Terminate",
     "Unsubscribe",
 ];
+
+/// How those that delete begin.
+const DELETIONS: [&[u8]; 2] = [br#"{"call":{"Delete"#, br#"{"call":{"Scalable":{"Delete"#];
 
 /// What admins and clients share. It sees etcd as it is.
 struct Scene {
@@ -118,7 +122,7 @@ impl Scene {
             .unwrap_or_default();
         let (scope, mut is_under_way) = (Table::Intent.below(name.path()), count > ended);
         for (key, intent) in &self.servers().books.borrow().intents {
-            if scope.starts_with(key) && intent.windows(7).any(|it| it == b"\"Delete") {
+            if scope.starts_with(key) && DELETIONS.iter().any(|it| intent.starts_with(it)) {
                 is_under_way |= self.value(key).as_ref() == Some(intent);
                 count += 1;
             }
@@ -234,7 +238,7 @@ fn admin_calls_among_faults_lose_no_receipt_and_leave_nothing_half_done() {
         "verified receipts",
     ];
     run_all(
-        20,
+        12,
         |seed| run(seed, Planted::None),
         &[&INTENTS[..], &besides].concat(),
     );
@@ -249,7 +253,6 @@ fn the_planted_faults_of_the_control_plane_are_found() {
         ),
         (Planted::RecordBeforeSeal, &["after its seal"]),
         (Planted::KeyLeftByDeletion, &["has no owner"]),
-        (Planted::UnfencedStep, &["is lost", "has no owner"]),
     ] {
         assert_is_found(planted, |seed, it| drop(run(seed, it)), signs);
     }

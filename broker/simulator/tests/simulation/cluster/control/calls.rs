@@ -75,6 +75,8 @@ fn draw(scene: &Scene, name: &TopicName) -> AdminCall {
                 Change::Rebucket(a, 3),
             ]))
         }
+        // So that some topics live until their empty segments are retired.
+        (Some(_), _) if name.local() == "x1" => scene.any(&[Register, Unsubscribe, Unsubscribe]),
         (Some(_), _) => scene.any(&[Register, Register, Unsubscribe, DeleteScalable]),
         (None, Some(count)) => scene.any(&[
             Grow(count + 1),
