@@ -331,10 +331,7 @@ mod tests {
                 dynamic.settings().max_publish_rate_per_topic_in_messages,
                 expected
             );
-            assert_eq!(
-                dynamic.engine().max_publish_rate_per_topic_in_messages,
-                expected
-            );
+            assert_eq!(dynamic.engine().policies.publish_rate.messages, expected);
             assert_eq!(seen.load(Ordering::SeqCst), expected);
         };
         rate(7);

@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(check("t-partition-3"), PartitionCheck::Beyond);
         assert_eq!(check("u-partition-0"), PartitionCheck::NotPartitioned);
         let mut gone = metadata.clone();
-        gone.apply(&key, None);
+        gone.apply(&key, None, "c");
         assert_eq!(gone.check_partition(&name("t")), PartitionCheck::Plain);
     }
 }

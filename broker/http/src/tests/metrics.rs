@@ -21,10 +21,10 @@ fn made(http: Http) -> Http {
         "/admin/v2/tenants/t",
         r#"{"allowedClusters":["standalone"]}"#,
     );
-    put(&Table::Namespace.key("/a%22b"), "{}");
-    put(&Table::Namespace.key("/x"), "{}");
-    put(&Table::Namespace.key("/x/subscription/s%5C1"), EARLIEST);
-    put(&Table::Namespace.key("/x/subscription/s2"), EARLIEST);
+    put(&format!("{NAMESPACE}/a%22b"), "{}");
+    put(&format!("{NAMESPACE}/x"), "{}");
+    put(&format!("{NAMESPACE}/x/subscription/s%5C1"), EARLIEST);
+    put(&format!("{NAMESPACE}/x/subscription/s2"), EARLIEST);
     http
 }
 
@@ -72,7 +72,7 @@ fn topics_and_subscriptions_have_series_while_they_are_there() {
         different.len(),
         "a family stands in two places"
     );
-    let got = http.json("DELETE", &Table::Namespace.key("/x"), "");
+    let got = http.json("DELETE", &format!("{NAMESPACE}/x"), "");
     assert_eq!(got.status, 204, "{}", got.body);
     let text = http.get("/metrics").body;
     assert!(!text.contains("n/x"), "{text}");
@@ -103,10 +103,10 @@ fn namespaces_stand_for_topics_that_are_not_exposed() {
 #[test]
 fn pages_leave_nothing_out_and_say_nothing_twice() {
     let http = made(Http::new());
-    let got = http.json("PUT", &Table::Namespace.key("/many/partitions"), "1500");
+    let got = http.json("PUT", &format!("{NAMESPACE}/many/partitions"), "1500");
     assert_eq!(got.status, 204, "{}", got.body);
     for number in 0..1100 {
-        let path = Table::Namespace.key(format!("/x/subscription/n{number}"));
+        let path = format!("{NAMESPACE}/x/subscription/n{number}");
         assert_eq!(http.json("PUT", &path, EARLIEST).status, 204);
     }
     let text = http.get("/metrics").body;

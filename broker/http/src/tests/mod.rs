@@ -66,7 +66,11 @@ fn engine() -> Engine {
     };
     let shard = ShardLog::new(0, 1, 1, ShardConfig::default());
     let mut metadata = Metadata::default();
-    metadata.apply("namespace/t/n", Some(&Bytes::from_static(b"{}")));
+    metadata.apply(
+        "namespace/t/n",
+        Some(&Bytes::from_static(b"{}")),
+        "standalone",
+    );
     Engine::new(config, vec![(0, shard, ShardState::default())], metadata)
 }
 

@@ -15,7 +15,7 @@ fn first_use_makes(http: &Http, partitions: u32, status: u16) {
     let policy = json!({"allowAutoTopicCreation": true, "topicType": "partitioned", "defaultNumPartitions": partitions});
     http.is_status(
         "POST",
-        &Table::Namespace.key("/autoTopicCreation"),
+        &format!("{NAMESPACE}/autoTopicCreation"),
         &policy.to_string(),
         status,
     );
@@ -40,7 +40,7 @@ fn a_first_use_over_http_creates_the_partitioned_topic() {
     assert_eq!(http.value(&at("b-partition-2/subscriptions")), json!(["s"]));
     http.is_status(
         "POST",
-        &Table::Namespace.key("/maxTopicsPerNamespace"),
+        &format!("{NAMESPACE}/maxTopicsPerNamespace"),
         "5",
         204,
     );
@@ -116,7 +116,7 @@ fn requests_about_partitions_that_cannot_exist_are_refused() {
 fn a_quota_must_stay_below_each_limit_of_the_retention() {
     let http = http();
     http.is_status("PUT", &at("x"), "", 204);
-    for base in [Table::Namespace.all().into(), at("x")] {
+    for base in [NAMESPACE.to_owned(), at("x")] {
         let set = |policy: &str, body: serde_json::Value, status| {
             http.is_status(
                 "POST",
