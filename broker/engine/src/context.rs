@@ -474,7 +474,11 @@ impl Context {
 
     /// What the first use of this topic creates, if it is missing.
     pub(super) fn auto_creation(&self, topic: &TopicName) -> AutoCreation {
-        let policy = self.policies(topic).auto_creation;
+        let own = self
+            .metadata
+            .namespace(topic.namespace())
+            .and_then(|it| it.set.auto_creation);
+        let policy = own.unwrap_or(self.settings.policies.auto_creation);
         policy.capped(self.settings.max_partitions)
     }
 

@@ -106,7 +106,7 @@ async fn create(
     }
     stored.remove("deleted");
     let name = format!("{tenant}/{name}");
-    namespace::parse(&name, &mut stored, &api.cluster)?;
+    namespace::parse(&mut stored, &api.cluster)?;
     let clusters = body::string_set(body.field(OF_NAMESPACE), OF_NAMESPACE)?;
     no_content(namespaces::create(&api, actor, &name, stored, &clusters).await)
 }

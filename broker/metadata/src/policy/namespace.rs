@@ -42,25 +42,29 @@ pub fn fields() -> Vec<&'static str> {
     fields.chain(OTHER_FIELDS).collect()
 }
 
-/// Brings the policies in the document of the new namespace `name` into their normal form. Other
+/// Brings the policies in the document of a new namespace into their normal form. Other
 /// fields, and the values for other clusters, stay as they are.
 ///
 /// # Errors
-/// The route of a policy would refuse its value. But admin clients send whole documents, so a
-/// negative limit is taken as not set, and an inert policy only needs the right type.
-pub fn parse(name: &str, document: &mut Document, cluster: &str) -> Result<(), PolicyError> {
+/// A value has the wrong type. The rules of routes do not apply: admin clients send whole
+/// documents with zero values, and a migration sends what is in force.
+pub fn parse(document: &mut Document, cluster: &str) -> Result<(), PolicyError> {
     document.retain(|_, value| !value.is_null());
     for (policy, place) in Policy::all(Namespace) {
         let field = document.get(place.field);
         if place.part != FieldPart::All && field.is_some_and(|it| !it.is_object()) {
             return Err(shape::no_object(place.field));
         }
-        let given = place.set(document, cluster, None).unwrap_or_default();
-        let value = policy.normal_form(given, place.field)?;
-        let value = value.filter(|it| !it.is_number() || (policy.acts)(it));
-        if let (Some(value), None) = (&value, policy.inert) {
-            policy.check(Namespace, name, value)?;
-        }
+        let given = place
+            .set(document, cluster, None)
+            .filter(|it| !it.is_null());
+        let parse = |it| {
+            policy
+                .shape
+                .parse(Cow::Owned(it), place.field, shape::ValueOrigin::NewDocument)
+        };
+        let value = given.map(parse).transpose()?.map(Cow::into_owned);
+        let value = value.filter(|it| !it.is_null() && (!it.is_number() || (policy.acts)(it)));
         place.set(document, cluster, value);
     }
     if let Some(given) = replace(document, &OFFLOAD, cluster, None) {

@@ -51,6 +51,8 @@ pub(super) type ShapeMember = (&'static str, Shape, Option<i64>);
 #[derive(Copy, Clone, Eq, PartialEq)]
 pub(super) enum ValueOrigin {
     Client,
+    /// The document of a new namespace. No member is filled in, as no earlier version did that.
+    NewDocument,
     /// Nobody can be refused. So an unreadable member counts as absent, and none is filled in.
     Store,
 }
@@ -196,6 +198,7 @@ fn record<'a>(
         let parse = |it| shape.parse(Cow::Borrowed(it), name, origin);
         let parsed = match origin {
             ValueOrigin::Client => given.or(absent.as_ref()).map(parse).transpose()?,
+            ValueOrigin::NewDocument => given.map(parse).transpose()?,
             ValueOrigin::Store => given.and_then(|it| parse(it).ok()),
         };
         let parsed = parsed.filter(|it| !it.is_null()).map(Cow::into_owned);
@@ -222,7 +225,7 @@ fn limits(quota: &Value) -> [Option<&Value>; 2] {
 }
 
 fn quota(mut value: Cow<'_, Value>, origin: ValueOrigin) -> Result<Cow<'_, Value>, PolicyError> {
-    if origin == ValueOrigin::Client || !value.is_object() {
+    if origin != ValueOrigin::Store || !value.is_object() {
         value = record(QUOTA, value, "a backlog quota", origin)?;
     }
     let [size, time] = limits(&value).map(|it| it.and_then(Value::as_i64).unwrap_or(-1));

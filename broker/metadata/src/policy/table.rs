@@ -118,7 +118,8 @@ policies! {
         .topic(named("inactiveTopicPolicies"))
         .setting(InactivePolicy::setting);
     /// Uncompacted bytes at which a topic is compacted; 0 = never.
-    COMPACTION_THRESHOLD, compaction_threshold: u64 = limit()
+    COMPACTION_THRESHOLD, compaction_threshold: u64 =
+        policy(Guarded(&Whole)).rule(rules::not_negative)
         .namespace(at("compactionThreshold", "compaction_threshold").put())
         .topic(named("compactionThreshold"))
         .setting(|it| it.broker_service_compaction_threshold_in_bytes.into());

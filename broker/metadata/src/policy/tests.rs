@@ -87,7 +87,7 @@ fn ways_in(
     let mut ways = vec![("store", holding(given.clone()))];
     if level == Namespace {
         let mut whole = holding(given.clone());
-        namespace::parse("t/n", &mut whole, HERE).unwrap();
+        namespace::parse(&mut whole, HERE).unwrap();
         ways.push(("document", whole));
     }
     if policy.is(&ENTRY_FILTERS) {
@@ -183,7 +183,7 @@ fn a_stored_value_that_was_never_enforced_deletes_nothing() {
     let stored = document(stored);
     assert_eq!(namespace::dormant(&stored, HERE).count(), 6);
     let mut migrated = namespace::moved(stored, "old", HERE);
-    namespace::parse("t/n", &mut migrated, HERE).unwrap();
+    namespace::parse(&mut migrated, HERE).unwrap();
     assert_eq!(enforced(&migrated.into()), harmless);
 }
 
@@ -209,15 +209,30 @@ fn the_rate_of_another_cluster_has_no_effect() {
 }
 
 #[test]
-fn a_new_document_is_refused_for_a_wrong_type_or_a_broken_rule() {
+fn a_new_document_means_what_the_same_stored_one_does() {
+    let given = json!({
+        "autoTopicCreationOverride": { "allowAutoTopicCreation": false, "topicType": "" },
+        "autoSubscriptionCreationOverride": {},
+        "delayed_delivery_policies": { "tickTime": 1000 },
+        "retention_policies": { "retentionTimeInMinutes": -1 },
+        "backlog_quota_map": {
+            "destination_storage": { "limitTime": 60, "policy": "consumer_backlog_eviction" },
+            "message_age": { "limitSize": 0, "limitTime": 0, "policy": "" },
+        },
+    });
+    let mut parsed = document(given.clone());
+    namespace::parse(&mut parsed, HERE).unwrap();
+    assert_eq!(enforced(&parsed.into()), enforced(&given));
+}
+
+#[test]
+fn a_new_document_is_refused_for_a_wrong_type() {
     for given in [
         json!({ "message_ttl_in_seconds": "soon" }),
         json!({ "message_ttl_in_seconds": 1e300 }),
         json!({ "topicDispatchRate": 5 }),
-        json!({ "retention_policies": { "retentionTimeInMinutes": -1 } }),
-        json!({ "backlog_quota_map": { "message_age": { "limitTime": 5 } } }),
     ] {
-        let outcome = namespace::parse("t/n", &mut document(given.clone()), HERE);
+        let outcome = namespace::parse(&mut document(given.clone()), HERE);
         assert!(outcome.is_err(), "{given}");
     }
 }
@@ -229,7 +244,7 @@ fn a_document_keeps_unknown_fields_but_no_credentials_or_negative_limits() {
         "max_unacked_messages_per_consumer": -1,
         "offload_policies": { "s3ManagedLedgerOffloadCredentialSecret": "x", "later": 1 },
     }));
-    namespace::parse("t/n", &mut given, HERE).unwrap();
+    namespace::parse(&mut given, HERE).unwrap();
     namespace::set(&mut given, &TTL, HERE, None).unwrap();
     let kept = json!({ "later": [1], "offload_policies": { "later": 1 } });
     assert_eq!(given, document(kept));
