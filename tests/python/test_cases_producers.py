@@ -557,7 +557,7 @@ class TestLimits:
     @pytest.mark.vela_only
     def test_metadata_of_a_producer(self, raw, topic):
         large = [{"key": "k", "value": "v" * 9_000}]
-        assert raw.request("PRODUCER", "ERROR", topic=topic, producer_id=1, metadata=large)["error"] == "MetadataError"
+        assert raw.request("PRODUCER", "ERROR", topic=topic, producer_id=1, metadata=large)["error"] == "NotAllowedError"
         raw.producer(topic, metadata=[{"key": "k", "value": "v" * 1000}])
 
 

@@ -242,7 +242,7 @@ fn check_room(replica: &Replica, key: &str, value: &[u8]) -> Result<(), Metadata
     {
         Err(MetadataError::Exhausted(format!(
             "the cluster has {} keys of metadata with {} bytes, and the limits are {KEYS_MAX} and {BYTES_MAX}: delete \
-             schemas, partitioned topics or policies of topics",
+             schemas (with force=true), partitioned topics or policies of topics",
             replica.metadata.len(),
             replica.metadata_bytes
         )))

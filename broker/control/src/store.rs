@@ -4,6 +4,7 @@ use crate::host::Versioned;
 use crate::partitioned::Partitions;
 use crate::{ControlError, ErrorKind, Host, Refusal, Result, error};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 use vela_engine::metadata::{Metadata, PartitionedTopic, footprint};
@@ -14,6 +15,8 @@ use vela_metadata::{Document, Table};
 
 /// Attempts of a conditional write that conflicts with other writers.
 pub(crate) const TRIES: usize = 16;
+/// Keys of one call that are deleted at once. In a cluster each waits for the journal.
+const AT_ONCE: usize = 32;
 /// The usual reason for a missing namespace.
 pub const NO_NAMESPACE: &str = "Namespace does not exist";
 
@@ -105,11 +108,14 @@ impl StoreClient {
         }
     }
 
-    /// Deletes keys one at a time, in this order.
+    /// Deletes sets of keys in this order.
     pub(crate) async fn delete_all(&self, sets: Vec<KeySet>) -> Result<()> {
         for keys in sets {
-            for key in self.existing(keys).await? {
-                self.delete(key).await?;
+            for some in self.existing(keys).await?.chunks(AT_ONCE) {
+                try_join_all(Vec::from_iter(
+                    some.iter().map(|key| self.delete(key.clone())),
+                ))
+                .await?;
             }
         }
         Ok(())

@@ -383,7 +383,15 @@ fn asker(id: &SchemaId) -> Owner {
 /// Decides a request.
 fn decide(cx: &Context, request: &SchemaRequest, record: &SchemaRecord, now: Now) -> Decision {
     let versions = record.versions();
-    if let (Some(_), Some((version, key))) = (request.schema(), record.missing()) {
+    if let (Some(schema), Some((version, key))) = (request.schema(), record.missing()) {
+        // Most producers bring the newest version, which needs no earlier one.
+        if let SchemaQuery::Bring(_) | SchemaQuery::Replicate(_) = request.query
+            && let Some(latest) = versions.latest()
+            && (latest.schema.kind, &latest.schema.data) == (schema.kind, &schema.data)
+            && versions.validate(schema).is_ok()
+        {
+            return Decision::Answer(Ok(Some(latest.version)));
+        }
         // What has been read cannot be evicted until the rest is there.
         let bytes = versions.size() as u64;
         return match cx.account.admit(Kind::Consumers, asker(&request.id), bytes) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use vela_limiter::Charge;
 
 use super::{PatternError, TopicPattern, topics_hash};
+use crate::name::base_of;
 
 /// Bytes of names in one update. A larger change is split.
 const UPDATE_BYTES: usize = 1 << 20;
@@ -26,6 +27,8 @@ pub(crate) struct Update {
 pub(crate) struct Watcher {
     pub(crate) namespace: String,
     pattern: TopicPattern,
+    /// The last name that was tried, and whether it has matched. Its partitions are likely to follow.
+    last_tried: Option<(Arc<str>, bool)>,
     names: BTreeSet<Arc<str>>,
     /// Changes that the client has not been sent: true = created.
     unsent: BTreeMap<Arc<str>, bool>,
@@ -44,6 +47,7 @@ impl Watcher {
         Watcher {
             namespace,
             pattern,
+            last_tried: None,
             names: BTreeSet::new(),
             unsent: BTreeMap::new(),
             early: Some(Vec::new()),
@@ -70,7 +74,12 @@ impl Watcher {
     /// A topic of the namespace was created or deleted. True if there are changes to send. After an
     /// error the watcher's names may be incomplete.
     pub(crate) fn changed(&mut self, name: &Arc<str>, created: bool) -> Result<bool, PatternError> {
-        if !self.pattern.matches(name)? {
+        let matches = match &self.last_tried {
+            Some((last, matches)) if base_of(last) == base_of(name) => *matches,
+            _ => self.pattern.matches(name)?,
+        };
+        self.last_tried = Some((Arc::clone(name), matches));
+        if !matches {
             return Ok(false);
         }
         if let Some(early) = &mut self.early {
