@@ -129,6 +129,11 @@ pub trait Disk {
         u64::MAX
     }
 
+    /// Whether its job has to gain on the log, or others wait for it. A sort then makes long requests.
+    fn is_hurried(&self) -> bool {
+        false
+    }
+
     /// The error for damage in a file.
     fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError;
 }

@@ -262,6 +262,11 @@ impl Gathered {
 }
 
 impl SortJob {
+    /// Bytes of a request to a disk that [is hurried](Disk::is_hurried).
+    fn long_request(&self) -> usize {
+        self.gather_bytes / 8
+    }
+
     pub(super) async fn run(
         &self,
         disk: &impl Disk,
@@ -302,6 +307,9 @@ impl SortJob {
         order.sort_unstable_by_key(|(index, _)| *index);
         let scheduled = gathered.scheduled.take().unwrap_or_default();
         let mut writer = TableWriter::with_schedule(disk, output, scheduled);
+        if disk.is_hurried() {
+            writer.write_at_least(self.long_request());
+        }
         self.write(&order, &mut gathered, segments, &mut writer, &mut report)
             .await?;
         let table = Box::pin(self.finish(writer, gathered, &mut report)).await?;

@@ -99,6 +99,8 @@ pub struct TableWriter<'a, D> {
     piece: Option<Row>,
     records: Vec<u8>,
     kind: PieceKind,
+    /// Bytes of entries that are written at once.
+    write_bytes: usize,
     /// The topics of the schedule.
     scheduled: TopicIds,
     /// The end of the last row.
@@ -120,6 +122,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
             piece: None,
             records: Vec::new(),
             kind: PieceKind::Plain,
+            write_bytes: WRITE_BYTES,
             scheduled: TopicIds::new(),
             end: (0, Position::EARLIEST),
             sources: BTreeMap::new(),
@@ -132,6 +135,10 @@ impl<'a, D: Disk> TableWriter<'a, D> {
             scheduled,
             ..Self::new(disk, output)
         }
+    }
+
+    pub(super) fn write_at_least(&mut self, bytes: usize) {
+        self.write_bytes = bytes.max(WRITE_BYTES);
     }
 
     /// Leaves a topic out of the schedule, because some of its entries cannot be read.
@@ -267,7 +274,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         });
         (row.file, row.offset, row.len) = (out.file, out.len() as u32, self.records.len() as u32);
         out.buffer.append(&mut self.records);
-        out.write(self.disk, WRITE_BYTES).await?;
+        out.write(self.disk, self.write_bytes).await?;
         // Offsets have 32 bits.
         let full = slot.take_if(|out| out.len() >= self.output.file_bytes.min(1 << 31));
         self.add_row(row, 0).await?;

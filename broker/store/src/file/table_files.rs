@@ -42,6 +42,8 @@ const SORT_MIN: u64 = 1 << 20;
 const STUBS_ROOM: u64 = 256 << 10;
 /// Unused time of a job's rate that it may make up for.
 const BURST: Duration = Duration::from_millis(20);
+/// Bytes a second that short requests, one at a time, do not reach beside a busy log.
+const HURRIED_RATE: u64 = 128 << 20;
 
 /// How a background thread waits: with blocking calls, or on an executor with direct IO.
 #[allow(async_fn_in_trait)] // The futures stay on their thread.
@@ -454,6 +456,10 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
         self.is_fitted.set(true);
         // The other half is for checkpoints and short segments.
         (log.free_bytes() / 2 / log.options.neighbours.count()).max(SORT_MIN)
+    }
+
+    fn is_hurried(&self) -> bool {
+        !(1..HURRIED_RATE).contains(&self.limits.rate.load(Ordering::Relaxed))
     }
 
     fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {

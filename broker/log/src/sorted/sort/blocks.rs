@@ -31,6 +31,7 @@ pub(super) struct Blocks<'a, D> {
     may_give_up: usize,
     /// Bytes to read with the next header.
     ahead: usize,
+    long_request: usize,
     /// The last blocks that took a scan, because a header is damaged.
     scanned: Option<Scanned>,
     gives_up: bool,
@@ -46,6 +47,7 @@ impl<'a, D: Disk> Blocks<'a, D> {
             last: job.resume,
             may_give_up: usize::from(job.gives_up) * UNREADABLE_MAX,
             ahead: PAGE,
+            long_request: job.long_request(),
             scanned: None,
             gives_up: job.gives_up,
         }
@@ -107,6 +109,16 @@ impl<'a, D: Disk> Blocks<'a, D> {
         };
         gathered.note_damage(seq, offset, start..end, salt);
         Ok(None)
+    }
+
+    /// The bytes from `at` in block `seq` that a long request has: whole blocks, and the next header.
+    fn whole_blocks(&self, seq: u64, at: u64) -> usize {
+        let map = segment_of(self.segments, seq);
+        let ends = (seq + 1..).map_while(|next| map?.offset_of(next)?.checked_sub(at));
+        let len = ends
+            .take_while(|len| *len <= self.long_request as u64)
+            .last();
+        len.unwrap_or(0) as usize + PAGE
     }
 
     fn has_scanned(&self, seq: u64) -> bool {
@@ -195,7 +207,11 @@ impl<'a, D: Disk> Blocks<'a, D> {
             return Ok(());
         };
         let len = (HEADER_LEN + header.payload_len as usize).saturating_sub(start as usize);
-        let records = self.get((file, offset + u64::from(start)), len).await?;
+        let at = offset + u64::from(start);
+        if len >= LONG_BYTES as usize && self.disk.is_hurried() && to_copy.len() == group.len() {
+            self.ahead = self.ahead.max(self.whole_blocks(seq, at));
+        }
+        let records = self.get((file, at), len).await?;
         let wanted: usize = to_copy.iter().map(|(_, it)| it.count as usize).sum();
         let before = gathered.copied.len();
         gathered.copy(&to_copy, &records, header.salt);
