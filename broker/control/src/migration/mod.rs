@@ -2,13 +2,12 @@
 
 pub(crate) mod task;
 
-use crate::scalable::policy::FIELD;
 use crate::store::document;
 use crate::{Control, Refusal, Result, clusters, error};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use vela_base::format::Feature;
-use vela_engine::metadata::migration::{Migration, NewCluster};
+use vela_engine::metadata::migration::{FIELD, Migration, NewCluster};
 use vela_metadata::{Document, Table};
 
 /// The field of a namespace's document that its route sets. `migrated` may have come with a copy of another's policies.

@@ -3,14 +3,13 @@
 
 use crate::jobs::{Failures, JobReport};
 use crate::migration::MigrationPlan;
-use crate::scalable::policy::FIELD;
 use crate::signal::before;
 use crate::store::document;
 use crate::{Control, Result, error};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
-use vela_engine::metadata::migration::Migration;
+use vela_engine::metadata::migration::{FIELD, Migration};
 use vela_metadata::{Document, Table};
 
 /// Between two looks for new namespaces, and for calls that other brokers have taken. It doubles after each failure.
