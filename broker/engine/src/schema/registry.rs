@@ -406,32 +406,7 @@ fn decide(cx: &Context, request: &SchemaRequest, record: &SchemaRecord, now: Now
             .schema_policies(&request.id, &cx.settings.policies);
         policy.auto_update |= policies.replicator_schemas;
     }
-    let refused = |error: SchemaError| {
-        Decision::Answer(Err((ServerError::IncompatibleSchema, error.to_string())))
-    };
-    let bring = |schema: &Schema| {
-        // A known schema needs no copy of all versions.
-        if versions.validate(schema).is_ok()
-            && let Some(version) = versions.find(schema)
-        {
-            return Decision::Answer(Ok(Some(version)));
-        }
-        let mut versions = versions.clone();
-        match versions.bring(schema.clone(), policy, now.wall_ms) {
-            Ok(Put::Exists(version)) => Decision::Answer(Ok(Some(version))),
-            Ok(Put::Added(version)) => {
-                let owner = cost::owner_of(request.id.as_str());
-                match cx
-                    .account
-                    .admit(Kind::Metadata, owner, versions.size() as u64)
-                {
-                    Ok(()) => Decision::Store(versions, version),
-                    Err(cause) => Decision::Answer(Err(cost::refusal(cause))),
-                }
-            }
-            Err(error) => refused(error),
-        }
-    };
+    let bring = |schema| bring(cx, &request.id, versions, schema, policy, now);
     match &request.query {
         SchemaQuery::Get(None) => Decision::Schema(versions.latest().cloned()),
         SchemaQuery::Get(Some(version)) => {
@@ -456,6 +431,39 @@ fn decide(cx: &Context, request: &SchemaRequest, record: &SchemaRecord, now: Now
             Decision::Answer(Err((ServerError::IncompatibleSchema, text)))
         }
         SchemaQuery::Plain => Decision::Answer(Ok(None)),
+    }
+}
+
+fn refused(error: SchemaError) -> Decision {
+    Decision::Answer(Err((ServerError::IncompatibleSchema, error.to_string())))
+}
+
+/// Finds the version of a client's schema, or adds one.
+fn bring(
+    cx: &Context,
+    id: &SchemaId,
+    versions: &Versions,
+    schema: &Schema,
+    policy: SchemaPolicy,
+    now: Now,
+) -> Decision {
+    // A known schema needs no copy of all versions.
+    if versions.validate(schema).is_ok()
+        && let Some(version) = versions.find(schema)
+    {
+        return Decision::Answer(Ok(Some(version)));
+    }
+    let mut versions = versions.clone();
+    match versions.bring(schema.clone(), policy, now.wall_ms) {
+        Ok(Put::Exists(version)) => Decision::Answer(Ok(Some(version))),
+        Ok(Put::Added(version)) => {
+            let (owner, bytes) = (cost::owner_of(id.as_str()), versions.size() as u64);
+            match cx.account.admit(Kind::Metadata, owner, bytes) {
+                Ok(()) => Decision::Store(versions, version),
+                Err(cause) => Decision::Answer(Err(cost::refusal(cause))),
+            }
+        }
+        Err(error) => refused(error),
     }
 }
 
