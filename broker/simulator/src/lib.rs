@@ -21,8 +21,10 @@ pub mod bucket;
 pub mod client;
 pub mod cluster;
 mod connection_moves;
+pub mod control;
 mod drive;
 mod faults;
+mod isolated;
 mod machine;
 mod metadata;
 pub mod regions;
@@ -105,6 +107,8 @@ pub struct WorldConfig {
     pub sizes: Sizes,
     pub namespaces: Vec<String>,
     pub fault: Fault,
+    /// The format that the engines are told at each start.
+    pub format: Option<vela_log::Format>,
     /// Whether the engine's accounts are audited after every turn, which takes time in proportion to the topics, and
     /// each checkpoint is compared with a replay of the log.
     pub audits: bool,
@@ -135,6 +139,7 @@ impl Default for WorldConfig {
             sizes: Sizes::default(),
             namespaces: vec!["public/default".into()],
             fault: Fault::None,
+            format: None,
             audits: true,
             keeps: |_| true,
             now: Now {

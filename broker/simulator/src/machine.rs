@@ -65,6 +65,9 @@ impl World {
                     Engine::with_account(config, shards, metadata.clone(), self.account());
                 engine.pace_writes(self.config.write_pace.0, 1, self.config.write_pace.1);
                 engine.count_in(Some(&accounting));
+                if let Some(format) = self.config.format {
+                    engine.format_raised(format, self.now);
+                }
                 Core {
                     engine,
                     cumulation: Cumulation::new(self.config.sizes, Some(accounting.clone())),

@@ -14,54 +14,43 @@ use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
 use vela_config::Settings;
 use vela_control::forward::{self, InventoryCall, ShardCall};
 use vela_control::host::{
-    CallError, CallLimits, EventProducer, Guard, MemoryLease, MetadataStore, OtherClusters,
-    ShardLinks, Versioned,
+    CallError, CallLimits, Guard, MemoryLease, MetadataStore, ShardLinks, Versioned,
 };
 use vela_control::jobs::JobReport;
-use vela_control::migration::MigrationPlan;
 use vela_control::{Control, ErrorKind, Host, Refusal, Result, engine_calls};
 use vela_engine::CoreId;
 use vela_engine::admin::{Answer, Request, ShardInventory, TopicRequest};
 use vela_engine::cluster::{BrokerId, ClusterMap};
-use vela_engine::name::TopicName;
 use vela_limiter::Owner;
 use vela_log::{Format, Position};
-use vela_metadata::{Document, Table};
+use vela_metadata::Table;
 
 use super::web::TIMEOUT_MS;
 use super::{Planted, Process};
+use crate::isolated::{AnyBytes, Isolated};
+
+pub(super) type SimulatedHost = Isolated<ProcessParts>;
 
 /// The control plane wants futures that can be sent, and the simulation has one thread.
-pub(super) struct SimulatedHost {
+pub(super) struct ProcessParts {
     process: SendWrapper<Weak<Process>>,
     settings: Arc<Settings>,
     planted: Planted,
     lock: Arc<Mutex<()>>,
 }
 
-/// Memory is not short here.
-struct AnyBytes;
-
-impl MemoryLease for AnyBytes {
-    fn grow_to(&mut self, _: u64) -> Result<()> {
-        Ok(())
-    }
-
-    fn set(&mut self, _: u64) {}
-}
-
 impl SimulatedHost {
     pub(super) fn new(process: &Rc<Process>) -> Self {
-        Self {
+        Self(ProcessParts {
             process: SendWrapper::new(Rc::downgrade(process)),
             settings: process.config.jobs.clone().unwrap_or_default(),
             planted: process.config.planted,
             lock: Arc::default(),
-        }
+        })
     }
 
     fn process(&self) -> Rc<Process> {
-        self.process.upgrade().expect("its tasks end with it")
+        self.0.process.upgrade().expect("its tasks end with it")
     }
 
     fn on<'a, T, F: Future<Output = T> + 'a>(
@@ -138,15 +127,15 @@ impl MetadataStore for SimulatedHost {
 
     async fn delete(&self, key: String) -> Result<bool> {
         let is_left =
-            self.planted == Planted::KeyLeftByDeletion && Table::ScalableSubscription.has(&key);
+            self.0.planted == Planted::KeyLeftByDeletion && Table::ScalableSubscription.has(&key);
         Ok(is_left || self.change(key, None, None).await?.is_some())
     }
 
     async fn lock(&self) -> Result<Guard> {
-        if self.planted == Planted::NoLock {
+        if self.0.planted == Planted::NoLock {
             return Ok(Box::new(()));
         }
-        let local = Arc::clone(&self.lock).lock_owned().await;
+        let local = Arc::clone(&self.0.lock).lock_owned().await;
         let lock = self.on(|it| async move { it.handle().lock().await }).await;
         Ok(Box::new((
             lock.map_err(|why| ErrorKind::Unavailable.with(&why))?,
@@ -172,7 +161,7 @@ impl ShardLinks for SimulatedHost {
     }
 
     async fn ask_core(&self, core: CoreId, request: Request, limits: CallLimits) -> Result<Answer> {
-        if self.planted == Planted::RecordBeforeSeal
+        if self.0.planted == Planted::RecordBeforeSeal
             && let Request::Fenced { request, .. } = &request
             && let Request::Topic {
                 request: TopicRequest::Terminate,
@@ -205,7 +194,7 @@ impl ShardLinks for SimulatedHost {
     ) -> Result<Answer, CallError> {
         let mut call = call.clone();
         call.fence
-            .take_if(|_| self.planted == Planted::UnfencedStep);
+            .take_if(|_| self.0.planted == Planted::UnfencedStep);
         let answer = async |peer: &Control| forward::answer(&peer.cores, call).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
             .await
@@ -241,40 +230,6 @@ impl ShardLinks for SimulatedHost {
     }
 }
 
-/// The simulated cluster has no route to others.
-fn away<T>() -> Result<T> {
-    Err(ErrorKind::Unavailable.with("The other cluster is away"))
-}
-
-#[async_trait]
-impl OtherClusters for SimulatedHost {
-    async fn partitions(&self, _: &Control, _: &str, _: &TopicName) -> Result<Option<u32>> {
-        away()
-    }
-
-    async fn make_topic(&self, _: &Control, _: &str, _: &TopicName, _: u32) -> Result<()> {
-        away()
-    }
-
-    async fn copy_namespace(
-        &self,
-        _: &Control,
-        _: &MigrationPlan,
-        _: &str,
-        _: &Document,
-    ) -> Result<()> {
-        away()
-    }
-
-    async fn copy_topics(&self, _: &Control, _: &MigrationPlan, _: &str) -> Result<()> {
-        away()
-    }
-
-    async fn open_events(&self, _: &TopicName, _: &'static [u8]) -> Result<Box<dyn EventProducer>> {
-        away()
-    }
-}
-
 #[async_trait]
 impl Host for SimulatedHost {
     fn now_ms(&self) -> u64 {
@@ -296,7 +251,7 @@ impl Host for SimulatedHost {
     }
 
     fn settings(&self) -> Arc<Settings> {
-        Arc::clone(&self.settings)
+        Arc::clone(&self.0.settings)
     }
 
     fn format(&self) -> Format {

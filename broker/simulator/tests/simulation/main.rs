@@ -95,6 +95,7 @@ mod storm;
 mod strings;
 mod subscription_expiry;
 mod terminate;
+mod topic_model;
 mod transactions;
 mod truncate;
 mod unreadable;

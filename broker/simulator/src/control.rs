@@ -1,0 +1,237 @@
+//! The real control plane on a single [`World`].
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::BoxFuture;
+use vela_config::Settings;
+use vela_control::forward::{InventoryCall, ShardCall};
+use vela_control::host::{
+    CallError, CallLimits, Guard, MemoryLease, MetadataStore, ShardLinks, Versioned,
+};
+use vela_control::jobs::JobReport;
+use vela_control::{Control, ErrorKind, Host, Result};
+use vela_engine::admin::{Answer, Request, ShardInventory};
+use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_engine::{CoreId, Now};
+use vela_limiter::Owner;
+use vela_log::Format;
+
+use crate::World;
+use crate::isolated::{AnyBytes, Isolated};
+
+type Step = Box<dyn FnOnce(&mut World) + Send>;
+
+struct Queues {
+    now: Mutex<Now>,
+    format: Format,
+    steps: Mutex<VecDeque<Step>>,
+    spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
+}
+
+type WorldHost = Isolated<Queues>;
+
+/// Makes an admin call. `goes_on` runs before each of its steps; if that returns false, the call is dropped as by a crash.
+pub fn call<T>(
+    world: &mut World,
+    work: impl AsyncFnOnce(&Control) -> T,
+    mut goes_on: impl FnMut(&mut World) -> bool,
+) -> Option<T> {
+    let host = Arc::new(Isolated(Queues {
+        now: Mutex::new(world.now),
+        format: world.config.format.unwrap_or_default(),
+        steps: Mutex::default(),
+        spawned: Mutex::default(),
+    }));
+    let control = Control::new(
+        host.clone(),
+        world.routing.clone(),
+        world.account(),
+        Duration::from_secs(10),
+    );
+    let (mut work, mut tasks) = (Box::pin(work(&control)), Vec::new());
+    let cx = &mut Context::from_waker(Waker::noop());
+    for _ in 0..100_000 {
+        if let std::task::Poll::Ready(outcome) = work.as_mut().poll(cx) {
+            return Some(outcome);
+        }
+        tasks.append(&mut host.0.spawned.lock().unwrap());
+        tasks.retain_mut(|task| task.as_mut().poll(cx).is_pending());
+        let step = host.0.steps.lock().unwrap().pop_front();
+        match step {
+            Some(_) if !goes_on(world) => return None,
+            Some(step) => step(world),
+            None => world.advance(1),
+        }
+        world.run_until_idle();
+        *host.0.now.lock().unwrap() = world.now;
+    }
+    panic!("an admin call does not end");
+}
+
+impl WorldHost {
+    async fn step<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(&mut World) -> T + Send + 'static,
+    ) -> T {
+        let (sender, outcome) = oneshot::channel();
+        let step: Step = Box::new(|world| drop(sender.send(step(world))));
+        self.0.steps.lock().unwrap().push_back(step);
+        outcome.await.unwrap()
+    }
+}
+
+fn stored(world: &World, key: &str) -> Option<Versioned> {
+    let (value, version) = world.versioned_metadata().get(key)?.clone();
+    Some(Versioned { value, version })
+}
+
+#[async_trait]
+impl MetadataStore for WorldHost {
+    async fn get(&self, key: String) -> Result<Option<Versioned>> {
+        Ok(self.step(move |world| stored(world, &key)).await)
+    }
+
+    async fn list(&self, prefix: String, _: bool) -> Result<Vec<(String, Versioned)>> {
+        let list = move |world: &mut World| {
+            let keys = world
+                .versioned_metadata()
+                .keys()
+                .filter(|it| it.starts_with(&prefix));
+            Vec::from_iter(keys.map(|key| (key.clone(), stored(world, key).unwrap())))
+        };
+        Ok(self.step(list).await)
+    }
+
+    async fn put(&self, key: String, value: Bytes, expected: Option<u64>) -> Result<Option<u64>> {
+        let put = move |world: &mut World| {
+            let version = |world: &World| stored(world, &key).map_or(0, |it| it.version);
+            expected.is_none_or(|it| it == version(world)).then(|| {
+                world.put_metadata(&key, &value);
+                version(world)
+            })
+        };
+        Ok(self.step(put).await)
+    }
+
+    async fn delete(&self, key: String) -> Result<bool> {
+        let delete =
+            move |world: &mut World| stored(world, &key).map(|_| world.delete_metadata(&key));
+        Ok(self.step(delete).await.is_some())
+    }
+
+    /// One call runs at a time.
+    async fn lock(&self) -> Result<Guard> {
+        Ok(Box::new(()))
+    }
+
+    async fn upgrade(&self) -> Result<(), String> {
+        Err("the format of a world is in its configuration".into())
+    }
+}
+
+#[async_trait]
+impl ShardLinks for WorldHost {
+    fn map(&self) -> Option<Arc<ClusterMap>> {
+        None
+    }
+
+    async fn map_changed(&self, _: &Arc<ClusterMap>) {
+        std::future::pending().await
+    }
+
+    async fn ask_core(&self, core: CoreId, request: Request, _: CallLimits) -> Result<Answer> {
+        let answer = self.tell_core(core, request).await;
+        answer.ok_or_else(|| ErrorKind::OutcomeUnknown.with("The core did not answer"))
+    }
+
+    async fn tell_core(&self, core: CoreId, request: Request) -> Option<Answer> {
+        self.step(move |world| world.request(core, request))
+            .await
+            .try_recv()
+            .ok()
+    }
+
+    async fn call_shard(
+        &self,
+        _: BrokerId,
+        _: &ShardCall,
+        _: CallLimits,
+    ) -> Result<Answer, CallError> {
+        panic!("a single broker calls another")
+    }
+
+    async fn call_inventory(
+        &self,
+        _: BrokerId,
+        _: &InventoryCall,
+        _: CallLimits,
+    ) -> Result<Vec<ShardInventory>, CallError> {
+        panic!("a single broker calls another")
+    }
+
+    async fn call_tallies(
+        &self,
+        _: BrokerId,
+        _: &[String],
+        _: CallLimits,
+    ) -> Result<Vec<(u32, u32)>, CallError> {
+        panic!("a single broker calls another")
+    }
+
+    async fn stuck_without(&self, _: String) -> Result<Vec<u32>, String> {
+        Ok(Vec::new())
+    }
+}
+
+#[async_trait]
+impl Host for WorldHost {
+    fn now_ms(&self) -> u64 {
+        self.0.now.lock().unwrap().ms
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.0.now.lock().unwrap().wall_ms
+    }
+
+    async fn sleep(&self, ms: u64) {
+        let end = self.now_ms().saturating_add(ms);
+        let poll = |cx: &mut Context<'_>| {
+            cx.waker().wake_by_ref();
+            match self.now_ms() < end {
+                true => std::task::Poll::Pending,
+                false => std::task::Poll::Ready(()),
+            }
+        };
+        std::future::poll_fn(poll).await;
+    }
+
+    async fn give_way(&self) {}
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.0.spawned.lock().unwrap().push(task);
+    }
+
+    fn settings(&self) -> Arc<Settings> {
+        Arc::default()
+    }
+
+    fn format(&self) -> Format {
+        self.0.format
+    }
+
+    async fn lease(&self, _: Owner, _: u64) -> Box<dyn MemoryLease> {
+        Box::new(AnyBytes)
+    }
+
+    async fn list_place(&self, _: Owner) -> Guard {
+        Box::new(())
+    }
+
+    fn report(&self, _: JobReport) {}
+}

@@ -1,0 +1,56 @@
+//! What the simulated hosts of the control plane have in common.
+
+use async_trait::async_trait;
+use vela_control::host::{EventProducer, MemoryLease, OtherClusters};
+use vela_control::migration::MigrationPlan;
+use vela_control::{Control, ErrorKind, Result};
+use vela_engine::name::TopicName;
+use vela_metadata::Document;
+
+/// A host that cannot call the admin API of other clusters.
+pub(crate) struct Isolated<T>(pub(crate) T);
+
+/// Memory is not short here.
+pub(crate) struct AnyBytes;
+
+impl MemoryLease for AnyBytes {
+    fn grow_to(&mut self, _: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn set(&mut self, _: u64) {}
+}
+
+/// A simulated control plane has no route to other clusters.
+fn away<T>() -> Result<T> {
+    Err(ErrorKind::Unavailable.with("The other cluster is away"))
+}
+
+#[async_trait]
+impl<T: Sync> OtherClusters for Isolated<T> {
+    async fn partitions(&self, _: &Control, _: &str, _: &TopicName) -> Result<Option<u32>> {
+        away()
+    }
+
+    async fn make_topic(&self, _: &Control, _: &str, _: &TopicName, _: u32) -> Result<()> {
+        away()
+    }
+
+    async fn copy_namespace(
+        &self,
+        _: &Control,
+        _: &MigrationPlan,
+        _: &str,
+        _: &Document,
+    ) -> Result<()> {
+        away()
+    }
+
+    async fn copy_topics(&self, _: &Control, _: &MigrationPlan, _: &str) -> Result<()> {
+        away()
+    }
+
+    async fn open_events(&self, _: &TopicName, _: &'static [u8]) -> Result<Box<dyn EventProducer>> {
+        away()
+    }
+}

@@ -1,0 +1,229 @@
+//! The consumers, readers and operators of a run. Each visits the logs in order, and leaves again.
+
+use std::collections::BTreeMap;
+
+use vela_codec::entry::Entry;
+use vela_engine::admin::{Answer, SkippedId, SubscriptionRequest, TopicRequest};
+use vela_proto::base_command::Type;
+use vela_proto::command_subscribe::SubType;
+use vela_proto::{CommandSubscribe, MessageIdData};
+use vela_simulator::client::{Client, say, transactions as txn};
+
+use super::Run;
+use super::producers::{ask, coordinate};
+use super::promises::Id;
+use super::site::SUBSCRIPTION;
+
+/// A consumer of one log, and all that it has got.
+struct Visit {
+    client: Client,
+    /// Whole messages, in order.
+    got: Vec<Id>,
+    entries: BTreeMap<Id, Vec<MessageIdData>>,
+}
+
+impl Run {
+    fn visit(&mut self, region: usize, subscribe: CommandSubscribe) -> Visit {
+        let (log, may_be_cut) = (subscribe.topic.clone(), self.site.plan.regions > 1);
+        let world = self.site.world(region);
+        let mut client = Client::connect(world, self.rng.below(2) as _);
+        client.subscribe_with(world, subscribe);
+        client.flow(world, 1, 1_000_000);
+        client.settle(world);
+        let (mut got, mut entries, mut schemas) =
+            (Vec::new(), BTreeMap::<Id, Vec<_>>::new(), BTreeMap::new());
+        for frame in std::mem::take(&mut client.inbox) {
+            let Some(message) = frame.command.message else {
+                continue;
+            };
+            let entry = Entry::parse(&frame.rest).unwrap();
+            let metadata = entry.decode_metadata().unwrap();
+            let id = metadata.sequence_id as Id;
+            entries.entry(id).or_default().push(message.message_id);
+            let (chunks, count) = (
+                metadata.num_chunks_from_msg.unwrap_or(1),
+                entries[&id].len() as i32,
+            );
+            // A quota, or the loss of a region, may take the first chunks.
+            if metadata.chunk_id() + 1 < chunks || (may_be_cut && count < chunks) {
+                continue;
+            }
+            let schema = metadata.schema_version.map(|version| {
+                &*schemas.entry(version.clone()).or_insert_with(|| {
+                    let mut command = say::base(Type::GetSchema);
+                    let get = command.get_schema.get_or_insert_default();
+                    (get.topic, get.schema_version) = (log.clone(), Some(version));
+                    let schema = ask(&mut client, world, &command)
+                        .get_schema_response
+                        .unwrap()
+                        .schema;
+                    String::from_utf8(schema.unwrap().schema_data.to_vec()).unwrap()
+                })
+            });
+            self.model
+                .check_content(id, count.min(chunks), entry.payload.len(), schema);
+            got.push(id);
+        }
+        Visit {
+            client,
+            got,
+            entries,
+        }
+    }
+
+    /// A worker with the clients' default position takes all that is due, and finishes a part of it.
+    pub(super) fn work(&mut self, region: usize, percent: u64) {
+        let (plan, mut visits) = (self.site.plan, Vec::new());
+        for log in self.site.logs() {
+            let subscribe = CommandSubscribe {
+                sub_type: if plan.delays || self.rng.one_in(2) {
+                    SubType::KeyShared
+                } else {
+                    SubType::Exclusive
+                } as i32,
+                initial_position: None,
+                replicate_subscription_state: Some(plan.regions > 1),
+                ..say::subscribe(&log.name, SUBSCRIPTION, true, 1, 1)
+            };
+            let is_cumulative = subscribe.sub_type() == SubType::Exclusive && percent == 100;
+            visits.push((log.name, is_cumulative, self.visit(region, subscribe)));
+        }
+        let got = Vec::from_iter(visits.iter().flat_map(|it| it.2.got.clone()));
+        self.model
+            .check_deliveries(region, self.site.world(region).now.wall_ms, &got);
+        for (log, is_cumulative, mut visit) in visits {
+            // The other chunks of a message may still come.
+            let takes_parts = self.is_finishing;
+            let is_whole = visit.got.len() == visit.entries.len();
+            visit.entries.retain(|id, _| {
+                (takes_parts || visit.got.contains(id)) && self.rng.below(100) < percent
+            });
+            if self.acknowledge(
+                region,
+                &log,
+                &mut visit,
+                is_cumulative && is_whole,
+                percent < 100,
+            ) {
+                let done = visit.got.iter().filter(|id| visit.entries.contains_key(id));
+                done.for_each(|id| self.model.acknowledged(region, *id));
+            }
+            self.site.world(region).cut(visit.client.peer);
+        }
+    }
+
+    /// False if that was in a transaction which is aborted.
+    fn acknowledge(
+        &mut self,
+        region: usize,
+        log: &str,
+        visit: &mut Visit,
+        is_cumulative: bool,
+        may_abort: bool,
+    ) -> bool {
+        let mut ids = Vec::from_iter(visit.entries.values().flatten().cloned());
+        let in_transaction = self.site.plan.has_transactions && self.rng.one_in(3);
+        let world = self.site.world(region);
+        if !in_transaction {
+            if is_cumulative {
+                ids = Vec::from_iter(ids.into_iter().max_by_key(|it| (it.ledger_id, it.entry_id)));
+            }
+            let command = say::ack(1, ids, is_cumulative, Some(9));
+            visit.client.say(world, &command);
+            // A cumulative one is refused if the cursor has passed it meanwhile.
+            return visit.client.ack_response(world).error.is_none();
+        }
+        let open = txn::opened(&coordinate(world, &txn::begin(0, 600_000)));
+        coordinate(world, &txn::add_subscription(open, log, SUBSCRIPTION));
+        for id in ids {
+            visit.client.say(world, &txn::ack(open, 1, id));
+            assert_eq!(visit.client.ack_response(world).error, None);
+        }
+        let commits = !may_abort || self.rng.one_in(2);
+        coordinate(world, &txn::end(open, commits));
+        commits
+    }
+
+    /// Cancels one of the last messages by the id in its receipt.
+    pub(super) fn cancel(&mut self, region: usize) {
+        let Some((id, log, position)) = self.producers[region]
+            .stored
+            .iter()
+            .rev()
+            .nth(self.rng.below(6) as usize)
+            .cloned()
+        else {
+            return;
+        };
+        let request = SubscriptionRequest::SkipIds(vec![SkippedId {
+            position,
+            batch_index: None,
+            first_chunk: None,
+        }]);
+        let world = self.site.world(region);
+        world.run_until_idle();
+        world.expect_done(
+            &log,
+            TopicRequest::Subscription {
+                name: SUBSCRIPTION.into(),
+                request,
+            },
+        );
+        self.model.cancelled(region, id);
+    }
+
+    fn read(
+        &mut self,
+        region: usize,
+        log: &str,
+        change: impl FnOnce(&mut CommandSubscribe),
+    ) -> Vec<Id> {
+        let mut subscribe = say::reader(log, "reader", 1, 1);
+        change(&mut subscribe);
+        let visit = self.visit(region, subscribe);
+        self.site.world(region).cut(visit.client.peer);
+        visit.got
+    }
+
+    pub(super) fn read_table(&mut self, region: usize) {
+        let (mut all, mut compacted) = (Vec::new(), Vec::new());
+        for log in self.site.logs() {
+            all.extend(self.read(region, &log.name, |_| {}));
+            // Compaction takes a message that has lost its first chunks for a value.
+            let plan = self.site.plan;
+            if !(plan.has_chunks && plan.regions > 1 || self.rng.one_in(4)) {
+                self.site
+                    .world(region)
+                    .ask(&log.name, TopicRequest::Compact);
+            }
+            compacted.extend(self.read(region, &log.name, |it| it.read_compacted = Some(true)));
+        }
+        self.model.check_log(region, &all);
+        self.model.check_table(&all, &compacted);
+    }
+
+    pub(super) fn seek(&mut self, region: usize) {
+        for log in self.site.logs() {
+            let all = self.read(region, &log.name, |_| {});
+            let Some(time) = self
+                .rng
+                .pick(&all)
+                .map(|id| self.model.messages[id].sent_ms)
+            else {
+                continue;
+            };
+            let Some(Answer::Id { position, .. }) = self
+                .site
+                .world(region)
+                .ask(&log.name, TopicRequest::MessageIdByTime(time))
+            else {
+                panic!("a search by time fails");
+            };
+            let start = say::id(position.ledger as u64, position.entry as u64);
+            let got = self.read(region, &log.name, |it| {
+                (it.start_message_id, it.initial_position) = (Some(start), None)
+            });
+            self.model.check_seek(&all, time, &got);
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! What applications may see of a topic that has one durable subscription, in each of its regions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Messages are numbered in the order in which they were sent.
+pub(super) type Id = usize;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Message {
+    pub(super) region: usize,
+    pub(super) key: u16,
+    /// It has no value, and deletes its key.
+    pub(super) deletes: bool,
+    /// By the region's clock, and by the producer's.
+    pub(super) sent_ms: u64,
+    pub(super) published_ms: u64,
+    pub(super) due_ms: Option<u64>,
+    pub(super) chunks: i32,
+    pub(super) bytes: usize,
+    pub(super) schema: Option<String>,
+}
+
+#[derive(Copy, Clone, PartialEq, Debug)]
+pub(super) enum Outcome {
+    /// It has its receipt, and its transaction is committed.
+    Confirmed,
+    /// It was refused or aborted.
+    Failed,
+    Unknown,
+}
+
+/// Facts about messages that hold in a region, and those on their way to it with the regions that carry them.
+#[derive(Default)]
+struct Known {
+    here: BTreeSet<Id>,
+    coming: Vec<(Id, [usize; 2])>,
+}
+
+#[derive(Default)]
+struct Region {
+    stored: Known,
+    acknowledged: Known,
+}
+
+pub(super) struct Model {
+    pub(super) messages: Vec<Message>,
+    outcomes: Vec<Outcome>,
+    /// Acknowledged or cancelled in any region.
+    consumed: BTreeSet<Id>,
+    regions: Vec<Region>,
+    /// The region whose quota may discard any backlog, also that for the other regions.
+    evicting: Option<usize>,
+}
+
+impl Model {
+    pub(super) fn new(regions: usize, evicting: Option<usize>) -> Self {
+        let all = Vec::from_iter((0..regions).map(|_| Region::default()));
+        Model {
+            messages: Vec::new(),
+            outcomes: Vec::new(),
+            consumed: BTreeSet::new(),
+            regions: all,
+            evicting,
+        }
+    }
+
+    pub(super) fn sent(&mut self, message: Message) -> Id {
+        self.messages.push(message);
+        self.outcomes.push(Outcome::Unknown);
+        self.messages.len() - 1
+    }
+
+    pub(super) fn answered(&mut self, id: Id, outcome: Outcome) {
+        self.outcomes[id] = outcome;
+        if outcome == Outcome::Confirmed {
+            self.spread(id, self.messages[id].region, |it| &mut it.stored);
+        }
+    }
+
+    pub(super) fn acknowledged(&mut self, region: usize, id: Id) {
+        self.consumed.insert(id);
+        self.spread(id, region, |it| &mut it.acknowledged);
+    }
+
+    /// Cancelling a message that is finished does nothing.
+    pub(super) fn cancelled(&mut self, region: usize, id: Id) {
+        if !self.consumed.contains(&id) {
+            self.acknowledged(region, id);
+        }
+    }
+
+    /// An acknowledgment that overtakes its message needs the message's own region too.
+    fn spread(&mut self, id: Id, from: usize, facts: fn(&mut Region) -> &mut Known) {
+        facts(&mut self.regions[from]).here.insert(id);
+        for region in &mut self.regions {
+            let has_it = region.stored.here.contains(&id);
+            let carriers = [
+                from,
+                if has_it {
+                    from
+                } else {
+                    self.messages[id].region
+                },
+            ];
+            if !self.evicting.is_some_and(|it| carriers.contains(&it)) {
+                facts(region).coming.push((id, carriers));
+            }
+        }
+    }
+
+    fn all_known(&mut self) -> impl Iterator<Item = &mut Known> {
+        self.regions
+            .iter_mut()
+            .flat_map(|it| [&mut it.stored, &mut it.acknowledged])
+    }
+
+    /// No region has a replication backlog.
+    pub(super) fn settled(&mut self) {
+        for known in self.all_known() {
+            known.here.extend(known.coming.drain(..).map(|it| it.0));
+        }
+    }
+
+    /// A region has joined, or has lost its data with all that it had yet to send.
+    pub(super) fn began_empty(&mut self, region: usize) {
+        self.regions
+            .resize_with(self.regions.len().max(region + 1), Region::default);
+        self.regions[region] = Region::default();
+        self.all_known().for_each(|it| {
+            it.coming
+                .retain(|(_, carriers)| !carriers.contains(&region))
+        });
+    }
+
+    pub(super) fn check_content(&self, id: Id, chunks: i32, bytes: usize, schema: Option<&String>) {
+        let it = &self.messages[id];
+        assert_ne!(
+            self.outcomes[id],
+            Outcome::Failed,
+            "a failed message is delivered: {id}"
+        );
+        assert_eq!(
+            (chunks, bytes),
+            (it.chunks, it.bytes),
+            "a message is not whole: {id}"
+        );
+        assert_eq!(
+            schema,
+            it.schema.as_ref(),
+            "a message has another schema: {id}"
+        );
+    }
+
+    pub(super) fn check_fenced(outcome: Outcome) {
+        assert_ne!(outcome, Outcome::Confirmed, "a fenced producer writes");
+    }
+
+    /// Nothing comes twice. Nothing that `keeps_order` overtakes an earlier message of its key and its producer.
+    fn check_order(&self, got: &[Id], keeps_order: impl Fn(&Message) -> bool) {
+        let (mut seen, mut last) = (BTreeSet::new(), BTreeMap::new());
+        for &id in got {
+            let it = &self.messages[id];
+            assert!(seen.insert(id), "a message comes twice: {id}");
+            let last = last.entry((it.region, it.key)).or_insert(0);
+            assert!(*last <= id, "a message is overtaken: {id} by {last}");
+            if keeps_order(it) {
+                *last = id;
+            }
+        }
+    }
+
+    /// All that a new consumer of the subscription gets at one moment.
+    pub(super) fn check_deliveries(&self, region: usize, now_ms: u64, got: &[Id]) {
+        let (state, is_due) = (&self.regions[region], |id: Id| {
+            self.messages[id].due_ms <= Some(now_ms)
+        });
+        self.check_order(got, |it| it.due_ms.is_none());
+        for &id in got {
+            assert!(is_due(id), "a message comes early: {id}");
+            assert!(
+                !state.acknowledged.here.contains(&id),
+                "an acknowledged message comes again: {id} in {region}"
+            );
+        }
+        if self.evicting != Some(region) {
+            for id in state.stored.here.difference(&self.consumed) {
+                assert!(
+                    got.contains(id) || !is_due(*id),
+                    "a message has left the backlog unread: {id} in {region}"
+                );
+            }
+        }
+    }
+
+    /// All that a reader gets of a topic that retains everything.
+    pub(super) fn check_log(&self, region: usize, log: &[Id]) {
+        self.check_order(log, |_| true);
+        for id in &self.regions[region].stored.here {
+            assert!(
+                log.contains(id),
+                "a confirmed message is missing: {id} in {region}"
+            );
+        }
+    }
+
+    pub(super) fn check_table(&self, log: &[Id], compacted: &[Id]) {
+        let table = |ids: &[Id]| {
+            let mut last = BTreeMap::new();
+            last.extend(ids.iter().map(|id| (self.messages[*id].key, *id)));
+            last.retain(|_, id| !self.messages[*id].deletes);
+            last
+        };
+        assert_eq!(table(compacted), table(log), "compaction changes the table");
+    }
+
+    /// A seek skips nothing that was sent and published at its time or later.
+    pub(super) fn check_seek(&self, log: &[Id], time_ms: u64, got: &[Id]) {
+        for &id in log.iter().filter(|id| !got.contains(id)) {
+            let it = &self.messages[id];
+            assert!(
+                it.published_ms.min(it.sent_ms) < time_ms,
+                "a seek skips a later message: {id}"
+            );
+        }
+    }
+}
