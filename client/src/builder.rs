@@ -18,6 +18,7 @@ use crate::id::{InitialPosition, StartPosition};
 use crate::multi::{Parts, watch_partitions};
 use crate::part::DeadLetterSink;
 use crate::pattern::{RegexSubscriptionMode, TopicPattern, keep, reconcile};
+use crate::queue::add_topic;
 use crate::schema::Schema;
 use crate::topic::TopicName;
 
@@ -419,7 +420,7 @@ impl<T: 'static> ConsumerBuilder<T> {
         settings.config.schema = schema.info().map(|info| info.to_proto());
         let mut topics = Vec::new();
         for topic in &settings.topics {
-            topics.push(TopicName::parse(topic)?);
+            topics.push(TopicName::parse_any(topic)?);
         }
         let pattern = match &settings.pattern {
             Some(pattern) => Some(TopicPattern::parse(pattern, settings.regex_mode)?),
@@ -436,7 +437,7 @@ impl<T: 'static> ConsumerBuilder<T> {
             let retry = policy
                 .retry_letter_topic
                 .get_or_insert_with(|| default_topic(&first, &subscription, "RETRY"));
-            topics.push(TopicName::parse(retry)?);
+            topics.push(TopicName::parse_any(retry)?);
             policy
                 .dead_letter_topic
                 .get_or_insert_with(|| default_topic(&first, &subscription, "DLQ"));
@@ -464,7 +465,7 @@ impl<T: 'static> ConsumerBuilder<T> {
             }
             None => {
                 for topic in &topics {
-                    parts.add(topic, true, false).await?;
+                    tasks.extend(add_topic(client, &parts, topic).await?);
                 }
             }
         }

@@ -67,12 +67,13 @@ impl Client {
         }
     }
 
-    /// A producer to this topic, of bytes unless a schema is set.
+    /// A producer to this topic, of bytes unless a schema is set. A `topic://` name means a scalable topic.
     pub fn producer(&self, topic: impl Into<String>) -> ProducerBuilder<bytes::Bytes> {
         ProducerBuilder::new(self.clone(), topic.into())
     }
 
     /// A consumer, of bytes unless a schema is set. It needs a topic, several or a pattern, and a subscription.
+    /// That of a scalable topic, `topic://…`, must be Shared.
     pub fn consumer(&self) -> crate::ConsumerBuilder<bytes::Bytes> {
         crate::ConsumerBuilder::new(self.clone())
     }
@@ -130,7 +131,7 @@ impl Client {
         topic: &str,
         version: Option<bytes::Bytes>,
     ) -> Result<(crate::SchemaInfo, bytes::Bytes)> {
-        let topic = crate::TopicName::parse(topic)?.as_str().to_owned();
+        let topic = crate::TopicName::of_source(topic)?.ordinary();
         let ask = self
             .shared()
             .call(|machine, now| machine.get_schema(now, topic, version));

@@ -103,6 +103,7 @@ impl ConsumerCore {
     }
 
     pub(crate) async fn close(&self) -> Result<()> {
+        self.parts.closed.store(true, Ordering::Release);
         for task in &self.tasks {
             task.abort();
         }
@@ -417,11 +418,13 @@ impl<T: 'static> Consumer<T> {
         self.core.parts.all().iter().any(|part| part.is_active())
     }
 
-    /// Whether all topics are terminated and everything was delivered.
+    /// Whether all topics are terminated and everything was delivered. A scalable topic has no end.
     #[must_use]
     pub fn has_reached_end_of_topic(&self) -> bool {
         let parts = self.core.parts.all();
-        !parts.is_empty() && parts.iter().all(|part| part.has_reached_end())
+        !self.core.parts.has_scalable()
+            && !parts.is_empty()
+            && parts.iter().all(|part| part.has_reached_end())
     }
 
     /// Counts of each topic or partition.

@@ -35,9 +35,9 @@ pub(crate) struct DeadLetters {
 /// The topic that a message goes to, and the topic and version of its schema.
 type Route = (String, Option<(TopicName, Bytes)>);
 
-/// The topic of default name for what was sent to `topic`.
+/// The topic of default name for what was sent to `topic`. It is never a scalable one.
 pub(crate) fn default_topic(topic: &TopicName, subscription: &str, suffix: &str) -> String {
-    format!("{}-{subscription}-{suffix}", topic.base().as_str())
+    format!("{}-{subscription}-{suffix}", topic.base().ordinary())
 }
 
 impl DeadLetters {
@@ -52,16 +52,16 @@ impl DeadLetters {
 
     /// The topic it was sent to at first.
     fn origin(&self, message: &ReceivedMessage) -> Result<TopicName> {
-        let topic = TopicName::parse(&message.topic)?;
+        let topic = TopicName::of_source(&message.topic)?;
         let is_retry = match &self.policy.retry_letter_topic {
-            Some(retry) => TopicName::parse(retry)?.base() == topic.base(),
+            Some(retry) => TopicName::parse_any(retry)?.base() == topic.base(),
             None => {
                 let suffix = format!("-{}-RETRY", self.subscription);
                 topic.base().as_str().ends_with(&suffix)
             }
         };
         match message.property(REAL_TOPIC) {
-            Some(origin) if is_retry => TopicName::parse(origin),
+            Some(origin) if is_retry => TopicName::of_source(origin),
             _ => Ok(topic),
         }
     }
@@ -94,7 +94,7 @@ impl DeadLetters {
     }
 
     async fn send(&self, topic: String, message: &ReceivedMessage, letter: Letter) -> Result<()> {
-        let source = TopicName::parse(&message.topic)?.base();
+        let source = TopicName::of_source(&message.topic)?.base();
         let key = (topic, version_of(message).map(|version| (source, version)));
         let receipt = {
             let mut producers = self.producers.lock().await;

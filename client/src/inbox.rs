@@ -50,6 +50,11 @@ impl Inbox {
         }
     }
 
+    /// Makes whoever waits ask the parts again.
+    pub(crate) fn wake_all(&self) {
+        Self::wake(self.lock());
+    }
+
     /// Nothing comes any more; what is there still does.
     pub(crate) fn end(&self, why: Error) {
         let mut state = self.lock();

@@ -32,6 +32,7 @@ mod partitioned;
 mod pattern;
 mod producer;
 mod producer_builder;
+mod queue;
 mod reader;
 pub mod replay;
 pub mod routing;

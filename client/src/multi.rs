@@ -1,4 +1,4 @@
-//! The parts of a consumer: one for each of its topics, and of their partitions.
+//! The parts of a consumer: one for each of its topics, and of their partitions or segments.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::client::Client;
 use crate::core::consumer::{ConsumerConfig, ReceivedMessage};
+use crate::core::layout::{MANAGED, Segment};
 use crate::error::{Error, Result};
 use crate::id::{MessageId, StartPosition};
 use crate::inbox::Inbox;
@@ -32,6 +33,9 @@ pub(crate) struct Parts {
     essential: bool,
     /// Whether the consumer is paused now. A part that is added later starts likewise.
     pub(crate) paused: AtomicBool,
+    /// The consumer is being closed, and gets no more segments.
+    pub(crate) closed: AtomicBool,
+    has_scalable: AtomicBool,
 }
 
 impl Parts {
@@ -45,6 +49,8 @@ impl Parts {
         Self {
             client: client.clone(),
             paused: AtomicBool::new(config.start_paused),
+            closed: AtomicBool::new(false),
+            has_scalable: AtomicBool::new(false),
             config,
             max_total_queue,
             inbox: Arc::default(),
@@ -57,6 +63,10 @@ impl Parts {
 
     pub(crate) fn inbox(&self) -> &Arc<Inbox> {
         &self.inbox
+    }
+
+    pub(crate) fn config(&self) -> &ConsumerConfig {
+        &self.config
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Part>> {
@@ -93,7 +103,6 @@ impl Parts {
             (0..count).map(|index| topic.partition(index)).collect()
         };
         let known = self.all().len() + names.len();
-        let share = self.max_total_queue / u32::try_from(known).unwrap_or(u32::MAX).max(1);
         let mut opened = Vec::new();
         for name in names {
             let there = {
@@ -105,17 +114,8 @@ impl Parts {
             if there {
                 continue;
             }
-            let mut config = ConsumerConfig {
-                topic: name.shared(),
-                start_paused: self.paused.load(Ordering::Acquire),
-                ..self.config.clone()
-            };
-            if config.receiver_queue_size > 0 {
-                config.receiver_queue_size = config.receiver_queue_size.min(share.max(1));
-            }
-            if later {
-                config.start = StartPosition::Earliest;
-            } else if let StartPosition::Message { id, .. } = config.start
+            let mut config = self.config_for(name.shared(), known, later);
+            if let StartPosition::Message { id, .. } = config.start
                 && let Some(index) = name.partition_index()
                 && i64::from(id.partition) != i64::from(index)
                 && id != MessageId::EARLIEST
@@ -144,6 +144,74 @@ impl Parts {
         let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
         topics.insert(topic.as_str().to_owned(), count);
         Ok(())
+    }
+
+    /// The settings of one of `count` parts.
+    fn config_for(&self, topic: Arc<str>, count: usize, later: bool) -> ConsumerConfig {
+        let share = self.max_total_queue / u32::try_from(count).unwrap_or(u32::MAX).max(1);
+        ConsumerConfig {
+            topic,
+            start_paused: self.paused.load(Ordering::Acquire),
+            receiver_queue_size: self.config.receiver_queue_size.min(share.max(1)),
+            start: if later {
+                StartPosition::Earliest
+            } else {
+                self.config.start
+            },
+            ..self.config.clone()
+        }
+    }
+
+    /// Lists a scalable topic, and tells whether it is new.
+    pub(crate) fn add_scalable(&self, topic: &TopicName) -> bool {
+        self.has_scalable.store(true, Ordering::Release);
+        let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
+        topics.insert(topic.to_string(), 0).is_none()
+    }
+
+    pub(crate) fn has_scalable(&self) -> bool {
+        self.has_scalable.load(Ordering::Acquire)
+    }
+
+    /// Opens parts for segments, without waiting for them. The end of one does not end the consumer.
+    pub(crate) fn add_segments(
+        &self,
+        segments: &[&Segment],
+        later: bool,
+    ) -> Result<Vec<Arc<Part>>> {
+        // Under the lock, so that an acknowledgement, a pause and a close find each part that is open.
+        let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
+        if self.closed.load(Ordering::Acquire) {
+            return Ok(Vec::new());
+        }
+        let (count, mut opened) = (parts.len() + segments.len(), Vec::new());
+        for segment in segments {
+            if parts.contains_key(segment.topic.as_str()) {
+                continue; // The consumer has this partition by its ordinary name too.
+            }
+            let mut config = self.config_for(segment.topic.as_str().into(), count, later);
+            config.consumer_name = config.consumer_name.map(|name| segment.client_name(&name));
+            if segment.is_legacy {
+                let (key, value) = (MANAGED.0.into(), MANAGED.1.into());
+                config.properties.push(vela_proto::KeyValue { key, value });
+            }
+            let letters = self.dead_letters.clone();
+            let part = Part::open(&self.client, config, &self.inbox, false, letters)?;
+            parts.insert(Arc::clone(&part.topic), Arc::clone(&part));
+            opened.push(part);
+        }
+        drop(parts);
+        // With receiver queues of size 0, a part gets a message only when it is asked.
+        self.inbox.wake_all();
+        Ok(opened)
+    }
+
+    /// Closes one part.
+    pub(crate) fn remove_part(&self, name: &str) {
+        let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
+        let gone = parts.remove(name);
+        drop(parts);
+        drop(gone);
     }
 
     /// Asks for partitions that were added to the topics.
@@ -221,12 +289,12 @@ impl Parts {
                     .is_some_and(|index| i64::from(index) == i64::from(id.partition))
         });
         match (fitting.next(), fitting.next()) {
-            (Some(part), None) => Ok(Arc::clone(part)),
+            (Some(part), None) if !self.has_scalable() => Ok(Arc::clone(part)),
             _ => Err(Error::Config {
                 setting: "message id",
                 value: id.to_string(),
                 reason:
-                    "of a consumer of several topics an id does not tell which; pass the message"
+                    "of a consumer of several topics or of segments an id does not tell which; pass the message"
                         .to_owned(),
             }),
         }

@@ -118,6 +118,7 @@ impl Drop for Opened {
 }
 
 pub(crate) enum Target {
+    /// A topic without partitions, or a scalable one, whose segments the machine takes care of.
     Single(Opened),
     Partitioned(Partitioned),
 }

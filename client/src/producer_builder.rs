@@ -10,7 +10,7 @@ use vela_proto::CompressionType;
 
 use crate::client::{Client, nanos};
 use crate::core::{AccessMode, Batching, ProducerConfig};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::partitioned::Partitioned;
 use crate::producer::{Opened, Producer, ProducerCore, Target};
 use crate::routing::{HashingScheme, RoutingMode};
@@ -165,8 +165,8 @@ impl<T: 'static> ProducerBuilder<T> {
         self
     }
 
-    /// Whether a send waits for room where there is none, or fails with [`Error::MemoryBufferIsFull`](crate::Error::MemoryBufferIsFull) or
-    /// [`Error::ProducerQueueIsFull`](crate::Error::ProducerQueueIsFull). True if not set. In the client's own callbacks no send waits, whatever is set.
+    /// Whether a send waits for room where there is none, or fails with [`Error::MemoryBufferIsFull`] or
+    /// [`Error::ProducerQueueIsFull`]. True if not set. In the client's own callbacks no send waits, whatever is set.
     #[must_use]
     pub fn block_if_queue_full(mut self, block: bool) -> Self {
         self.settings.block_if_queue_full = block;
@@ -194,7 +194,7 @@ impl<T: 'static> ProducerBuilder<T> {
         self
     }
 
-    /// How keys choose partitions.
+    /// How keys choose partitions. Segments of a scalable topic are always chosen by Murmur3.
     #[must_use]
     pub fn hashing_scheme(mut self, scheme: HashingScheme) -> Self {
         self.settings.hashing = scheme;
@@ -220,12 +220,20 @@ impl<T: 'static> ProducerBuilder<T> {
     /// # Errors
     /// If a setting cannot be, or the broker refuses. A later attempt starts anew.
     pub async fn build(mut self) -> Result<Producer<T>> {
-        let topic = TopicName::parse(&self.topic)?;
+        let topic = TopicName::parse_any(&self.topic)?;
         self.settings.config.schema = self.schema.info().map(|info| info.to_proto());
         self.settings.config.check()?;
+        if topic.is_scalable() && !matches!(self.settings.routing, RoutingMode::RoundRobin) {
+            return Err(Error::Config {
+                setting: "routing_mode",
+                value: format!("{:?}", self.settings.routing),
+                reason: "a scalable topic has no partitions to choose; use keys".into(),
+            });
+        }
         let partitions = match topic.partition_index() {
             // A partition by its own name is a topic without partitions.
             Some(_) => 0,
+            None if topic.is_scalable() => 0,
             None => self.client.partitions(topic.as_str()).await?,
         };
         let limit = self.settings.max_pending_messages;

@@ -7,6 +7,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 const PARTITION: &str = "-partition-";
+/// How the names of scalable topics begin.
+pub(crate) const SCALABLE: &str = "topic://";
+/// How the names of their segments begin.
+pub(crate) const SEGMENT: &str = "segment://";
 
 /// A topic's name, `persistent://tenant/namespace/local` or `non-persistent://…`. The short forms `local` and
 /// `tenant/namespace/local` mean `persistent://public/default/local` and `persistent://tenant/namespace/local`. Cheap to clone.
@@ -22,11 +26,43 @@ pub struct TopicName {
 }
 
 impl TopicName {
-    /// Parses a full or a short name.
+    /// Parses a full or a short name of an ordinary topic.
     ///
     /// # Errors
     /// [`Error::Config`] for another number of parts, an unknown domain, or an empty part.
     pub fn parse(text: &str) -> Result<Self> {
+        Self::parse_with(text, false)
+    }
+
+    /// Parses the name of an ordinary or a scalable topic.
+    pub(crate) fn parse_any(text: &str) -> Result<Self> {
+        Self::parse_with(text, true)
+    }
+
+    /// Parses the name that a message came from. A segment stands for its scalable topic.
+    pub(crate) fn of_source(text: &str) -> Result<Self> {
+        match text
+            .strip_prefix(SEGMENT)
+            .and_then(|rest| rest.rsplit_once('/'))
+        {
+            Some((path, _)) => Self::parse_any(&format!("{SCALABLE}{path}")),
+            None => Self::parse_any(text),
+        }
+    }
+
+    pub(crate) fn is_scalable(&self) -> bool {
+        self.full.starts_with(SCALABLE)
+    }
+
+    /// The name under which a broker keeps the topic's schema and policies.
+    pub(crate) fn ordinary(&self) -> String {
+        match self.full.strip_prefix(SCALABLE) {
+            Some(path) => format!("persistent://{path}"),
+            None => self.full.to_string(),
+        }
+    }
+
+    fn parse_with(text: &str, takes_scalable: bool) -> Result<Self> {
         let invalid = |reason: &str| Error::Config {
             setting: "topic",
             value: text.chars().take(256).collect(),
@@ -34,6 +70,17 @@ impl TopicName {
         };
         let (domain, rest) = match text.split_once("://") {
             Some((domain @ ("persistent" | "non-persistent"), rest)) => (domain, rest),
+            Some(("topic", rest)) if takes_scalable => ("topic", rest),
+            Some(("topic", _)) => {
+                return Err(invalid(
+                    "only producers and consumers take a scalable topic",
+                ));
+            }
+            Some(_) if takes_scalable => {
+                return Err(invalid(
+                    "the domain is persistent:// or non-persistent://, or topic://",
+                ));
+            }
             Some(_) => return Err(invalid("the domain is persistent:// or non-persistent://")),
             None => ("persistent", text),
         };

@@ -180,7 +180,7 @@ impl Transaction {
     /// and dropping the receipt does not give the message up. The producer must be of the same client.
     ///
     /// # Errors
-    /// As [`Producer::send`]; if the transaction has ended, or the topic is not persistent.
+    /// As [`Producer::send`]; if the transaction has ended, or the topic is non-persistent or scalable.
     pub async fn send<T: 'static>(
         &self,
         producer: &Producer<T>,
@@ -202,6 +202,9 @@ impl Transaction {
             return Err(Error::Transaction(
                 "the producer belongs to another client".into(),
             ));
+        }
+        if core.topic.is_scalable() {
+            return Err(crate::core::no_transactions(core.topic.as_str()));
         }
         let admitted = core.admit(&letter, core.block).await?;
         let partition;
@@ -411,7 +414,7 @@ impl Transaction {
     /// Tells the coordinator of a participant, once.
     async fn add(&self, participant: Participant) -> Result<()> {
         let (topic, subscription) = participant.clone();
-        if !topic.starts_with("persistent://") {
+        if topic.starts_with("non-persistent://") {
             return Err(Error::Transaction(format!("{topic} is not persistent")));
         }
         let added = Arc::clone(self.members().added.entry(participant).or_default());

@@ -12,6 +12,7 @@ pub(crate) enum Owner {
     Consumer(ConsumerKey),
     Watch(WatchKey),
     Call(CallKey),
+    Layout(WatchKey),
 }
 
 /// What is to be done on a connection once it is ready.

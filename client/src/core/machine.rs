@@ -4,7 +4,10 @@ mod calls;
 mod consumers;
 mod coordinators;
 mod incoming;
+mod layouts;
+mod producer_slot;
 mod producers;
+mod scalable;
 #[cfg(test)]
 mod tests;
 mod ways;
@@ -29,7 +32,10 @@ use crate::error::{Error, Result};
 use calls::{Call, Watch};
 use consumers::ConsumerSlot;
 pub use consumers::ConsumerWire;
-use producers::ProducerSlot;
+use layouts::LayoutSession;
+use producer_slot::ProducerSlot;
+use scalable::ScalableProducer;
+pub(crate) use scalable::no_transactions;
 
 /// Whose timer it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +44,7 @@ enum Timer {
     Way(Owner),
     Producer(ProducerKey),
     Consumer(ConsumerKey),
+    Scalable(ProducerKey),
 }
 
 /// Timers that are set. Each owner remembers its earliest; those it has moved away from do nothing when they come.
@@ -59,6 +66,9 @@ pub struct Machine<S> {
     consumers: FxHashMap<ConsumerKey, ConsumerSlot>,
     calls: FxHashMap<CallKey, Call>,
     watches: FxHashMap<WatchKey, Watch>,
+    layouts: FxHashMap<WatchKey, LayoutSession>,
+    /// Producers of scalable topics. Those of their segments are among `producers`.
+    scalable: FxHashMap<ProducerKey, Box<ScalableProducer<S>>>,
     /// The connections on which transaction coordinators have answered, by their numbers.
     coordinators: FxHashMap<u64, ConnKey>,
     timers: Timers,
@@ -92,6 +102,8 @@ impl<S: Ticket> Machine<S> {
             consumers: FxHashMap::default(),
             calls: FxHashMap::default(),
             watches: FxHashMap::default(),
+            layouts: FxHashMap::default(),
+            scalable: FxHashMap::default(),
             coordinators: FxHashMap::default(),
             timers: BinaryHeap::new(),
             events: VecDeque::new(),
@@ -199,6 +211,9 @@ impl<S: Ticket> Machine<S> {
                 Timer::Way(owner) => self.way_timeout(now, at, owner),
                 Timer::Producer(producer) => self.producer_timeout(now, at, producer),
                 Timer::Consumer(consumer) => self.consumer_timeout(now, at, consumer),
+                Timer::Scalable(key) => {
+                    self.with_scalable(key, |it, machine| it.handle_timeout(machine, now, at));
+                }
             }
         }
         while let Some((id, conn, request)) = self.requests.overdue(now) {
@@ -303,6 +318,7 @@ impl<S: Ticket> Machine<S> {
     /// Closes everything: every send, question and opening ends, with an error, and all connections are closed.
     pub fn close(&mut self, now: Nanos) {
         let error = Error::Closed("the client");
+        self.close_scalable_topics(now, &error);
         let mut producers: Vec<_> = self.producers.keys().copied().collect();
         producers.sort_unstable();
         for producer in producers {
@@ -414,6 +430,7 @@ impl<S: Ticket> Machine<S> {
             Owner::Producer(key) => self.producers.get_mut(&key).map(|slot| &mut slot.way),
             Owner::Call(key) => self.calls.get_mut(&key).map(|call| &mut call.way),
             Owner::Watch(key) => self.watches.get_mut(&key).map(|watch| &mut watch.way),
+            Owner::Layout(key) => self.layouts.get_mut(&key).map(|session| &mut session.way),
             Owner::Consumer(key) => self.consumers.get_mut(&key).map(|slot| &mut slot.way),
         }
     }

@@ -75,9 +75,10 @@ impl Selection {
 
     /// Where a letter goes, or why it cannot go.
     pub(super) fn target_of(&self, letter: &ReceivedMessage) -> Result<TopicName, &'static str> {
-        let origin = || TopicName::parse(letter.property(REAL_TOPIC)?).ok();
+        let origin = || TopicName::of_source(letter.property(REAL_TOPIC)?).ok();
         match self.to.clone().or_else(origin) {
             None => Err("the property REAL_TOPIC names no topic"),
+            Some(topic) if topic.is_scalable() => Err("a replay does not send to scalable topics"),
             Some(topic) if topic.base() == self.topic.base() => {
                 Err("the target is the dead-letter topic itself")
             }

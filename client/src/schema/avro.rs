@@ -39,6 +39,10 @@ const ANY_TOPIC: &str = "";
 
 /// The partitions of a topic share its versions.
 fn without_partition(topic: &str) -> &str {
+    // Segments share their schemas too.
+    if topic.starts_with(crate::topic::SEGMENT) {
+        return topic.rsplit_once('/').map_or(topic, |(whole, _)| whole);
+    }
     match topic.rsplit_once("-partition-") {
         Some((base, index)) if index.parse::<u32>().is_ok() => base,
         _ => topic,

@@ -21,6 +21,7 @@ mod promises;
 mod publishing;
 mod reading;
 mod restarting;
+mod scalable;
 mod schemas;
 mod sends;
 mod strings;

@@ -46,6 +46,12 @@ impl<S: Ticket> Machine<S> {
                 Ok(())
             }
             Type::Pong => Ok(()),
+            Type::ScalableTopicUpdate => {
+                if let Some(update) = command.scalable_topic_update {
+                    self.on_layout(now, conn, update);
+                }
+                Ok(())
+            }
             _ => match Response::of(kind, &command) {
                 Some(response) => {
                     self.coordinator_answered(now, conn, response);
@@ -278,6 +284,7 @@ fn shorten(command: &mut BaseCommand) {
         (command.partition_metadata_response.as_mut()).and_then(|r| r.message.as_mut()),
         (command.get_schema_response.as_mut()).and_then(|r| r.error_message.as_mut()),
         (command.get_or_create_schema_response.as_mut()).and_then(|r| r.error_message.as_mut()),
+        (command.scalable_topic_update.as_mut()).and_then(|r| r.message.as_mut()),
         (command.ack_response.as_mut()).and_then(|r| r.message.as_mut()),
         (command.tc_client_connect_response.as_mut()).and_then(|r| r.message.as_mut()),
         (command.new_txn_response.as_mut()).and_then(|r| r.message.as_mut()),

@@ -10,50 +10,45 @@ use super::super::producer::fields::key_values;
 use super::super::producer::{Producer, Refused, Verdict};
 use super::super::requests::Request;
 use super::super::{AccessMode, ConnKey, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket};
+use super::layouts::sorted;
+use super::producer_slot::ProducerSlot;
+use super::scalable::ScalableProducer;
 use super::{Machine, Timer, arm};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
+use crate::topic::SCALABLE;
 
 /// Longest name, and schema version, that a broker may give a producer, in bytes: they are in each of its messages.
 const MAX_NAME: usize = 4 * 1024;
 
-pub(super) struct ProducerSlot<S> {
-    pub(super) way: Way,
-    pub(super) producer: Producer<S>,
-    /// It stands in its connection's list of those who have more.
-    blocked: bool,
-    /// It is being closed; no send is taken.
-    closing: bool,
-    /// It will be closed once its last send has its end; no send is taken.
-    retiring: bool,
-    /// The earliest timer that is set.
-    armed: Nanos,
-    /// The broker's last refusal of a send or of the producer, until a receipt shows that it stores messages again.
-    pub(super) refusal: Option<Error>,
-}
-
 impl<S: Ticket> Machine<S> {
     /// Opens a producer: [`Event::ProducerOpened`] or [`Event::ProducerFailed`] follows. Sends are taken at once.
+    /// The producer of a `topic://` name sends to all segments of that scalable topic.
     ///
     /// # Errors
     /// If a setting cannot be.
     pub fn open_producer(&mut self, now: Nanos, config: ProducerConfig) -> Result<ProducerKey> {
         config.check()?;
+        if config.topic.starts_with(SCALABLE) {
+            return ScalableProducer::open(self, now, config);
+        }
+        Ok(self.add_producer(now, config, |_| ()))
+    }
+
+    pub(super) fn add_producer(
+        &mut self,
+        now: Nanos,
+        config: ProducerConfig,
+        prepare: impl FnOnce(&mut ProducerSlot<S>),
+    ) -> ProducerKey {
         let key = ProducerKey(self.next_key());
         let way = Way::new(self.config.backoff, now, self.config.operation_timeout);
-        let slot = ProducerSlot {
-            way,
-            producer: Producer::new(key, config),
-            blocked: false,
-            closing: false,
-            retiring: false,
-            armed: Nanos::MAX,
-            refusal: None,
-        };
+        let mut slot = ProducerSlot::new(way, Producer::new(key, config));
+        prepare(&mut slot);
         self.producers.insert(key, slot);
         self.set_out(now, Owner::Producer(key));
         self.arm_way(Owner::Producer(key));
-        Ok(key)
+        key
     }
 
     /// Sends a message. What comes with it is given back in one [`Event::Sends`].
@@ -67,6 +62,10 @@ impl<S: Ticket> Machine<S> {
         message: OutgoingMessage,
         ticket: S,
     ) -> Result<(), Box<Refused<S>>> {
+        if self.scalable.contains_key(&producer) {
+            let sent = self.with_scalable(producer, |it, all| it.send(all, now, message, ticket));
+            return sent.unwrap_or(Ok(()));
+        }
         let Some(slot) = self
             .producers
             .get_mut(&producer)
@@ -88,6 +87,9 @@ impl<S: Ticket> Machine<S> {
     /// # Errors
     /// If the producer is closed.
     pub fn flush(&mut self, producer: ProducerKey) -> Result<u64> {
+        if let Some(flush) = self.with_scalable(producer, ScalableProducer::flush) {
+            return Ok(flush);
+        }
         let slot = self.producers.get_mut(&producer);
         let slot = slot.ok_or(Error::Closed("the producer"))?;
         let flush = slot.producer.flush();
@@ -97,6 +99,7 @@ impl<S: Ticket> Machine<S> {
 
     /// Closes a producer: sends without receipt end with an error. [`Event::ProducerClosed`] follows, if it was not closed already.
     pub fn close_producer(&mut self, now: Nanos, producer: ProducerKey) {
+        self.with_scalable(producer, |it, machine| it.close(machine, now));
         let Some(slot) = self.producers.get_mut(&producer) else {
             return;
         };
@@ -127,6 +130,7 @@ impl<S: Ticket> Machine<S> {
 
     /// Closes a producer once everything that was sent has its end, as when its last owner has gone.
     pub fn retire_producer(&mut self, now: Nanos, producer: ProducerKey) {
+        self.with_scalable(producer, ScalableProducer::retire);
         let Some(slot) = self.producers.get_mut(&producer) else {
             return;
         };
@@ -144,12 +148,12 @@ impl<S: Ticket> Machine<S> {
         let keys = match producer {
             Some(key) => vec![key],
             None => {
-                let mut all: Vec<_> = self.producers.keys().copied().collect();
-                all.sort_unstable();
-                all
+                let ordinary = self.producers.iter().filter(|(_, it)| it.whole.is_none());
+                sorted(ordinary.map(|(key, _)| key).chain(self.scalable.keys()))
             }
         };
         for key in keys {
+            self.with_scalable(key, ScalableProducer::sweep);
             if let Some(slot) = self.producers.get_mut(&key) {
                 slot.producer.sweep();
                 self.collect(key);
@@ -160,6 +164,9 @@ impl<S: Ticket> Machine<S> {
     /// Sends of a producer that have no end yet.
     #[must_use]
     pub fn pending(&self, producer: ProducerKey) -> usize {
+        if let Some(scalable) = self.scalable.get(&producer) {
+            return scalable.pending(self);
+        }
         let slot = self.producers.get(&producer);
         slot.map_or(0, |slot| slot.producer.pending())
     }
@@ -167,6 +174,9 @@ impl<S: Ticket> Machine<S> {
     /// The highest sequence id that the broker has of this producer, as far as is known here; -1 if none.
     #[must_use]
     pub fn last_sequence_id(&self, producer: ProducerKey) -> i64 {
+        if let Some(scalable) = self.scalable.get(&producer) {
+            return scalable.last_sequence_id(self);
+        }
         let slot = self.producers.get(&producer);
         slot.map_or(-1, |slot| slot.producer.last_sequence_id)
     }
@@ -174,6 +184,9 @@ impl<S: Ticket> Machine<S> {
     /// The settings of a producer.
     #[must_use]
     pub fn producer_config(&self, producer: ProducerKey) -> Option<&ProducerConfig> {
+        if let Some(scalable) = self.scalable.get(&producer) {
+            return Some(&scalable.config);
+        }
         let slot = self.producers.get(&producer);
         slot.map(|slot| &slot.producer.config)
     }
@@ -181,12 +194,18 @@ impl<S: Ticket> Machine<S> {
     /// The broker's last refusal of a send or of the producer, unless a receipt has come since.
     #[must_use]
     pub fn last_refusal(&self, producer: ProducerKey) -> Option<Error> {
+        if let Some(scalable) = self.scalable.get(&producer) {
+            return scalable.last_refusal(self);
+        }
         self.producers.get(&producer)?.refusal.clone()
     }
 
     /// Whether the producer is open on a connection now.
     #[must_use]
     pub fn is_producer_connected(&self, producer: ProducerKey) -> bool {
+        if let Some(scalable) = self.scalable.get(&producer) {
+            return scalable.is_connected(self);
+        }
         self.producers
             .get(&producer)
             .is_some_and(|slot| slot.producer.ready)
@@ -263,13 +282,16 @@ impl<S: Ticket> Machine<S> {
 
     /// Passes on what a producer has to tell.
     fn collect(&mut self, key: ProducerKey) {
-        let Some(slot) = self
-            .producers
-            .get_mut(&key)
-            .filter(|s| s.producer.has_ends())
-        else {
+        let Some(slot) = self.producers.get_mut(&key) else {
             return;
         };
+        if slot.whole.is_some() {
+            slot.report(key, &mut self.events);
+            return self.segment_changed(key);
+        }
+        if !slot.producer.has_ends() {
+            return;
+        }
         if slot.retiring && slot.producer.pending() == 0 {
             // Closed with the next look at the timers, which is at once.
             arm(
@@ -279,13 +301,7 @@ impl<S: Ticket> Machine<S> {
                 Timer::Producer(key),
             );
         }
-        self.events
-            .extend(slot.producer.take_ends().map(Event::Sends));
-        let flushed = slot.producer.take_flushed();
-        self.events.extend(flushed.map(|flush| Event::Flushed {
-            producer: key,
-            flush,
-        }));
+        slot.report(key, &mut self.events);
     }
 
     pub(super) fn say_producer(&mut self, now: Nanos, conn: ConnKey, key: ProducerKey) {
@@ -362,7 +378,7 @@ impl<S: Ticket> Machine<S> {
         }
         let first = !slot.producer.opened_once;
         slot.producer.opened(success, max);
-        if first {
+        if first && slot.whole.is_none() {
             self.events.push_back(Event::ProducerOpened {
                 producer: key,
                 name: slot.producer.name.clone(),
@@ -387,6 +403,7 @@ impl<S: Ticket> Machine<S> {
             if closing {
                 self.producer_closed(key);
             }
+            self.segment_changed(key);
         }
     }
 
@@ -419,40 +436,39 @@ impl<S: Ticket> Machine<S> {
     pub(super) fn producer_closed(&mut self, key: ProducerKey) {
         if let Some(mut slot) = self.producers.remove(&key) {
             slot.producer.fail_all(&Error::Closed("the producer"));
-            self.last_words(key, &mut slot);
-            self.events
-                .push_back(Event::ProducerClosed { producer: key });
+            self.last_words(key, &mut slot, Event::ProducerClosed { producer: key });
         }
     }
 
     /// A producer has come to its end by itself.
     pub(super) fn fail_producer(&mut self, key: ProducerKey, error: Error) {
+        if self.stop_segment(key, &error) {
+            return;
+        }
         if let Some(mut slot) = self.producers.remove(&key) {
             slot.producer.fail_all(&error);
-            self.last_words(key, &mut slot);
-            self.events.push_back(if slot.closing || slot.retiring {
+            let end = if slot.closing || slot.retiring {
                 Event::ProducerClosed { producer: key }
             } else {
                 Event::ProducerFailed {
                     producer: key,
                     error,
                 }
-            });
+            };
+            self.last_words(key, &mut slot, end);
         }
     }
 
-    fn last_words(&mut self, key: ProducerKey, slot: &mut ProducerSlot<S>) {
+    fn last_words(&mut self, key: ProducerKey, slot: &mut ProducerSlot<S>, end: Event<S>) {
         self.requests.forget(|request| {
             request == Request::Open(Owner::Producer(key))
                 || request == Request::Lookup(Owner::Producer(key))
         });
-        self.events
-            .extend(slot.producer.take_ends().map(Event::Sends));
-        let flushed = slot.producer.take_flushed();
-        self.events.extend(flushed.map(|flush| Event::Flushed {
-            producer: key,
-            flush,
-        }));
+        slot.report(key, &mut self.events);
+        match slot.whole {
+            Some(whole) => self.wake_scalable(whole),
+            None => self.events.push_back(end),
+        }
     }
 
     /// What a receipt or an error means for producer and connection.

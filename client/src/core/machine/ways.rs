@@ -67,6 +67,7 @@ impl<S: Ticket> Machine<S> {
                 .map(|slot| slot.producer.config.topic.as_str()),
             Owner::Call(key) => self.calls.get(&key).and_then(|call| call.lookup_topic()),
             Owner::Consumer(key) => self.consumers.get(&key).map(|slot| slot.consumer.topic()),
+            Owner::Layout(key) => self.layouts.get(&key).map(|it| it.topic.as_str()),
             Owner::Watch(_) => None,
         }
     }
@@ -252,6 +253,7 @@ impl<S: Ticket> Machine<S> {
             Owner::Producer(producer) => self.fail_producer(producer, error),
             Owner::Call(call) => self.answer(call, Err(error)),
             Owner::Watch(watch) => self.fail_watch(watch, error),
+            Owner::Layout(session) => self.fail_layout(session, error),
             Owner::Consumer(consumer) => self.fail_consumer(consumer, error),
         }
     }
@@ -344,6 +346,12 @@ impl<S: Ticket> Machine<S> {
                 .filter(|(_, watch)| on(&watch.way))
                 .map(|(&key, _)| Owner::Watch(key)),
         );
+        owners.extend(
+            self.layouts
+                .iter()
+                .filter(|(_, session)| on(&session.way))
+                .map(|(&key, _)| Owner::Layout(key)),
+        );
         owners.sort_unstable();
         for owner in owners {
             if let Owner::Consumer(consumer) = owner {
@@ -365,6 +373,7 @@ impl<S: Ticket> Machine<S> {
             Owner::Producer(producer) => self.say_producer(now, conn, producer),
             Owner::Call(call) => self.ask(now, conn, call),
             Owner::Watch(watch) => self.say_watch(now, conn, watch),
+            Owner::Layout(session) => self.ask_layout(now, conn, session),
             Owner::Consumer(consumer) => self.say_subscribe(now, conn, consumer),
         }
     }
@@ -374,7 +383,7 @@ impl<S: Ticket> Machine<S> {
         match owner {
             Owner::Producer(producer) => self.producer_detached(producer),
             // A consumer is told by whoever knows why.
-            Owner::Consumer(_) | Owner::Call(_) | Owner::Watch(_) => {}
+            Owner::Consumer(_) | Owner::Call(_) | Owner::Watch(_) | Owner::Layout(_) => {}
         }
     }
 

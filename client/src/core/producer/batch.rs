@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::{Batching, Nanos, Ticket, fields};
+use super::{Batching, Nanos, Route, Ticket, fields};
 use crate::message::OutgoingMessage;
 
 /// A message and what came with it.
@@ -14,15 +14,18 @@ pub(crate) struct Queued<S> {
     pub(crate) ticket: S,
     /// When it was sent.
     pub(crate) at: Nanos,
+    pub(crate) route: Route,
 }
 
-/// The open batches of a producer: one, or one for each key.
+/// The open batches of a producer: one, or one for each key or bucket.
 pub(crate) struct Batches<S> {
     limits: Option<Batching>,
     /// In the order of their first messages.
     open: VecDeque<Vec<Queued<S>>>,
     /// Where the batch of a key stands in `open`.
     keys: FxHashMap<Bytes, usize>,
+    /// The buckets of the batches in `open`, unless those are by key.
+    buckets: Vec<u16>,
     messages: usize,
     bytes: usize,
     /// When the first of all messages came.
@@ -35,6 +38,7 @@ impl<S: Ticket> Batches<S> {
             limits,
             open: VecDeque::new(),
             keys: FxHashMap::default(),
+            buckets: Vec::new(),
             messages: 0,
             bytes: 0,
             since: 0,
@@ -73,12 +77,35 @@ impl<S: Ticket> Batches<S> {
             let key = queued.message.batching_key().unwrap_or_default();
             *self.keys.entry(key).or_insert(self.open.len())
         } else {
-            0
+            self.index_of(queued.route.bucket).unwrap_or_else(|| {
+                self.buckets.push(queued.route.bucket);
+                self.open.len()
+            })
         };
         match self.open.get_mut(at) {
             Some(batch) => batch.push(queued),
             None => self.open.push_back(vec![queued]),
         }
+    }
+
+    fn index_of(&self, bucket: u16) -> Option<usize> {
+        self.buckets.iter().position(|it| *it == bucket)
+    }
+
+    /// Whether the message would join a batch that is sent before another open one.
+    pub(crate) fn would_overtake(&self, queued: &Queued<S>) -> bool {
+        let at = match self.limits.is_some_and(|limits| limits.by_key) {
+            true => self
+                .keys
+                .get(&queued.message.batching_key().unwrap_or_default())
+                .copied(),
+            false => self.index_of(queued.route.bucket),
+        };
+        at.is_some_and(|at| at + 1 < self.open.len())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.messages == 0
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -97,6 +124,7 @@ impl<S: Ticket> Batches<S> {
         let batch = self.open.pop_front();
         if self.open.is_empty() {
             self.keys.clear();
+            self.buckets.clear();
             self.messages = 0;
             self.bytes = 0;
         }
@@ -113,6 +141,7 @@ impl<S: Ticket> Batches<S> {
         if gone.len() > before && self.open.iter().all(Vec::is_empty) {
             self.open.clear();
             self.keys.clear();
+            self.buckets.clear();
             self.messages = 0;
             self.bytes = 0;
         }

@@ -6,6 +6,7 @@ use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandSend, CompressionType, MessageMetadata, Strings};
 
 use super::super::{Nanos, ProducerKey, Ticket, TransactionId};
+use super::segment::Original;
 use super::{Queued, fields};
 use crate::error::Error;
 
@@ -24,6 +25,8 @@ pub(crate) struct How<'a> {
     pub(crate) chunk: Option<usize>,
     pub(crate) schema_version: &'a Bytes,
     pub(crate) max_message_size: usize,
+    /// The lowest and the highest bucket hash of the messages, for a scalable topic.
+    pub(crate) entry_hashes: Option<(u32, u32)>,
 }
 
 /// One SEND frame, kept until its receipt.
@@ -41,6 +44,8 @@ pub(crate) struct Encoded<S> {
     pub(crate) is_first_chunk: bool,
     /// Who waits for it: all messages of a batch; of chunks, the last has it.
     pub(crate) sends: Vec<S>,
+    /// The messages of `sends`, if they may have to go to another segment.
+    pub(super) originals: Vec<Original>,
 }
 
 impl<S> Encoded<S> {
@@ -223,6 +228,7 @@ fn complete_alone(
 /// What is the same for all entries: name, schema, compression.
 fn complete(how: &How<'_>, metadata: &mut MessageMetadata, payload: Bytes) -> Result<Bytes, Error> {
     metadata.producer_name = how.name.to_owned();
+    (metadata.entry_hash_min, metadata.entry_hash_max) = how.entry_hashes.unzip();
     if metadata.schema_version.is_none() && !how.schema_version.is_empty() {
         metadata.schema_version = Some(how.schema_version.clone());
     }
@@ -278,6 +284,7 @@ fn frame<S>(
         is_chunk,
         is_first_chunk: is_chunk && metadata.chunk_id == Some(0),
         sends,
+        originals: Vec::new(),
     }
 }
 

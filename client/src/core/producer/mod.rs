@@ -8,6 +8,8 @@
 pub(crate) mod batch;
 mod encode;
 pub(crate) mod fields;
+mod segment;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -26,55 +28,8 @@ use crate::message::OutgoingMessage;
 use batch::Batches;
 pub(crate) use batch::Queued;
 use encode::Encoded;
-
-/// Whether others may produce to the topic at the same time (PIP-68).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum AccessMode {
-    /// Others may.
-    #[default]
-    Shared,
-    /// Nobody else may; opening fails if somebody does.
-    Exclusive,
-    /// Nobody else may; opening waits until nobody does, however long.
-    WaitForExclusive,
-    /// Nobody else may; whoever does is put out.
-    ExclusiveWithFencing,
-}
-
-impl AccessMode {
-    pub(crate) fn wire(self) -> proto::ProducerAccessMode {
-        match self {
-            Self::Shared => proto::ProducerAccessMode::Shared,
-            Self::Exclusive => proto::ProducerAccessMode::Exclusive,
-            Self::WaitForExclusive => proto::ProducerAccessMode::WaitForExclusive,
-            Self::ExclusiveWithFencing => proto::ProducerAccessMode::ExclusiveWithFencing,
-        }
-    }
-}
-
-/// When a batch is sent: at whichever limit comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Batching {
-    /// Most messages in a batch.
-    pub max_messages: usize,
-    /// Most bytes in a batch, before compression.
-    pub max_bytes: usize,
-    /// Longest wait of its first message.
-    pub max_publish_delay: Nanos,
-    /// A batch holds messages of one key only, as Key_Shared subscriptions need it.
-    pub by_key: bool,
-}
-
-impl Default for Batching {
-    fn default() -> Self {
-        Self {
-            max_messages: 1_000,
-            max_bytes: 128 * 1024,
-            max_publish_delay: MILLIS,
-            by_key: false,
-        }
-    }
-}
+pub(crate) use segment::{Route, SegmentState};
+pub use settings::{AccessMode, Batching};
 
 /// A send that was not taken: nothing of it is left in the machine.
 #[derive(Debug)]
@@ -104,6 +59,8 @@ struct Op<S> {
     serial: u64,
     /// When its first message was sent.
     created: Nanos,
+    /// No message in it or behind it has a lower [`Route::number`].
+    first_number: u64,
     body: Body<S>,
 }
 
@@ -159,6 +116,10 @@ pub(crate) struct Producer<S> {
     /// Where the first chunk lies of the message whose chunks are being answered.
     first_chunk: Option<(u64, u64)>,
     ends: Vec<SendsDone<S>>,
+    /// Set if the topic is a segment of a scalable one.
+    pub(crate) segment: Option<SegmentState>,
+    /// The [`Route::number`] of the message that began the open batches.
+    first_number: u64,
 }
 
 impl<S: Ticket> Producer<S> {
@@ -185,6 +146,8 @@ impl<S: Ticket> Producer<S> {
             next_flush: 0,
             first_chunk: None,
             ends: Vec::new(),
+            segment: None,
+            first_number: 0,
             config,
         }
     }
@@ -203,28 +166,35 @@ impl<S: Ticket> Producer<S> {
                 error,
             }));
         }
-        self.pending += 1;
-        let queued = Queued {
+        self.push(Queued {
             message,
             ticket,
             at: now,
-        };
-        if self.batches.takes(&queued.message) && queued.ticket.encryption().is_none() {
-            if !self.batches.fits(&queued) {
-                self.seal();
-            }
-            self.batches.push(queued);
-            if self.batches.is_full() {
-                self.seal();
-            }
-        } else {
-            self.seal();
-            self.queue(vec![queued]);
-        }
+            route: Route::default(),
+        });
         Ok(())
     }
 
-    fn refusal(&self, message: &OutgoingMessage) -> Option<Error> {
+    fn push(&mut self, queued: Queued<S>) {
+        self.pending += 1;
+        let is_batched =
+            self.batches.takes(&queued.message) && queued.ticket.encryption().is_none();
+        if !is_batched || !self.batches.fits(&queued) {
+            self.seal();
+        }
+        if self.batches.is_empty() {
+            self.first_number = queued.route.number;
+        }
+        if !is_batched {
+            return self.queue(vec![queued]);
+        }
+        self.batches.push(queued);
+        if self.batches.is_full() {
+            self.seal();
+        }
+    }
+
+    pub(crate) fn refusal(&self, message: &OutgoingMessage) -> Option<Error> {
         let limit = self.config.max_pending_messages;
         if limit > 0 && self.pending >= limit {
             return Some(Error::ProducerQueueIsFull { pending: limit });
@@ -250,6 +220,7 @@ impl<S: Ticket> Producer<S> {
         let op = Op {
             serial: self.next_serial,
             created: first.at,
+            first_number: self.first_number,
             body: Body::Sealed(messages),
         };
         self.next_serial += 1;
@@ -294,6 +265,9 @@ impl<S: Ticket> Producer<S> {
             let known = u64::try_from(self.last_sequence_id).ok();
             self.next_sequence = known.map_or(0, |last| last.saturating_add(1));
         }
+        if !self.opened_once && self.segment.is_some() {
+            self.skip_stored();
+        }
         self.opened_once = true;
         self.ready = true;
         self.given = 0;
@@ -337,7 +311,13 @@ impl<S: Ticket> Producer<S> {
             (Vec::new(), messages)
         };
         let at = self.given;
-        let Some((serial, created)) = self.ops.get(at).map(|op| (op.serial, op.created)) else {
+        let Some(&Op {
+            serial,
+            created,
+            first_number,
+            ..
+        }) = self.ops.get(at)
+        else {
             return;
         };
         if !gone.is_empty() {
@@ -354,9 +334,12 @@ impl<S: Ticket> Producer<S> {
                 .then_some(self.config.chunk_max_message_size),
             schema_version: &self.schema_version,
             max_message_size: self.max_message_size,
+            entry_hashes: self.entry_hashes(&messages),
         };
+        let originals = self.originals(&messages);
         match encode::encode(&how, &mut self.next_sequence, messages, wall) {
-            Ok(entries) => {
+            Ok(mut entries) => {
+                self.keep(&mut entries, originals);
                 // In the same place: taking it out and putting it back would move a long queue twice for each message.
                 let mut entries = entries.into_iter();
                 match (self.ops.get_mut(at), entries.next()) {
@@ -368,6 +351,7 @@ impl<S: Ticket> Producer<S> {
                     let op = Op {
                         serial,
                         created,
+                        first_number,
                         body,
                     };
                     self.ops.insert(at + 1 + offset, op);
@@ -440,6 +424,10 @@ impl<S: Ticket> Producer<S> {
                 .is_some_and(|e| e.sequence == sequence || e.highest == sequence)
         });
         match code {
+            ServerError::TopicTerminatedError if self.segment.is_some() => {
+                self.refused_by_seal(at);
+                return Verdict::Fine;
+            }
             ServerError::TopicTerminatedError => return Verdict::Terminal(Error::TopicTerminated),
             ServerError::ProducerFenced => {
                 return Verdict::Terminal(Error::Fenced(error.to_string()));
@@ -575,6 +563,6 @@ impl<S: Ticket> Producer<S> {
     }
 }
 
-fn abandoned() -> Error {
+pub(crate) fn abandoned() -> Error {
     Error::Closed("the future of the send")
 }

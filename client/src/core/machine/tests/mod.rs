@@ -12,6 +12,7 @@ mod hostile;
 mod lookups;
 mod questions;
 mod refusals;
+mod scalable;
 mod sends;
 
 use std::collections::{BTreeMap, VecDeque};

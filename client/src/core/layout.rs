@@ -1,0 +1,145 @@
+//! The segments of a scalable topic, and which of them takes a message.
+
+use std::ops::RangeInclusive;
+
+use vela_proto::{ScalableTopicDag, SegmentInfoProto, SegmentState};
+
+use crate::error::{Error, Result};
+use crate::message::OutgoingMessage;
+use crate::routing::murmur3_32;
+use crate::topic::{SCALABLE, SEGMENT};
+
+/// Most segments in a layout. Each gets a producer or a consumer, so a larger layout is refused.
+const MAX_SEGMENTS: usize = 65_536;
+
+/// The property of a client that follows the layout. Other clients keep an ordinary topic from being migrated.
+pub(crate) const MANAGED: (&str, &str) = ("__pulsar.v5.managed", "true");
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Segment {
+    pub(crate) id: u64,
+    /// The name for PRODUCER and SUBSCRIBE.
+    pub(crate) topic: String,
+    /// It is an ordinary topic or a partition, and may have keys of any hash.
+    pub(crate) is_legacy: bool,
+    /// The first hashes of all buckets but the first.
+    pub(crate) bucket_splits: Vec<u32>,
+    /// The high 16 bits of its keys' hashes.
+    range: RangeInclusive<u32>,
+}
+
+impl Segment {
+    fn new(path: &str, info: SegmentInfoProto) -> Self {
+        let (id, start, end) = (info.segment_id, info.hash_start, info.hash_end);
+        let is_legacy = info.legacy_topic_name.is_some();
+        let name = || format!("{SEGMENT}{path}/{start:04x}-{end:04x}-{id}");
+        Self {
+            id,
+            topic: info.legacy_topic_name.unwrap_or_else(name),
+            is_legacy,
+            bucket_splits: info.entry_bucket_splits,
+            range: if is_legacy { 0..=0xffff } else { start..=end },
+        }
+    }
+
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        self.range.start() <= other.range.end() && other.range.start() <= self.range.end()
+    }
+
+    /// The name that a producer or consumer has on this segment, as in the Java client. Deduplication relies on this form.
+    pub(crate) fn client_name(&self, name: &str) -> String {
+        format!("{name}-seg-{}", self.id)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Layout {
+    pub(crate) epoch: u64,
+    /// In the order of their ranges; partitions in that of their numbers.
+    pub(crate) active: Vec<Segment>,
+    pub(crate) sealed: Vec<Segment>,
+}
+
+impl Layout {
+    /// # Errors
+    /// If there are too many segments, or a hash has not exactly one active segment.
+    pub(crate) fn new(topic: &str, dag: ScalableTopicDag) -> Result<Self> {
+        let count = dag.segments.len();
+        if count > MAX_SEGMENTS {
+            return Err(Error::Protocol(format!(
+                "{topic} has {count} segments; a client opens each, and takes at most {MAX_SEGMENTS}"
+            )));
+        }
+        let path = topic.strip_prefix(SCALABLE).unwrap_or(topic);
+        let (mut active, mut sealed) = (Vec::new(), Vec::new());
+        for info in dag.segments {
+            match info.state == SegmentState::Active as i32 {
+                true => active.push(Segment::new(path, info)),
+                false => sealed.push(Segment::new(path, info)),
+            }
+        }
+        active.sort_by_key(|it| (*it.range.start(), it.id));
+        let are_partitions = !active.is_empty() && active.iter().all(|it| it.is_legacy);
+        let end = active.iter().try_fold(0, |next, it| {
+            (*it.range.start() == next && !it.range.is_empty())
+                .then(|| it.range.end().saturating_add(1))
+        });
+        if !are_partitions && end != Some(0x1_0000) {
+            return Err(Error::Protocol(format!(
+                "the active segments of {topic} do not cover each hash once"
+            )));
+        }
+        Ok(Self {
+            epoch: dag.epoch,
+            active,
+            sealed,
+        })
+    }
+
+    pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
+        self.sealed.iter().chain(&self.active)
+    }
+
+    /// The index in `active` of the segment for a hash.
+    pub(crate) fn index_of(&self, hash: u32) -> usize {
+        match self.active.first() {
+            Some(first) if first.is_legacy => (hash & 0x7fff_ffff) as usize % self.active.len(),
+            _ => self
+                .active
+                .partition_point(|it| *it.range.end() < hash >> 16),
+        }
+    }
+
+    /// The hash that routes a producer's message number `number`, in this layout and in later ones.
+    ///
+    /// Messages without a key take the segments in turn. One with a sequence id goes by that, so that its repeat meets it.
+    pub(crate) fn hash_of(&self, message: &OutgoingMessage, number: u64) -> u32 {
+        if let Some(key) = &message.key {
+            return murmur3_32(key.text.as_bytes());
+        }
+        let hash = murmur3_32(&message.sequence_id.unwrap_or(number).to_le_bytes());
+        let turn = (number % self.active.len().max(1) as u64) as u32;
+        match self
+            .active
+            .get(turn as usize)
+            .filter(|_| message.sequence_id.is_none())
+        {
+            None => hash,
+            Some(segment) if segment.is_legacy => turn,
+            Some(Segment { range, .. }) => {
+                (range.start() + hash % (range.end() - range.start() + 1)) << 16
+            }
+        }
+    }
+}
+
+/// The hash that chooses a message's bucket. Its key is the one that a broker hashes for Key_Shared.
+pub(crate) fn bucket_hash(message: &OutgoingMessage) -> u16 {
+    let hash = match (&message.ordering_key, &message.key) {
+        (Some(key), _) => murmur3_32(key),
+        (None, Some(key)) if key.base64 => murmur3_32(&key.to_bytes()),
+        (None, Some(key)) => murmur3_32(key.text.as_bytes()),
+        (None, None) => 0,
+    };
+    hash as u16
+}

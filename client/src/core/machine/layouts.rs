@@ -1,0 +1,244 @@
+//! Sessions that follow the layout of a scalable topic, and the machine's calls into its [`ScalableProducer`]s.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use vela_proto::base_command::Type;
+use vela_proto::{
+    BaseCommand, CommandScalableTopicClose, CommandScalableTopicLookup, CommandScalableTopicUpdate,
+    ServerError,
+};
+
+use super::super::config::refuse;
+use super::super::connection::base;
+use super::super::event::{Event, TopicsChanged};
+use super::super::layout::Layout;
+use super::super::lookup::{Owner, Place, Way};
+use super::super::requests::Request;
+use super::super::{ConnKey, Nanos, ProducerKey, Ticket, WatchKey};
+use super::scalable::ScalableProducer;
+use super::{Machine, Timer};
+use crate::error::{Error, Result};
+
+pub(super) struct LayoutSession {
+    pub(super) way: Way,
+    pub(super) topic: String,
+    /// The producer that follows it. Without one, events tell of changes.
+    producer: Option<ProducerKey>,
+    layout: Option<Arc<Layout>>,
+}
+
+impl LayoutSession {
+    /// The connection on which a broker knows the session.
+    fn conn(&self) -> Option<ConnKey> {
+        match self.way.place {
+            Place::Opening { conn } | Place::Attached { conn } => Some(conn),
+            _ => None,
+        }
+    }
+}
+
+impl<S: Ticket> Machine<S> {
+    /// Follows a layout, over lost connections too. Without a `producer`, [`Event::Topics`] has the segments of each layout,
+    /// and [`Event::WatchFailed`] ends the session.
+    pub(crate) fn follow_layout(
+        &mut self,
+        now: Nanos,
+        topic: &str,
+        producer: Option<ProducerKey>,
+    ) -> Result<WatchKey> {
+        if self.single_connection {
+            let reason = "a scalable topic needs a client that makes its own connections";
+            return Err(refuse("topic", topic, reason));
+        }
+        let key = WatchKey(self.next_key());
+        let session = LayoutSession {
+            way: Way::new(self.config.backoff, now, self.config.operation_timeout),
+            topic: topic.to_owned(),
+            producer,
+            layout: None,
+        };
+        self.layouts.insert(key, session);
+        self.set_out(now, Owner::Layout(key));
+        Ok(key)
+    }
+
+    /// The layout that came last.
+    pub(crate) fn layout(&self, key: WatchKey) -> Option<Arc<Layout>> {
+        self.layouts.get(&key)?.layout.clone()
+    }
+
+    /// Asks for the layout again. A broker does not tell its sessions that a topic is deleted.
+    pub(crate) fn refresh_layout(&mut self, now: Nanos, key: WatchKey) {
+        if let Some(conn) = self.layouts.get(&key).and_then(|it| it.way.attached()) {
+            self.say_close_layout(conn, key);
+            self.ask_layout(now, conn, key);
+        }
+    }
+
+    pub(crate) fn close_layout(&mut self, key: WatchKey) {
+        let owner = Owner::Layout(key);
+        self.requests
+            .forget(|it| it == Request::Open(owner) || it == Request::Lookup(owner));
+        if let Some(conn) = self.layouts.remove(&key).and_then(|it| it.conn()) {
+            self.say_close_layout(conn, key);
+        }
+    }
+
+    fn say_close_layout(&mut self, conn: ConnKey, key: WatchKey) {
+        let command = BaseCommand {
+            scalable_topic_close: Some(CommandScalableTopicClose { session_id: key.0 }),
+            ..base(Type::ScalableTopicClose)
+        };
+        self.say(conn, &command);
+        self.tell(conn);
+    }
+
+    pub(super) fn ask_layout(&mut self, now: Nanos, conn: ConnKey, key: WatchKey) {
+        let (Some(session), Some(connection)) = (self.layouts.get(&key), self.conns.get(&conn))
+        else {
+            return;
+        };
+        let owner = Owner::Layout(key);
+        if !connection.features.supports_scalable_topics() {
+            let error = Error::Broker {
+                code: ServerError::NotAllowedError,
+                message: "the broker does not support scalable topics".into(),
+            };
+            return self.way_failed(now, owner, error);
+        }
+        let command = BaseCommand {
+            scalable_topic_lookup: Some(CommandScalableTopicLookup {
+                session_id: key.0,
+                topic: session.topic.clone(),
+                // A deleted topic stays deleted.
+                create_if_missing: Some(!session.way.established),
+            }),
+            ..base(Type::ScalableTopicLookup)
+        };
+        // The command has no request id. The request only limits the wait.
+        self.requests.add(now, conn, Request::Open(owner));
+        self.say(conn, &command);
+        self.place(owner, Place::Opening { conn });
+    }
+
+    /// A SCALABLE_TOPIC_UPDATE. A lower epoch counts too, since the topic may have been restored or created again.
+    pub(super) fn on_layout(
+        &mut self,
+        now: Nanos,
+        conn: ConnKey,
+        update: CommandScalableTopicUpdate,
+    ) {
+        let (key, code) = (WatchKey(update.session_id), update.error());
+        let owner = Owner::Layout(key);
+        let Some(session) = self
+            .layouts
+            .get_mut(&key)
+            .filter(|it| it.conn() == Some(conn))
+        else {
+            return; // It was closed, or has left this connection.
+        };
+        self.requests.forget(|it| it == Request::Open(owner));
+        let layout = match (update.dag, update.error) {
+            (Some(dag), None) => Layout::new(&session.topic, dag),
+            _ => Err(Error::Broker {
+                code,
+                message: update.message.unwrap_or_default(),
+            }),
+        };
+        let layout = match layout {
+            Ok(layout) => Arc::new(layout),
+            Err(error) => return self.way_failed(now, owner, error),
+        };
+        session.way.succeeded(conn);
+        session.layout = Some(Arc::clone(&layout));
+        if let Some(producer) = session.producer {
+            self.with_scalable(producer, |it, machine| it.follow(machine, now, layout));
+        } else {
+            let change = TopicsChanged::All(layout.segments().map(|it| it.topic.clone()).collect());
+            self.events.push_back(Event::Topics { watch: key, change });
+        }
+    }
+
+    pub(super) fn fail_layout(&mut self, key: WatchKey, error: Error) {
+        let Some(producer) = self.layouts.get(&key).map(|it| it.producer) else {
+            return;
+        };
+        self.close_layout(key);
+        match producer {
+            Some(producer) => self.fail_scalable(producer, error),
+            None => self
+                .events
+                .push_back(Event::WatchFailed { watch: key, error }),
+        }
+    }
+
+    /// Ends all producers of scalable topics and all layout sessions.
+    pub(super) fn close_scalable_topics(&mut self, now: Nanos, error: &Error) {
+        for key in sorted(self.scalable.keys()) {
+            self.with_scalable(key, |it, machine| it.fail(machine, now, error.clone()));
+        }
+        for key in sorted(self.layouts.keys()) {
+            self.fail_layout(key, error.clone());
+        }
+    }
+
+    /// Lends the machine to the producer of a scalable topic. `None` if there is no such producer, or it has the machine already.
+    pub(super) fn with_scalable<R>(
+        &mut self,
+        key: ProducerKey,
+        run: impl FnOnce(&mut ScalableProducer<S>, &mut Self) -> R,
+    ) -> Option<R> {
+        let mut producer = self.scalable.remove(&key)?;
+        let result = run(&mut producer, self);
+        if producer.settle(self) {
+            self.scalable.insert(key, producer);
+        }
+        Some(result)
+    }
+
+    /// Has a scalable topic's producer look at its segments with the next timers, which is at once.
+    pub(super) fn wake_scalable(&mut self, key: ProducerKey) {
+        self.timers.push(Reverse((0, Timer::Scalable(key))));
+    }
+
+    fn fail_scalable(&mut self, key: ProducerKey, error: Error) {
+        self.with_scalable(key, |it, _| it.failure = Some(error));
+        self.wake_scalable(key);
+    }
+
+    /// Something has happened to a producer. If it is that of a segment, the topic's producer may have to act.
+    pub(super) fn segment_changed(&mut self, key: ProducerKey) {
+        let Some(slot) = self.producers.get_mut(&key) else {
+            return;
+        };
+        let Some(whole) = slot.whole else { return };
+        if slot.outcome.is_none() && slot.producer.is_finished() {
+            slot.outcome = Some(Error::TopicTerminated);
+            self.wake_scalable(whole);
+        }
+        self.with_scalable(whole, |_, _| ());
+    }
+
+    /// Stops the producer of a segment, whose messages the topic's producer then takes back. False for any other producer.
+    pub(super) fn stop_segment(&mut self, key: ProducerKey, error: &Error) -> bool {
+        let Some(slot) = self.producers.get_mut(&key).filter(|slot| !slot.closing) else {
+            return false;
+        };
+        let Some(whole) = slot.whole else {
+            return false;
+        };
+        slot.outcome = Some(error.clone());
+        slot.producer.detached();
+        (slot.way.place, slot.way.established) = (Place::Retry { at: Nanos::MAX }, true);
+        self.wake_scalable(whole);
+        true
+    }
+}
+
+/// Keys of a hash map, in an order that repeats from run to run.
+pub(super) fn sorted<'a, K: Copy + Ord + 'a>(keys: impl Iterator<Item = &'a K>) -> Vec<K> {
+    let mut keys: Vec<K> = keys.copied().collect();
+    keys.sort_unstable();
+    keys
+}

@@ -1,0 +1,528 @@
+//! The producer of a scalable topic, which has a producer of the machine for each active segment.
+//!
+//! A segment's producer opens only when those of all earlier segments with some of its keys have given their messages back.
+//! Until then its messages are *held*, in the order of sending. That keeps the order of a key. A message keeps its ticket
+//! and its time all the way, so it is admitted once and has one `send_timeout`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+use vela_proto::ServerError;
+
+use super::super::config::refuse;
+use super::super::event::{Event, SendsDone};
+use super::super::layout::{Layout, MANAGED, Segment, bucket_hash};
+use super::super::producer::{Queued, Refused, Route, SegmentState, abandoned};
+use super::super::{AccessMode, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket, WatchKey};
+use super::producer_slot::ProducerSlot;
+use super::{Machine, Timer, arm};
+use crate::error::{Error, Result};
+use crate::message::OutgoingMessage;
+
+/// The wait for a new layout after an active segment turns out to be sealed or gone. Then the segment is tried again.
+const REOPEN_AFTER: Nanos = 1_000 * MILLIS;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Running,
+    /// It takes no sends, and closes when the last has its end.
+    Retiring,
+    /// It waits until the producers of its segments are closed.
+    Closing,
+    Ended,
+}
+
+pub(super) struct ScalableProducer<S> {
+    key: ProducerKey,
+    pub(super) config: ProducerConfig,
+    session: WatchKey,
+    stage: Stage,
+    /// Until when the first opening must succeed; `None` once it has.
+    open_by: Option<Nanos>,
+    /// Why the layout session has ended.
+    pub(super) failure: Option<Error>,
+    /// Without segments until the broker has answered.
+    layout: Arc<Layout>,
+    /// The producers of the layout's active segments, index by index.
+    active: Vec<Option<ProducerKey>>,
+    /// Producers of earlier layouts that wait for answers.
+    draining: Vec<ProducerKey>,
+    /// Messages whose segment has no producer, by their numbers. They are admitted, so the memory limit bounds them.
+    held: VecDeque<Queued<S>>,
+    /// No producer is opened before this time, unless the layout changes.
+    reopen_at: Option<Nanos>,
+    /// What an active segment was refused with.
+    refusal: Option<Error>,
+    next_number: u64,
+    /// With `initial_sequence_id`, one count runs over all segments.
+    next_sequence: Option<u64>,
+    /// The highest sequence id of the producers that are gone.
+    last_sequence_id: i64,
+    /// Flushes, each with the number of the first message that it does not wait for.
+    flushes: VecDeque<(u64, u64)>,
+    next_flush: u64,
+    armed: Nanos,
+}
+
+impl<S: Ticket> ScalableProducer<S> {
+    pub(super) fn open(
+        machine: &mut Machine<S>,
+        now: Nanos,
+        config: ProducerConfig,
+    ) -> Result<ProducerKey> {
+        if config.access_mode != AccessMode::Shared {
+            let mode = format!("{:?}", config.access_mode);
+            let reason = "this client produces to a scalable topic only with Shared access";
+            return Err(refuse("access_mode", &mode, reason));
+        }
+        let key = ProducerKey(machine.next_key());
+        let producer = Self {
+            key,
+            session: machine.follow_layout(now, &config.topic, Some(key))?,
+            stage: Stage::Running,
+            open_by: Some(now.saturating_add(machine.config.operation_timeout)),
+            failure: None,
+            layout: Arc::default(),
+            active: Vec::new(),
+            draining: Vec::new(),
+            held: VecDeque::new(),
+            reopen_at: None,
+            refusal: None,
+            next_number: 0,
+            next_sequence: config.initial_sequence_id,
+            last_sequence_id: -1,
+            flushes: VecDeque::new(),
+            next_flush: 0,
+            armed: Nanos::MAX,
+            config,
+        };
+        machine.scalable.insert(key, Box::new(producer));
+        Ok(key)
+    }
+
+    fn keys(&self) -> impl Iterator<Item = ProducerKey> {
+        self.active.iter().flatten().chain(&self.draining).copied()
+    }
+
+    fn slots<'a>(&self, machine: &'a Machine<S>) -> impl Iterator<Item = &'a ProducerSlot<S>> {
+        self.keys().filter_map(|key| machine.producers.get(&key))
+    }
+
+    fn producer_for(&self, route: &Route) -> Option<ProducerKey> {
+        *self.active.get(self.layout.index_of(route.hash))?
+    }
+
+    fn has_all_producers(&self) -> bool {
+        !self.active.is_empty() && self.active.iter().all(Option::is_some)
+    }
+
+    pub(super) fn pending(&self, machine: &Machine<S>) -> usize {
+        self.slots(machine)
+            .fold(self.held.len(), |sum, slot| sum + slot.producer.pending())
+    }
+
+    pub(super) fn last_sequence_id(&self, machine: &Machine<S>) -> i64 {
+        let ids = self
+            .slots(machine)
+            .map(|slot| slot.producer.last_sequence_id);
+        ids.fold(self.last_sequence_id, i64::max)
+    }
+
+    pub(super) fn last_refusal(&self, machine: &Machine<S>) -> Option<Error> {
+        let own = self.refusal.clone().filter(|_| !self.is_connected(machine));
+        self.slots(machine)
+            .find_map(|slot| slot.refusal.clone())
+            .or(own)
+    }
+
+    pub(super) fn is_connected(&self, machine: &Machine<S>) -> bool {
+        self.has_all_producers() && self.slots(machine).all(|slot| slot.producer.ready)
+    }
+
+    pub(super) fn send(
+        &mut self,
+        machine: &mut Machine<S>,
+        now: Nanos,
+        mut message: OutgoingMessage,
+        ticket: S,
+    ) -> Result<(), Box<Refused<S>>> {
+        if let Some(error) = self.send_refusal(machine, &message, &ticket) {
+            return Err(Box::new(Refused {
+                message,
+                ticket,
+                error,
+            }));
+        }
+        if let Some(next) = &mut self.next_sequence {
+            *next = message.sequence_id.get_or_insert(*next).saturating_add(1);
+        }
+        let route = Route {
+            number: self.next_number,
+            hash: self.layout.hash_of(&message, self.next_number),
+            bucket_hash: bucket_hash(&message),
+            ..Route::default()
+        };
+        self.next_number += 1;
+        let queued = Queued {
+            message,
+            ticket,
+            at: now,
+            route,
+        };
+        if let Some(key) = self.place(machine, queued) {
+            machine.after_producer(key);
+        }
+        Ok(())
+    }
+
+    fn send_refusal(
+        &self,
+        machine: &Machine<S>,
+        message: &OutgoingMessage,
+        ticket: &S,
+    ) -> Option<Error> {
+        let limit = self.config.max_pending_messages;
+        if self.stage != Stage::Running {
+            Some(Error::Closed("the producer"))
+        } else if ticket.transaction().is_some() {
+            Some(no_transactions(&self.config.topic))
+        } else if limit > 0 && self.pending(machine) >= limit {
+            Some(Error::ProducerQueueIsFull { pending: limit })
+        } else {
+            self.slots(machine).next()?.producer.refusal(message)
+        }
+    }
+
+    /// Gives a message to the producer of its segment and returns that, or holds the message.
+    fn place(&mut self, machine: &mut Machine<S>, queued: Queued<S>) -> Option<ProducerKey> {
+        let key = self.producer_for(&queued.route);
+        match key.and_then(|key| machine.producers.get_mut(&key)) {
+            Some(slot) => slot.producer.push_routed(queued),
+            None => self.held.push_back(queued),
+        }
+        key
+    }
+
+    fn seal_batches(&self, machine: &mut Machine<S>) {
+        for key in self.keys() {
+            if let Some(slot) = machine.producers.get_mut(&key) {
+                slot.producer.seal();
+            }
+            machine.after_producer(key);
+        }
+    }
+
+    pub(super) fn flush(&mut self, machine: &mut Machine<S>) -> u64 {
+        self.seal_batches(machine);
+        let flush = self.next_flush;
+        self.next_flush += 1;
+        self.flushes.push_back((flush, self.next_number));
+        flush
+    }
+
+    pub(super) fn sweep(&mut self, machine: &mut Machine<S>) {
+        if self.held.iter().any(|it| it.ticket.abandoned()) {
+            let (gone, kept): (VecDeque<_>, _) =
+                self.held.drain(..).partition(|it| it.ticket.abandoned());
+            self.held = kept;
+            fail_sends(machine, self.key, gone, abandoned());
+        }
+        for key in self.keys() {
+            machine.sweep(Some(key));
+        }
+    }
+
+    /// Changes over to a layout.
+    pub(super) fn follow(&mut self, machine: &mut Machine<S>, now: Nanos, layout: Arc<Layout>) {
+        if layout.active == self.layout.active {
+            return;
+        }
+        let indexes: FxHashMap<u64, usize> =
+            layout.active.iter().map(|it| it.id).zip(0..).collect();
+        let former = std::mem::replace(&mut self.active, vec![None; layout.active.len()]);
+        for key in former.into_iter().flatten() {
+            let slot = machine.producers.get_mut(&key);
+            let Some(state) = slot.and_then(|slot| slot.producer.segment.as_mut()) else {
+                continue;
+            };
+            let index = indexes.get(&state.segment.id).copied();
+            let index = index.filter(|&index| layout.active.get(index) == Some(&state.segment));
+            match index.and_then(|index| self.active.get_mut(index)) {
+                Some(place) => *place = Some(key),
+                None => {
+                    state.is_draining = true;
+                    self.draining.push(key);
+                }
+            }
+        }
+        (self.layout, self.reopen_at, self.refusal) = (layout, None, None);
+        self.seal_batches(machine);
+        self.review(machine, now);
+    }
+
+    pub(super) fn handle_timeout(&mut self, machine: &mut Machine<S>, now: Nanos, at: Nanos) {
+        if self.armed == at {
+            self.armed = Nanos::MAX;
+        }
+        if self.stage < Stage::Closing {
+            self.review(machine, now);
+        }
+    }
+
+    /// Does all that is due.
+    fn review(&mut self, machine: &mut Machine<S>, now: Nanos) {
+        if let Some(error) = self
+            .failure
+            .take()
+            .or_else(|| self.take_back(machine, now).err())
+        {
+            return self.fail(machine, now, error);
+        }
+        let limit = self.config.send_timeout;
+        let late = self
+            .held
+            .partition_point(|it| limit > 0 && it.at.saturating_add(limit) <= now);
+        fail_sends(
+            machine,
+            self.key,
+            self.held.drain(..late),
+            timeout("a send", limit),
+        );
+        if self.stage == Stage::Retiring && self.pending(machine) == 0 {
+            return self.close(machine, now);
+        }
+        if self.reopen_at.take_if(|at| *at <= now).is_some() {
+            machine.refresh_layout(now, self.session);
+        }
+        if self.reopen_at.is_none() && self.open_segments(machine, now) {
+            for queued in std::mem::take(&mut self.held) {
+                self.place(machine, queued);
+            }
+            self.seal_batches(machine);
+        }
+        if self.open_by.is_some_and(|at| at <= now) {
+            let late = timeout("opening", machine.config.operation_timeout);
+            let error = self.last_refusal(machine).unwrap_or(late);
+            self.fail(machine, now, error);
+        }
+    }
+
+    /// Closes the producers whose segments are sealed or gone, and holds their messages.
+    ///
+    /// # Errors
+    /// If one has ended for a reason that no layout cures.
+    fn take_back(&mut self, machine: &mut Machine<S>, now: Nanos) -> Result<()> {
+        let held = self.held.len();
+        for key in Vec::from_iter(self.keys()) {
+            let Some(slot) = machine.producers.get_mut(&key) else {
+                continue;
+            };
+            let outcome = match slot.outcome.clone() {
+                None => continue,
+                Some(
+                    it @ (Error::TopicTerminated
+                    | Error::Broker {
+                        code: ServerError::TopicNotFound,
+                        ..
+                    }),
+                ) => it,
+                Some(error) => return Err(error),
+            };
+            self.last_sequence_id = self.last_sequence_id.max(slot.producer.last_sequence_id);
+            self.held.extend(slot.producer.take_back());
+            machine.close_producer(now, key);
+            self.draining.retain(|it| *it != key);
+            if let Some(place) = self.active.iter_mut().find(|it| **it == Some(key)) {
+                *place = None;
+                self.refusal = Some(outcome);
+                self.reopen_at
+                    .get_or_insert(now.saturating_add(REOPEN_AFTER));
+            }
+        }
+        if self.held.len() > held {
+            self.held
+                .make_contiguous()
+                .sort_by_key(|it| it.route.number);
+        }
+        Ok(())
+    }
+
+    /// Opens the missing producers that need not wait for a draining one, and tells whether there were any.
+    fn open_segments(&mut self, machine: &mut Machine<S>, now: Nanos) -> bool {
+        let mut has_opened = false;
+        for (segment, place) in self.layout.active.iter().zip(&mut self.active) {
+            let waits = place.is_some()
+                || (self.draining.iter())
+                    .filter_map(|key| machine.producers.get(key)?.producer.segment.as_ref())
+                    .any(|it| it.segment.overlaps(segment));
+            if waits {
+                continue;
+            }
+            let key = machine.add_producer(now, config_for(segment, &self.config), |slot| {
+                slot.whole = Some(self.key);
+                slot.producer.segment = Some(SegmentState::new(segment.clone()));
+                // To the application this is a reconnect, which is tried for ever.
+                slot.way.established = self.open_by.is_none();
+            });
+            (*place, has_opened) = (Some(key), true);
+        }
+        has_opened
+    }
+
+    pub(super) fn retire(&mut self, machine: &mut Machine<S>) {
+        self.stage = self.stage.max(Stage::Retiring);
+        self.seal_batches(machine);
+    }
+
+    pub(super) fn close(&mut self, machine: &mut Machine<S>, now: Nanos) {
+        self.shut(machine, now, &Error::Closed("the producer"));
+        self.stage = Stage::Closing;
+    }
+
+    pub(super) fn fail(&mut self, machine: &mut Machine<S>, now: Nanos, error: Error) {
+        self.shut(machine, now, &error);
+        let producer = self.key;
+        machine.events.push_back(match self.stage {
+            Stage::Running => Event::ProducerFailed { producer, error },
+            _ => Event::ProducerClosed { producer },
+        });
+        self.stage = Stage::Ended;
+    }
+
+    /// Ends all sends and flushes, and closes what is open at the brokers.
+    fn shut(&mut self, machine: &mut Machine<S>, now: Nanos, error: &Error) {
+        machine.close_layout(self.session);
+        for key in self.keys() {
+            if let Some(slot) = machine.producers.get_mut(&key) {
+                slot.producer.fail_all(error);
+            }
+            machine.close_producer(now, key);
+        }
+        fail_sends(machine, self.key, self.held.drain(..), error.clone());
+        self.settle_flushes(machine);
+        (self.open_by, self.reopen_at) = (None, None);
+    }
+
+    /// Tells what has been reached, and sets the timer. False if the producer has ended.
+    pub(super) fn settle(&mut self, machine: &mut Machine<S>) -> bool {
+        self.settle_opening(machine);
+        self.settle_flushes(machine);
+        let limit = self.config.send_timeout;
+        let due = match self.stage {
+            Stage::Ended => return false,
+            Stage::Closing if self.slots(machine).next().is_none() => {
+                machine
+                    .events
+                    .push_back(Event::ProducerClosed { producer: self.key });
+                return false;
+            }
+            Stage::Retiring if self.pending(machine) == 0 => Some(0),
+            _ => self
+                .held
+                .front()
+                .filter(|_| limit > 0)
+                .map(|it| it.at.saturating_add(limit)),
+        };
+        let due = [due, self.open_by, self.reopen_at]
+            .into_iter()
+            .flatten()
+            .min();
+        arm(
+            &mut machine.timers,
+            &mut self.armed,
+            due,
+            Timer::Scalable(self.key),
+        );
+        true
+    }
+
+    fn settle_opening(&mut self, machine: &mut Machine<S>) {
+        let is_open = self.open_by.is_some()
+            && self.has_all_producers()
+            && self.slots(machine).all(|slot| slot.producer.opened_once);
+        if !is_open {
+            return;
+        }
+        self.open_by = None;
+        let event = self
+            .slots(machine)
+            .next()
+            .map(|first| Event::ProducerOpened {
+                producer: self.key,
+                name: self
+                    .config
+                    .name
+                    .as_ref()
+                    .unwrap_or(&first.producer.name)
+                    .clone(),
+                last_sequence_id: self.last_sequence_id(machine),
+                schema_version: first.producer.schema_version.clone(),
+            });
+        machine.events.extend(event);
+    }
+
+    fn settle_flushes(&mut self, machine: &mut Machine<S>) {
+        if self.flushes.is_empty() {
+            return;
+        }
+        let numbers = self
+            .slots(machine)
+            .filter_map(|slot| slot.producer.oldest_number());
+        let oldest = numbers
+            .chain(self.held.front().map(|it| it.route.number))
+            .min();
+        while let Some(&(flush, end)) = self.flushes.front()
+            && oldest.is_none_or(|oldest| oldest >= end)
+        {
+            self.flushes.pop_front();
+            machine.events.push_back(Event::Flushed {
+                producer: self.key,
+                flush,
+            });
+        }
+    }
+}
+
+fn config_for(segment: &Segment, whole: &ProducerConfig) -> ProducerConfig {
+    let mut config = ProducerConfig {
+        topic: segment.topic.clone(),
+        name: whole.name.as_ref().map(|name| segment.client_name(name)),
+        max_pending_messages: 0,
+        admitted_upstream: true,
+        initial_sequence_id: None,
+        ..whole.clone()
+    };
+    if segment.is_legacy {
+        config.properties.push((MANAGED.0.into(), MANAGED.1.into()));
+    }
+    config
+}
+
+fn fail_sends<S>(
+    machine: &mut Machine<S>,
+    producer: ProducerKey,
+    messages: impl IntoIterator<Item = Queued<S>>,
+    error: Error,
+) {
+    let sends: Vec<S> = messages.into_iter().map(|it| it.ticket).collect();
+    if !sends.is_empty() {
+        machine.events.push_back(Event::Sends(SendsDone {
+            producer,
+            result: Err(error),
+            sends,
+        }));
+    }
+}
+
+fn timeout(what: &'static str, limit: Nanos) -> Error {
+    let millis = limit / MILLIS;
+    Error::Timeout { what, millis }
+}
+
+/// A message may move to a segment that its transaction does not have.
+pub(crate) fn no_transactions(topic: &str) -> Error {
+    Error::Transaction(format!(
+        "{topic} is a scalable topic, to which this client sends only outside of transactions"
+    ))
+}
