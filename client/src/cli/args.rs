@@ -167,6 +167,9 @@ pub struct Produce {
     /// Give a send up after this long; 0s: never
     #[arg(long, default_value = "30s", value_parser = duration)]
     pub send_timeout: std::time::Duration,
+    /// End with an error when --memory-limit is reached, instead of waiting for receipts
+    #[arg(long)]
+    pub fail_fast: bool,
     /// The schema of the messages
     #[command(flatten)]
     pub schema: SchemaArguments,
@@ -215,9 +218,9 @@ pub struct Consume {
     /// The subscription
     #[arg(long, short)]
     pub subscription_name: String,
-    /// Its type
-    #[arg(long, short = 't', value_enum, default_value_t = Kind::Exclusive)]
-    pub subscription_type: Kind,
+    /// Its type; if not given exclusive, or shared for a scalable topic
+    #[arg(long, short = 't', value_enum)]
+    pub subscription_type: Option<Kind>,
     /// Where a new subscription begins
     #[arg(long, short = 'p', value_enum, default_value_t = Position::Latest)]
     pub subscription_position: Position,
@@ -357,7 +360,7 @@ mod tests {
         };
         assert_eq!(
             (consume.subscription_type, consume.receive.num),
-            (Kind::Shared, 0)
+            (Some(Kind::Shared), 0)
         );
         let line = "vela-client produce -m a -m b -n 3 -r 2.5 -k key -p x=y --json t";
         let arguments = Arguments::try_parse_from(line.split(' ')).unwrap();

@@ -6,6 +6,7 @@ use super::progress::{Pace, Progress};
 use super::value::AsBytes;
 use super::{Failure, Interrupt, connect};
 use crate::message::Message;
+use crate::topic::SCALABLE;
 use crate::{Consumer, Reader, StartPosition, SubscriptionType};
 use bytes::Bytes;
 use std::future::Future;
@@ -21,11 +22,19 @@ pub(super) async fn consume(
     mut interrupt: Interrupt,
 ) -> Result<(), Failure> {
     let client = connect(connection).await?;
+    let usual = match arguments
+        .topic
+        .split(',')
+        .any(|it| it.starts_with(SCALABLE))
+    {
+        true => Kind::Shared,
+        false => Kind::Exclusive,
+    };
     let mut builder = client
         .consumer()
         .schema(AsBytes::of(&arguments.receive.schema)?)
         .subscription(&arguments.subscription_name)
-        .subscription_type(match arguments.subscription_type {
+        .subscription_type(match arguments.subscription_type.unwrap_or(usual) {
             Kind::Exclusive => SubscriptionType::Exclusive,
             Kind::Shared => SubscriptionType::Shared,
             Kind::Failover => SubscriptionType::Failover,

@@ -82,6 +82,7 @@ async fn producer(client: &Client, arguments: &Produce) -> crate::Result<Produce
         .producer(&arguments.topic)
         .schema(AsBytes::of(&arguments.schema)?)
         .send_timeout(arguments.send_timeout)
+        .block_if_queue_full(!arguments.fail_fast)
         .compression(match arguments.compression {
             Compression::None => CompressionType::None,
             Compression::Lz4 => CompressionType::Lz4,

@@ -250,3 +250,36 @@ fn an_interrupt_ends_it_with_a_summary() {
         (&5.into(), &true.into())
     );
 }
+
+#[test]
+#[ignore = "needs a broker"]
+fn a_scalable_topic_is_consumed_as_a_queue() {
+    if !broker().is_vela {
+        return;
+    }
+    let topic = topic("scalable").replace("persistent://", "topic://");
+    lines(&run(&[
+        "produce", &topic, "-m", "job", "-k", "k{n}", "-n", "9", "--json",
+    ]));
+    let consumed = lines(&run(&[
+        "consume", &topic, "-s", "s", "-p", "earliest", "-n", "9", "--json",
+    ]));
+    assert_eq!(consumed[9]["summary"]["messages"], 9);
+    assert_eq!(run(&["read", &topic]).status.code(), Some(2));
+}
+
+#[test]
+#[ignore = "needs a broker"]
+fn fail_fast_ends_at_the_memory_limit() {
+    let flags = "--size 1K -n 9 --memory-limit 8K --batching-max-publish-delay 20s --fail-fast";
+    let topic = topic("fail-fast");
+    let output = run(&Vec::from_iter(
+        ["produce", &topic].into_iter().chain(flags.split(' ')),
+    ));
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{said}");
+    assert!(
+        said.contains("4 messages") && said.contains("is full"),
+        "{said}"
+    );
+}
