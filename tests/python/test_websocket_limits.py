@@ -47,8 +47,8 @@ def start(make_broker):
     """Starts a broker with these arguments, and returns its web port."""
     ports = []
 
-    def started(*arguments):
-        ports.append(WebPort(make_broker(arguments=["--sync", "never", *arguments]).start()))
+    def started(*arguments, **options):
+        ports.append(WebPort(make_broker(arguments=["--sync", "never", *arguments], **options).start()))
         return ports[-1]
 
     yield started
@@ -272,8 +272,10 @@ def test_messages_that_never_get_their_last_chunk_cost_bounded_memory(start):
 
 
 def test_sockets_take_turns_at_joining_messages_and_release_them(start):
-    """The pool has room for two messages of 3 MiB. The last message is larger than the pool."""
-    web = start("--buffer-memory", "64")
+    """The pool has room for two messages of 3 MiB. The last message is larger than the pool.
+
+    Each waiting socket keeps a chunk in its core's pool of output, which has room for all four only with one core."""
+    web = start("--buffer-memory", "64", cores=1)
     sizes = [3, 3, 3, 12]
     publish_chunks(web, [(message, number, of) for message, of in enumerate(sizes) for number in range(of)])
     readers = [web.reader(OPEN, "messageId=earliest") for _ in range(4)]
