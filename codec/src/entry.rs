@@ -11,7 +11,9 @@ use prost::Message as _;
 use thiserror::Error;
 use vela_proto::{BrokerEntryMetadata, CompressionType, MessageMetadata};
 
-pub use self::replica::{Replica, SOURCE_POSITION};
+pub use self::replica::{
+    Replica, SOURCE_POSITION, replica_growth, source_stamp, write_source_stamp,
+};
 use crate::checksum;
 use crate::compress::decompress;
 use crate::hot::MetadataView;

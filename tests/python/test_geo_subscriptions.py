@@ -42,7 +42,6 @@ def test_a_consumer_fails_over_and_comes_back_without_repeats_or_gaps(regions, c
     publish(a, topic, b"1", b"2")
     consume(a, b"1", b"2")
     await_backlog(b, topic, 1)
-    eventually(lambda: a.broker.metric("pulsar_replicated_subscriptions_snapshot_ms_count"))
     publish(a, topic, b"3")
     read_until(b, topic, b"3")
 

@@ -180,6 +180,8 @@ LONG = {
         Step("loom-whole", "`loom`, with a third preemption in its largest model", LOOM, after=("setup", "compile-loom")),
         Step("fresh-seeds", "the simulations, with five times as many seeds, all fresh",
              given(nextest(SIMULATED), VELA_SIM_FROM=FRESH_SEED, VELA_SIM_TIMES=5), Kind.COMPUTES, after=AFTER_COMPILE),
+        Step("model-seeds", "2,000 fresh programs against the model of a topic",
+             given(nextest("test(/^topic_model::/)"), VELA_SIM_FROM=FRESH_SEED, VELA_SIM_SEEDS=2000), Kind.COMPUTES, after=AFTER_COMPILE),
         Step("control-seeds", "admin calls among the faults of 1,000 fresh simulated clusters",
              given(nextest("test(admin_calls_among_faults)"), VELA_SIM_FROM=FRESH_SEED, VELA_SIM_SEEDS=1000),
              Kind.COMPUTES, after=AFTER_COMPILE),

@@ -212,7 +212,9 @@ fn contents(metadata: Metadata, restore: &Restore) -> Contents {
     let count = shards.len().max(1) as u64;
     let epoch = shards.iter().map(|shard| shard.epoch).max().unwrap_or(0);
     let entries = metadata.entries.into_iter().map(|entry| {
-        let (value, version) = (entry.value, entry.version);
+        let changed =
+            vela_metadata::restored::value(&entry.key, &entry.value, restore.first_ledger);
+        let (value, version) = (changed.map_or(entry.value, Into::into), entry.version);
         (entry.key, Versioned { value, version })
     });
     let mut contents = Contents {

@@ -33,6 +33,10 @@ pub enum Feature {
     FormatCopies,
     /// Versions of a schema in keys of their own, which outlast a deletion of the schema.
     SchemaKeys,
+    /// Acknowledgments that travel between regions by their origins, and what regions know of each other.
+    RegionState,
+    /// What a segment passes on to its children.
+    SegmentHeritage,
 }
 
 impl Feature {
@@ -47,7 +51,7 @@ impl Feature {
             Self::Replication => 6,
             Self::ScalableTopics => 9,
             Self::FormatCopies => 10,
-            Self::SchemaKeys => 11,
+            Self::SchemaKeys | Self::RegionState | Self::SegmentHeritage => 11,
         })
     }
 }

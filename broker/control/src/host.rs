@@ -135,6 +135,14 @@ pub trait OtherClusters {
         cluster: &str,
         topic: &TopicName,
     ) -> Result<Option<u32>>;
+    /// The [incarnation](crate::geo::incarnations) of a namespace there; `None` if it is missing or has none.
+    async fn incarnation(
+        &self,
+        control: &Control,
+        cluster: &str,
+        namespace: &str,
+    ) -> Result<Option<u64>>;
+
     /// Makes or grows a topic there; 0 partitions are a plain one.
     async fn make_topic(
         &self,

@@ -38,11 +38,12 @@ impl Failures {
 /// leader would need. They are tasks of their own, so that a cluster that is away delays no split.
 pub fn start(control: &Control) {
     engine_calls::serve_cores(control);
-    let jobs: [BoxFuture<'static, ()>; 5] = [
+    let jobs: [BoxFuture<'static, ()>; 6] = [
         Box::pin(intents::watch(control.clone())),
         Box::pin(scalable::controller::watch(control.clone())),
         Box::pin(inactive_partitioned::watch(control.clone())),
         Box::pin(geo::watch(control.clone())),
+        Box::pin(geo::incarnations::watch(control.clone())),
         Box::pin(migration::task::watch(control.clone())),
     ];
     jobs.into_iter().for_each(|job| control.host.spawn(job));

@@ -21,7 +21,7 @@ pub const SUBSCRIPTION: u64 = 1024;
 /// A layout that a connection follows, or its place in a group, without the names.
 pub(crate) const FOLLOWER: u64 = 512;
 /// What an item of a map or list takes beside its texts.
-pub(crate) const ITEM: u64 = 64;
+pub const ITEM: u64 = 64;
 
 /// Properties or metadata of a client.
 pub fn pairs(pairs: &[(String, String)]) -> u64 {

@@ -277,6 +277,11 @@ impl Engine {
     /// A key of the metadata store has changed.
     pub fn metadata_changed(&mut self, key: &str, value: Option<&Bytes>) {
         if Table::Schema.has(key) || Table::SchemaVersion.has(key) {
+            if let (Some(path), None) = (Table::Schema.name(key), value) {
+                self.cx.metadata.schema_erasures.note(path);
+                self.host
+                    .invalidate(&mut self.cx, &Scope::topic(&format!("persistent://{path}")));
+            }
             return self.schemas.changed(key, value);
         }
         if self.member_changed(key, value) || self.scalable_changed(key, value) {

@@ -1,6 +1,7 @@
 //! This core's replica of the metadata that requests need: namespaces, partitioned topics, and policies.
 
 mod closed;
+mod erasures;
 pub mod footprint;
 pub mod global;
 pub mod grace;
@@ -56,6 +57,7 @@ impl GroupRates {
 /// A replica of the metadata store's small tables, kept up to date by change notifications.
 #[derive(Default, Clone, Debug)]
 pub struct Metadata {
+    pub(crate) schema_erasures: erasures::SchemaErasures,
     namespaces: BTreeMap<String, NamespacePolicy>,
     /// By name.
     groups: BTreeMap<String, GroupRates>,

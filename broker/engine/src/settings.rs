@@ -194,6 +194,10 @@ settings! {
     /// Messages that come due within the tick time of delayed delivery are kept back, too.
     is_delayed_delivery_deliver_at_time_strict: bool =
         settings.is_delayed_delivery_deliver_at_time_strict,
+    /// The age of a delayed message counts from its delivery time.
+    ttl_from_delivery_time: bool = settings.ttl_from_delivery_time,
+    /// A lost connection raises the redelivery count of the message that its consumer was working on.
+    count_lost_deliveries: bool = settings.count_lost_deliveries,
     /// Delayed entries of a subscription that wait in memory; later ones are read again when their time is near.
     delayed_delivery_max_entries_in_memory: u32 = 65_536,
     /// Producer names that deduplication remembers per topic.

@@ -45,6 +45,8 @@ pub(crate) enum TopicTimer {
     SubscriptionMemory(SubscriptionKey),
     /// A non-durable subscription is deleted unless its consumer has reconnected.
     Orphan(SubscriptionKey),
+    /// Consumers that wait with a suspect of a lost delivery may go on.
+    Trials(SubscriptionKey),
     /// A replicator asks for a reader again, or is deleted.
     Replicator(SubscriptionKey),
     /// A sealed segment checks that the metadata says whether a subscription has drained it.

@@ -37,6 +37,11 @@ pub fn contains(topic: &TopicState, at: Position) -> bool {
     runs.get(index).is_some_and(|raw| decode(raw).contains(&at))
 }
 
+/// The last entry that was given up.
+pub fn last(topic: &TopicState) -> Option<Position> {
+    Some(*decode(stored(topic).last()?).end())
+}
+
 /// Appends a run, or joins it with the last one. It must not begin before that.
 pub fn push(runs: &mut Vec<Run>, run: Run) {
     match runs.last_mut() {

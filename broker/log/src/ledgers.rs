@@ -347,6 +347,15 @@ impl Ledgers {
         self.entries > 0 || self.base() > 0
     }
 
+    /// The position before the entries that are left, if any were trimmed.
+    pub fn trimmed_through(&self) -> Option<Position> {
+        let oldest = self
+            .ledgers
+            .front()
+            .filter(|it| it.base > 0 || it.trimmed.entries > 0)?;
+        Some(oldest.first().before())
+    }
+
     /// Bytes of the entries in all ledgers, as published.
     pub fn bytes(&self) -> u64 {
         self.bytes

@@ -153,6 +153,11 @@ impl Sequences {
         self.names.get(name).copied()
     }
 
+    /// The name of a number.
+    pub fn name(&self, id: SequenceId) -> Option<&str> {
+        Some(&self.known.get(&id)?.name)
+    }
+
     /// The highest sequence id of a producer.
     pub fn highest(&self, id: SequenceId) -> Option<i64> {
         self.known.get(&id).map(|sequence| sequence.highest)

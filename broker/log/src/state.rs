@@ -15,6 +15,7 @@ use super::transactions::{self, Transactions};
 use super::{
     AckState, AlreadyMarkDeleted, Ledgers, Outcome, Position, SequenceId, Sequences, Trimmed,
 };
+use crate::replicators::{UNSETTLED_PROPERTY, position_property};
 use vela_base::invariant::invariant;
 
 /// The property of a topic of which `vela repair` has given up entries.
@@ -349,6 +350,7 @@ impl TopicState {
         self.cursors
             .values()
             .map(|cursor| cursor.acks.mark_delete())
+            .chain(position_property(self, UNSETTLED_PROPERTY))
             .min()
             .unwrap_or(Position::LATEST)
     }

@@ -73,7 +73,7 @@ pub struct Summary {
     pub has_sequences: bool,
     /// [`Ledgers::ever_had_entries`].
     pub ever_had_entries: bool,
-    /// A replicator has a backlog.
+    /// A replicator has a backlog, or acknowledgments are on their way between clusters.
     pub is_behind: bool,
 }
 
@@ -107,12 +107,12 @@ impl Summary {
             cursors,
             terminated,
             sequences,
+            properties,
             // No policy or metric of an idle topic depends on these.
             id: _,
             name: _,
             created_ms: _,
             next_cursor: _,
-            properties: _,
             next_index: _,
             transactions: _,
         } = state;
@@ -123,6 +123,7 @@ impl Summary {
             is_terminated: terminated.is_some(),
             has_sequences: sequences.expiring().next().is_some(),
             ever_had_entries: ledgers.ever_had_entries(),
+            is_behind: properties.contains_key(crate::replicators::UNSETTLED_PROPERTY),
             ..Summary::default()
         };
         let holders = cursors

@@ -6,6 +6,7 @@
 pub mod cluster_list;
 pub mod keys;
 pub mod policy;
+pub mod restored;
 
 use serde_json::Value;
 

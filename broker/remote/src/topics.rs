@@ -43,6 +43,20 @@ impl RemoteCluster {
         }
     }
 
+    /// The incarnation of `tenant/namespace`. Pulsar and earlier Velas answer with the list of clusters instead.
+    ///
+    /// # Errors
+    /// Those of [`call`](Self::call). A refusal counts as no incarnation: replicators meet it too, and report it.
+    pub async fn incarnation(&self, namespace: &str) -> Result<Option<u64>, String> {
+        let namespace = Vec::from_iter(namespace.split('/').map(encode)).join("/");
+        let path = format!("/admin/v2/namespaces/{namespace}/replication?incarnation=true");
+        let answer = self.call(Method::GET, &path, None).await?;
+        Ok(answer
+            .json()
+            .as_u64()
+            .filter(|_| answer.status == StatusCode::OK))
+    }
+
     /// Makes sure that the cluster has a counterpart for each of the topic's `partitions`, or for the topic itself if
     /// that is 0. A producer must not create it, because the cluster's defaults would then decide its kind.
     ///

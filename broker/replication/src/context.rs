@@ -19,6 +19,8 @@ const PAUSE_MIN_MS: u64 = 100;
 const PAUSE_MAX_MS: u64 = 3_000;
 /// The low bits of each id are the slot of its replicator, so an answer needs no table of requests.
 pub(crate) const SLOT_BITS: u32 = 18;
+/// Links to one broker for the replicators that it slows. More of those share them.
+const SLOW_LINKS: usize = 8;
 /// Characters of a peer's error that are kept. The rest is cut off.
 const TEXT_MAX: usize = 400;
 
@@ -36,9 +38,16 @@ pub(crate) struct Pair {
     pub(crate) topic: TopicName,
     pub(crate) cluster: Arc<str>,
     pub(crate) slot: usize,
+    /// Its target slows it, so it sends on a link that only such replicators share.
+    pub(crate) is_slowed: bool,
 }
 
 impl Pair {
+    /// Which of the links to a broker it uses.
+    pub(crate) fn lane(&self) -> Option<usize> {
+        self.is_slowed.then_some(self.slot % SLOW_LINKS)
+    }
+
     pub(crate) fn is_persistent(&self) -> bool {
         self.topic.domain() == Domain::Persistent
     }

@@ -36,6 +36,8 @@ pub(crate) struct Address {
     pub(crate) url: String,
     /// The broker behind a proxy, as `host:port`.
     pub(crate) proxy_to: Option<String>,
+    /// Set if the broker may stop reading the link for a publish rate.
+    pub(crate) lane: Option<usize>,
 }
 
 /// What a broker says of itself in CONNECTED.

@@ -1,7 +1,7 @@
 //! The way to a producer in another cluster: the check of the topic, the lookup, the topic's schema, PRODUCER.
 
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED};
-use vela_engine::admin::replication::WaitCause;
+use vela_engine::admin::replication::{GREETING_WANTED, Greeting, SHARES_LINK, WaitCause};
 use vela_proto::command_lookup_topic_response::LookupType;
 use vela_proto::{
     BaseCommand, CommandGetSchema, CommandLookupTopic, CommandLookupTopicResponse, CommandProducer,
@@ -10,6 +10,7 @@ use vela_proto::{
 
 use crate::context::{Context, Fault, Handle, Pair, REQUEST_MS};
 use crate::link::Address;
+use crate::schemas::{Fingerprint, Schemas, fingerprint};
 use crate::sender::Sender;
 use crate::target::Service;
 use crate::trust::{Dialect, Trust};
@@ -50,6 +51,8 @@ pub(crate) struct Opening {
     service: Service,
     step: Step,
     redirects: u32,
+    /// The newest schema of the topic on the target.
+    latest: Option<Fingerprint>,
     deadline: u64,
 }
 
@@ -66,6 +69,7 @@ impl Opening {
             service,
             step: Step::Check(check),
             redirects: 0,
+            latest: None,
             deadline: cx.now + REQUEST_MS,
         }
     }
@@ -125,7 +129,7 @@ impl Opening {
         pair: &Pair,
         trust: &Trust,
         mut answer: BaseCommand,
-    ) -> Result<Option<Sender>, Fault> {
+    ) -> Result<Option<(Sender, Greeting)>, Fault> {
         let link = self.request().and_then(|it| cx.links.get(it.link));
         let peer = link.and_then(|link| link.peer());
         match (self.step, peer, &answer.lookup_topic_response) {
@@ -133,6 +137,7 @@ impl Opening {
             (Step::Schema(request), Some(peer), _) => {
                 // An error usually says that the topic has no schema. If one was needed, PRODUCER fails.
                 let schema = answer.get_schema_response.take().and_then(|it| it.schema);
+                self.latest = schema.as_ref().map(fingerprint);
                 let name = trust.name(cx.producer_name(pair), peer.by_position);
                 self.open_producer(cx, pair, request.link, name, schema)?;
             }
@@ -145,7 +150,19 @@ impl Opening {
                     _ if peer.by_position => Dialect::Positions,
                     _ => Dialect::SequenceIds,
                 };
-                return Ok(Some(Sender::new(producer, peer, dialect, cx.now)));
+                let greeting = Greeting::of(&success.producer_name);
+                let schemas = Schemas::new(dialect == Dialect::Stamps, self.latest);
+                return Ok(Some((
+                    Sender::new(
+                        producer,
+                        peer,
+                        dialect,
+                        schemas,
+                        greeting.created_ms.is_some(),
+                        cx.now,
+                    ),
+                    greeting,
+                )));
             }
             _ => return Err(Fault::answered(WaitCause::Connection, &answer)),
         }
@@ -216,6 +233,9 @@ impl Opening {
             let text = "the connection has no room for the topic's schema";
             return Err(Fault::new(WaitCause::Connection, text));
         }
+        let offers = [STAMPS_OFFERED, GREETING_WANTED]
+            .into_iter()
+            .chain((!pair.is_slowed).then_some(SHARES_LINK));
         self.step = Step::Producer(cx.request(pair, link, |id| {
             let producer = CommandProducer {
                 topic: pair.topic.as_str().to_owned(),
@@ -224,10 +244,12 @@ impl Opening {
                 producer_name: Some(name),
                 // Entries may be encrypted. A topic that requires it still checks each one.
                 encrypted: Some(true),
-                metadata: vec![KeyValue {
-                    key: STAMPS_OFFERED.to_owned(),
-                    value: "1".to_owned(),
-                }],
+                metadata: offers
+                    .map(|key| KeyValue {
+                        key: key.to_owned(),
+                        value: "1".to_owned(),
+                    })
+                    .collect(),
                 schema: schema.filter(|schema| schema.r#type() != schema::Type::None),
                 ..Default::default()
             };
@@ -247,6 +269,7 @@ fn reach(
         cluster: pair.cluster.clone(),
         url: url.to_owned(),
         proxy_to,
+        lane: pair.lane(),
     };
     cx.links.reach(Some(address), cx.now)
 }

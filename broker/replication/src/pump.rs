@@ -158,6 +158,7 @@ impl Pump {
             topic,
             cluster,
             slot,
+            is_slowed: false,
         });
         match charge {
             Err(text) => replicator.wait(&mut self.cx, Fault::new(WaitCause::Source, text)),

@@ -4,7 +4,7 @@
 use std::mem;
 
 use vela_codec::hot::{MessageView, ReceiptView};
-use vela_engine::admin::replication::{ReplicatorState, Report, WaitCause};
+use vela_engine::admin::replication::{Greeting, ReplicatorState, Report, WaitCause};
 use vela_log::Position;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandTopicMigrated, ServerError};
@@ -50,6 +50,8 @@ pub(crate) struct Replicator {
     state: Option<ReplicatorState>,
     /// See [`Report::dropped`].
     dropped: u64,
+    /// See [`Report::greeting`].
+    greeting: Option<Greeting>,
 }
 
 impl Replicator {
@@ -64,6 +66,7 @@ impl Replicator {
             failures: 0,
             state: None,
             dropped: 0,
+            greeting: None,
         }
     }
 
@@ -132,7 +135,7 @@ impl Replicator {
         } else if let Err(fault) = self.send(cx).and_then(|()| self.read(cx)) {
             self.restart(cx, Some(fault));
         }
-        if self.dropped > 0 {
+        if self.dropped > 0 || self.greeting.is_some() {
             self.report_again(cx);
         }
     }
@@ -265,7 +268,8 @@ impl Replicator {
             let Some(last) = sender.receipt(cx, &mut self.trust, receipt) else {
                 return;
             };
-            self.confirmed = Some(last);
+            // The cursor for a Vela may be reset to fill a gap.
+            self.confirmed = Some(last).filter(|_| !sender.is_idempotent());
             if let Some(reader) = &mut self.reader {
                 reader.confirm(last.position, cx.now);
             }
@@ -318,11 +322,15 @@ impl Replicator {
         if let Some(migrated) = &command.topic_migrated {
             return self.migrate(cx, link, migrated);
         }
+        let is_quiet = self.pair.is_persistent() && self.quiet_until().is_some();
         match (&mut self.stage, &command.send_error) {
             (Stage::Sending(sender), Some(error)) => sender.refused(error),
             (Stage::Opening(_, opening), _) => {
-                if let Some(sender) = opening.answered(cx, &self.pair, &self.trust, command)? {
+                if let Some((sender, greeting)) =
+                    opening.answered(cx, &self.pair, &self.trust, command)?
+                {
                     self.stage = Stage::Sending(sender);
+                    self.greeting = Some(greeting);
                     // An entry that stopped the last producer may stop this one too.
                     let state = &self.state;
                     if !matches!(state, Some(ReplicatorState::Waiting { entry: Some(_), .. })) {
@@ -330,6 +338,11 @@ impl Replicator {
                     }
                 }
             }
+            // The topic may have been deleted there, and only another entry is a reason to create it again.
+            (Stage::Sending(_), None) if is_quiet && command.close_producer.is_some() => {
+                self.end(cx)
+            }
+            (Stage::Sending(sender), None) if sender.is_slowed() => self.restart(cx, None),
             _ => return Err(Fault::answered(WaitCause::Producer, &command)),
         }
         Ok(())
@@ -383,6 +396,7 @@ impl Replicator {
         match mem::replace(&mut self.stage, next) {
             Stage::Opening(_, opening) => opening.abandon(cx, &self.pair),
             Stage::Sending(sender) => {
+                self.pair.is_slowed |= sender.is_slowed();
                 let ending = sender.close(cx, &self.pair, &mut self.trust);
                 if let Some(reader) = &self.reader {
                     reader.acknowledge_each(cx, &ending.done);
@@ -460,6 +474,7 @@ impl Replicator {
                 cluster: self.pair.cluster.clone(),
                 state,
                 dropped: mem::take(&mut self.dropped),
+                greeting: self.greeting.take(),
             }));
         }
     }

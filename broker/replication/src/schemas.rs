@@ -1,7 +1,11 @@
 //! The target's number for each schema version of the source. A schema travels with the first entry that uses it.
+//!
+//! A target checks each schema against its newest, as the source did. So a Vela first gets the earlier versions, in their order.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
-use vela_engine::admin::replication::WaitCause;
+use vela_engine::admin::replication::{UNLESS_DELETED, WaitCause};
 use vela_log::Position;
 use vela_proto::{
     BaseCommand, CommandGetOrCreateSchema, CommandGetSchema, Schema, ServerError, schema,
@@ -17,8 +21,20 @@ const VERSIONS_MAX: usize = 32;
 /// A version as entries have it.
 pub(crate) type Version = [u8; 8];
 
+/// Earlier versions that go before a schema. Those before them are left out.
+const EARLIER_MAX: u64 = 64;
+
+/// Tells schemas apart.
+pub(crate) type Fingerprint = u64;
+
+pub(crate) fn fingerprint(schema: &Schema) -> Fingerprint {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((schema.r#type, &schema.schema_data))
+}
+
 struct Question {
     version: Version,
+    /// The earlier version that the request is about instead.
+    earlier: Option<u64>,
     /// The entry that waits for the answer.
     entry: Position,
     /// GET_SCHEMA to the own broker, and then GET_OR_CREATE_SCHEMA to the target.
@@ -26,14 +42,30 @@ struct Question {
     deadline: u64,
 }
 
-#[derive(Default)]
 pub(crate) struct Schemas {
+    /// The versions below this were offered to the target; `None` if it gets only those that are used.
+    offered: Option<u64>,
+    /// The newest schema of the target when the producer was opened.
+    latest: Option<Fingerprint>,
     /// A version that the source has erased maps to none, for its number may mean another schema in the target.
     known: Vec<(Version, Option<Version>)>,
     question: Option<Question>,
 }
 
 impl Schemas {
+    pub(crate) fn new(sends_earlier: bool, latest: Option<Fingerprint>) -> Self {
+        Self {
+            offered: sends_earlier.then_some(0),
+            latest,
+            known: Vec::new(),
+            question: None,
+        }
+    }
+
+    pub(crate) fn forget(&mut self) {
+        *self = Self::new(self.offered.is_some(), self.latest);
+    }
+
     pub(crate) fn find(&self, version: Version) -> Option<&Option<Version>> {
         let found = self.known.iter().rfind(|(ours, _)| *ours == version);
         found.map(|(_, theirs)| theirs)
@@ -62,17 +94,50 @@ impl Schemas {
         version: Version,
         entry: Position,
     ) -> Result<(), Fault> {
+        self.fetch(cx, pair, (version, entry), None)
+    }
+
+    /// Goes on with the next earlier version that the target may lack, or else with the wanted one.
+    fn fetch_next(
+        &mut self,
+        cx: &mut Context,
+        pair: &Pair,
+        question: &Question,
+    ) -> Result<(), Fault> {
+        let wanted = u64::from_be_bytes(question.version);
+        let next = self
+            .offered
+            .map(|it| it.max(wanted.saturating_sub(EARLIER_MAX)));
+        self.fetch(
+            cx,
+            pair,
+            (question.version, question.entry),
+            next.filter(|it| *it < wanted),
+        )
+    }
+
+    fn fetch(
+        &mut self,
+        cx: &mut Context,
+        pair: &Pair,
+        (version, entry): (Version, Position),
+        earlier: Option<u64>,
+    ) -> Result<(), Fault> {
+        let asked = earlier.map_or(version.to_vec(), |it| {
+            [&it.to_be_bytes(), UNLESS_DELETED].concat()
+        });
         let local = cx.links.reach(None, cx.now)?;
         let request = cx.request(pair, local, |request_id| {
             let get = CommandGetSchema {
                 request_id,
                 topic: pair.topic.as_str().to_owned(),
-                schema_version: Some(Bytes::copy_from_slice(&version)),
+                schema_version: Some(Bytes::from(asked)),
             };
             command!(GetSchema, get_schema, get)
         });
         self.question = Some(Question {
             version,
+            earlier,
             entry,
             request,
             deadline: cx.now + REQUEST_MS,
@@ -92,6 +157,17 @@ impl Schemas {
             return Ok(());
         };
         let entry = question.entry;
+        let is_offered = question.request.link == target
+            || answer.get_schema_response.as_ref().is_some_and(|it| {
+                it.schema
+                    .as_ref()
+                    .is_none_or(|it| it.r#type() == schema::Type::None)
+            });
+        if let Some(earlier) = question.earlier.filter(|_| is_offered) {
+            // No entry waits for this one, so it may be refused.
+            self.offered = Some(earlier + 1);
+            return self.fetch_next(cx, pair, &question);
+        }
         if question.request.link == target {
             let theirs = registered(&answer).map_err(|fault| fault.at(entry))?;
             self.learn(question.version, theirs);
@@ -101,6 +177,13 @@ impl Schemas {
             self.learn(question.version, None);
             return Ok(());
         };
+        let lacks_earlier = self
+            .offered
+            .is_some_and(|it| it < u64::from_be_bytes(question.version));
+        if question.earlier.is_none() && lacks_earlier && self.latest != Some(fingerprint(&schema))
+        {
+            return self.fetch_next(cx, pair, &question);
+        }
         if cx.links.get(target).is_some_and(|link| link.is_congested()) {
             // The entry asks again when the link has room.
             return Ok(());

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use vela_codec::encode::{self, SendHead};
 use vela_codec::entry::{self, Entry, Replica};
 use vela_codec::hot::{MetadataView, ReceiptView};
-use vela_engine::admin::replication::WaitCause;
+use vela_engine::admin::replication::{SLOWED, WaitCause};
 use vela_log::Position;
 use vela_proto::{BaseCommand, CommandSendError, ServerError};
 
@@ -25,6 +25,8 @@ enum Stop {
     Refusal(ServerError, Fault),
     /// The next producer is named after this entry, or has the usual name.
     Rename(Option<Origin>),
+    /// The next producer uses another link.
+    Slowed,
 }
 
 /// What a producer leaves behind.
@@ -41,6 +43,8 @@ pub(crate) struct Sender {
     dialect: Dialect,
     flight: Flight,
     schemas: Schemas,
+    /// The target wants each stamp in its entry too.
+    stores_stamps: bool,
     stop: Option<Stop>,
     /// The size of the largest entry that the target has accepted.
     accepted: u32,
@@ -49,13 +53,21 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
-    pub(crate) fn new(producer: Handle, peer: Peer, dialect: Dialect, now: u64) -> Self {
+    pub(crate) fn new(
+        producer: Handle,
+        peer: Peer,
+        dialect: Dialect,
+        schemas: Schemas,
+        stores_stamps: bool,
+        now: u64,
+    ) -> Self {
         Self {
             producer,
             peer,
             dialect,
             flight: Flight::default(),
-            schemas: Schemas::default(),
+            schemas,
+            stores_stamps,
             stop: None,
             accepted: 0,
             moved_at: now,
@@ -66,6 +78,11 @@ impl Sender {
         self.producer
     }
 
+    /// Whether the target recognises any entry that it has.
+    pub(crate) fn is_idempotent(&self) -> bool {
+        self.dialect == Dialect::Stamps
+    }
+
     /// Since when it has had nothing to wait for.
     pub(crate) fn quiet_since(&self) -> Option<u64> {
         let is_quiet = self.flight.is_empty() && self.schemas.request().is_none();
@@ -74,6 +91,10 @@ impl Sender {
 
     pub(crate) fn awaits_receipts(&self) -> bool {
         !self.flight.is_answered()
+    }
+
+    pub(crate) fn is_slowed(&self) -> bool {
+        matches!(self.stop, Some(Stop::Slowed))
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -96,7 +117,7 @@ impl Sender {
     }
 
     pub(crate) fn forget_schemas(&mut self) {
-        self.schemas = Schemas::default();
+        self.schemas.forget();
     }
 
     /// If there is none, an answer or the link wakes the replicator.
@@ -159,6 +180,9 @@ impl Sender {
         cx.metadata.clear();
         let written = replica.write_metadata(metadata, &mut cx.metadata);
         written.map_err(unreadable)?;
+        if self.stores_stamps {
+            entry::write_source_stamp(origin.stamp, &mut cx.metadata);
+        }
         let sent = Sent {
             origin,
             sequence_id: view.sequence_id,
@@ -254,6 +278,10 @@ impl Sender {
 
     pub(crate) fn refused(&mut self, error: &CommandSendError) {
         self.flight.refusal(error.sequence_id);
+        if matches!(self.stop, Some(Stop::Slowed)) || error.message.contains(SLOWED) {
+            self.stop = Some(Stop::Slowed);
+            return;
+        }
         let fault = Fault::refused(WaitCause::Entry, error.error(), &error.message);
         if error.message.contains(BEING_WRITTEN) {
             self.stop.get_or_insert(Stop::Fault(fault));
@@ -282,7 +310,7 @@ impl Sender {
         cx.pools.records -= self.flight.footprint();
         let mut done = self.flight.passed(self.dialect);
         let fault = match self.stop {
-            None => None,
+            None | Some(Stop::Slowed) => None,
             Some(Stop::Fault(fault)) => Some(fault),
             Some(Stop::Rename(origin)) => {
                 if let Some(Origin { position, .. }) = origin {

@@ -136,6 +136,7 @@ impl Admission {
             cluster: name.clone(),
             url: url.clone(),
             proxy_to: None,
+            lane: None,
         };
         self.link = Some(cx.links.reach(Some(address), cx.now)?);
         Ok(url.clone())

@@ -32,6 +32,10 @@ impl<T: Sync> OtherClusters for Isolated<T> {
         away()
     }
 
+    async fn incarnation(&self, _: &Control, _: &str, _: &str) -> Result<Option<u64>> {
+        away()
+    }
+
     async fn make_topic(&self, _: &Control, _: &str, _: &TopicName, _: u32) -> Result<()> {
         away()
     }

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
@@ -43,7 +44,7 @@ pub fn copy_to_directory(
     let to = Destination::Directory(&dir, source.format(), [epoch - 1, epoch], &options);
     let copied = source.copy(shards, &|name| shard_of_stored(name, shards), to, progress)?;
 
-    let mut keys = copied_keys(source.metadata.iter().cloned(), false);
+    let mut keys = copied_keys(restored_keys(&source.metadata, source.floors.ledger), false);
     keys.push((LEDGER_FLOOR.into(), source.floors.ledger.to_string().into()));
     let entry = |(key, value)| (key, Versioned { value, version: 1 });
     let contents = Contents {
@@ -82,7 +83,7 @@ pub fn copy_to_cluster(
     let source = Source::open(settings, at, &copy::unfinished_copy(new)?)?;
     source.refuse_overlap(new)?;
     copy::refuse_foreign_objects(new)?;
-    let metadata = &copied_keys(source.metadata.iter().cloned(), true);
+    let metadata = &copied_keys(restored_keys(&source.metadata, source.floors.ledger), true);
     let cluster = NewCluster {
         settings: new,
         record: open_cluster(new, source.format(), source.cluster_shards(), metadata)?,
@@ -132,4 +133,11 @@ fn report(
         "Give it the source's clusterName, keys and other settings, which are no part of a restore point.".into(),
         "If the source still replicates, start the copy with --replication-enabled=false, or it sends to the same targets.".into(),
     ]
+}
+
+fn restored_keys(keys: &[(String, Bytes)], floor: i64) -> impl Iterator<Item = (String, Bytes)> {
+    keys.iter().cloned().map(move |(key, value)| {
+        let changed = vela_metadata::restored::value(&key, &value, floor.unsigned_abs());
+        (key, changed.map_or(value, Into::into))
+    })
 }

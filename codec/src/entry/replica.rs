@@ -14,6 +14,28 @@ const SCHEMA_VERSION: u32 = key(16, LEN);
 const TXN_LEAST: u32 = key(22, VARINT);
 const TXN_MOST: u32 = key(23, VARINT);
 
+/// A field that Pulsar does not have: the [stamp](crate::replication) of the source ledger.
+const STAMP_FIELD: u32 = 2047;
+
+/// Appends the stamp of its source ledger to the metadata of a replica.
+pub fn write_source_stamp(stamp: u64, metadata: &mut Vec<u8>) {
+    write_field(key(STAMP_FIELD, LEN), &stamp.to_le_bytes(), metadata);
+}
+
+/// What [`write_source_stamp`] has written.
+#[must_use]
+pub fn source_stamp(metadata: &[u8]) -> Option<u64> {
+    Some(u64::from_le_bytes(
+        fields(metadata, STAMP_FIELD).last()?.try_into().ok()?,
+    ))
+}
+
+/// The most bytes that replication from a cluster of this name adds to an entry: a checksum, the position, the name and the stamp.
+#[must_use]
+pub const fn replica_growth(source: &[u8]) -> usize {
+    6 + (6 + SOURCE_POSITION.len() + 41) + (4 + source.len()) + 11
+}
+
 /// What a replicator changes in an entry's metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct Replica<'a> {

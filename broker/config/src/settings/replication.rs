@@ -25,7 +25,7 @@ macro_rules! replication { ($($before:tt)*) => { settings! { $($before)*
     enable_replicated_subscriptions: bool = true,
     "enableReplicatedSubscriptions";
 
-    /// Time between two snapshots of a topic with a replicated subscription.
+    /// Time for which the acknowledgments of a replicated subscription are gathered, and between two snapshots for Pulsar.
     replicated_subscriptions_snapshot_frequency_millis: u64 = 1000,
     "replicatedSubscriptionsSnapshotFrequencyMillis" in 1..=2147483647 as "milliseconds", dynamic;
 

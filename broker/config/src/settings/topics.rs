@@ -222,6 +222,14 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     is_delayed_delivery_deliver_at_time_strict: bool = false,
     "isDelayedDeliveryDeliverAtTimeStrict", dynamic;
 
+    /// The age of a delayed message counts from its delivery time, for TTLs, backlog quotas and expiring by time. Later messages do not expire before it.
+    ttl_from_delivery_time: bool = false,
+    "ttlFromDeliveryTime", dynamic;
+
+    /// A lost connection raises the redelivery count of the message that its consumer was working on. To find that one, some of its messages are delivered again one at a time.
+    count_lost_deliveries: bool = false,
+    "countLostDeliveries", dynamic;
+
     /// What the broker stores with each entry: org.apache.pulsar.common.intercept.AppendBrokerTimestampMetadataInterceptor adds its own time, org.apache.pulsar.common.intercept.AppendIndexMetadataInterceptor a running message number. Other names are ignored with a warning.
     broker_entry_metadata_interceptors: CommaList = CommaList::default(),
     "brokerEntryMetadataInterceptors";
@@ -234,7 +242,7 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     broker_deduplication_enabled: bool = false,
     "brokerDeduplicationEnabled", dynamic;
 
-    /// Producer names that deduplication remembers per topic. One more takes the place of the one that has been gone the longest, and is refused if all are connected.
+    /// Producer names that deduplication remembers per topic. One more takes the place of the one that has been gone the longest, of generated names first, and is refused if all are connected.
     broker_deduplication_max_number_of_producers: u64 = 10_000,
     "brokerDeduplicationMaxNumberOfProducers" in 1..=10000000 as "producers", dynamic;
 

@@ -2,6 +2,7 @@
 //! the other clusters, and exchanges global topic policies with them.
 
 pub(crate) mod events;
+pub mod incarnations;
 pub mod list_changes;
 pub mod lists;
 pub(crate) mod remote_topics;

@@ -50,6 +50,21 @@ fn count_old_clients(name: &TopicName, stats: &TopicStats) -> usize {
             .count()
 }
 
+/// Refuses a topic to which another cluster replicates. A Vela is not connected while it has nothing to send.
+async fn refuse_target(control: &Control, name: &TopicName, stats: &TopicStats) -> Result<()> {
+    let connected = stats
+        .replicators
+        .iter()
+        .find(|it| it.1.connection.is_some())
+        .map(|it| it.0.clone());
+    let source = match control.cores.ask(name, TopicRequest::Usage).await? {
+        Answer::Usage(usage) => connected.or(usage.source),
+        Answer::NoTopic => None,
+        other => return Err(error::of_answer(name, "", other)),
+    };
+    source.map_or(Ok(()), |source| Err(error::conflict(&format!("Cluster {source} has replicated to {name}, and could not go on; if it has stopped, use force=true"))))
+}
+
 /// Migrates a topic; with `force` even if it has clients that would not follow it.
 pub async fn migrate(control: &Control, name: &TopicName, force: bool) -> Result<()> {
     let turn = Turn::of_topic(control, name).await?;
@@ -73,6 +88,9 @@ pub async fn migrate(control: &Control, name: &TopicName, force: bool) -> Result
     let (mut clients, mut subscriptions) = (0, BTreeSet::new());
     for topic in topics(name, partitions) {
         let stats = stats(control, &topic).await?.unwrap_or_default();
+        if !force {
+            refuse_target(control, &topic, &stats).await?;
+        }
         clients += count_old_clients(&topic, &stats);
         let durable = stats.subscriptions.into_iter().filter(|(_, it)| it.durable);
         for (subscription, _) in durable.filter(|(name, _)| name != COMPACTION_CURSOR) {

@@ -1,6 +1,7 @@
 //! Scalable topics: their creation, layout and deletion. The engine has their model.
 
 pub mod controller;
+mod heritage;
 mod migration;
 pub mod policy;
 mod steps;
@@ -246,7 +247,7 @@ fn refusal(name: &TopicName, refused: &Refused) -> ControlError {
     }
 }
 
-/// Changes the layout of a topic. With an `epoch` it is a conflict if the layout has another.
+/// Changes the layout of a topic. The controller names an `epoch`: it is a conflict if the layout has another.
 pub async fn change(
     control: &Control,
     name: &TopicName,
@@ -268,6 +269,12 @@ pub async fn change(
         next.segments().len() - record.segments().len(),
     )
     .await?;
+    let parents = change
+        .parents()
+        .into_iter()
+        .filter_map(|id| record.segment(id));
+    let parents = Vec::from_iter(parents.map(|it| record.topic_of(name, it)));
+    heritage::check(control, &parents, epoch.is_some()).await?;
     let (topic, epoch) = (name.clone(), record.epoch());
     turn.run(Intent::Scalable(ScalableCall::Change {
         topic,

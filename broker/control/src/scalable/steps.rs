@@ -106,7 +106,9 @@ async fn change_layout(
     change: Change,
 ) -> Result<()> {
     let stored = StoredTopic::load(control, name).await?;
-    if stored.record.epoch() != epoch {
+    // A restore raises the epoch without making the change.
+    let is_active = |id: &u64| stored.record.segment(*id).is_some_and(|it| it.is_active());
+    if stored.record.epoch() != epoch && !change.parents().iter().all(is_active) {
         // An earlier attempt has stored the record, which not every core may have applied then.
         return stored.replace(control, &stored.record).await;
     }
@@ -126,6 +128,7 @@ async fn change_layout(
         .create_topics([&parents[..], &children[..]].concat(), &[])
         .await?;
     seal(control, &parents).await?;
+    super::heritage::pass_on(control, &parents, &children).await?;
     stored.replace(control, &next).await?;
     tracing::info!(
         topic = name.scalable(),

@@ -74,6 +74,8 @@ pub enum Answer {
     Unreadable(Box<super::Unreadable>),
     /// The use of a segment.
     Usage(super::SegmentUsage),
+    /// What a segment passes on.
+    Heritage(Box<super::Heritage>),
     /// The largest groups of a topic.
     GroupSizes(crate::layout::scalable::scaling::GroupSizes),
     /// Names.

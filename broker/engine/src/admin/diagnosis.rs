@@ -277,6 +277,8 @@ pub enum Cause {
     BacklogQuota(String),
     /// The topic is terminated.
     Terminated,
+    /// Jobs are lost or stuck, and a setting would prevent it.
+    Job(JobCause),
     /// The topic takes no more messages, and sends its producers to another cluster when its replicators have caught up.
     Migrating,
     /// The subscription has no consumer for so many entries.
@@ -422,8 +424,19 @@ pub enum ReplicatorCause {
     Rate(u32),
     /// Nothing has failed, but the first of so many unconfirmed entries is old.
     Behind(u64),
+    /// The target has lost entries that it had confirmed. The source has so many of them, from this one on.
+    Gap(Position, u64),
     /// It has a backlog, and its topic is idle.
     Unloaded,
+}
+
+/// What happens to the jobs of a queue.
+#[derive(Debug, Copy, Clone, PartialEq, Eq)]
+pub enum JobCause {
+    /// This entry was the oldest of so many consumers in a row whose connections were lost.
+    LostDeliveries(Position, u32),
+    /// Delayed messages were discarded for an age that they had reached by waiting.
+    ExpiredEarly,
 }
 
 /// An open transaction that others wait for.

@@ -33,7 +33,7 @@ pub use self::policies::{
     Throttled,
 };
 pub use self::scheduled::{Scheduled, ScheduledEntry};
-pub use self::segment::SegmentUsage;
+pub use self::segment::{Heritage, SegmentUsage};
 pub use self::unreadable::{Unreadable, UnreadableSearch};
 
 pub use super::meter::Writes;
@@ -316,6 +316,12 @@ pub enum TopicRequest {
     Unreadable(UnreadableSearch),
     /// What decides the future of a segment: [`Answer::Usage`]. It loads an idle one only if it must.
     Usage,
+    /// What a segment passes on to its children, with the producers from this number on: [`Answer::Heritage`].
+    Heritage(u32),
+    /// Gives that to a child that has had no client.
+    Inherit(Box<Heritage>),
+    /// Has its replicators connect, and its replicated subscriptions announced again.
+    CompareTargets,
     /// About a transaction.
     Transaction(transactions::TransactionRequest),
     /// About one of its subscriptions.
@@ -362,7 +368,11 @@ impl TopicRequest {
             | Self::ClearBacklog
             | Self::ExpireAll { .. } => false,
             // These may write, but a repetition changes nothing more.
-            Self::Transaction(_) | Self::Unreadable(_) => true,
+            Self::Transaction(_)
+            | Self::Unreadable(_)
+            | Self::Heritage(_)
+            | Self::Inherit(_)
+            | Self::CompareTargets => true,
             Self::Subscription { request, .. } => request.only_reads(),
         }
     }

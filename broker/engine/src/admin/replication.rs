@@ -15,6 +15,9 @@ use crate::name::TopicName;
 /// of replicators. A socket that was accepted on a port always has a specific address and a port other than 0.
 pub const LOCAL_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
 
+/// What follows the version in a GET_SCHEMA of the pump that is not to find a deleted schema.
+pub const UNLESS_DELETED: &[u8] = b"unless-deleted";
+
 /// The subscription by which the pump reads a topic for this cluster.
 pub fn cursor_name(cluster: &str) -> String {
     format!("{CURSOR_PREFIX}{cluster}")
@@ -40,6 +43,40 @@ pub struct Report {
     pub state: ReplicatorState,
     /// Messages of a non-persistent topic that the pump has given up since the last report.
     pub dropped: u64,
+    /// What the target has said when it accepted a producer since the last report.
+    pub greeting: Option<Greeting>,
+}
+
+/// The key in the metadata of PRODUCER by which a replicator asks for a [`Greeting`].
+pub const GREETING_WANTED: &str = "vela.replication.greeting";
+/// The key by which it says that it shares its connection, and would move to another for [`SLOWED`].
+pub const SHARES_LINK: &str = "vela.replication.shared";
+/// The refusal of an entry for which a publish rate would stop such a connection.
+pub const SLOWED: &str =
+    "the topic is at its publish rate: send on a connection that may be slowed";
+
+/// What a target has of a topic. It follows the producer's name in PRODUCER_SUCCESS, as a line of JSON.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Greeting {
+    /// When the topic was created there; `None` if the target is Pulsar, or a Vela that takes no acknowledgments by origin.
+    pub created_ms: Option<u64>,
+    /// The last entry of the source that it has stored.
+    pub last: Option<Position>,
+}
+
+impl Greeting {
+    pub(crate) fn after(self, name: &str) -> String {
+        format!("{name}\n{}", serde_json::json!(self))
+    }
+
+    /// The greeting in the name that a target has answered with.
+    pub fn of(name: &str) -> Self {
+        let line = name
+            .rsplit_once('\n')
+            .and_then(|(_, it)| serde_json::from_str(it).ok());
+        line.unwrap_or_default()
+    }
 }
 
 /// Whether a replicator can send.

@@ -48,7 +48,7 @@ pub(super) struct Filter {
     unpacked_max: usize,
     /// Bytes that the metadata of a message may decode to.
     decoded_max: usize,
-    /// A batch was kept unopened. It may have any key, so later tombstones must be kept.
+    /// An earlier segment, or a batch that was kept unopened, may have any key. So later tombstones must be kept.
     keeps_deletions: bool,
     /// A message that was begun before this time and has no last chunk is considered abandoned.
     pub(super) abandoned_ms: u64,
@@ -61,14 +61,14 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    pub(super) fn new(settings: &Settings, decoded_max: usize) -> Self {
+    pub(super) fn new(settings: &Settings, decoded_max: usize, keeps_deletions: bool) -> Self {
         Filter {
             keys: Keys::default(),
             chunked: Keys::default(),
             retain_keyless: settings.topic_compaction_retain_null_key,
             unpacked_max: settings.max_message_size as usize,
             decoded_max,
-            keeps_deletions: false,
+            keeps_deletions,
             abandoned_ms: 0,
             removed: 0,
             unopened: 0,

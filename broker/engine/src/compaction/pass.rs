@@ -101,6 +101,7 @@ impl Pass {
         step: &mut PassContext<'_>,
         old: Option<View>,
         target: Position,
+        keeps_deletions: bool,
         cx: &Context,
     ) -> Result<Pass, String> {
         let mut new = View::create(step.commits, step.topic, step.now.wall_ms)?;
@@ -110,7 +111,7 @@ impl Pass {
             new,
             phase: Phase::Learn,
             done: old.map_or(Position::EARLIEST, |old| old.horizon),
-            filter: Filter::new(&cx.settings, cx.decoded_max()),
+            filter: Filter::new(&cx.settings, cx.decoded_max(), keeps_deletions),
             key_memory: cx.settings.compaction_key_memory as usize,
             account: cx.account.clone(),
             charge: cx.account.charge(Kind::Compaction, Owner::BROKER, 0),

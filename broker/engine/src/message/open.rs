@@ -55,6 +55,11 @@ pub struct OpenProducer {
 }
 
 impl OpenProducer {
+    /// Whether it is the replicator of a Vela, and has this key in its metadata.
+    pub(crate) fn offers(&self, key: &str) -> bool {
+        self.has_stamps() && self.metadata.iter().any(|it| it.0 == key)
+    }
+
     pub(crate) fn has_stamps(&self) -> bool {
         self.replicator == Some(Replicator::ByStamp)
     }

@@ -50,6 +50,10 @@ pub struct SchemaChange {
 }
 
 impl SchemaRecord {
+    pub(super) fn is_deleted(&self, version: u64) -> bool {
+        version < self.unread.start && self.versions.get(version).is_none()
+    }
+
     /// Reads the value of [`SchemaId::key`], which is empty if the key is absent.
     ///
     /// # Errors

@@ -259,7 +259,12 @@ impl Registry {
             (State::Fetching(version, key), Ok(found)) => {
                 let found = found.map(|(value, _)| SchemaRecord::read_version(version, value));
                 found.transpose().map(|found| match waiting.front() {
-                    Some((request, _)) if matches!(request.query, SchemaQuery::Get(_)) => {
+                    Some((request, _))
+                        if matches!(
+                            request.query,
+                            SchemaQuery::Get(_) | SchemaQuery::GetLive(_)
+                        ) =>
+                    {
                         answer_schema(cx, request, found);
                         self.done(waiting.pop_front());
                     }
@@ -409,7 +414,8 @@ fn decide(cx: &Context, request: &SchemaRequest, record: &SchemaRecord, now: Now
     let bring = |schema| bring(cx, &request.id, versions, schema, policy, now);
     match &request.query {
         SchemaQuery::Get(None) => Decision::Schema(versions.latest().cloned()),
-        SchemaQuery::Get(Some(version)) => {
+        SchemaQuery::GetLive(version) if record.is_deleted(*version) => Decision::Schema(None),
+        SchemaQuery::Get(Some(version)) | SchemaQuery::GetLive(version) => {
             match (versions.get(*version), record.key_of(*version)) {
                 (None, Some(key)) => Decision::Fetch(*version, key),
                 (found, _) => Decision::Schema(found.cloned()),
@@ -505,7 +511,9 @@ fn answer(cx: &mut Context, request: &SchemaRequest, decided: Decided) {
             request_id,
         } => {
             let command = match &request.query {
-                SchemaQuery::Get(_) => got(request_id, None, decided.err()),
+                SchemaQuery::Get(_) | SchemaQuery::GetLive(_) => {
+                    got(request_id, None, decided.err())
+                }
                 _ => got_or_created(request_id, decided),
             };
             let command = Box::new(command);

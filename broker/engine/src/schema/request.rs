@@ -29,6 +29,8 @@ pub enum Requester {
 pub enum SchemaQuery {
     /// GET_SCHEMA: a version, or the newest.
     Get(Option<u64>),
+    /// The same for a version that must not be deleted.
+    GetLive(u64),
     /// The schema of a producer, or of GET_OR_CREATE_SCHEMA.
     Bring(Schema),
     /// The schema of a replicator, which the source cluster has accepted already.
@@ -72,7 +74,7 @@ impl SchemaRequest {
             SchemaQuery::Bring(schema)
             | SchemaQuery::Replicate(schema)
             | SchemaQuery::Consume { schema, .. } => Some(schema),
-            SchemaQuery::Get(_) | SchemaQuery::Plain => None,
+            SchemaQuery::Get(_) | SchemaQuery::GetLive(_) | SchemaQuery::Plain => None,
         }
     }
 }

@@ -3,6 +3,7 @@
 use vela_proto::{self as proto, ServerError};
 
 use super::Session;
+use crate::admin::replication::UNLESS_DELETED;
 use crate::context::Context;
 use crate::layout::ordinary;
 use crate::message::{Replicator, ToShard};
@@ -34,7 +35,13 @@ pub(super) fn get(session: &mut Session, cx: &mut Context, request: &proto::Comm
     let version = asked_version(request.schema_version.as_ref());
     let (error, text) = match (version, ordinary(&request.topic)) {
         (Ok(version), Ok(topic)) => {
-            let request = begin(session, &topic, request_id, SchemaQuery::Get(version));
+            let query = match version {
+                Some(it) if request.schema_version().ends_with(UNLESS_DELETED) => {
+                    SchemaQuery::GetLive(it)
+                }
+                _ => SchemaQuery::Get(version),
+            };
+            let request = begin(session, &topic, request_id, query);
             return post_request(cx, request);
         }
         (Err(false), _) => return session.conn.protocol_error(cx),

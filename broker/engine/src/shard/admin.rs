@@ -284,7 +284,10 @@ impl Shard {
             TopicRequest::Delete { .. } => self.delete_topic(cx, key, Some(responder)),
             // Clients are closed and reconnect, and the counters begin anew.
             TopicRequest::Unload => {
-                self.with_topic(cx, key, |topic, cx| topic.close_clients(cx, true));
+                self.with_topic(cx, key, |topic, cx| {
+                    topic.close_clients(cx, true);
+                    topic.forget_fenced()
+                });
                 cx.common
                     .namespaces
                     .add_traffic(name, metrics::take_traffic(&mut self.topics[key], cx.now));

@@ -95,8 +95,11 @@ impl Subscription {
         {
             // A cumulative ACK with other than one id, or on a Shared subscription, is accepted and ignored.
             done.refusal = self.ack_cumulative(cx, log, id);
-            // The cursor may now pass entries that do not travel.
-            done.unblocks = self.is_replicator();
+            if let Some(replicator) = &mut self.replicator {
+                replicator.target.confirm(id.position, now.ms);
+                // The cursor may now pass entries that do not travel.
+                done.unblocks = true;
+            }
         }
         if let Some(view) = log.view {
             let settling = self.settle_deferred(log, view);
@@ -351,7 +354,9 @@ impl Subscription {
             self.unblock(cx, Some(consumer));
             // A consumer that asks for redelivery is unblocked below the limit, not only at half of it.
             let limit = self.max_unacked_per_consumer(cx);
-            if self.pending_acks.unacked_of(consumer) < limit {
+            if self.pending_acks.unacked_of(consumer) < limit
+                && !super::losses::holds_suspect(self, consumer)
+            {
                 self.consumers.unblock(consumer);
             }
             return true;

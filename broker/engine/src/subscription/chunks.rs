@@ -49,6 +49,10 @@ impl Chunk {
         self.message == other.message
     }
 
+    pub(crate) fn is_first(self) -> bool {
+        self.first
+    }
+
     pub(crate) fn is_last(self) -> bool {
         self.last
     }

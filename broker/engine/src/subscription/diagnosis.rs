@@ -201,6 +201,9 @@ impl Subscription {
 
     /// The entry that consumers reject most often, if they keep rejecting it.
     pub(crate) fn poison_wait(&self, state: &TopicState) -> Option<Wait> {
+        if let lost @ Some(_) = super::losses::wait(self, state) {
+            return lost;
+        }
         if self.consumers.is_empty() || !self.dispatcher.tracks_pending() {
             return None;
         }

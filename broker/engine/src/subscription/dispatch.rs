@@ -10,7 +10,7 @@ use bytes::Bytes;
 use vela_codec::entry::Entry;
 
 use super::consumers::Consumer;
-use super::content::{Content, content};
+use super::content::{Content, Hashed, content};
 use super::delayed::{self, Rule};
 use super::dispatcher::{Candidate, Choice};
 use super::permits::Permits;
@@ -96,7 +96,8 @@ impl Subscription {
         now: Now,
     ) -> Dispatched {
         let mut pass = DispatchPass {
-            has_redeliveries: !self.acks(log.state).redeliveries().is_empty(),
+            has_redeliveries: self.dispatcher.tracks_pending()
+                && !self.acks(log.state).redeliveries().is_empty(),
             unacked,
             key,
             log: &mut log,
@@ -158,9 +159,11 @@ impl DispatchPass<'_, '_> {
         }
         cx.work += VISIT_WORK;
         let sub = &mut *self.sub;
-        let mark_delete = sub.acks(self.log.state).mark_delete();
-        sub.dispatcher
-            .begin_pass(&sub.consumers, mark_delete, &cx.settings);
+        if sub.dispatcher.keys().is_some() {
+            let mark_delete = sub.acks(self.log.state).mark_delete();
+            sub.dispatcher
+                .begin_pass(&sub.consumers, mark_delete, &cx.settings);
+        }
         let more = self.hand_out(cx, now);
         cx.output
             .end_pass(self.key, if more { usize::MAX } else { self.kept });
@@ -344,6 +347,8 @@ impl DispatchPass<'_, '_> {
         let (delayed, rule) = (&mut self.sub.delayed, &self.rule);
         let is_early = match source {
             _ if key.0 == 0 || !self.sub.dispatcher.tracks_pending() => return false,
+            // A stream ignores delays, whether its group has one member or shares the segment.
+            _ if self.sub.dispatcher.hashed() == Hashed::Bucket => return false,
             Source::New => delayed.holds_back(rule, key.0, now_ms),
             // An abort also gives back entries that were acknowledged by their ids before their time.
             Source::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
@@ -510,7 +515,9 @@ impl DispatchPass<'_, '_> {
         sub.deliver(cx, index, permits, count, delivery, now);
         if tracks {
             let limit = sub.max_unacked_per_consumer(cx);
-            if limit > 0 && unacked >= limit {
+            if (limit > 0 && unacked >= limit)
+                || super::losses::tries_suspect(sub, index, candidate)
+            {
                 sub.consumers.block(index);
             }
             let limit = sub.max_unacked_per_subscription(cx);

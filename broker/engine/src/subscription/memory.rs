@@ -142,6 +142,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         delayed,
         memory,
         compacted,
+        losses,
         // These are charged as acknowledgments.
         cursor: _,
         own: _,
@@ -174,6 +175,8 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         orphaned_until: _,
         idle_since: _,
         awaits_mark: _,
+        awaits_acks: _,
+        whole_message: _,
         replicator: _,
     } = sub;
     let in_flight = pending_acks.bytes()
@@ -184,6 +187,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
     let waiting = delayed.charged_bytes()
         + memory.leftovers.free_some() * POSITION_BYTES
         + dispatcher.kept_bytes()
+        + losses.as_ref().map_or(0, |it| it.bytes())
         + compacted.as_ref().map_or(0, |it| it.bytes());
     (in_flight, waiting)
 }

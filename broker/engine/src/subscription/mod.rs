@@ -14,6 +14,7 @@ pub(crate) mod dispatcher;
 pub(crate) mod joining;
 pub(crate) mod key_shared;
 mod leftovers;
+pub(crate) mod losses;
 pub(crate) mod memory;
 pub(crate) mod pending_acks;
 pub(crate) mod permits;
@@ -135,6 +136,12 @@ pub(crate) struct Subscription {
     pub(crate) idle_since: Option<u64>,
     /// Its mark on a sealed segment is corrected when the log has committed.
     pub(crate) awaits_mark: bool,
+    /// Nothing is dispatched until the acknowledgments of other clusters are applied.
+    pub(crate) awaits_acks: bool,
+    /// On a sealed segment: an entry of the backlog that is no cut chunk. [`Position::LATEST`] from the start of a search on.
+    pub(crate) whole_message: Position,
+    /// What consumers held when their connections were lost.
+    pub(crate) losses: Option<Box<losses::Losses>>,
     /// Set if the subscription is read for another cluster.
     pub(crate) replicator: Option<Box<Replicator>>,
 }
@@ -172,6 +179,9 @@ impl Subscription {
             sent_to_departed: (0, 0),
             resetting: false,
             awaits_mark: false,
+            awaits_acks: false,
+            whole_message: Position::EARLIEST,
+            losses: None,
             reset_for: None,
             waiting: Vec::new(),
             dropped: Meter::default(),
@@ -243,6 +253,9 @@ impl Subscription {
             unreadable: _,
             blocked: _,
             stopped: _,
+            awaits_acks: _,
+            whole_message: _,
+            losses: _,
             counted: _,
         } = self;
         !roles::stored(*role) || *resetting || *awaits_mark || !waiting.is_empty()
@@ -257,6 +270,7 @@ impl Subscription {
         self.dispatcher.rewind(leftovers);
         self.uncounted = Uncounted::default();
         self.pending_acks.clear();
+        self.whole_message = Position::EARLIEST;
         self.blocked = false;
         if let Some(replicator) = &mut self.replicator {
             replicator.rewind();
@@ -351,7 +365,8 @@ impl Subscription {
             None => self.consumers.blocked(),
         };
         for consumer in who {
-            if limit == 0 || self.pending_acks.unacked_of(consumer) <= limit / 2 {
+            let has_room = limit == 0 || self.pending_acks.unacked_of(consumer) <= limit / 2;
+            if has_room && !losses::holds_suspect(self, consumer) {
                 freed |= self.consumers.unblock(consumer);
             }
         }
@@ -360,6 +375,9 @@ impl Subscription {
 
     /// Whether an entry could be dispatched now.
     pub(crate) fn could_dispatch(&self, state: &TopicState, confirmed: Position) -> bool {
+        if self.awaits_acks {
+            return false;
+        }
         if recall::is_under_way(self) {
             return !self.resetting;
         }
@@ -372,7 +390,10 @@ impl Subscription {
         }
         let new = || {
             let next = self.acks(state).next_unacked(&state.ledgers, self.read);
-            let reads = !self.blocked && !self.stopped && self.dispatcher.reads_on();
+            let reads = !self.blocked
+                && !self.stopped
+                && self.dispatcher.reads_on()
+                && !self.delayed.holds_new();
             reads && next.is_some_and(|next| next <= confirmed.min(self.memory.reads_through()))
         };
         let due = !self.blocked && !self.memory.holds_due() && self.delayed.due() > 0;

@@ -30,6 +30,14 @@ fn locate(position: Position) -> (Position, Mask) {
     (first, 1 << (position.entry & (PAGE - 1)))
 }
 
+/// The reverse, for a mask that is not empty.
+fn positions_of(first: Position, mask: Mask) -> impl Iterator<Item = Position> {
+    let rest = |mask: &Mask| Some(mask & (mask - 1)).filter(|rest| *rest != 0);
+    std::iter::successors(Some(mask), rest).map(move |mask| {
+        Position::new(first.ledger, first.entry + i64::from(mask.trailing_zeros()))
+    })
+}
+
 /// An entry that a consumer holds.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) struct Held {
@@ -195,12 +203,23 @@ impl PendingAcks {
 
     /// The pending entries, in order.
     pub(super) fn positions(&self) -> impl Iterator<Item = Position> {
-        self.pages.iter().flat_map(|(first, page)| {
-            let rest = |mask: &Mask| Some(mask & (mask - 1)).filter(|rest| *rest != 0);
-            std::iter::successors(Some(page.mask), rest).map(move |mask| {
-                Position::new(first.ledger, first.entry + i64::from(mask.trailing_zeros()))
-            })
-        })
+        self.pages
+            .iter()
+            .flat_map(|(first, page)| positions_of(*first, page.mask))
+    }
+
+    /// The first entries that a consumer holds.
+    pub(super) fn oldest_of(&self, owner: ConsumerKey, count: usize) -> Vec<Position> {
+        let pages = self
+            .shares
+            .by_owner
+            .get(&owner)
+            .into_iter()
+            .flat_map(|it| &it.pages);
+        pages
+            .flat_map(|(first, mask)| positions_of(*first, *mask))
+            .take(count)
+            .collect()
     }
 
     /// Leaves at most `open` messages of an entry unacknowledged, and removes it at 0. Returns its record and the

@@ -73,5 +73,6 @@ pub(super) fn requeue(sub: &mut Subscription, position: Position, held: Held, wh
     sub.put_back(position, held.slot);
     if why == Recall::Requested {
         sub.uncounted.push(position, 0);
+        sub.losses.iter_mut().for_each(|it| it.acquit(position));
     }
 }

@@ -56,6 +56,16 @@ pub(crate) struct Held {
     through: Option<AckedId>,
 }
 
+impl Held {
+    pub(crate) fn is_cumulative(&self) -> bool {
+        self.through.is_some()
+    }
+
+    pub(crate) fn positions(&self) -> impl Iterator<Item = Position> {
+        self.entries.iter().map(|it| it.0)
+    }
+}
+
 pub(crate) fn held_by(part: &Participant, txn: TxnId) -> BTreeMap<CursorId, Held> {
     let mut all = BTreeMap::<_, Held>::new();
     for (cursor, at, reservation) in part.reserved_by(txn) {

@@ -13,6 +13,7 @@ use crate::context::Context;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{AckPart, ClientEvent, ClientRef, Refusal, ToSession, ToTopic};
 use crate::reply;
+use crate::subscription::losses;
 
 /// A consumer, and the id of its request.
 #[derive(Copy, Clone, Debug)]
@@ -140,8 +141,8 @@ impl Topic {
             ToTopic::ConsumerStats { client, request_id } => {
                 stats::answer(self, cx, request(client, request_id), consumer)
             }
-            command @ ToTopic::CloseConsumer { .. } => {
-                self.remove_consumer(cx, sub, consumer, false);
+            command @ ToTopic::CloseConsumer { request_id, .. } => {
+                self.close_consumer(cx, sub, consumer, request_id.is_none());
                 answer_unknown(cx.engine, command);
             }
             ToTopic::OpenProducer { .. }
@@ -149,6 +150,26 @@ impl Topic {
             | ToTopic::Publish { .. }
             | ToTopic::CloseProducer { .. } => answer_unknown(cx.engine, command),
         }
+    }
+
+    #[cold]
+    fn close_consumer(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        sub: SubscriptionKey,
+        consumer: ConsumerKey,
+        is_lost: bool,
+    ) {
+        if is_lost && self.subs[sub].pending_acks.unacked_of(consumer) > 0 {
+            losses::note(
+                &mut self.subs[sub],
+                &self.state,
+                consumer,
+                cx.engine.settings.count_lost_deliveries,
+            );
+            self.count_unacked(cx, sub);
+        }
+        self.remove_consumer(cx, sub, consumer, false);
     }
 
     #[inline]

@@ -139,6 +139,8 @@ struct Counters {
     delivered_to_deleted: (u64, u64),
     /// Times that its publish rate has held a connection.
     rate_limited: u64,
+    /// When delayed messages last expired for their wait, on the wall clock.
+    expired_early_ms: Option<u64>,
     /// The part of these counters that the totals of its namespace include.
     reported: Totals,
 }
@@ -155,6 +157,7 @@ impl Topic {
             );
             bookmark::load(&mut sub, &state);
             sub.replicator = target_of(&cursor.name, &cursor.properties).map(Replicator::loaded);
+            replication::target::load(&mut sub, &state);
             sub_names.insert(cursor.name.clone(), subs.insert(sub));
         }
         let replicators = subs.keys(roles::replicators);
@@ -301,6 +304,7 @@ impl Topic {
             TopicTimer::Replicator(sub) => replication::reading::on_timer(self, cx, sub),
             TopicTimer::ReplicatedSubscriptions => replicated_subscriptions::on_timer(self, cx),
             TopicTimer::Mark(sub) => segment::review_mark(self, cx, sub),
+            TopicTimer::Trials(sub) => self.on_trial_timer(cx, sub),
             TopicTimer::Orphan(sub) => self.on_orphan_timer(cx, sub),
         }
     }

@@ -55,10 +55,13 @@ pub(super) fn publish(
             .engine
             .post_to_session(client.session, receipt(DUPLICATE));
     }
-    if let Some(refusal) = publish
-        .refused
-        .or_else(|| topic.limits?.refusal(send.kind, data))
-    {
+    if let Some(refusal) = publish.refused.or_else(|| {
+        topic.limits?.refusal(
+            send.kind,
+            data,
+            topic.producers[producer].open.replicator.is_some(),
+        )
+    }) {
         cx.engine.counters.publish_errors += 1;
         return cx.engine.refuse_send(send, refusal);
     }

@@ -40,6 +40,8 @@ pub(super) struct Limits {
     pub(super) delay_tick_ms: u64,
     /// The age at which messages expire, seconds.
     pub(super) ttl_seconds: u32,
+    /// It changes when the schema is erased.
+    schema_erasures: u32,
 }
 
 impl Limits {
@@ -61,6 +63,7 @@ impl Limits {
             delayed: is_persistent && policies.delayed.active == Some(true),
             delay_tick_ms: policies.delayed.tick_ms,
             ttl_seconds: policies.ttl_seconds,
+            schema_erasures: cx.metadata.schema_erasures.count(name.path()),
         }
     }
 }
@@ -124,6 +127,9 @@ impl Topic {
         }
         if before.is_some_and(|before| before.ttl_seconds != limits.ttl_seconds) {
             expiry::restart(self, cx);
+        }
+        if before.is_some_and(|before| before.schema_erasures != limits.schema_erasures) {
+            super::replication::target::schema_erased(self, cx);
         }
         if limits.encryption {
             // A producer that does not encrypt reconnects, and is refused then.

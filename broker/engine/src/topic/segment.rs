@@ -113,6 +113,9 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if is_sealed && topic.state.terminated.is_none() {
         terminate::terminate(topic, cx, Responder::new(drop));
     }
+    for key in topic.producers.keys().into_iter().filter(|_| is_sealed) {
+        terminate::refuse_withheld(topic, cx, key);
+    }
     if topic.terminated {
         topic.mark_dirty(cx.dirty);
     }
@@ -249,6 +252,15 @@ pub(super) fn write_mark(
     cx.timers.set(at, topic.timer(TopicTimer::Mark(key)));
 }
 
+/// Whether an earlier segment may still have values of the keys that this one deletes.
+pub(super) fn has_parents(cx: &Context, name: &TopicName) -> bool {
+    cx.metadata.segment(name).is_some_and(|(scalable, it)| {
+        it.parents
+            .iter()
+            .any(|id| scalable.record.segment(*id).is_some())
+    })
+}
+
 /// The milliseconds since a segment was sealed, if it was.
 fn sealed_for(cx: &Context, name: &TopicName, now: Now) -> Option<u64> {
     let (_, segment) = cx.metadata.segment(name)?;
@@ -296,6 +308,9 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsag
         ],
         is_terminated: topic.terminated,
         is_needed,
+        source: super::produce::marks::ends(&topic.state)
+            .next()
+            .map(|it| it.0.to_owned()),
         expired: expired.map(|sub| sub.name.clone()).collect(),
     }
 }
@@ -323,7 +338,11 @@ pub(crate) fn idle_usage(
         || !summary.is_terminated
         || (summary.bytes > 0 && is_retained(cx, name, true, now));
     let may_expire = inactive::expiration_minutes(cx, name) > 0;
-    (is_needed && !may_expire && !is_behind_metadata(cx, name, summary)).then(|| SegmentUsage {
+    (is_needed
+        && cx.metadata.is_scalable(name)
+        && !may_expire
+        && !is_behind_metadata(cx, name, summary))
+    .then(|| SegmentUsage {
         is_terminated: summary.is_terminated,
         is_needed,
         ..SegmentUsage::default()

@@ -25,6 +25,7 @@ pub(super) fn reason(cause: &ReplicatorCause) -> &'static str {
         },
         ReplicatorCause::Rate(_) => "replication-rate",
         ReplicatorCause::Behind(_) => "replication-behind",
+        ReplicatorCause::Gap(..) => "replication-gap",
         ReplicatorCause::Unloaded => "replication-source",
     }
 }
@@ -40,6 +41,10 @@ pub(super) fn cause(cause: &ReplicatorCause, usage: Option<Usage>) -> String {
         ReplicatorCause::Rate(period) => format!(
             "it is at its dispatch rate limit{}",
             periodic_rate(*period, usage)
+        ),
+        ReplicatorCause::Gap(first, count) => format!(
+            "the target has lost what it had confirmed of {} from {first} on",
+            entries(*count)
         ),
         ReplicatorCause::Behind(count) => {
             format!("the target has yet to confirm {}", entries(*count))
@@ -77,6 +82,7 @@ pub(super) fn remedy(cause: &ReplicatorCause) -> &'static str {
             WaitCause::Entry => "remove the cause on the target",
             WaitCause::Source => "see this broker's other findings and its log",
         },
+        ReplicatorCause::Gap(..) => "they can follow behind the newer ones",
         ReplicatorCause::Unloaded => "the broker loads it within seconds, unless memory is short",
         ReplicatorCause::Rate(_) => {
             "raise it with `pulsar-admin topicPolicies set-replicator-dispatch-rate`"
@@ -95,9 +101,13 @@ pub(super) fn refused_entry(cause: &Cause) -> Option<Position> {
     }
 }
 
-/// The end of the remedy for a refused entry. The call names the entry, so it gives up no other if it is late or repeated.
+/// The end of the remedy for a gap or a refused entry. The call names the entry, so it gives up no other if it is late or repeated.
 pub(super) fn skip_command(Finding { subject, wait }: &Finding) -> Option<String> {
-    let Position { ledger, entry } = refused_entry(&wait.cause)?;
+    let gap = match wait.cause {
+        Cause::Replicator(ReplicatorCause::Gap(first, _)) => Some(first),
+        _ => None,
+    };
+    let Position { ledger, entry } = gap.or(refused_entry(&wait.cause))?;
     let path = topic_path(
         subject
             .topic
@@ -105,6 +115,11 @@ pub(super) fn skip_command(Finding { subject, wait }: &Finding) -> Option<String
             .filter(|it| it.domain() == Domain::Persistent)?,
     );
     let cursor = encode(&encode(subject.subscription.as_deref()?));
+    if gap.is_some() {
+        return Some(format!(
+            r#": send them with `POST {path}/subscription/{cursor}/resetcursor` and the body `{{"ledgerId":{ledger},"entryId":{entry}}}`, or accept the gap with `POST {path}/subscription/{cursor}/skip/0`"#
+        ));
+    }
     let body = format!(r#"[{{"ledgerId":{ledger},"entryId":{entry}}}]"#);
     Some(format!(
         ", or leave the entry out with `POST {path}/subscription/{cursor}/skipByMessageIds` and the body `{body}`"

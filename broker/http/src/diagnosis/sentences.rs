@@ -136,6 +136,7 @@ pub(super) fn reason(cause: &Cause) -> &'static str {
         Cause::FailoverDelay => "failover-delay",
         Cause::Seeking => "seeking",
         Cause::Redelivered { .. } => "poison-message",
+        Cause::Job(cause) => super::jobs::reason(*cause),
         Cause::Unauthorized { .. } => "unauthorized",
         Cause::OpenTransaction(_) => "open-transaction",
         Cause::TransactionAcks(_) => "transaction-acks",
@@ -229,6 +230,7 @@ pub(super) fn cause(wait: &Wait) -> String {
             times,
             published_ms,
         } => redelivered(*position, *times, *published_ms),
+        Cause::Job(cause) => super::jobs::cause(*cause),
         Cause::Unauthorized {
             peer,
             times,
@@ -369,6 +371,7 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::Unauthorized { .. } => "grant the role that permission, or stop the client",
         Cause::Unreadable(_) => "put its file back, or give up only what is unreadable with ",
         Cause::DamagedShard(_) => "stop the broker, and run `vela check` and `vela repair`",
+        Cause::Job(cause) => super::jobs::remedy(cause),
         Cause::Bucket(ref cause) => bucket::remedy(cause),
         Cause::Replicator(ref cause) => replication::remedy(cause),
         Cause::Kept(ref keeper, _) => keepers::remedy(keeper),

@@ -35,6 +35,20 @@ impl OtherClusters for WebHost {
             .map_err(unreached)
     }
 
+    async fn incarnation(
+        &self,
+        control: &Control,
+        cluster: &str,
+        namespace: &str,
+    ) -> Result<Option<u64>> {
+        let _place = self.remote_calls.take(control.owner()).await;
+        remote(control, cluster)
+            .await?
+            .incarnation(namespace)
+            .await
+            .map_err(unreached)
+    }
+
     async fn make_topic(
         &self,
         control: &Control,

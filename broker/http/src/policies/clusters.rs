@@ -1,17 +1,27 @@
 //! The routes for the clusters of a namespace and of a topic.
 
 use crate::body::{self, RequestBody};
+use crate::params::Params;
 use crate::response::{self, ok};
 use crate::target::NamespacePath;
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use serde_json::json;
-use vela_control::geo::list_changes;
 use vela_control::geo::lists::ALLOWED;
+use vela_control::geo::{incarnations, list_changes};
 use vela_engine::metadata::cluster_list::OF_NAMESPACE;
 
-pub(super) async fn replication(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
+pub(super) async fn replication(
+    api: ApiState,
+    Path((tenant, name)): NamespacePath,
+    params: Params,
+) -> ApiResult {
     let stored = api.store.policies(&tenant, &name).await?;
+    if params.flag("incarnation") {
+        return Ok(response::value(&json!(
+            incarnations::own(&api, &format!("{tenant}/{name}")).await?
+        )));
+    }
     let own = json!([api.cluster.as_ref()]);
     Ok(response::value(stored.get(OF_NAMESPACE).unwrap_or(&own)))
 }

@@ -46,6 +46,7 @@ mod holes;
 mod idle_topics;
 mod inactive;
 mod inactive_empty;
+mod jobs;
 mod keep_alive;
 mod keepers;
 mod key_shared;

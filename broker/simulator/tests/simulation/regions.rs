@@ -1,5 +1,6 @@
 //! Geo-replication among whole brokers with their pumps.
 
+mod acknowledgments;
 mod backlogs;
 mod quotas;
 mod runs;

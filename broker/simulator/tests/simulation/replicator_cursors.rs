@@ -109,6 +109,7 @@ fn report(world: &mut World, state: ReplicatorState) {
         cluster,
         state,
         dropped: 0,
+        greeting: None,
     };
     world.request(1, Request::ReplicatorState(report));
     world.run_until_idle();

@@ -445,3 +445,117 @@ fn a_watcher_hears_of_the_topics_with_its_properties_and_not_of_their_layouts() 
         client.expect_silence(&mut world);
     }
 }
+
+#[test]
+fn producers_hear_of_a_seal_only_with_the_children() {
+    let world = &mut world();
+    let (mut old, mut new) = (
+        Client::producing(world, 0, PARENT),
+        Client::connect(world, 1),
+    );
+    world.terminate(PARENT).unwrap().unwrap();
+    old.send(world, 1, 0, "m");
+    new.say(world, &say::producer(PARENT, 1, 5, None));
+    world.pass(10_000, 500);
+    old.expect_silence(world);
+    new.expect_error(world, 5, ServerError::MetadataError);
+    new.say(world, &say::producer(PARENT, 1, 6, None));
+    new.expect_silence(world);
+    world.apply_metadata(RECORD, split_record());
+    assert_eq!(
+        old.send_error(world).error(),
+        ServerError::TopicTerminatedError
+    );
+    new.expect_error(world, 6, ServerError::TopicTerminatedError);
+}
+
+#[test]
+fn neither_a_delay_nor_a_cut_message_keeps_a_stream_on_a_sealed_segment() {
+    for shares in [false, true] {
+        let world = &mut world();
+        let (mut client, mut subscribe) = (
+            Client::producing(world, 0, PARENT),
+            at_latest(PARENT, false),
+        );
+        if shares {
+            subscribe.sub_type = SubType::KeyShared as i32;
+            subscribe.key_shared_meta = Some(say::buckets(vec![proto::IntRange {
+                start: 0,
+                end: 65_535,
+            }]));
+        }
+        client.subscribe_with(world, subscribe);
+        let delayed = proto::MessageMetadata {
+            deliver_at_time: Some(i64::MAX),
+            ..Default::default()
+        };
+        let cut = proto::MessageMetadata {
+            uuid: Some("u".into()),
+            chunk_id: Some(0),
+            num_chunks_from_msg: Some(2),
+            ..Default::default()
+        };
+        [delayed, cut]
+            .into_iter()
+            .for_each(|it| client.send_metadata(world, it, b"m"));
+        let got = client.receive(world, 1, 10);
+        split(world);
+        assert_eq!((got.len(), world.metadata(MARK)), (2, None));
+        assert_eq!(
+            client
+                .last_message_id(world, 1, 50)
+                .last_message_id
+                .entry_id,
+            0
+        );
+        client.ack_all(world, 1, &got[..1]);
+        assert!(world.metadata(MARK).is_some());
+    }
+}
+
+#[test]
+fn a_split_by_hand_keeps_a_fence_and_the_deletion_of_a_key() {
+    let format = Some(vela_log::Format::NEWEST);
+    let world = &mut World::new(WorldConfig {
+        format,
+        ..WorldConfig::default()
+    });
+    world.apply_metadata(RECORD, ScalableTopic::new(1, 4, 0).write());
+    let claim = |client: &mut Client, world: &mut World, topic: &str, id: u64| {
+        let mut command = say::producer(topic, id, id, None);
+        command
+            .producer
+            .as_mut()
+            .unwrap()
+            .set_producer_access_mode(proto::ProducerAccessMode::ExclusiveWithFencing);
+        client.say(world, &command);
+        client.next(world).command.producer_success?.topic_epoch
+    };
+    let [old, new] = &mut [0, 1].map(|core| Client::connect(world, core));
+    assert_eq!(
+        [claim(old, world, PARENT, 2), claim(new, world, PARENT, 2)],
+        [Some(0), Some(1)]
+    );
+    let name = vela_engine::name::TopicName::parse("t").unwrap();
+    let split = async |it: &vela_control::Control| {
+        vela_control::scalable::change(it, &name, None, Change::Split(0)).await
+    };
+    vela_simulator::control::call(world, split, |_| true)
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        [claim(new, world, LOW, 1), claim(old, world, LOW, 1)],
+        [Some(2), None]
+    );
+
+    new.publish_keyed(world, 0, "deleted", "");
+    world.expect_done(LOW, TopicRequest::Compact);
+    new.subscribe_with(
+        world,
+        proto::CommandSubscribe {
+            read_compacted: Some(true),
+            ..say::reader(LOW, "r", 1, 9)
+        },
+    );
+    assert_eq!(new.receive_texts(world, 1, 10), [""]);
+}

@@ -11,7 +11,7 @@ mod send;
 
 pub(crate) use self::channel::is_followed;
 pub(crate) use self::channel::{expect_first, follow_created, follow_listed};
-pub(crate) use self::send::mark_unsent;
+pub(crate) use self::send::{mark_unsent, send_again};
 
 use crate::jobs::{Failures, JobReport};
 use crate::{Control, Result};

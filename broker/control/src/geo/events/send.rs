@@ -44,6 +44,28 @@ pub(crate) async fn mark_unsent(
     Ok(())
 }
 
+/// Marks the global policies of a namespace that were sent or received before. They keep their times, so later ones still win.
+pub(crate) async fn send_again(control: &Control, namespace: &str) -> Result<()> {
+    for domain in vela_metadata::keys::DOMAINS {
+        let prefix = vela_metadata::Table::TopicPolicies.below(format!("{domain}/{namespace}"));
+        let mut all = control.store.list(prefix).await?;
+        all.retain(|(_, it)| Version::of(&crate::store::document(it)).at_ms > 0);
+        for (key, _) in all {
+            let _changing = control.lock().await?;
+            if let Some(mut document) = control.store.document(key.clone()).await? {
+                let version = Version::of(&document);
+                Version {
+                    is_unsent: version.at_ms > 0,
+                    ..version
+                }
+                .store(&mut document);
+                control.store.admitted().set(key, document).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Publishes the global policies of these topics of a namespace, and removes their marks.
 pub(crate) async fn publish(
     control: &Control,

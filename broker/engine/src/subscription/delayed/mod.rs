@@ -70,6 +70,8 @@ struct Active {
     queue: Queue,
     reader: reading::Reader,
     renewal: bookmark::Renewal,
+    /// Entries are overdue that are not in memory or not yet promoted, and new ones of their keys must not overtake them.
+    holds_new: bool,
 }
 
 /// The delayed entries of one subscription. All times are milliseconds since the Unix epoch.
@@ -101,6 +103,17 @@ impl Delayed {
     /// No waiting entry is due before this time.
     pub(crate) fn next_time(&self) -> Option<u64> {
         self.queue()?.next_time()
+    }
+
+    #[inline]
+    pub(super) fn holds_new(&self) -> bool {
+        self.active.as_ref().is_some_and(|it| it.holds_new)
+    }
+
+    /// Whether an entry up to this position is known to wait.
+    pub(crate) fn waits_within(&self, last: Position) -> bool {
+        self.queue()
+            .is_some_and(|it| it.positions().any(|at| at <= last))
     }
 
     /// Entries that are due and not dispatched.

@@ -80,6 +80,10 @@ pub(crate) fn read_on(
     }
     queue.promote(rule, now.wall_ms, |at| waits(sub, log.state, at));
     let work = usize::from(refills) * rule.step() + queue.due().len() - due;
+    let is_overdue = queue
+        .next_time()
+        .is_some_and(|at| at <= rule.due(now.wall_ms));
+    active.holds_new = is_overdue && sub.dispatcher.keys().is_some();
     sub.delayed.active = Some(active);
     work
 }

@@ -27,7 +27,7 @@ impl DispatchPass<'_, '_> {
         if let Some(due) = due {
             return Some((due, Source::Due));
         }
-        if !unblocks {
+        if !unblocks || self.sub.delayed.holds_new() {
             return None;
         }
         if let Some(view) = self.log.view

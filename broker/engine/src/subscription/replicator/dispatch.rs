@@ -27,7 +27,12 @@ const SUBSCRIPTION_MARKERS: RangeInclusive<i32> = 10..=13;
 
 /// What an entry's metadata says about sending it to one cluster.
 pub(crate) enum Verdict {
-    Travels { messages: u32, published_ms: u64 },
+    Travels {
+        messages: u32,
+        published_ms: u64,
+        due_ms: u64,
+        is_marker: bool,
+    },
     Stays,
     Unreadable,
 }
@@ -46,6 +51,8 @@ pub(crate) fn judge(data: &[u8], cluster: &str) -> Verdict {
         true => Verdict::Travels {
             messages: count.unsigned_abs(),
             published_ms: metadata.publish_time,
+            due_ms: metadata.deliver_at_time.unwrap_or(0).max(0).cast_unsigned(),
+            is_marker: metadata.marker_type.is_some(),
         },
         false => Verdict::Stays,
     }
@@ -103,7 +110,7 @@ impl Pass<'_> {
                 return false;
             };
             if let Some(data) = stored
-                && let Some((messages, published_ms)) =
+                && let Some((messages, published_ms, is_marker)) =
                     self.select(position, &data, &replicator.cluster)
             {
                 let Some(reader) = self.taker(reader) else {
@@ -113,6 +120,9 @@ impl Pass<'_> {
                 self.follow(replicator);
                 replicator.note_in_flight(position, published_ms);
                 replicator.count(messages, data.len(), self.now);
+                if !is_marker {
+                    replicator.target.sent_message(position);
+                }
                 self.send(reader, position, data);
             }
             self.sub.read = position;
@@ -165,16 +175,27 @@ impl Pass<'_> {
         None
     }
 
-    /// The number of messages and the publish time of an entry that is to be sent.
-    fn select(&mut self, at: Position, data: &[u8], cluster: &str) -> Option<(u32, u64)> {
+    /// The number of messages and the publish time of an entry that is to be sent, and whether it is a marker.
+    fn select(&mut self, at: Position, data: &[u8], cluster: &str) -> Option<(u32, u64, bool)> {
         match judge(data, cluster) {
-            Verdict::Travels { published_ms, .. } if published_ms < self.expired_before_ms => {
+            Verdict::Travels {
+                published_ms,
+                due_ms,
+                is_marker,
+                ..
+            } if !is_marker
+                && published_ms < self.expired_before_ms
+                && (due_ms < self.expired_before_ms
+                    || !self.cx.settings.ttl_from_delivery_time) =>
+            {
                 self.sub.expired.add(1, self.now.ms);
             }
             Verdict::Travels {
                 messages,
                 published_ms,
-            } => return Some((messages, published_ms)),
+                is_marker,
+                ..
+            } => return Some((messages, published_ms, is_marker)),
             Verdict::Stays => {}
             Verdict::Unreadable => {
                 if let Content::Hidden(why) = content(data, Hashed::Nothing) {

@@ -1,6 +1,7 @@
 //! What a subscription has in addition if it is the replicator of its topic to another cluster.
 
 pub(crate) mod dispatch;
+pub(crate) mod target;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ pub(crate) struct Replicator {
     /// Whether the topic's list names the cluster. If not, nothing is sent, and the replicator is about to be deleted.
     pub(crate) is_listed: bool,
     pub(crate) has_timer: bool,
+    pub(crate) target: target::Target,
     /// It was just created, and the pump has not reported on it.
     is_new: bool,
     /// The pump's last report, and since when on the wall clock the replicator is connected or waits.
@@ -59,6 +61,7 @@ impl Replicator {
             cluster: cluster.into(),
             is_listed: false,
             has_timer: false,
+            target: target::Target::default(),
             is_new: false,
             state: None,
             ahead: Ahead::Unknown,
@@ -78,6 +81,11 @@ impl Replicator {
     /// The pump's last report, and since when on the wall clock the replicator is connected or waits.
     pub(crate) fn state(&self) -> Option<&(ReplicatorState, u64)> {
         self.state.as_ref()
+    }
+
+    /// Has it connect as a new one does.
+    pub(crate) fn renew(&mut self) {
+        self.is_new = true;
     }
 
     /// Takes a report of the pump.

@@ -9,8 +9,8 @@ use vela_log::idle::IdleTopic;
 use super::keepers;
 use crate::admin::QuotaKind;
 use crate::admin::diagnosis::{
-    Cause, Finding, Origin, Query, ReplicatorCause, STOPPED_MS, ScalableCause, Severity, Subject,
-    Unit, Usage, Wait, without_segment,
+    Cause, Finding, JobCause, Origin, Query, ReplicatorCause, STOPPED_MS, ScalableCause, Severity,
+    Subject, Unit, Usage, Wait, without_segment,
 };
 use crate::authorization::Operation;
 use crate::commit::CommitLog;
@@ -28,6 +28,8 @@ use crate::topic::{Topic, migration};
 
 /// Topics, subscriptions and clients that one page examines, about.
 const PAGE_ITEMS: usize = 500;
+/// How long it is reported that delayed messages have expired, milliseconds.
+const EXPIRED_EARLY_MS: u64 = 86_400_000;
 
 /// One page of findings in the making.
 pub(crate) struct Diagnosis<'a> {
@@ -109,7 +111,17 @@ impl<'a> Diagnosis<'a> {
             let is_old = |wait: &Wait| wait.since_ms + STOPPED_MS <= self.now.wall_ms;
             let held = report::topic_wait(topic, self.now);
             let held = held.filter(|wait| !filter.is_empty() || is_old(wait));
-            self.report(Vec::from_iter(held), false, || subject(topic));
+            let expired = topic
+                .counters
+                .expired_early_ms
+                .filter(|ms| {
+                    ms + EXPIRED_EARLY_MS > self.now.wall_ms
+                        && !self.cx.settings.ttl_from_delivery_time
+                })
+                .map(|ms| Wait::new(Cause::Job(JobCause::ExpiredEarly), Severity::Slowed, ms));
+            self.report(held.into_iter().chain(expired).collect(), false, || {
+                subject(topic)
+            });
         }
         let start = Bound::Included(from.unwrap_or_default());
         for (name, key) in topic.sub_names.range::<str, _>((start, Bound::Unbounded)) {
@@ -420,7 +432,10 @@ impl<'a> Diagnosis<'a> {
         let wait = sub.replicator_wait(sub.survey(&topic.state, topic.readable(), now), now);
         let open = || report::topic_wait(topic, now).filter(|_| !filter.is_empty());
         self.report(
-            Vec::from_iter(wait.or_else(open)),
+            wait.or_else(open)
+                .into_iter()
+                .chain(crate::topic::replication::target::gap_wait(topic, sub))
+                .collect(),
             !filter.is_empty(),
             || Subject {
                 replicator: Some(cluster.to_owned()),

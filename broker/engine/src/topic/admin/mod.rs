@@ -13,8 +13,10 @@ use vela_log::Position;
 use super::consume::cursor;
 use super::ledgers::roll_policy;
 use super::lifetime::{offload, retention};
+use super::produce::heritage;
 use super::produce::terminate;
 use super::reads::{self, AdminRead, AfterSearch, PendingRead, unreadable};
+use super::replication::target;
 use super::{Topic, TopicContext, compaction, segment, transactions};
 use crate::admin::{Answer, CompactionStatus, Responder, SubscriptionRequest, TopicRequest};
 use crate::commit::BROKEN;
@@ -30,6 +32,8 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
         | TopicRequest::Stats { .. }
         | TopicRequest::InternalStats
         | TopicRequest::Usage
+        | TopicRequest::Heritage(_)
+        | TopicRequest::CompareTargets
         | TopicRequest::Subscriptions
         | TopicRequest::Transaction(_)
         | TopicRequest::Properties => (false, false),
@@ -47,6 +51,7 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
         | TopicRequest::Entry(_) => (true, false),
         TopicRequest::ClearBacklog
         | TopicRequest::Compact
+        | TopicRequest::Inherit(_)
         | TopicRequest::Offload(_)
         | TopicRequest::Unreadable(_)
         | TopicRequest::ExpireAll { .. } => (true, true),
@@ -108,6 +113,9 @@ pub(crate) fn handle(
         TopicRequest::Stats { .. } => Answer::Stats(Box::new(stats::of_topic(topic, cx))),
         TopicRequest::InternalStats => Answer::Internal(Box::new(stats::internal(topic, cx))),
         TopicRequest::Usage => Answer::Usage(segment::usage(topic, cx)),
+        TopicRequest::Heritage(from) => return heritage::report(topic, cx, responder, from),
+        TopicRequest::Inherit(it) => return heritage::inherit(topic, cx, responder, *it),
+        TopicRequest::CompareTargets => return target::compare(topic, cx, responder),
         TopicRequest::Subscriptions => Answer::Names(subscriptions::names(topic)),
         TopicRequest::Properties => Answer::Properties(properties::of(&topic.state)),
         TopicRequest::BacklogSize(after) => {
@@ -149,9 +157,8 @@ pub(crate) fn handle(
         TopicRequest::Entry(at) => return entry_at(topic, cx, responder, at),
         TopicRequest::Define(_) | TopicRequest::Delete { .. } | TopicRequest::Unload => {
             broken!("{request:?} of {} is its shard's to handle", topic.name);
-            Answer::Failed(
-                "the request was not handled; the broker's own log names the cause".into(),
-            )
+            let why = "the request was not handled; the broker's own log names the cause";
+            Answer::Failed(why.into())
         }
     };
     cx.engine.answer(responder, answer);
@@ -266,6 +273,7 @@ pub(super) fn finish_truncation(
     last: Position,
 ) {
     compaction::discard_view(topic, cx);
+    super::replicated_subscriptions::discarding(topic, cx, last);
     // Readers are moved too, as in Pulsar.
     for sub in topic.subs.keys(roles::any) {
         cursor::advance(topic, cx, sub, last);

@@ -122,17 +122,23 @@ fn handle_existing(
                 Err(text) => cx.engine.answer(responder, Answer::Conflict(text)),
             };
         }
-        SubscriptionRequest::Skip(0) => {}
+        SubscriptionRequest::Skip(0) => {
+            crate::topic::replication::target::dismiss_gap(topic, cx, key)
+        }
         SubscriptionRequest::Skip(count) => {
             let to = nth_unacked(topic, key, count).unwrap_or(topic.confirmed);
-            cursor::skip(topic, cx, key, to);
+            cursor::consuming(topic, cx, key, |topic, cx| cursor::skip(topic, cx, key, to));
         }
-        SubscriptionRequest::SkipAll => {
-            cursor::advance(topic, cx, key, topic.confirmed);
-        }
+        SubscriptionRequest::SkipAll => skip_all(topic, cx, key),
         SubscriptionRequest::ExpireTo(target) => expire_to(topic, cx, key, target),
     }
     topic.answer_after_commit(cx, responder, Answer::Done);
+}
+
+fn skip_all(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
+    cursor::consuming(topic, cx, key, |topic, cx| {
+        cursor::advance(topic, cx, key, Position::LATEST)
+    });
 }
 
 /// What a request would add to the topic, if it has to be admitted.
@@ -226,6 +232,7 @@ fn expire_to(
         true => start.min(topic.state.ledgers.prev(at)),
         false => start.max(at.min(topic.confirmed)),
     };
+    replicated_subscriptions::discarding(topic, cx, to);
     cursor::counting_expired(topic, cx, key, |topic, cx| {
         cursor::advance(topic, cx, key, to)
     });
@@ -262,7 +269,7 @@ pub(super) fn clear_backlogs(topic: &mut Topic, cx: &mut TopicContext<'_>, respo
         if sub.resetting {
             answer = busy(&sub.name);
         } else {
-            cursor::advance(topic, cx, key, Position::LATEST);
+            skip_all(topic, cx, key);
         }
     }
     topic.answer_after_commit(cx, responder, answer);
@@ -333,6 +340,7 @@ pub(crate) fn reset(
         return cx.engine.answer(responder, busy(name));
     }
     topic.disconnect_consumers(cx, key, None, Disconnect::Seek);
+    crate::topic::replication::target::reset(topic, cx, key, to);
     cursor::finish_seek(topic, cx, key, to, ack_set);
     topic.answer_after_commit(cx, responder, Answer::Done);
 }

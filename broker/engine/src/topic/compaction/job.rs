@@ -126,7 +126,8 @@ fn run_pass(
         Some(pass) => pass,
         None if !has_news => return Ok(job.target),
         none => {
-            let pass = Pass::begin(&mut step, *view, job.target, cx);
+            let keeps_deletions = crate::topic::segment::has_parents(cx, &topic.name);
+            let pass = Pass::begin(&mut step, *view, job.target, keeps_deletions, cx);
             none.insert(Box::new(pass.map_err(Pause::Failed)?))
         }
     };

@@ -190,25 +190,25 @@ pub(crate) fn discard_view(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 #[cold]
 pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     job::poll(topic, cx);
-    let key = topic.key;
-    let (subs, mut log) = topic.subscriptions(cx.commits);
-    let Some(view) = log.view else {
+    let (Some(view), mut lagging) = (topic.view().copied(), Vec::new()) else {
         return;
     };
-    let (mut moved, mut again) = (false, false);
-    for sub in subs.values_mut(roles::any) {
-        sub.meet_view(log.state, view);
-        if !sub.lags() {
-            continue;
-        }
-        moved = true;
-        if sub.catch_up(&mut log, view) {
-            log.commits.readers.insert(key);
-        } else {
-            again |= sub.lags();
-        }
+    let (subs, log) = topic.subscriptions(cx.commits);
+    for (key, sub) in subs.iter_mut(roles::any) {
+        sub.meet_view(log.state, &view);
+        lagging.extend(sub.lags().then_some(key));
     }
-    if moved {
+    let (own, mut again) = (topic.key, false);
+    for &key in &lagging {
+        super::consume::cursor::consuming(topic, cx, key, |topic, cx| {
+            let (subs, mut log) = topic.subscriptions(cx.commits);
+            match subs[key].catch_up(&mut log, &view) {
+                true => _ = log.commits.readers.insert(own),
+                false => again |= subs[key].lags(),
+            }
+        });
+    }
+    if !lagging.is_empty() {
         topic.trim(cx.commits, cx.now);
     }
     if again {

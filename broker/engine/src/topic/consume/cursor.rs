@@ -73,10 +73,29 @@ pub(crate) fn finish_seek(
     ack_set: &[i64],
 ) {
     replicated_subscriptions::cursor_reset(topic, cx, key);
-    let (subs, mut log) = topic.subscriptions(cx.commits);
-    subs[key].seek(&mut log, to, ack_set);
+    topic
+        .reads
+        .retain(|it| !matches!(it, reads::PendingRead::CutChunks(of, _) if *of == key));
+    consuming(topic, cx, key, |topic, cx| {
+        let (subs, mut log) = topic.subscriptions(cx.commits);
+        subs[key].seek(&mut log, to, ack_set);
+    });
     topic.count_unacked(cx, key);
     end_seek(topic, cx, key);
+}
+
+/// Moves a cursor for an application or an operator: what it passes counts as acknowledged in other clusters too.
+pub(crate) fn consuming(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    change: impl FnOnce(&mut Topic, &mut TopicContext<'_>),
+) {
+    let consumption = replicated_subscriptions::Consumption::begin(topic, cx, key, true);
+    change(topic, cx);
+    if let Some(it) = consumption {
+        it.end(topic, cx, []);
+    }
 }
 
 /// Ends a seek, done or not.
@@ -166,6 +185,7 @@ pub(crate) fn expire(
     if to <= topic.subs[key].mark_delete(&topic.state) {
         return false;
     }
+    replicated_subscriptions::discarding(topic, cx, to);
     counting_expired(topic, cx, key, |topic, cx| {
         let (subs, mut log) = topic.subscriptions(cx.commits);
         subs[key].keep_view(&mut log);
@@ -209,6 +229,7 @@ pub(crate) fn discard_backlogs(
     to: Position,
     mut count: impl FnMut(&mut Subscription, u64),
 ) {
+    replicated_subscriptions::discarding(topic, cx, to);
     let (subs, mut log) = topic.subscriptions(cx.commits);
     let (to, mut moved) = (to.min(log.confirmed), Vec::new());
     for (key, sub) in subs.iter_mut(roles::with_backlog) {

@@ -14,6 +14,7 @@ use crate::subscription::{Log, Subscription, memory, recall, redeliveries, roles
 use crate::timers::{Timer, Timers, TopicTimer};
 use crate::topic::compaction::view_of;
 use crate::topic::produce::terminate;
+use crate::topic::replicated_subscriptions::Consumption;
 use crate::topic::replication::reading;
 use crate::topic::{Topic, TopicContext, non_persistent};
 
@@ -45,13 +46,16 @@ fn set_delay_timer(
     }
 }
 
-/// Has a subscription measured again later, if it is paused or has leftovers.
+/// Has a subscription measured again later, if it is paused or has leftovers. Its trials end by a timer too.
 fn set_memory_timer(
     sub: &mut Subscription,
     (topic, key): (TopicKey, SubscriptionKey),
     timers: &mut Timers,
     now_ms: u64,
 ) {
+    if let Some(at) = sub.losses.as_mut().and_then(|it| it.start_timer(now_ms)) {
+        timers.set(at, Timer::Topic(topic, TopicTimer::Trials(key)));
+    }
     if let Some(at) = sub.memory.start_timer(!sub.consumers.is_empty(), now_ms) {
         timers.set(at, Timer::Topic(topic, TopicTimer::SubscriptionMemory(key)));
     }
@@ -79,8 +83,8 @@ impl Topic {
         let readable = self.readable();
         let state = self.state.change(&mut cx.commits.checkpoint);
         for (key, sub) in self.subs.iter_mut(roles::any) {
-            if !which(key) || sub.resetting || sub.consumers.is_empty() || !roles::visible(sub.role)
-            {
+            let waits = sub.resetting || sub.awaits_acks || sub.consumers.is_empty();
+            if !which(key) || waits || !roles::visible(sub.role) {
                 continue;
             }
             let key = (self.key, key);
@@ -255,11 +259,18 @@ impl Topic {
                 .add(ids.len() as u64, cx.now.ms);
             return None;
         }
+        let consumption = match self.replicated_subscriptions {
+            Some(_) => Consumption::begin(self, cx, key, cumulative).map(Box::new),
+            None => None,
+        };
         let (subs, mut log) = self.subscriptions(cx.commits);
         let sub = &mut subs[key];
         let done = sub.ack(cx.engine, &mut log, consumer, ids, cumulative, cx.now);
         if sub.memory.is_stale() {
             self.charge_subscription(cx, key);
+        }
+        if let Some(it) = consumption {
+            it.end(self, cx, ids.iter().map(|id| id.position));
         }
         if done.trims {
             self.trim(cx.commits, cx.now);
@@ -306,6 +317,16 @@ impl Topic {
         let resumes = memory::measure(sub, &self.state, &cx.engine.account, &self.name);
         set_memory_timer(sub, (self.key, key), cx.timers, cx.now.ms);
         if resumes {
+            self.mark_dirty(cx.dirty);
+        }
+    }
+
+    /// The subscription may have been deleted.
+    pub(crate) fn on_trial_timer(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
+        if let Some(sub) = self.subs.find_mut(key) {
+            sub.losses.iter_mut().for_each(|it| it.end_timer());
+            sub.unblock(cx.engine, None);
+            self.charge_subscription(cx, key);
             self.mark_dirty(cx.dirty);
         }
     }

@@ -303,6 +303,12 @@ impl Topic {
         mark_delete: Position,
         properties: &[(String, String)],
     ) -> SubscriptionKey {
+        replicated_subscriptions::unconsumed::starting(
+            self,
+            cx,
+            self.state.next_cursor,
+            mark_delete,
+        );
         let cursor = self.create_cursor(cx, name, mark_delete, properties);
         let sub = Subscription::new(name, CursorRole::named(name), Some(cursor), mark_delete);
         self.insert_subscription(cx, sub)
@@ -478,6 +484,7 @@ impl Topic {
                 cursor,
             });
             state.delete_cursor(cursor);
+            replicated_subscriptions::unconsumed::forget(self, cx, cursor);
             self.footprint
                 .replace(before, Size::of(self, &self.subs[key]));
         }

@@ -47,6 +47,7 @@ pub(crate) fn poll(
     }
     let progress = search.poll(topic, cx);
     if let (Progress::Done, Some(to)) = (progress, search.old) {
+        search.note_early_expiry(topic, cx);
         let now_ms = cx.now.ms;
         cursor::discard_backlogs(topic, cx, to, |sub, entries| {
             sub.expired.add(entries, now_ms)

@@ -287,6 +287,9 @@ pub(crate) fn poll(
             return Progress::Waiting;
         }
         note_age(topic, Some(running));
+        if evicts_at(topic, QuotaKind::Age).is_some() {
+            running.note_early_expiry(topic, cx);
+        }
         *search = None;
     }
     if !measure(topic, cx.commits) || evict(topic, cx, QuotaKind::Size) == Progress::Waiting {

@@ -13,6 +13,7 @@ use crate::name::TopicName;
 use crate::subscription::roles;
 use crate::time::Now;
 use crate::topic::ledgers::roll_policy;
+use crate::topic::replicated_subscriptions::by_origin;
 use crate::topic::{Topic, TopicContext};
 
 /// How long a closed ledger stays in a topic without subscriptions, milliseconds: a first subscriber finds what was
@@ -116,7 +117,9 @@ pub(crate) fn purgeable(topic: &Topic, commits: &CommitLog, cx: &Context, now: N
         return Position::EARLIEST;
     }
     let read = readers::passed(topic, commits.disk.purges_unread(now.ms), now);
-    let through = left_to_cursors(topic, cx).min(read);
+    let through = left_to_cursors(topic, cx)
+        .min(read)
+        .min(by_origin::purgeable(topic));
     match retention.keeps(0, 0) {
         true => through.min(last_beyond(ledgers, retention, now)),
         false => through,

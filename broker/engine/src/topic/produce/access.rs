@@ -18,6 +18,9 @@ const EPOCH: &str = "pulsar.topic.epoch";
 /// Producers that may wait for one topic; more are refused.
 pub(super) const MAX_QUEUED: usize = 1000;
 
+/// Fenced connections that a segment remembers. Then it forgets the oldest.
+const FENCED_MAX: usize = 16;
+
 /// The state of a topic's access.
 #[derive(Default)]
 pub(crate) struct Access {
@@ -25,6 +28,10 @@ pub(crate) struct Access {
     pub(crate) epoch: Option<u64>,
     /// The connected producer has exclusive access.
     pub(super) exclusive: bool,
+    /// On a segment: the addresses of the last connections whose producers were fenced.
+    pub(super) fenced: Vec<String>,
+    /// Those of them that were fenced on an earlier segment. Their clients claim this one without an epoch.
+    pub(super) barred: Vec<String>,
     /// Producers that wait for exclusive access, in order of arrival. Their `name` is set.
     pub(crate) queue: VecDeque<(ClientRef, Box<OpenProducer>)>,
 }
@@ -89,6 +96,23 @@ impl Access {
         }
     }
 
+    pub(super) fn note_fenced(&mut self, open: &OpenProducer) {
+        if open.topic.segment().is_some() && open.access != AccessMode::Shared {
+            self.add_fenced(open.address.clone());
+        }
+    }
+
+    fn add_fenced(&mut self, address: String) {
+        self.fenced.retain(|it| *it != address);
+        self.fenced.push(address);
+        self.fenced
+            .drain(..self.fenced.len().saturating_sub(FENCED_MAX));
+    }
+
+    pub(super) fn bars(&self, open: &OpenProducer) -> bool {
+        open.access != AccessMode::Shared && self.barred.contains(&open.address)
+    }
+
     /// The epoch of a producer that gets exclusive access, and had the epoch `asked` before.
     fn next_epoch(&self, asked: Option<u64>) -> Result<u64, (ServerError, String)> {
         match (asked, self.epoch) {
@@ -105,10 +129,30 @@ impl Access {
 /// Gives the topic's one producer exclusive access in this epoch.
 pub(super) fn begin_epoch(topic: &mut Topic, commits: &mut CommitLog, epoch: u64) {
     topic.access.exclusive = true;
+    store_epoch(topic, commits, epoch);
+}
+
+fn store_epoch(topic: &mut Topic, commits: &mut CommitLog, epoch: u64) {
     if topic.access.epoch.replace(epoch) != Some(epoch) && topic.is_persistent() {
         let state = topic.state.change(&mut commits.checkpoint);
         commits.set_property(state, EPOCH, epoch.to_string().as_bytes());
     }
+}
+
+/// Continues the epoch and the fences of a segment's parent.
+pub(super) fn inherit(
+    topic: &mut Topic,
+    commits: &mut CommitLog,
+    epoch: Option<u64>,
+    fenced: Vec<String>,
+) {
+    if let Some(epoch) = epoch.filter(|it| Some(*it) > topic.access.epoch) {
+        store_epoch(topic, commits, epoch);
+    }
+    fenced
+        .into_iter()
+        .for_each(|it| topic.access.add_fenced(it));
+    topic.access.barred.clone_from(&topic.access.fenced);
 }
 
 /// Makes a producer wait for exclusive access.
@@ -158,6 +202,10 @@ pub(super) fn fence_producers(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         topic.name
     );
     refuse_queued(topic, cx, ServerError::ProducerFenced, &text);
+    topic
+        .producers
+        .values()
+        .for_each(|it| topic.access.note_fenced(&it.open));
     topic.close_producers(cx, false, |_| true);
 }
 

@@ -9,7 +9,7 @@
 //! message only the last chunk counts.
 //!
 //! `brokerDeduplicationMaxNumberOfProducers` bounds the producers that are remembered. One more replaces the one that
-//! has been inactive the longest, and is refused if all are connected.
+//! has been inactive the longest, among those with generated names first. It is refused if all are connected.
 
 use std::ops::RangeInclusive;
 
@@ -105,11 +105,12 @@ pub(super) fn register(
     let (settings, commits) = (&cx.engine.settings, &mut *cx.commits);
     if let Some(id) = topic.state.sequences.find(name) {
         topic.inactive_producers.take(commits, &mut topic.state, id);
+        super::heritage::forget_end(topic, commits, id);
         return Some(id);
     }
     let max = settings.broker_deduplication_max_number_of_producers;
     while topic.state.sequences.len() >= max.max(1) as usize {
-        let (_, longest) = topic.inactive_producers.first()?;
+        let longest = topic.inactive_producers.expendable(cx.now.ms)?;
         if let Some(gone) = forget(topic, commits, longest) {
             let subject = format_args!("{} of {}", gone.name, topic.name);
             let lapses = &mut cx.engine.counters.lapses;
@@ -139,6 +140,7 @@ fn forget(topic: &mut Topic, commits: &mut CommitLog, producer: SequenceId) -> O
     topic
         .inactive_producers
         .take(commits, &mut topic.state, producer);
+    super::heritage::forget(topic, commits, producer);
     let state = topic.state.change(&mut commits.checkpoint);
     let gone = state.sequences.close(producer)?;
     commits.append(&Record::SequenceClosed {
@@ -151,7 +153,9 @@ fn forget(topic: &mut Topic, commits: &mut CommitLog, producer: SequenceId) -> O
 
 /// A producer is not connected: from now on it may be replaced, or forgotten after the timeout.
 pub(super) fn mark_inactive(topic: &mut Topic, cx: &mut TopicContext<'_>, id: SequenceId) {
-    topic.inactive_producers.put(id, cx.now.ms);
+    let is_generated =
+        super::inactive::is_generated(&topic.state, id, &cx.engine.settings.cluster_name);
+    topic.inactive_producers.put(id, is_generated, cx.now.ms);
     set_timer(topic, cx);
 }
 
@@ -195,9 +199,12 @@ pub(crate) fn switch(topic: &mut Topic, cx: &mut TopicContext<'_>, on: bool) {
             forget(topic, cx.commits, id);
         }
     }
-    topic
-        .inactive_producers
-        .load(cx.commits, &mut topic.state, cx.now.ms);
+    topic.inactive_producers.load(
+        cx.commits,
+        &mut topic.state,
+        &cx.engine.settings.cluster_name,
+        cx.now.ms,
+    );
     if topic.inactive_producers.first().is_some() {
         set_timer(topic, cx);
     }

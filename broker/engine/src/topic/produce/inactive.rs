@@ -5,7 +5,7 @@
 //! `left/NUMBER` of the topic, with its rank. Leaving itself writes nothing: ranks are stored with the next new name, or
 //! by the periodic check. A producer without one counts as connected until the start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Buf;
 use vela_log::{SequenceId, TopicState};
@@ -13,6 +13,8 @@ use vela_log::{SequenceId, TopicState};
 use crate::commit::{Checkpointed, CommitLog};
 
 const PROPERTY: &str = "left/";
+/// The time within which a client reconnects, milliseconds.
+const RECONNECT_MS: u64 = 60_000;
 
 fn property(id: SequenceId) -> String {
     format!("{PROPERTY}{id}")
@@ -28,6 +30,18 @@ fn stored_rank(state: &TopicState, id: SequenceId) -> Option<u64> {
     value.try_get_u64_le().ok()
 }
 
+/// Whether a name is that of the cluster with three or four numbers. No application starts again under such a one.
+pub(super) fn is_generated(state: &TopicState, id: SequenceId, cluster: &str) -> bool {
+    let numbers = state
+        .sequences
+        .name(id)
+        .and_then(|it| it.strip_prefix(cluster)?.strip_prefix('-'));
+    numbers.is_some_and(|it| {
+        (3..=4).contains(&it.split('-').count())
+            && it.split('-').all(|it| it.parse::<u64>().is_ok())
+    })
+}
+
 #[derive(Default, Debug)]
 pub(crate) struct InactiveProducers {
     /// The deadline of the periodic check, if it is set.
@@ -35,6 +49,8 @@ pub(crate) struct InactiveProducers {
     ranks: BTreeMap<SequenceId, u64>,
     /// By rank: since when each is known to be inactive, monotonic milliseconds.
     order: BTreeMap<u64, (u64, SequenceId)>,
+    /// The ranks of those whose names the broker has generated.
+    generated: BTreeSet<u64>,
     next_rank: u64,
     /// The ranks from here on are not in the log.
     unstored: u64,
@@ -42,13 +58,19 @@ pub(crate) struct InactiveProducers {
 
 impl InactiveProducers {
     /// Adds all producers of a topic that was loaded. Their timeouts begin anew, since none could connect meanwhile.
-    pub(super) fn load(&mut self, commits: &mut CommitLog, state: &mut Checkpointed, now_ms: u64) {
+    pub(super) fn load(
+        &mut self,
+        commits: &mut CommitLog,
+        state: &mut Checkpointed,
+        cluster: &str,
+        now_ms: u64,
+    ) {
         let known = state.sequences.expiring();
         let mut known: Vec<_> = known.map(|id| (stored_rank(state, id), id)).collect();
         known.sort_unstable_by_key(|(rank, id)| (rank.is_none(), *rank, *id));
         for (rank, id) in known {
             self.next_rank = self.next_rank.max(rank.unwrap_or(0));
-            self.put(id, now_ms);
+            self.put(id, is_generated(state, id, cluster), now_ms);
             if rank.is_some() {
                 self.unstored = self.next_rank;
             }
@@ -65,11 +87,14 @@ impl InactiveProducers {
     }
 
     /// A producer has left.
-    pub(super) fn put(&mut self, id: SequenceId, now_ms: u64) {
+    pub(super) fn put(&mut self, id: SequenceId, is_generated: bool, now_ms: u64) {
         if let Some(before) = self.ranks.insert(id, self.next_rank) {
             self.order.remove(&before);
+            self.generated.remove(&before);
         }
         self.order.insert(self.next_rank, (now_ms, id));
+        self.generated
+            .extend(is_generated.then_some(self.next_rank));
         self.next_rank = self.next_rank.saturating_add(1);
     }
 
@@ -82,6 +107,7 @@ impl InactiveProducers {
     ) {
         if let Some(rank) = self.ranks.remove(&id) {
             self.order.remove(&rank);
+            self.generated.remove(&rank);
             if rank < self.unstored {
                 set_property(commits, state, &property(id), &[]);
             }
@@ -99,6 +125,20 @@ impl InactiveProducers {
     /// Since when each is inactive, by rank.
     pub(crate) fn times(&mut self) -> impl Iterator<Item = &mut u64> {
         self.order.values_mut().map(|(since, _)| since)
+    }
+
+    /// The one to forget for a new producer: the first with a generated name, or else the first.
+    pub(super) fn expendable(&self, now_ms: u64) -> Option<SequenceId> {
+        let generated = self
+            .generated
+            .first()
+            .and_then(|rank| self.order.get(rank).copied());
+        // Among many names of applications, one that has just left may be about to reconnect and repeat.
+        let are_many = 10 * self.generated.len() >= self.order.len();
+        generated
+            .filter(|it| are_many || it.0 + RECONNECT_MS <= now_ms)
+            .or(self.first())
+            .map(|it| it.1)
     }
 
     /// Since when the producer that left first is inactive, and its number.

@@ -120,6 +120,40 @@ impl Mark {
     }
 }
 
+/// The last entry of its source's present topic that a mark has, and the stamp of its ledger.
+pub(super) fn end(state: &TopicState, id: SequenceId) -> Option<(Position, u64)> {
+    let Mark(runs) = Mark::of(state, id);
+    let topic = runs.last()?.stamp;
+    let stored = runs
+        .iter()
+        .filter(|it| is_same_topic(it.stamp, topic) && it.last >= it.first.entry);
+    stored
+        .map(|it| (Position::new(it.first.ledger, it.last), it.stamp))
+        .max()
+}
+
+fn all(state: &TopicState) -> impl Iterator<Item = (&str, SequenceId)> {
+    state
+        .sequences
+        .iter()
+        .filter_map(|(id, it)| Some((Replicator::source(it.name.strip_prefix(MARK_PREFIX)?)?, id)))
+}
+
+/// [`end`] for each cluster that has a mark.
+pub(crate) fn ends(state: &TopicState) -> impl Iterator<Item = (&str, Position, u64)> {
+    all(state).filter_map(|(cluster, id)| end(state, id).map(|(at, stamp)| (cluster, at, stamp)))
+}
+
+/// The cluster, the first and the last entry, and the stamp of each run.
+pub(crate) fn runs(state: &TopicState) -> impl Iterator<Item = (&str, Position, i64, u64)> {
+    all(state).flat_map(|(cluster, id)| {
+        Mark::of(state, id)
+            .0
+            .into_iter()
+            .map(move |it| (cluster, it.first, it.last, it.stamp))
+    })
+}
+
 /// Finds or creates the mark of a replicator. `None` if the topic remembers too many producers.
 pub(super) fn register(
     topic: &mut Topic,

@@ -5,6 +5,7 @@ pub(super) mod dedup;
 mod entry_metadata;
 #[cfg(test)]
 mod faults;
+pub(super) mod heritage;
 pub(super) mod inactive;
 pub(super) mod marks;
 mod overlap;
@@ -24,11 +25,15 @@ use super::lifetime::quota;
 use super::{Topic, TopicContext, segment};
 use crate::context::Context;
 use crate::keys::ProducerKey;
-use crate::message::{ClientEvent, ClientRef, OpenProducer, OpenSchema, SessionRef};
+use crate::message::{
+    ClientEvent, ClientRef, OpenProducer, OpenSchema, SendId, SessionRef, ToSession,
+};
 use crate::meter::{Meter, Traffic};
 use crate::schema::SchemaId;
 use crate::schema::registry::policy;
 use crate::schema::request::SchemaQuery;
+
+pub(super) use self::replicator::parse_position;
 
 /// A connected producer.
 #[derive(Debug)]
@@ -48,6 +53,8 @@ pub(super) struct Producer {
     draining: bool,
     /// It has begun or continued the last run of its [mark](marks).
     has_run: bool,
+    /// SENDs to a sealed segment, whose errors wait for its children. The session bounds them as unanswered ones.
+    withheld: Vec<SendId>,
     /// Its number among the topic's sequences, with deduplication or a mark.
     sequence: Option<SequenceId>,
     pub(super) transaction: Option<Box<super::transactions::participant::LastTransaction>>,
@@ -89,6 +96,20 @@ impl Topic {
         client: ClientRef,
         mut open: Box<OpenProducer>,
     ) {
+        if let Some(error) =
+            terminate::awaits_children(self, cx.engine).then(|| terminate::no_children(self))
+        {
+            return (cx.clients).await_metadata(
+                cx.timers,
+                cx.now,
+                client,
+                Opening::Producer(open),
+                error,
+            );
+        }
+        if open.topic_epoch.is_some() && open.topic_epoch < self.access.epoch {
+            self.access.note_fenced(&open);
+        }
         if let Err(error) = self.check_producer_policies(cx, &open) {
             return refuse(cx, client, open, error);
         }
@@ -118,10 +139,10 @@ impl Topic {
             (Err(error), _) => return refuse(cx, client, open, error),
             (Ok(verdict), _) => verdict,
         };
-        if let Err(error) = self.check_address(cx.engine, &open) {
-            return refuse(cx, client, open, error);
-        }
-        match self.subscribe_initially(cx, &open) {
+        match self
+            .check_address(cx.engine, &open)
+            .and_then(|()| self.subscribe_initially(cx, &open))
+        {
             Ok(None) => {}
             Ok(Some(error)) => {
                 return (cx.clients).await_metadata(
@@ -134,6 +155,17 @@ impl Topic {
             }
             Err(error) => return refuse(cx, client, open, error),
         }
+        self.grant(cx, client, open, verdict);
+    }
+
+    /// Gives a producer that has passed all checks its access, or its place in the queue.
+    fn grant(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        client: ClientRef,
+        mut open: Box<OpenProducer>,
+        verdict: Verdict,
+    ) {
         if open.name.is_none() {
             open.user_named = false;
             open.name = Some(self.generate_name(cx));
@@ -217,6 +249,12 @@ impl Topic {
         Ok(())
     }
 
+    /// An operator says that the fenced producers of a segment are gone.
+    pub(crate) fn forget_fenced(&mut self) {
+        self.access.fenced.clear();
+        self.access.barred.clear();
+    }
+
     /// Connected producers that are not replicators.
     pub(super) fn publishers(&self) -> usize {
         self.producers
@@ -239,6 +277,13 @@ impl Topic {
                 format!("Topic {} was terminated", self.name),
             ));
         }
+        if self.access.bars(open) {
+            let text = format!(
+                "A producer of this client was fenced on {}: only a new client can take the topic back",
+                self.name.scalable()
+            );
+            return Err((ServerError::ProducerFenced, text));
+        }
         let verdict = self
             .access
             .decide(open.access, open.topic_epoch, self.producers.len());
@@ -260,7 +305,7 @@ impl Topic {
         let from = host(&open.address);
         let producers = self.producers.values();
         let same = producers.filter(|producer| host(&producer.open.address) == from);
-        if limit == 0 || same.count() < limit as usize {
+        if limit == 0 || open.replicator.is_some() || same.count() < limit as usize {
             return Ok(());
         }
         let text = format!(
@@ -324,14 +369,15 @@ impl Topic {
         };
         if let Some(epoch) = epoch {
             access::begin_epoch(self, cx.commits, epoch);
+            self.access.fenced.retain(|it| *it != open.address);
         }
         // What is stored under a replicator's name is a source position, not a sequence id.
         let own = sequence.filter(|_| open.replicator.is_none());
         let opened = ClientEvent::ProducerOpened {
             request_id: open.request_id,
-            name: name.clone(),
+            name: replicator::answered_name(self, cx, (&name, &open), sequence),
             last_sequence_id: own
-                .and_then(|id| self.state.sequences.highest(id))
+                .map(|id| heritage::highest(self, id))
                 .or(open.has_stamps().then_some(STAMPS_ACCEPTED))
                 .unwrap_or(-1),
             schema_version: match open.schema {
@@ -350,6 +396,7 @@ impl Topic {
             failed: false,
             draining: false,
             has_run: false,
+            withheld: Vec::new(),
             transaction: None,
             sequence,
             open,
@@ -366,6 +413,10 @@ impl Topic {
             self.producer_names.remove(&producer.name);
         }
         cx.clients.remove(producer.client);
+        for &send in &producer.withheld {
+            cx.engine
+                .post_to_session(send.client.session, ToSession::SendIgnored { send });
+        }
         if let Some(id) = producer.sequence.filter(|_| !producer.open.has_stamps()) {
             dedup::mark_inactive(self, cx, id);
         }
@@ -420,7 +471,16 @@ impl Topic {
             producer.closing = request_id;
             return;
         }
-        let client = producer.client;
+        let (client, ended) = (
+            producer.client,
+            request_id
+                .and(producer.sequence)
+                .filter(|_| producer.open.user_named),
+        );
+        terminate::refuse_withheld(self, cx, key);
+        ended
+            .into_iter()
+            .for_each(|id| heritage::note_end(self, cx, id));
         self.remove_producer(cx, key);
         self.answer_close(cx, client, request_id);
         access::promote(self, cx);

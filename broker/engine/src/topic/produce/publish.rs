@@ -29,7 +29,7 @@ pub(super) const TOO_LARGE: Refusal = (
     ServerError::NotAllowedError,
     "the message is larger than the log takes: maxMessageSize is smaller than it",
 );
-const TERMINATED: Refusal = (
+pub(super) const TERMINATED: Refusal = (
     ServerError::TopicTerminatedError,
     "the topic was terminated",
 );
@@ -37,7 +37,7 @@ const TERMINATED: Refusal = (
 impl Limits {
     /// Why the topic's policies refuse an entry, if they do.
     #[inline]
-    pub(crate) fn refusal(&self, kind: SendKind, data: &[u8]) -> Option<Refusal> {
+    pub(crate) fn refusal(&self, kind: SendKind, data: &[u8], is_copy: bool) -> Option<Refusal> {
         if !self.encryption && self.delay_ms == 0 && self.message_size == 0 {
             return None;
         }
@@ -49,10 +49,14 @@ impl Limits {
         if self.encryption && metadata.is_none_or(plain) {
             return Some((ServerError::MetadataError, "Messages must be encrypted"));
         }
+        // What its source has taken under the same limit must fit.
+        let source = metadata
+            .and_then(|view| view.replicated_from)
+            .filter(|_| is_copy);
         if self.message_size > 0
             && kind != SendKind::Chunk
             && metadata.is_none_or(|view| view.marker_type.is_none())
-            && data.len() > self.message_size as usize
+            && data.len() > self.message_size as usize + source.map_or(0, entry::replica_growth)
         {
             let text = "the message exceeds the maximum message size of its topic";
             return Some((ServerError::NotAllowedError, text));
@@ -134,10 +138,17 @@ impl Topic {
         }
         let (mut accepted, mut refused) = (Accepted::default(), false);
         let replicator = self.producers[producer].open.replicator;
+        if replicator.is_some()
+            && let Some(refusal) = replicator::rate_refusal(self, cx, producer, run)
+        {
+            run.iter()
+                .for_each(|it| self.refuse_send(cx, producer, it.send, refusal));
+            return replicator::close_if_failed(self, cx, producer);
+        }
         for publish in run {
             let stored = self.store(cx, producer, publish);
             let (send, stored) = match replicator {
-                Some(replicator) => replicator::answer(replicator, publish, stored),
+                Some(replicator) => replicator::answer(self, replicator, publish, stored),
                 None => (publish.send, stored),
             };
             match stored {
@@ -225,6 +236,12 @@ impl Topic {
         refusal: Refusal,
     ) {
         cx.engine.counters.publish_errors += 1;
+        if refusal == TERMINATED
+            && (super::terminate::awaits_children(self, cx.engine)
+                || !self.producers[key].withheld.is_empty())
+        {
+            return self.producers[key].withheld.push(send);
+        }
         let producer = &mut self.producers[key];
         producer.failed |=
             refusal.0 == ServerError::PersistenceError && refusal != replicator::NO_POSITION;
@@ -257,7 +274,11 @@ impl Topic {
                     .failed
                     .then(|| cx.commits.refusal().unwrap_or(AFTER_FAILED))
             })
-            .or_else(|| self.limits.as_ref()?.refusal(publish.send.kind, sent))
+            .or_else(|| {
+                self.limits
+                    .as_ref()?
+                    .refusal(publish.send.kind, sent, replicated)
+            })
             .or_else(|| self.state.terminated.map(|_| TERMINATED))
             .or_else(|| cx.commits.refusal());
         refusal.map_or(Ok(()), Err)?;
@@ -276,7 +297,7 @@ impl Topic {
             None => Judgment::Plain,
             Some(_) if replicated => replicator::judge(self, cx, key, publish)?,
             Some(id) => {
-                let known = self.state.sequences.highest(id).unwrap_or(-1);
+                let known = super::heritage::highest(self, id);
                 dedup::judge_send(id, known, publish, cx.engine.settings.max_message_size)
             }
         };

@@ -9,17 +9,22 @@
 
 use vela_codec::entry::{Entry, SOURCE_POSITION};
 use vela_codec::replication::{MARKER_RECEIPT, stamp_of};
+use vela_limiter::TokenBucket;
 use vela_proto::ServerError;
 
 use super::dedup::{self, Judgment};
 use super::marks;
 use super::publish::Stored;
+use crate::admin::replication::{GREETING_WANTED, Greeting, SHARES_LINK, SLOWED};
 use crate::commit::CommitLog;
 use crate::keys::ProducerKey;
 use crate::lapses::Lapse;
+use crate::limits::nanos;
+use crate::message::OpenProducer;
 use crate::message::{Publish, Refusal, Replicator, SendId, SendKind};
 use crate::topic::footprint::Size;
 use crate::topic::ledgers::NOT_INDEXED;
+use crate::topic::replication::target;
 use crate::topic::{Topic, TopicContext};
 use vela_base::invariant::broken;
 use vela_log::{Position, Record, SequenceId};
@@ -45,7 +50,7 @@ const NO_MEMORY: Refusal = (
     "The broker is short of memory for the name of the message's original producer: see memoryLimit",
 );
 
-fn parse_position(value: &[u8]) -> Option<Position> {
+pub(crate) fn parse_position(value: &[u8]) -> Option<Position> {
     let (ledger, entry) = std::str::from_utf8(value).ok()?.split_once(':')?;
     let number = |text: &str| text.parse().ok().filter(|number: &i64| *number >= 0);
     Some(Position::new(number(ledger)?, number(entry)?))
@@ -56,14 +61,61 @@ fn is_marker(send: &SendId, entry: &Entry<'_>) -> bool {
     send.kind == SendKind::Marker || metadata.is_some_and(|view| view.marker_type.is_some())
 }
 
+/// The name in a producer's PRODUCER_SUCCESS.
+pub(super) fn answered_name(
+    topic: &Topic,
+    cx: &TopicContext<'_>,
+    (name, open): (&str, &OpenProducer),
+    mark: Option<SequenceId>,
+) -> String {
+    let is_wanted = open.offers(GREETING_WANTED) && target::is_allowed(cx.engine);
+    let Some(mark) = mark.filter(|_| is_wanted) else {
+        return name.to_owned();
+    };
+    let last = marks::end(&topic.state, mark).map(|it| it.0);
+    Greeting {
+        created_ms: Some(topic.state.created_ms),
+        last,
+    }
+    .after(name)
+}
+
+/// The refusal of entries for which the rate of their topic or its group would stop the connection of other topics.
+#[cold]
+pub(super) fn rate_refusal(
+    topic: &Topic,
+    cx: &TopicContext<'_>,
+    key: ProducerKey,
+    run: &[Publish],
+) -> Option<Refusal> {
+    let exceeds = |bucket: &Option<TokenBucket>, cost: fn(&Publish) -> u32| {
+        bucket.as_ref().is_some_and(|it| {
+            it.balance(nanos(cx.now)) <= run.iter().map(|each| i64::from(cost(each))).sum::<i64>()
+        })
+    };
+    let pace = topic.rate.as_ref().map(|it| it.pace());
+    let is_slowed = topic.group.is_some()
+        || pace.is_some_and(|it| {
+            exceeds(&it.messages, |it| it.num_messages) || exceeds(&it.bytes, |it| it.send.bytes)
+        });
+    (is_slowed && topic.producers[key].open.offers(SHARES_LINK))
+        .then_some((ServerError::PersistenceError, SLOWED))
+}
+
 /// Puts the outcome of a SEND into the form that a replicator expects.
 #[cold]
 pub(super) fn answer(
+    topic: &mut Topic,
     replicator: Replicator,
     publish: &Publish,
     stored: Result<Stored, Refusal>,
 ) -> (SendId, Result<Stored, Refusal>) {
     let mut send = publish.send;
+    let position = match stored {
+        Ok(Stored::New { position, .. }) => Some(position),
+        _ => None,
+    };
+    crate::topic::replicated_subscriptions::received(topic, position);
     if let Err((_, text)) = stored {
         // After NotAllowedError the source's client would give up this entry and send the next ones.
         return (send, Err((ServerError::PersistenceError, text)));

@@ -13,10 +13,11 @@ use vela_proto::ServerError;
 use super::access;
 use crate::admin::{Answer, Responder};
 use crate::commit::{BROKEN, Response};
-use crate::keys::SubscriptionKey;
+use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::layout::scalable::MANAGED;
 use crate::message::{ClientEvent, ClientRef};
 use crate::subscription::roles;
+use crate::topic::reads::cut_chunks;
 use crate::topic::{Topic, TopicContext, migration, segment};
 
 /// Terminates a topic, and answers with its last position once that is committed. A repeat gets the same answer.
@@ -60,6 +61,34 @@ pub(crate) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         topic.close_producers(cx, true, |it| {
             it.open.metadata.iter().all(|(key, _)| key != MANAGED)
         });
+    }
+}
+
+/// Whether a segment is sealed, and its layout does not say so yet. Clients give up 4 s after their first error, and a broker's
+/// death can delay the layout for longer. So they get none until then.
+pub(crate) fn awaits_children(topic: &Topic, cx: &crate::Context) -> bool {
+    topic.state.terminated.is_some()
+        && cx
+            .metadata
+            .segment(&topic.name)
+            .is_some_and(|(_, it)| it.is_active())
+}
+
+/// The error of a producer that has waited long for them. Clients try again after it.
+pub(super) fn no_children(topic: &Topic) -> (ServerError, String) {
+    (
+        ServerError::MetadataError,
+        format!(
+            "Segment {} is sealed and has no successor yet; try again",
+            topic.name
+        ),
+    )
+}
+
+/// Sends the errors that have waited for them.
+pub(crate) fn refuse_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>, key: ProducerKey) {
+    for send in std::mem::take(&mut topic.producers[key].withheld) {
+        cx.engine.refuse_send(send, super::publish::TERMINATED);
     }
 }
 
@@ -117,8 +146,11 @@ pub(crate) fn announce_on_flow(
 /// Notifies the consumers of a subscription, if it is finished: once the last ack is committed, and before its response.
 #[inline]
 pub(crate) fn announce_end(topic: &mut Topic, cx: &mut TopicContext<'_>, sub: SubscriptionKey) {
-    if !is_finished(topic, sub) {
+    if !topic.has_ended {
         return;
+    }
+    if !is_finished(topic, sub) {
+        return cut_chunks::review(topic, cx, sub);
     }
     topic.end_announced.insert(sub);
     segment::review_mark(topic, cx, sub);
@@ -137,6 +169,7 @@ pub(crate) fn announce_ends(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         segment::review_mark(topic, cx, sub);
         if !is_finished(topic, sub) {
             topic.end_announced.remove(&sub);
+            cut_chunks::review(topic, cx, sub);
         } else if !topic.end_announced.contains(&sub) {
             announce_end(topic, cx, sub);
         }

@@ -1,14 +1,19 @@
 //! The first entry of a publish time: a binary search over the ranks of a topic's entries, of at most 64 steps. The index of
 //! the sorted entries narrows it to one piece first.
+//!
+//! Publish times need not rise: clocks differ, and a region that returns sends old messages. So the entries before that result are
+//! read in order, from the first one that the broker may have stored at that time.
 
 use vela_codec::entry::Entry;
 
 use super::READS_PER_ROUND;
 use crate::commit::CommitLog;
 use crate::compaction::{Search, Unread, ViewEntry};
+use crate::subscription::content::{Content, Hashed, content};
+use crate::topic::produce::marks;
 use crate::topic::{Topic, TopicContext};
 use vela_log::sorted::{REMOVED, Target};
-use vela_log::{Position, Read};
+use vela_log::{Position, Read, ReadHint};
 
 /// A running search. After a miss it continues where it stopped.
 pub(crate) struct TimeSearch {
@@ -29,12 +34,18 @@ pub(crate) struct TimeSearch {
     probe: Option<u64>,
     /// The search in the compacted view, which may begin before the first ledger that is left.
     compacted: Search,
+    /// The search before the result of the bisection: how far it is, and how much it has read.
+    scan: Option<(Position, u64)>,
 }
 
 /// Unreadable entries in a row that are passed over. A longer row counts as young.
 const TIMELESS_MAX: u64 = 64;
 /// The same for removed entries: as many as a piece may have.
 const REMOVED_MAX: u64 = 16_384;
+
+/// Entries, and 4 KiB of them, that are read before the result of a bisection. A topic with more has been copied with its old times,
+/// which are taken to rise. There is no such limit on a topic that takes part in replication.
+const SCAN_MAX: u64 = 1 << 18;
 
 /// The broker's timestamp takes the place of the publish time where an entry has one.
 pub(crate) fn publish_time(data: &[u8]) -> Option<u64> {
@@ -54,6 +65,7 @@ impl TimeSearch {
             is_narrowed: false,
             probe: None,
             compacted: Search::default(),
+            scan: None,
         }
     }
 
@@ -75,6 +87,55 @@ impl TimeSearch {
         Some(())
     }
 
+    /// Lowers the result to an earlier entry that is young too. `None` = it waits for a read or the next round.
+    fn scan(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<()> {
+        let (ledgers, mut hint) = (&topic.state.ledgers, ReadHint::default());
+        let (after, work) = match &mut self.scan {
+            Some(scan) => scan,
+            none => {
+                let mut known = super::by_age::stored_before(topic, cx, self.time)
+                    .unwrap_or(Position::EARLIEST);
+                if self.low > 0 && ledgers.last_sorted() > Some(known) {
+                    let piece = cx.commits.log.find_piece(
+                        ledgers,
+                        topic.state.id,
+                        Target::Stored(self.time),
+                    )?;
+                    known = piece.map_or(known, |it| known.max(it.end.before()));
+                }
+                none.insert((known, 0))
+            }
+        };
+        let end = topic.position_at(self.low).unwrap_or(Position::LATEST);
+        let is_replicated = !topic.replicators.is_empty()
+            || topic.publishers() < topic.producers.len()
+            || marks::ends(&topic.state).next().is_some();
+        for _ in 0..READS_PER_ROUND {
+            let next = ledgers
+                .next(*after)
+                .filter(|at| *at < end && *at <= topic.confirmed);
+            let Some(at) = next.filter(|_| is_replicated || *work < SCAN_MAX) else {
+                return Some(());
+            };
+            match cx.commits.log.read_kept(&topic.state, at, &mut hint) {
+                Read::Entry(data)
+                    if publish_time(&data) >= Some(self.time)
+                        && matches!(content(&data, Hashed::Nothing), Content::Messages(_)) =>
+                {
+                    self.low = ledgers.entries_between(Position::EARLIEST, at.before());
+                    self.high = self.low;
+                    return Some(());
+                }
+                Read::Entry(data) => *work += 1 + (data.len() as u64 >> 12),
+                Read::Gone | Read::Corrupt => {}
+                Read::Miss => return None,
+            }
+            *after = at;
+        }
+        topic.mark_dirty(cx.dirty);
+        None
+    }
+
     /// The position before that entry, or the last one if all are older; `None` = it waits for a read or the next round.
     pub(super) fn poll(
         &mut self,
@@ -84,7 +145,10 @@ impl TimeSearch {
         let commits = &mut *cx.commits;
         if topic.state.ledgers.first() != self.first {
             // Ledgers were deleted meanwhile: ranks count from another entry now.
-            *self = TimeSearch::new(topic, self.time);
+            *self = TimeSearch {
+                scan: self.scan,
+                ..TimeSearch::new(topic, self.time)
+            };
         }
         if !self.is_narrowed {
             self.narrow(topic, commits)?;
@@ -126,6 +190,7 @@ impl TimeSearch {
                 self.low = at + 1;
             }
         }
+        self.scan(topic, cx)?;
         let found = match topic.position_at(self.low) {
             Some(position) if position <= topic.confirmed => topic.state.ledgers.prev(position),
             _ => topic.readable(),
@@ -134,7 +199,7 @@ impl TimeSearch {
             return Some(found);
         };
         let young = |entry: &ViewEntry| publish_time(&entry.data) >= Some(self.time);
-        match self.compacted.first(view, commits, young) {
+        match self.compacted.first(view, cx.commits, young) {
             Ok(Some(entry)) => Some(found.min(entry.position.before())),
             Ok(None) | Err(Unread::Damaged(_)) => Some(found),
             Err(Unread::Miss) => None,

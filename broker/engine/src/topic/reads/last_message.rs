@@ -31,7 +31,7 @@ enum LastMessage {
     Corrupt,
 }
 
-fn entry_before(ledgers: &Ledgers, at: Position) -> Position {
+pub(super) fn entry_before(ledgers: &Ledgers, at: Position) -> Position {
     if at.entry > 0 {
         return at.before();
     }
@@ -79,8 +79,10 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessage {
             .ok()
             .and_then(|entry| entry.metadata_view())
             .unwrap_or_default();
+        let is_cut =
+            super::cut_chunks::is_sealed(topic, cx) && super::cut_chunks::is_inner_chunk(&data);
         // An empty entry is one that `vela repair` has given up.
-        if metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
+        if !is_cut && metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
             break LastMessage::At(at, metadata.num_messages_in_batch);
         }
         at = entry_before(&topic.state.ledgers, at);

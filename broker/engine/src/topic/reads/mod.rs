@@ -6,6 +6,7 @@
 mod backlog;
 mod by_age;
 mod by_time;
+pub(super) mod cut_chunks;
 mod last_message;
 mod look_ahead;
 mod skip;
@@ -31,6 +32,7 @@ use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
 use crate::admin::{Answer, CursorTarget, Responder};
 use crate::commit::BROKEN;
+use crate::keys::SubscriptionKey;
 use crate::limits::JobGuard;
 use crate::message::ClientEvent;
 
@@ -58,6 +60,8 @@ pub(super) enum PendingRead {
     Quota(Option<(AgeSearch, JobGuard)>),
     /// Updates of replicated subscriptions, from other clusters.
     Updates,
+    /// The search for a whole message in a subscription's backlog on a sealed segment.
+    CutChunks(SubscriptionKey, Position),
 }
 
 /// What a search by publish time is for.
@@ -114,7 +118,8 @@ impl PendingRead {
             | Self::Admin(..)
             | Self::Ttl(..)
             | Self::Quota(_)
-            | Self::Updates => false,
+            | Self::Updates
+            | Self::CutChunks(..) => false,
         }
     }
 
@@ -122,7 +127,7 @@ impl PendingRead {
     pub(super) fn is_request(&self) -> bool {
         match self {
             Self::LastMessageId(..) | Self::FindTime(..) | Self::Admin(..) => true,
-            Self::Ttl(..) | Self::Quota(_) | Self::Updates => false,
+            Self::Ttl(..) | Self::Quota(_) | Self::Updates | Self::CutChunks(..) => false,
         }
     }
 }
@@ -217,6 +222,7 @@ fn poll_one(
         }
         PendingRead::Ttl(ref mut search, _) => expiry::poll(topic, cx, search),
         PendingRead::Quota(ref mut search) => quota::poll(topic, cx, search),
+        PendingRead::CutChunks(key, ref mut after) => cut_chunks::poll(topic, cx, key, after),
         PendingRead::Updates => replicated_subscriptions::read_on(topic, cx),
     };
     (progress == Progress::Waiting).then_some(read)
@@ -379,7 +385,10 @@ pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: Cancelle
                 };
                 cx.engine.answer(responder, answer);
             }
-            PendingRead::Ttl(..) | PendingRead::Quota(_) | PendingRead::Updates => {}
+            PendingRead::Ttl(..)
+            | PendingRead::Quota(_)
+            | PendingRead::Updates
+            | PendingRead::CutChunks(..) => {}
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Skipping messages by their ids (PIP-423), which is how a scheduled message is cancelled.
 //!
-//! The id of a whole entry needs no read. A part of a batch needs the size of the batch, and a chunked message needs its other
+//! Each entry is read: a part of a batch needs the size of the batch, and a chunked message needs its other
 //! chunks. What is found is acknowledged at once, so a request that ran out of time gets further when it is repeated.
 
 use std::task::{Poll, ready};
@@ -22,6 +22,8 @@ use crate::topic::{Topic, TopicContext, replicated_subscriptions};
 const READS_PER_ROUND: usize = 64;
 /// Entries that a request waits for at once. More could evict each other before they are used.
 const MISSES_MAX: usize = 8;
+/// Entries on each side of a chunk among which the others are searched for. Those beyond stay in the backlog.
+const CHUNK_DISTANCE_MAX: u64 = 50_000;
 /// How long a request may read, in milliseconds. It then asks to be repeated.
 const SKIP_MS: u64 = 8000;
 
@@ -37,6 +39,8 @@ struct Wanted {
     id: SkippedId,
     /// The last chunk of the message once it is read, and how far the others were searched for.
     search: Option<(Chunk, Position)>,
+    /// The search from a chunk that was named alone: its message, where it is, and whether it goes backwards still.
+    around: Option<(Chunk, Position, bool)>,
 }
 
 impl Skip {
@@ -69,7 +73,11 @@ impl Skip {
             subscription,
             left: ids
                 .into_iter()
-                .map(|id| Wanted { id, search: None })
+                .map(|id| Wanted {
+                    id,
+                    search: None,
+                    around: None,
+                })
                 .collect(),
             deadline_ms: cx.now.ms + SKIP_MS,
             _charge: cx.engine.account.charge(Kind::Web, owner, bytes),
@@ -92,6 +100,7 @@ impl Skip {
             hint: ReadHint::default(),
             reads: 0,
             misses: 0,
+            is_late: cx.now.ms >= self.deadline_ms,
             found: Vec::new(),
         };
         let mut failure = None;
@@ -108,6 +117,9 @@ impl Skip {
         }
         if let Some(last) = found.iter().map(|id| id.position).max() {
             replicated_subscriptions::skipping(topic, cx, self.subscription, last);
+            let consumption =
+                replicated_subscriptions::Consumption::begin(topic, cx, self.subscription, false);
+            let named = Vec::from_iter(found.iter().map(|id| id.position));
             let (subs, mut log) = topic.subscriptions(cx.commits);
             let refusal = acknowledge(
                 &mut subs[self.subscription],
@@ -116,6 +128,9 @@ impl Skip {
                 found,
                 cx.now,
             );
+            if let Some(it) = consumption {
+                it.end(topic, cx, named);
+            }
             topic.trim(cx.commits, cx.now);
             topic.count_unacked(cx, self.subscription);
             if let Some((_, text)) = refusal {
@@ -141,6 +156,7 @@ struct Round<'a> {
     hint: ReadHint,
     reads: usize,
     misses: usize,
+    is_late: bool,
     found: Vec<AckedId>,
 }
 
@@ -152,11 +168,24 @@ impl Round<'_> {
         }
         if let Some(first) = wanted.id.first_chunk {
             ready!(self.find_chunks(first, wanted))?;
-        } else if let Some(index) = wanted.id.batch_index
-            && let Some(messages) = ready!(self.read(position))?
-        {
-            ack_set =
-                all_but(index, messages.count).map_err(|why| format!("Entry {position} {why}"))?;
+        } else if wanted.around.is_none() {
+            let read = ready!(self.read(position));
+            let messages = if wanted.id.batch_index.is_some() {
+                read?
+            } else {
+                read.ok().flatten()
+            };
+            if let Some((index, messages)) = wanted.id.batch_index.zip(messages) {
+                ack_set = all_but(index, messages.count)
+                    .map_err(|why| format!("Entry {position} {why}"))?;
+            }
+            wanted.around = messages
+                .and_then(|it| it.chunk)
+                .map(|it| (it, position, !it.is_first()));
+        }
+        // A repetition would begin the search anew. Without the named chunk no consumer gets the message.
+        if let Some(around) = wanted.around.as_mut().filter(|_| !self.is_late) {
+            ready!(self.find_around(position, around));
         }
         self.found.push(AckedId { position, ack_set });
         Poll::Ready(Ok(()))
@@ -181,6 +210,59 @@ impl Round<'_> {
             *after = position;
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Finds the chunks before and after the one at `named`.
+    fn find_around(
+        &mut self,
+        named: Position,
+        (chunk, at, goes_back): &mut (Chunk, Position, bool),
+    ) -> Poll<()> {
+        let (ledgers, backlog) = (
+            &self.topic.state.ledgers,
+            self.acks.mark_delete()..=self.topic.readable(),
+        );
+        while *goes_back || !chunk.is_last() {
+            let next = if *goes_back {
+                Some(super::last_message::entry_before(ledgers, *at))
+            } else {
+                ledgers.next(*at)
+            };
+            let is_near = |it: &Position| {
+                ledgers.entries_between(named.min(*it), named.max(*it)) <= CHUNK_DISTANCE_MAX
+            };
+            let mut is_end = true;
+            if let Some(position) =
+                next.filter(|it| ledgers.contains(*it) && backlog.contains(it) && is_near(it))
+            {
+                let found = ready!(self.read(position))
+                    .ok()
+                    .flatten()
+                    .and_then(|it| it.chunk)
+                    .filter(|it| it.has_message_of(*chunk));
+                self.found.extend(found.map(|_| AckedId {
+                    position,
+                    ack_set: Vec::new(),
+                }));
+                (*at, is_end) = (
+                    position,
+                    found.is_some_and(|it| {
+                        if *goes_back {
+                            it.is_first()
+                        } else {
+                            it.is_last()
+                        }
+                    }),
+                );
+            }
+            if is_end {
+                *at = named;
+                if !std::mem::take(goes_back) {
+                    break;
+                }
+            }
+        }
+        Poll::Ready(())
     }
 
     /// `None` if the entry has no messages.

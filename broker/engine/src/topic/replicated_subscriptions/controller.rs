@@ -3,10 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
 use vela_log::{CursorId, Position};
 
+use super::export::Outbox;
 use super::follow::Goal;
+use super::import::Applying;
 use super::marker::Marker;
+use super::origins::Origins;
 use super::round::{RequestId, Round};
 use super::snapshots::Snapshots;
 use super::store::{self, Store};
@@ -20,7 +24,7 @@ use crate::topic::{Topic, TopicContext, replication};
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Stored {
-    /// The last entry that is not a marker of this cluster.
+    /// The last entry that is not known to be a marker.
     pub(super) message: Option<Position>,
     /// The last one that is.
     marker: Option<Position>,
@@ -39,13 +43,17 @@ pub(super) struct Stored {
     pub(super) lost_through: Option<Position>,
     /// The last entry that an operator had a replicator skip.
     pub(super) unsent_through: Option<Position>,
+    /// The markers with acknowledgments that are not applied lie after the first position, up to the second.
+    pub(super) inbox: Option<(Position, Position)>,
+    /// A cluster whose markers were dropped because the list did not name it.
+    pub(super) ignored: Option<String>,
 }
 
 /// A subscription that is replicated, or that updates may move.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Member {
-    cursor: CursorId,
+    pub(super) cursor: CursorId,
     pub(super) replicated: bool,
     /// Its consumers are in this cluster, or were last. Otherwise it sends no positions: the TTL or the quota of a standby
     /// must not acknowledge messages elsewhere.
@@ -56,6 +64,14 @@ pub(super) struct Member {
     pub(super) goal: Option<Goal>,
     /// The end of the topic at its last seek.
     pub(super) reset_at: Option<Position>,
+    /// It was announced to other Velas.
+    pub(super) is_shared: bool,
+    /// They have yet to hear where its backlog begins.
+    pub(super) owes_start: bool,
+    /// Acknowledgments were dropped for lack of memory. It asks for all of them when there is some.
+    pub(super) lacks_acks: bool,
+    /// The cluster whose announcement has created it, until that has said where its backlog begins.
+    pub(super) copied_from: Option<String>,
 }
 
 pub(crate) struct Controller {
@@ -72,6 +88,15 @@ pub(crate) struct Controller {
     /// When they are told at the latest, in monotonic milliseconds.
     pub(super) announce_at: Option<u64>,
     pub(super) has_timer: bool,
+    pub(super) origins: Origins,
+    pub(super) outbox: Outbox,
+    pub(super) applying: Option<Applying>,
+    /// Sending or applying cannot go on before the next period.
+    pub(super) is_stalled: bool,
+    /// Members that dispatch nothing until the markers up to a position are applied.
+    pub(super) awaiting: BTreeMap<SubscriptionKey, Position>,
+    /// Where another cluster's marker is about to be stored.
+    pub(super) arriving: Option<Position>,
 }
 
 /// Whether the topic has clusters to send markers to, and takes entries.
@@ -81,9 +106,18 @@ pub(super) fn sends_markers(topic: &Topic) -> bool {
         && !topic.deleting
 }
 
-/// The position that the next marker gets; `None` if none can be written now.
-pub(super) fn next_marker(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Position> {
-    if !sends_markers(topic) || cx.commits.refusal().is_some() {
+/// The position that the next marker gets; `None` if none can be written now. One that `releases` entries may take
+/// the last room of the disk, like any acknowledgment.
+pub(super) fn next_marker(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    releases: bool,
+) -> Option<Position> {
+    let is_refused = match releases {
+        true => cx.commits.is_stuck() || cx.commits.is_broken(),
+        false => cx.commits.refusal().is_some(),
+    };
+    if is_refused || !sends_markers(topic) {
         return None;
     }
     topic.roll_if_due(cx.commits, cx.engine, cx.now).ok()?;
@@ -110,12 +144,32 @@ impl Controller {
             has_unannounced: true,
             announce_at: None,
             has_timer: false,
+            origins: Origins::load(topic, &cx.engine.account),
+            outbox: Outbox::new(topic, &cx.engine.account),
+            applying: None,
+            is_stalled: false,
+            awaiting: BTreeMap::new(),
+            arriving: None,
         }
     }
 
     pub(super) fn save(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) {
         self.store
             .put(topic, cx.commits, store::TOPIC, &self.stored);
+    }
+
+    /// Keeps the entries after a position until acknowledgments have been sent or applied.
+    pub(super) fn hold(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>, after: Position) {
+        if position_property(&topic.state, UNSETTLED_PROPERTY).is_none_or(|it| after < it) {
+            self.store.set_unsettled(topic, cx.commits, Some(after));
+        }
+    }
+
+    /// A replicator's entry was stored at this position.
+    pub(super) fn arrived(&mut self, at: Option<Position>) {
+        if self.arriving.take() == at && at.is_some() {
+            self.stored.marker = at;
+        }
     }
 
     /// Changes and stores a durable subscription, which becomes a member.

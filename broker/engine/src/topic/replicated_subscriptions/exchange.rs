@@ -16,7 +16,8 @@ pub(super) fn on_timer(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> bool {
-    if !sends_markers(topic) || this.cursors(topic).next().is_none() {
+    let needs_none = replication::target::take_acks(topic).all(|it| it == Some(true));
+    if needs_none || !sends_markers(topic) || this.cursors(topic).next().is_none() {
         this.waiting = None;
         if this.stored.round.take().is_some() {
             this.stored.covered = None;
@@ -80,7 +81,7 @@ fn advance(
         Step::Wait if !repeats => return false,
         Step::Done(positions) => complete(this, topic, cx, positions),
         Step::Ask | Step::Wait => {
-            if let Some(at) = next_marker(topic, cx) {
+            if let Some(at) = next_marker(topic, cx, false) {
                 let id = this.stored.request.next(cx.now.wall_ms, round.is_echo);
                 round.asked(id);
                 this.stored.consumed = consumed(this, topic);
@@ -163,7 +164,7 @@ pub(super) fn on_request(
         // A third cluster's messages may have reached the source only after its last answer.
         this.stored.owes_echo |= !id.is_echo && replication::targets(topic).count() > 1;
     }
-    if let Some(position) = next_marker(topic, cx) {
+    if let Some(position) = next_marker(topic, cx, false) {
         this.write(
             topic,
             cx,

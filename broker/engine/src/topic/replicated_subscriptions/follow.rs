@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use vela_codec::entry::Entry;
 use vela_log::{Position, Read, ReadHint};
 
-use super::controller::Controller;
+use super::controller::{Controller, Member};
 use super::is_eligible;
 use super::marker::{Marker, Update, position_of};
 use super::round::RequestId;
@@ -34,6 +34,9 @@ pub(super) struct Goal {
     read: Position,
     /// `to` was found to be genuine.
     is_checked: bool,
+    /// The source acknowledges entries by their origins, so this is only for those without one.
+    #[serde(default)]
+    is_by_origin: bool,
 }
 
 pub(super) fn on_update(
@@ -45,7 +48,7 @@ pub(super) fn on_update(
 ) {
     let name = &update.subscription;
     let is_new = !topic.sub_names.contains_key(name);
-    let key = match find_or_create(topic, cx, name) {
+    let key = match find_or_create(this, topic, cx, name) {
         Ok(key) => key,
         Err(why) => {
             return tracing::warn!(topic = %topic.name, cluster = source, subscription = name, "an update of a replicated subscription is ignored: {why}");
@@ -55,6 +58,14 @@ pub(super) fn on_update(
     let (cursor, has_consumers) = (sub.mark_delete(&topic.state), !sub.consumers.is_empty());
     // A subscription that is in use elsewhere does not expire.
     sub.idle_since = sub.idle_since.map(|_| cx.now.ms);
+    if !is_new && !this.members.get(&key).is_some_and(|it| it.replicated) {
+        if !this.members.contains_key(&key) {
+            tracing::warn!(topic = %topic.name, cluster = source, subscription = name, "a subscription does not follow the other cluster until its replicatedSubscriptionStatus is set here too");
+            this.change(topic, cx, key, |_| {});
+        }
+        return;
+    }
+    let is_by_origin = update.acks.is_some();
     let to = position_of(&update.positions, &cx.engine.settings.cluster_name);
     let to = to
         .filter(|to| *to > cursor && *to <= topic.readable() && topic.state.ledgers.contains(*to));
@@ -64,7 +75,9 @@ pub(super) fn on_update(
         .map(str::to_owned)
         .collect();
     this.change(topic, cx, key, |member| {
-        member.replicated |= is_new;
+        if is_new {
+            (member.replicated, member.copied_from) = (true, is_by_origin.then(|| source.clone()));
+        }
         member.sent.get_or_insert(0);
         let before = member.goal.as_ref().filter(|it| it.source == source);
         let Some(to) = to.filter(|_| to > member.reset_at.max(before.map(|it| it.to))) else {
@@ -81,6 +94,7 @@ pub(super) fn on_update(
             to,
             read,
             is_checked: false,
+            is_by_origin,
         });
         member.leads = has_consumers;
     });
@@ -91,6 +105,7 @@ pub(super) fn on_update(
 }
 
 fn find_or_create(
+    this: &mut Controller,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     name: &str,
@@ -108,12 +123,27 @@ fn find_or_create(
     topic.check_subscription_limit()?;
     let admitted = Size::subscription(name, &[]).admit(&cx.engine.account, &topic.name);
     admitted.map_err(|cause| cause.to_string())?;
+    // Before the cursor, which after a crash would not follow without it.
+    let member = Member {
+        cursor: topic.state.next_cursor,
+        replicated: true,
+        ..Member::default()
+    };
+    this.store.put(
+        topic,
+        cx.commits,
+        &super::store::member_key(member.cursor),
+        &member,
+    );
     Ok(topic.create_durable(cx, name, Position::EARLIEST, &[]))
 }
 
-/// Has [`poll`] called if members have goals to reach.
+/// Has [`poll`] called if there is something to apply or to send.
 pub(super) fn resume(this: &Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) {
-    if !this.following.is_empty()
+    let has_work = !this.following.is_empty()
+        || !this.awaiting.is_empty()
+        || super::by_origin::has_work(this, topic);
+    if has_work
         && !topic
             .reads
             .iter()
@@ -239,6 +269,11 @@ impl Goal {
             return true;
         };
         let (source, origin) = (self.source.as_bytes(), metadata.replicated_from);
+        let has_origin =
+            || origin.is_none_or(|it| super::origins::origin_of_copy(&entry, it).is_some());
+        if self.is_by_origin && metadata.marker_type.is_none() && has_origin() {
+            return false;
+        }
         if metadata.marker_type.is_some() || origin == Some(source) {
             return true;
         }
@@ -249,15 +284,15 @@ impl Goal {
 }
 
 /// Acknowledges entries that are in order. Consumers stay connected. False if there is no memory for the holes.
-fn acknowledge(
+pub(super) fn acknowledge(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
     found: &[Position],
 ) -> bool {
-    let Some(&last) = found.last() else {
+    if found.is_empty() {
         return true;
-    };
+    }
     let (subs, mut log) = topic.subscriptions(cx.commits);
     let (sub, mut refusal) = (&mut subs[key], None);
     let before = sub.mark_delete(log.state);
@@ -265,10 +300,12 @@ fn acknowledge(
     let backlog = std::iter::successors(acks.next_unacked(ledgers, before), |at| {
         acks.next_unacked(ledgers, *at)
     });
-    if backlog.take(found.len()).eq(found.iter().copied()) {
-        sub.expire(cx.engine, &mut log, last, cx.now);
-    } else {
-        let ids = found.iter().map(|&position| AckedId {
+    let (oldest, rest) = found.split_at(backlog.zip(found).take_while(|(a, b)| a == *b).count());
+    if let Some(last) = oldest.last() {
+        sub.expire(cx.engine, &mut log, *last, cx.now);
+    }
+    if !rest.is_empty() {
+        let ids = rest.iter().map(|&position| AckedId {
             position,
             ack_set: Vec::new(),
         });

@@ -58,7 +58,7 @@ pub(super) fn send_updates(
     }
     due.sort_unstable();
     for (written, (_, key, asked_ms, local)) in due.into_iter().enumerate() {
-        let Some(at) = next_marker(topic, cx).filter(|_| written < UPDATES_MAX) else {
+        let Some(at) = next_marker(topic, cx, false).filter(|_| written < UPDATES_MAX) else {
             return false;
         };
         let snapshot = this.snapshots.newest_passed(local);
@@ -66,6 +66,7 @@ pub(super) fn send_updates(
             subscription: topic.subs[key].name.clone(),
             positions: snapshot.map(|it| it.positions.clone()).unwrap_or_default(),
             asked_ms: snapshot.map(|it| it.asked_ms),
+            acks: super::export::is_on(topic, cx).then(Default::default),
         };
         this.write(topic, cx, at, Marker::Update(update));
         this.change(topic, cx, key, |member| member.sent = Some(asked_ms));

@@ -6,6 +6,8 @@ use vela_codec::entry::{self, Entry};
 use vela_log::Position;
 use vela_proto::{self as proto, MarkerType};
 
+use super::ranges::{Acks, Extension};
+
 /// Bytes of a marker's payload. A larger marker has no effect.
 const PAYLOAD_MAX: usize = 16 << 10;
 /// The property of an update that has [`Update::asked_ms`]. Pulsar ignores it.
@@ -43,6 +45,8 @@ pub(super) struct Update {
     pub(super) positions: Positions,
     /// The positions answer requests of this time or earlier, by the sender's clock. Only Vela says so.
     pub(super) asked_ms: Option<u64>,
+    /// Set if the sender also sends acknowledgments by their origins.
+    pub(super) acks: Option<Acks>,
 }
 
 fn from_wire(at: proto::ClusterMessageId) -> (String, Position) {
@@ -95,6 +99,7 @@ impl Marker {
                 let asked = entry.property_values(ASKED).next();
                 Marker::Update(Update {
                     subscription: update.subscription_name,
+                    acks: Extension::decode(payload).ok()?.acks.filter(Acks::is_valid),
                     positions: update.clusters.into_iter().map(from_wire).collect(),
                     asked_ms: asked.and_then(|it| std::str::from_utf8(it).ok()?.parse().ok()),
                 })
@@ -133,11 +138,15 @@ impl Marker {
                         key: ASKED.into(),
                         value: ms.to_string(),
                     }));
+                let extension = Extension { acks: update.acks };
                 let update = proto::ReplicatedSubscriptionsUpdate {
                     subscription_name: update.subscription,
                     clusters: update.positions.into_iter().map(to_wire).collect(),
                 };
-                (UPDATE, update.encode_to_vec())
+                (
+                    UPDATE,
+                    [update.encode_to_vec(), extension.encode_to_vec()].concat(),
+                )
             }
         };
         metadata.marker_type = Some(kind);

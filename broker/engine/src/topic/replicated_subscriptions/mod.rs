@@ -1,23 +1,35 @@
-//! Replicated subscriptions (PIP-33): a subscription's mark-delete position is carried over to the other clusters.
+//! Replicated subscriptions: what a subscription has acknowledged is carried over to the other clusters.
 //!
-//! Each cluster has its own order of messages, so positions are translated by *snapshots*, for which the clusters
+//! Each cluster has its own order of messages. Velas name entries by their [`origins`]: they [`export`] each
+//! [`consumption`], and [`import`] those of the others.
+//!
+//! With Pulsar (PIP-33) only the mark-delete position travels. It is translated by *snapshots*, for which the clusters
 //! [`exchange`] markers. The cluster with the consumers [`lead`]s: it sends an update when the subscription has passed a
 //! snapshot. The others [`follow`].
 //!
-//! Outgoing markers are entries of the topic, which keeps them in order with its messages. Incoming ones take effect
-//! when a replicator sends them, and are not stored. This file has what the rest of the engine calls.
+//! Outgoing markers are entries of the topic, which keeps them in order with its messages. This file has what the rest of the
+//! engine calls.
 
+pub(super) mod by_origin;
+mod consumption;
 mod controller;
 mod exchange;
+mod export;
 mod follow;
+mod import;
 mod lead;
 mod marker;
+mod origins;
+mod ranges;
 mod round;
 mod snapshots;
+mod start;
 mod store;
+pub(super) mod unconsumed;
 
 use vela_log::{Position, TopicState};
 
+pub(super) use self::consumption::Consumption;
 pub(super) use self::controller::Controller;
 use self::controller::Member;
 use self::marker::Marker;
@@ -46,9 +58,12 @@ fn with<T>(
 pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if cx.engine.settings.enable_replicated_subscriptions && store::is_used(&topic.state) {
         with(topic, cx, |this, topic, cx| {
+            by_origin::recover(this, topic);
             follow::resume(this, topic, cx);
             this.wake(topic, cx);
         });
+    } else if store::is_used(&topic.state) {
+        store::Store::new(topic, &cx.engine.account).set_unsettled(topic, cx.commits, None);
     }
 }
 
@@ -59,6 +74,9 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         if lead::must_announce(this, topic, cx.now.ms) {
             lead::send_updates(this, topic, cx);
         }
+        if import::has_work(this, topic) {
+            follow::resume(this, topic, cx);
+        }
         this.wake(topic, cx);
     });
 }
@@ -68,12 +86,12 @@ pub(super) fn on_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     with(topic, cx, |this, topic, cx| {
         this.has_timer = false;
         this.forget_deleted(topic, cx);
-        follow::resume(this, topic, cx);
+        let is_settled = by_origin::end_period(this, topic, cx);
         let is_sent = lead::send_updates(this, topic, cx);
         let waits = exchange::on_timer(this, topic, cx);
         let is_consumed = this.pass_markers(topic, cx);
         let will_announce = lead::plan_announcement(this, topic, cx.now.ms);
-        if !is_sent || waits || is_consumed || will_announce {
+        if !is_settled || !is_sent || waits || is_consumed || will_announce {
             this.wake(topic, cx);
         }
     });
@@ -87,9 +105,17 @@ pub(super) fn is_busy(topic: &Topic) -> bool {
         .is_some_and(|it| it.has_timer)
 }
 
-/// Continues to apply updates.
+/// Continues to apply and to send updates.
 pub(super) fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Progress {
-    with(topic, cx, follow::poll)
+    with(topic, cx, |this, topic, cx| {
+        match (
+            by_origin::poll(this, topic, cx).is_ready(),
+            follow::poll(this, topic, cx),
+        ) {
+            (true, progress) => progress,
+            (false, _) => Progress::Waiting,
+        }
+    })
 }
 
 /// A marker of this broker is committed.
@@ -98,7 +124,7 @@ pub(super) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>, marker: Po
     topic.mark_dirty(cx.dirty);
 }
 
-/// Acts on a replicator's entry. True if it is a marker, and must not be stored.
+/// Acts on a replicator's entry. True if it is a marker that is not to be stored.
 #[inline(never)]
 pub(super) fn receive(
     topic: &mut Topic,
@@ -106,28 +132,66 @@ pub(super) fn receive(
     producer: ProducerKey,
     data: &[u8],
 ) -> bool {
-    let Some(marker) = Marker::parse(data) else {
+    let Some(mut marker) = Marker::parse(data) else {
         return false;
     };
     let source = Replicator::source(&topic.producers[producer].name)
         .unwrap_or_default()
         .to_owned();
-    // Without a replicator to the source, no answer would reach it.
-    if cx.engine.settings.enable_replicated_subscriptions
-        && replication::targets(topic).any(|it| it == source)
-    {
-        with(topic, cx, |this, topic, cx| {
-            match marker {
-                Marker::Request { id } => exchange::on_request(this, topic, cx, source, id),
-                Marker::Response { id, position, .. } => {
-                    exchange::on_response(this, topic, cx, &source, &id, position)
-                }
-                Marker::Update(update) => follow::on_update(this, topic, cx, source, update),
-            }
-            this.wake(topic, cx);
-        });
+    if !cx.engine.settings.enable_replicated_subscriptions {
+        return true;
     }
-    true
+    let mut has_acks = false;
+    if let Marker::Update(update) = &mut marker {
+        update
+            .acks
+            .take_if(|_| !replication::target::is_allowed(cx.engine));
+        has_acks = update.acks.is_some() && update.positions.is_empty();
+    }
+    // Without a replicator to the source, no answer would reach it.
+    if !replication::targets(topic).any(|it| it == source) {
+        if has_acks
+            && topic
+                .replicated_subscriptions
+                .as_ref()
+                .is_none_or(|it| it.stored.ignored.is_none())
+        {
+            with(topic, cx, |this, topic, cx| {
+                this.stored.ignored = Some(source);
+                this.save(topic, cx);
+            });
+        }
+        return true;
+    }
+    if has_acks {
+        replication::target::sends_acks(topic, cx, &source);
+    }
+    with(topic, cx, |this, topic, cx| {
+        match marker {
+            Marker::Request { id } if id == by_origin::ASKS_FOR_ALL => {
+                by_origin::forget_told(this, topic, cx)
+            }
+            Marker::Request { id } => exchange::on_request(this, topic, cx, source, id),
+            Marker::Response { id, position, .. } => {
+                exchange::on_response(this, topic, cx, &source, &id, position)
+            }
+            Marker::Update(update) => follow::on_update(this, topic, cx, source, update),
+        }
+        this.arriving = topic.state.ledgers.next_position().filter(|_| has_acks);
+        if let Some(at) = this.arriving {
+            import::expect(this, topic, cx, at);
+            this.save(topic, cx);
+        }
+        this.wake(topic, cx);
+    });
+    !has_acks
+}
+
+/// The entry that [`receive`] has seen was stored at this position, or not at all.
+pub(super) fn received(topic: &mut Topic, at: Option<Position>) {
+    if let Some(this) = &mut topic.replicated_subscriptions {
+        this.arrived(at);
+    }
 }
 
 pub(super) fn is_replicated(state: &TopicState, sub: &Subscription) -> bool {
@@ -168,7 +232,8 @@ pub(super) fn set_replicated(
     if on || is_member(topic, key) {
         let has_consumers = !topic.subs[key].consumers.is_empty();
         with(topic, cx, |this, topic, cx| {
-            if on && !this.members.get(&key).is_some_and(|it| it.replicated) {
+            let is_new = on && !this.members.get(&key).is_some_and(|it| it.replicated);
+            if is_new {
                 // Earlier snapshots may be gone.
                 this.stored.covered = None;
                 this.save(topic, cx);
@@ -177,7 +242,13 @@ pub(super) fn set_replicated(
             this.change(topic, cx, key, |member| {
                 member.replicated = on;
                 member.leads |= has_consumers;
+                member.is_shared &= on;
+                member.copied_from.take_if(|_| has_consumers);
             });
+            if is_new && export::is_on(topic, cx) {
+                export::share(this, topic, cx, key, true);
+                follow::resume(this, topic, cx);
+            }
             this.wake(topic, cx);
         });
     }
@@ -194,7 +265,33 @@ pub(super) fn consumer_joined(
     if replicate || is_member(topic, key) {
         let on = replicate || is_replicated(&topic.state, &topic.subs[key]);
         set_replicated(topic, cx, key, on);
+        if on && is_member(topic, key) {
+            with(topic, cx, |this, topic, cx| {
+                by_origin::hold_dispatch(this, topic, cx, key)
+            });
+        }
     }
+}
+
+/// A policy is about to discard backlogs up to `to`. A subscription without consumers then stops sending its position.
+pub(super) fn discarding(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position) {
+    unconsumed::discarding(topic, cx, to);
+    if topic.replicated_subscriptions.is_some() {
+        with(topic, cx, |this, topic, cx| {
+            let idle = this.cursors(topic).filter(|(key, it, at)| {
+                it.leads && *at < to && topic.subs[*key].consumers.is_empty()
+            });
+            for key in Vec::from_iter(idle.map(|it| it.0)) {
+                this.change(topic, cx, key, |member| member.leads = false);
+            }
+        });
+    }
+}
+
+/// The topic has got a replicator.
+pub(super) fn target_added(topic: &mut Topic, cx: &mut TopicContext<'_>) {
+    unconsumed::begin(topic, cx);
+    by_origin::tell_again(topic, cx);
 }
 
 /// A cursor was reset. Updates from earlier snapshots must not undo that.

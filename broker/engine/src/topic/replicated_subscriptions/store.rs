@@ -4,6 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use vela_base::invariant::broken;
 use vela_limiter::{Account, Charge, Kind, Owner};
+use vela_log::replicators::{UNSETTLED_PROPERTY, position_value};
 use vela_log::{CursorId, Position, TopicState};
 
 use crate::commit::CommitLog;
@@ -14,6 +15,11 @@ const PREFIX: &str = "replicated/";
 pub(super) const TOPIC: &str = "replicated/topic";
 pub(super) const SNAPSHOTS: &str = "replicated/snapshot/";
 pub(super) const MEMBERS: &str = "replicated/cursor/";
+pub(super) const PAGES: &str = "replicated/origins/";
+
+pub(super) fn page_key(first: Position) -> String {
+    format!("{PAGES}{first}")
+}
 
 pub(super) fn member_key(cursor: CursorId) -> String {
     format!("{MEMBERS}{cursor}")
@@ -84,6 +90,20 @@ impl Store {
 
     pub(super) fn remove(&mut self, topic: &mut Topic, commits: &mut CommitLog, key: &str) {
         self.set(topic, commits, key, &[]);
+    }
+
+    pub(super) fn set_unsettled(
+        &mut self,
+        topic: &mut Topic,
+        commits: &mut CommitLog,
+        after: Option<Position>,
+    ) {
+        self.set(
+            topic,
+            commits,
+            UNSETTLED_PROPERTY,
+            &after.map(position_value).unwrap_or_default(),
+        );
     }
 
     fn set(&mut self, topic: &mut Topic, commits: &mut CommitLog, key: &str, value: &[u8]) {

@@ -90,6 +90,7 @@ fn create(topic: &mut Topic, cx: &mut TopicContext<'_>, cluster: &str) {
     let mut sub = Subscription::new(&name, CursorRole::Replicator, cursor, start);
     sub.replicator = Some(Replicator::created(cluster));
     topic.insert_subscription(cx, sub);
+    crate::topic::replicated_subscriptions::target_added(topic, cx);
     topic.mark_dirty(cx.dirty);
 }
 
@@ -99,11 +100,12 @@ fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         tracing::warn!(topic = %topic.name, cluster, entries, "the cluster was taken off the replication list: it does not get its backlog");
     }
     topic.disconnect_consumers(cx, key, None, Disconnect::End);
+    super::target::forget(topic, cx, key);
     topic.delete_subscription(cx, key);
 }
 
 /// Why the admin API may not do this to the subscription of this name, if it may not. A replicator's backlog can be
-/// read and skipped, which is the way past an entry that the target refuses.
+/// read and skipped, which is the way past an entry that the target refuses. It can be reset to fill a gap.
 pub(crate) fn refusal(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<String> {
     use SubscriptionRequest::{Create, Delete, ResetTo, ResetToTime, Scheduled, SetProperties};
     if matches!(request, Create { properties, .. } if target_of(name, properties).is_some()) {
@@ -111,11 +113,14 @@ pub(crate) fn refusal(topic: &Topic, name: &str, request: &SubscriptionRequest) 
             "the property {TARGET_PROPERTY} is reserved for replicators"
         ));
     }
-    let cluster = topic.subs[*topic.sub_names.get(name)?].replicates_to()?;
-    let is_refused = matches!(
-        request,
-        Delete { .. } | ResetTo(_) | ResetToTime(_) | Scheduled { .. } | SetProperties(_)
-    );
+    let replicator = topic.subs[*topic.sub_names.get(name)?]
+        .replicator
+        .as_ref()?;
+    let cluster = &replicator.cluster;
+    let is_refused = match request {
+        ResetTo(_) | ResetToTime(_) => replicator.target.gap.is_none(),
+        other => matches!(other, Delete { .. } | Scheduled { .. } | SetProperties(_)),
+    };
     is_refused.then(|| {
         format!("{name} is no subscription but the replicator to cluster {cluster}: skip its messages, or take the cluster off the replication list")
     })

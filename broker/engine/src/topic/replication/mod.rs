@@ -2,6 +2,7 @@
 
 pub(crate) mod cursors;
 pub(crate) mod reading;
+pub(crate) mod target;
 
 use std::collections::BTreeMap;
 
@@ -62,9 +63,14 @@ pub(crate) fn stats(topic: &mut Topic, now: Now) -> BTreeMap<String, ReplicatorS
         ))
     });
     let mut all: BTreeMap<_, _> = inbound.collect();
+    // They count as one entry, so a backlog of 0 says that consumers can move.
+    let has_unsent_acks = super::replicated_subscriptions::by_origin::has_unsent(topic);
     for key in &topic.replicators {
         let sub = &mut topic.subs[*key];
-        if let Some((cluster, stats)) = replicator::stats(sub, &topic.state, topic.confirmed, now) {
+        if let Some((cluster, mut stats)) =
+            replicator::stats(sub, &topic.state, topic.confirmed, now)
+        {
+            stats.backlog = stats.backlog.max(has_unsent_acks.into());
             all.entry(cluster).or_default().outbound = Some(stats);
         }
     }

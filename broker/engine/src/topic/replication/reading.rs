@@ -42,6 +42,10 @@ pub(crate) fn admit(
     };
     open.subscription.clone_from(&topic.subs[key].name);
     open.any_schema = true;
+    topic.subs[key]
+        .replicator
+        .iter_mut()
+        .for_each(|it| it.target.reader_begins());
     Ok(())
 }
 
@@ -53,6 +57,9 @@ pub(crate) fn report(topic: &mut Topic, cx: &mut TopicContext<'_>, report: Repor
     {
         replicator.report(report.state, cx.now.wall_ms);
         topic.subs[key].dropped.add(report.dropped, cx.now.ms);
+        if let Some(greeting) = report.greeting {
+            super::target::greeted(topic, cx, key, greeting);
+        }
         // The pump repeats its last report after each SUBSCRIBE. If that is outdated, it must not close the new reader.
         end_needless_wait(topic, key);
         topic.mark_dirty(cx.dirty);
@@ -89,6 +96,7 @@ pub(crate) fn dispatch(
             read_on(topic, cx, key);
         }
         ask_for_reader(topic, cx, key);
+        super::target::store_when_due(topic, cx, key);
     }
 }
 

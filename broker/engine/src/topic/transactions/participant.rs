@@ -19,6 +19,7 @@ use crate::subscription::{reservations, roles};
 use crate::timers::TopicTimer;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::produce::terminate;
+use crate::topic::replicated_subscriptions::Consumption;
 use crate::topic::{Topic, TopicContext};
 
 /// Transactions that may be open on a topic.
@@ -261,8 +262,12 @@ pub(super) fn finish(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, d
     let held: Vec<_> = subs.collect();
     // Before the end: a crash in between leaves the transaction open, and it is told the outcome again.
     for (key, held) in held.iter().filter(|_| decision == Decision::Committed) {
+        let consumption = Consumption::begin(topic, cx, *key, held.is_cumulative());
         let (subs, mut log) = topic.subscriptions(cx.commits);
         reservations::commit(&mut subs[*key], cx.engine, &mut log, held, cx.now);
+        if let Some(it) = consumption {
+            it.end(topic, cx, held.positions());
+        }
     }
     change(topic, cx, &Change::Ended { txn, decision });
     for (key, held) in &held {

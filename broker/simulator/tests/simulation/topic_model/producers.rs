@@ -47,6 +47,8 @@ pub(super) fn coordinate(world: &mut World, command: &BaseCommand) -> BaseComman
 #[derive(Default)]
 pub(super) struct Producer {
     region: usize,
+    /// How many were fenced before it.
+    generation: u32,
     /// The connection to each log, and the epoch that it has got there.
     clients: BTreeMap<String, Client>,
     epochs: BTreeMap<String, u64>,
@@ -81,7 +83,8 @@ impl Producer {
             }
             world.cut(client.peer);
         }
-        let name = log.segment.map_or("p".into(), |id| format!("p-seg-{id}"));
+        let name = format!("p{}", self.generation)
+            + &log.segment.map_or(String::new(), |id| format!("-seg-{id}"));
         let mut command = say::producer(&log.name, 1, 1, Some(&name));
         let open = command.producer.as_mut().unwrap();
         open.producer_access_mode = plan
@@ -302,7 +305,10 @@ impl Run {
 
     /// A successor claims all logs, as its predecessor has done.
     pub(super) fn fence(&mut self) {
-        let mut successor = Producer::new(0);
+        let mut successor = Producer {
+            generation: self.producers[0].generation + 1,
+            ..Producer::new(0)
+        };
         for log in self.site.logs().iter().filter(|it| it.hashes.is_some()) {
             for producer in [&mut self.producers[0], &mut successor] {
                 assert!(

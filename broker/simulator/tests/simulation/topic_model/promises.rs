@@ -40,6 +40,8 @@ struct Known {
 struct Region {
     stored: Known,
     acknowledged: Known,
+    /// What the subscription has delivered before.
+    delivered: BTreeSet<Id>,
 }
 
 pub(super) struct Model {
@@ -156,25 +158,31 @@ impl Model {
     }
 
     /// Nothing comes twice. Nothing that `keeps_order` overtakes an earlier message of its key and its producer.
-    fn check_order(&self, got: &[Id], keeps_order: impl Fn(&Message) -> bool) {
+    fn check_order(&self, got: &[Id], keeps_order: impl Fn(Id) -> bool) {
         let (mut seen, mut last) = (BTreeSet::new(), BTreeMap::new());
         for &id in got {
             let it = &self.messages[id];
             assert!(seen.insert(id), "a message comes twice: {id}");
             let last = last.entry((it.region, it.key)).or_insert(0);
             assert!(*last <= id, "a message is overtaken: {id} by {last}");
-            if keeps_order(it) {
+            if keeps_order(id) {
                 *last = id;
             }
         }
     }
 
     /// All that a new consumer of the subscription gets at one moment.
-    pub(super) fn check_deliveries(&self, region: usize, now_ms: u64, got: &[Id]) {
+    pub(super) fn check_deliveries(&mut self, region: usize, now_ms: u64, got: &[Id]) {
         let (state, is_due) = (&self.regions[region], |id: Id| {
             self.messages[id].due_ms <= Some(now_ms)
         });
-        self.check_order(got, |it| it.due_ms.is_none());
+        let is_plain = |id: Id| self.messages[id].due_ms.is_none();
+        self.check_order(
+            &Vec::from_iter(got.iter().copied().filter(|id| is_plain(*id))),
+            |_| true,
+        );
+        // One that comes again may have had its turn before a delayed one was due.
+        self.check_order(got, |id| is_plain(id) && !state.delivered.contains(&id));
         for &id in got {
             assert!(is_due(id), "a message comes early: {id}");
             assert!(
@@ -190,6 +198,7 @@ impl Model {
                 );
             }
         }
+        self.regions[region].delivered.extend(got);
     }
 
     /// All that a reader gets of a topic that retains everything.

@@ -3,9 +3,9 @@
 use serde_json::json;
 use vela_control::{intents, scalable};
 use vela_engine::admin::{Answer, TopicRequest, TopicStats};
-use vela_engine::scalable::{Change, ScalableTopic};
 use vela_engine::metadata::scalable::record_key;
 use vela_engine::name::TopicName;
+use vela_engine::scalable::{Change, ScalableTopic};
 use vela_log::Format;
 use vela_log::memory::Kept;
 use vela_simulator::regions::{NAMES, Regions};
@@ -106,7 +106,7 @@ impl Site {
         let kept = if plan.retains { -1 } else { 0 };
         let mut own = json!({
             "deduplicationEnabled": plan.deduplicates,
-            "retentionPolicies": { "retentionTimeInMinutes": kept, "retentionSizeInMB": kept },
+            "retention": { "retentionTimeInMinutes": kept, "retentionSizeInMB": kept },
             "schemaCompatibilityStrategy": "BACKWARD",
         });
         if plan.limits_size {

@@ -3,6 +3,7 @@ package conformance;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertNotNull;
 
+import java.util.List;
 import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -13,7 +14,7 @@ class V5ClusterKills extends V5ChangesScenario {
 
     @Test
     @Timeout(value = 40, unit = TimeUnit.MINUTES)
-    void killsOfAnyBrokerDuringSplitsAndMergesLoseNothingWithAReceipt() throws Exception {
+    void killsOfAnyBrokerDuringSplitsAndMergesFailNoSendAndLoseNothing() throws Exception {
         Process cluster = new ProcessBuilder("python3", Broker.CHECKOUT + "/tests/python/killable_cluster.py", Broker.binary(), "" + BROKERS)
                 .redirectError(ProcessBuilder.Redirect.INHERIT).start();
         keep(() -> {
@@ -31,5 +32,6 @@ class V5ClusterKills extends V5ChangesScenario {
             assertEquals("back", cluster.inputReader().readLine());
             broker = Broker.running(urls[0], urls[1 + random.nextInt(BROKERS)]);
         });
+        assertEquals(List.of(), load.failures());
     }
 }

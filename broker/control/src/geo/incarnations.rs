@@ -1,0 +1,185 @@
+//! Notices that a namespace is new, restored or made anew on another Vela, and tells it again what does not come with messages.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use vela_base::format::Feature;
+use vela_engine::admin::TopicRequest;
+use vela_metadata::restored::INCARNATION;
+use vela_metadata::{Document, Table, set_member};
+
+use super::{events, lists};
+use crate::store::document;
+use crate::topic_list::{TopicList, parsed};
+use crate::{Control, Result};
+
+/// The field of a namespace with the incarnation of each target that has been told everything.
+const TOLD: &str = "told_incarnations";
+/// The pause between two rounds, and what each namespace adds to it.
+const PAUSE: Duration = Duration::from_secs(5);
+const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(50);
+
+/// The incarnation of a namespace here, which it gets when it is first asked for. `None` in an earlier format.
+pub async fn own(control: &Control, namespace: &str) -> Result<Option<u64>> {
+    let stored = async || {
+        Ok(control
+            .store
+            .policies_of(namespace)
+            .await?
+            .get(INCARNATION)
+            .and_then(Value::as_u64))
+    };
+    let found: Option<u64> = stored().await?;
+    if found.is_some() || !control.format().allows(Feature::RegionState) {
+        return Ok(found);
+    }
+    let begin = |it: &mut Document| _ = it.entry(INCARNATION).or_insert(json!(control.wall_ms()));
+    control.store.change_policies(namespace, begin).await?;
+    stored().await
+}
+
+/// Runs for as long as the broker.
+pub(crate) async fn watch(control: Control) {
+    let mut namespaces = 0;
+    loop {
+        control
+            .sleep(PAUSE + PAUSE_PER_NAMESPACE * namespaces)
+            .await;
+        if control.is_leader()
+            && control.settings().replication_enabled
+            && control.format().allows(Feature::RegionState)
+        {
+            match round(&control).await {
+                Ok(count) => namespaces = count,
+                // The metadata store reports its own failures.
+                Err(error) => {
+                    tracing::debug!(%error, "namespaces cannot be compared with other clusters")
+                }
+            }
+        }
+    }
+}
+
+/// Returns the number of namespaces that it has read.
+async fn round(control: &Control) -> Result<u32> {
+    if control
+        .store
+        .names(Table::Cluster.all())
+        .await?
+        .iter()
+        .all(|it| **it == *control.cluster)
+    {
+        return Ok(0);
+    }
+    let (mut count, mut by_target) = (0, BTreeMap::<String, Vec<(String, Option<u64>)>>::new());
+    for (key, stored) in control.store.list(Table::Namespace.key("")).await? {
+        control.host.give_way().await;
+        let (name, policies) = (
+            Table::Namespace.name(&key).unwrap_or_default(),
+            document(&stored),
+        );
+        count += 1;
+        for cluster in lists::targets_of_namespace(control, &policies) {
+            let told = policies.get(TOLD).and_then(|it| it.get(&cluster)?.as_u64());
+            by_target
+                .entry(cluster)
+                .or_default()
+                .push((name.to_owned(), told));
+        }
+    }
+    join_all(
+        by_target
+            .into_iter()
+            .map(|(cluster, namespaces)| compare(control, cluster, namespaces)),
+    )
+    .await;
+    Ok(count)
+}
+
+async fn compare(control: &Control, cluster: String, namespaces: Vec<(String, Option<u64>)>) {
+    for (namespace, told) in namespaces {
+        match control
+            .host
+            .incarnation(control, &cluster, &namespace)
+            .await
+        {
+            Ok(Some(found)) if Some(found) != told => {
+                match tell(control, &cluster, &namespace, (told, found)).await {
+                    Ok(()) => tracing::info!(
+                        namespace,
+                        cluster,
+                        "the other cluster has been told the namespace's topics"
+                    ),
+                    Err(error) => {
+                        tracing::warn!(namespace, cluster, %error, "the other cluster cannot be told the namespace's topics yet")
+                    }
+                }
+            }
+            Ok(_) => {}
+            // Its replicators report that it is away.
+            Err(error) => {
+                return tracing::debug!(cluster, %error, "the other cluster cannot be compared");
+            }
+        }
+    }
+}
+
+async fn tell(
+    control: &Control,
+    cluster: &str,
+    namespace: &str,
+    (told, found): (Option<u64>, u64),
+) -> Result<()> {
+    if control
+        .settings()
+        .create_topic_to_remote_cluster_for_replication
+    {
+        make_partitioned(control, cluster, namespace).await?;
+    }
+    events::send_again(control, namespace).await?;
+    // A new target has new replicators, which do this by themselves.
+    if told.is_some() {
+        tracing::warn!(
+            namespace,
+            cluster,
+            "the namespace was restored or made anew in the other cluster: all its topics are compared"
+        );
+        TopicList::new(control, namespace, &["persistent"])
+            .change(|| TopicRequest::CompareTargets)
+            .await?;
+    }
+    control
+        .store
+        .change_policies(namespace, |it| {
+            _ = set_member(it, TOLD, cluster, Some(json!(found)))
+        })
+        .await
+}
+
+/// A client there would create a missing one without its partitions.
+async fn make_partitioned(control: &Control, cluster: &str, namespace: &str) -> Result<()> {
+    for domain in vela_metadata::keys::DOMAINS {
+        for topic in parsed(&control.store.partitioned_of(domain, namespace).await?) {
+            if lists::targets_of_topic(control, &topic)
+                .await?
+                .iter()
+                .any(|it| it == cluster)
+                && control
+                    .host
+                    .partitions(control, cluster, &topic)
+                    .await?
+                    .is_none()
+                && let Some(stored) = control.store.partitions(&topic).await?
+                && let Err(error) = control
+                    .host
+                    .make_topic(control, cluster, &topic, stored.topic.count)
+                    .await
+            {
+                tracing::warn!(%topic, cluster, %error, "cannot make the topic on the other cluster; its replicator will try again");
+            }
+        }
+    }
+    Ok(())
+}

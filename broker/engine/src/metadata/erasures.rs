@@ -1,0 +1,27 @@
+//! Tells a topic that its schema may have been erased. Cores do not keep the keys of schemas.
+
+use std::collections::BTreeMap;
+
+use crate::murmur::murmur3;
+
+/// Counters that all topics share. One that rises for another topic only makes replicators reconnect.
+const SLOTS: u32 = 1024;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SchemaErasures(BTreeMap<u32, u32>);
+
+fn slot(path: &str) -> u32 {
+    murmur3(path.as_bytes()) % SLOTS
+}
+
+impl SchemaErasures {
+    pub(crate) fn note(&mut self, path: &str) {
+        let count = self.0.entry(slot(path)).or_default();
+        *count = count.wrapping_add(1);
+    }
+
+    /// A number that changes with each erasure of the schema of `tenant/namespace/topic`.
+    pub(crate) fn count(&self, path: &str) -> u32 {
+        self.0.get(&slot(path)).copied().unwrap_or(0)
+    }
+}

@@ -1,0 +1,143 @@
+//! What the children of a segment get of its producers.
+//!
+//! A V5 client opens a new producer on each child, and says nothing of its old one. One with an initial sequence id even begins
+//! there again, with new messages. So only the sequence ids of a producer that has *ended*, by CLOSE_PRODUCER, are passed on.
+
+use vela_base::format::Feature;
+use vela_log::sequences::SequenceId;
+
+use super::{access, dedup};
+use crate::admin::diagnosis::without_segment;
+use crate::admin::{Answer, Heritage, Responder};
+use crate::commit::CommitLog;
+use crate::topic::{Topic, TopicContext};
+
+/// Bytes of names in one answer. The others follow on further pages.
+const PAGE_BYTES: usize = 32 << 10;
+
+fn ended_key(id: SequenceId) -> String {
+    format!("ended/{id}")
+}
+
+/// The name that an application has given to a producer of a segment.
+fn own_name<'a>(topic: &Topic, name: &'a str) -> Option<&'a str> {
+    Some(without_segment(name, topic.name.segment()?.id)).filter(|it| *it != name)
+}
+
+fn has_ended(topic: &Topic, id: SequenceId) -> bool {
+    topic.state.properties.contains_key(&ended_key(id))
+}
+
+/// A client has closed its producer. On a sealed segment it does that to go on with the children.
+pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: SequenceId) {
+    let is_allowed = cx
+        .engine
+        .format
+        .unwrap_or_default()
+        .allows(Feature::SegmentHeritage);
+    if is_allowed && topic.name.segment().is_some() && topic.state.terminated.is_none() {
+        let state = topic.state.change(&mut cx.commits.checkpoint);
+        cx.commits.set_property(state, &ended_key(id), b"1");
+    }
+}
+
+/// The producer is back, or forgotten.
+pub(super) fn forget_end(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
+    if topic.name.segment().is_some() && has_ended(topic, id) {
+        let state = topic.state.change(&mut commits.checkpoint);
+        commits.set_property(state, &ended_key(id), &[]);
+    }
+}
+
+pub(crate) fn report(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: Responder,
+    from: SequenceId,
+) {
+    let owners = Vec::from_iter(topic.producers.values().map(|it| &it.open.address));
+    let fenced = topic.access.fenced.iter().filter(|it| !owners.contains(it));
+    let mut heritage = Heritage {
+        epoch: topic.access.epoch,
+        fenced: fenced.cloned().collect(),
+        is_terminated: topic.terminated,
+        is_compacted: topic.view().is_some(),
+        ..Heritage::default()
+    };
+    let mut bytes = 0;
+    for (id, sequence) in topic.state.sequences.iter().filter(|(id, _)| *id >= from) {
+        match own_name(topic, &sequence.name) {
+            None => {}
+            Some(name) if !has_ended(topic, id) => {
+                _ = heritage.running.get_or_insert_with(|| name.to_owned())
+            }
+            Some(_) if bytes >= PAGE_BYTES => _ = heritage.next.get_or_insert(id),
+            Some(name) => {
+                bytes += name.len() + size_of::<(String, i64)>();
+                heritage
+                    .sequences
+                    .push((name.to_owned(), highest(topic, id)));
+            }
+        }
+    }
+    topic.answer_after_commit(cx, responder, Answer::Heritage(Box::new(heritage)));
+}
+
+/// A repetition changes nothing.
+pub(crate) fn inherit(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: Responder,
+    heritage: Heritage,
+) {
+    access::inherit(topic, cx.commits, heritage.epoch, heritage.fenced);
+    let segment = topic
+        .name
+        .segment()
+        .filter(|_| topic.limits.is_some_and(|it| it.dedup));
+    for (name, highest) in heritage.sequences {
+        let Some(name) = segment.map(|it| format!("{name}-seg-{}", it.id)) else {
+            break;
+        };
+        if let Some(id) = dedup::register(topic, cx, &name) {
+            let state = topic.state.change(&mut cx.commits.checkpoint);
+            cx.commits
+                .set_property(state, &inherited_key(id), &highest.to_le_bytes());
+            dedup::mark_inactive(topic, cx, id);
+            note_end(topic, cx, id);
+        }
+    }
+    topic.answer_after_commit(cx, responder, Answer::Done);
+}
+
+fn inherited_key(id: SequenceId) -> String {
+    format!("inherited/{id}")
+}
+
+/// The highest sequence id of a producer in this segment, or else in those before it; -1 without any.
+#[inline]
+pub(super) fn highest(topic: &Topic, id: SequenceId) -> i64 {
+    let own = topic.state.sequences.highest(id).filter(|it| *it >= 0);
+    own.unwrap_or_else(|| inherited(topic, id).unwrap_or(-1))
+}
+
+#[cold]
+fn inherited(topic: &Topic, id: SequenceId) -> Option<i64> {
+    topic.name.segment()?;
+    Some(i64::from_le_bytes(
+        *topic
+            .state
+            .properties
+            .get(&inherited_key(id))?
+            .first_chunk()?,
+    ))
+}
+
+/// Deduplication forgets a producer.
+pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
+    forget_end(topic, commits, id);
+    if inherited(topic, id).is_some() {
+        let state = topic.state.change(&mut commits.checkpoint);
+        commits.set_property(state, &inherited_key(id), &[]);
+    }
+}

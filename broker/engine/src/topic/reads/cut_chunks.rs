@@ -1,0 +1,70 @@
+//! The chunks of messages whose last chunk came too late for a sealed segment. No application gets those, so nobody would
+//! acknowledge them, and ordered consumers would never go on to the children.
+
+use vela_log::{Position, Read, ReadHint};
+
+use super::{PendingRead, Progress, READS_PER_ROUND};
+use crate::keys::SubscriptionKey;
+use crate::subscription::content::{Content, Hashed, content};
+use crate::subscription::roles;
+use crate::topic::{Topic, TopicContext};
+
+/// Whether an entry is a chunk, and not the last of its message.
+pub(super) fn is_inner_chunk(data: &[u8]) -> bool {
+    matches!(content(data, Hashed::Nothing), Content::Messages(it) if it.chunk.is_some_and(|it| !it.is_last()))
+}
+
+pub(super) fn is_sealed(topic: &Topic, cx: &TopicContext<'_>) -> bool {
+    topic.terminated && cx.engine.metadata.is_scalable(&topic.name)
+}
+
+/// Begins to search a subscription's backlog for a message, unless the one that was found last is still there.
+#[cold]
+pub(crate) fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
+    if is_sealed(topic, cx)
+        && topic.readable() == topic.confirmed
+        && let Some(sub) = topic.subs.find_mut(key)
+        && roles::durable(sub.role)
+        && !sub.consumers.is_empty()
+        && sub.acks(&topic.state).is_acked(sub.whole_message)
+    {
+        sub.whole_message = Position::LATEST;
+        super::push(topic, cx, PendingRead::CutChunks(key, Position::EARLIEST));
+    }
+}
+
+/// Acknowledges the backlog if it has no message. The search has come as far as `after`.
+pub(super) fn poll(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    after: &mut Position,
+) -> Progress {
+    let (subs, mut log) = topic.subscriptions(cx.commits);
+    // A deletion or a seek ends the search.
+    let Some(sub) = subs
+        .find_mut(key)
+        .filter(|it| it.whole_message == Position::LATEST)
+    else {
+        return Progress::Done;
+    };
+    let (mut hint, mut progress) = (ReadHint::default(), Progress::Waiting);
+    for _ in 0..READS_PER_ROUND {
+        let Some(at) = sub.acks(log.state).next_unacked(&log.state.ledgers, *after) else {
+            sub.expire(cx.engine, &mut log, *after, cx.now);
+            progress = Progress::Done;
+            break;
+        };
+        match log.commits.log.read_kept(log.state, at, &mut hint) {
+            Read::Miss => return Progress::Waiting,
+            Read::Entry(data) if is_inner_chunk(&data) => *after = at,
+            Read::Entry(_) | Read::Gone | Read::Corrupt => {
+                sub.whole_message = at;
+                return Progress::Done;
+            }
+        }
+    }
+    topic.count_unacked(cx, key);
+    topic.mark_dirty(cx.dirty);
+    progress
+}

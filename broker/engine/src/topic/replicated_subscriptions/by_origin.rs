@@ -1,0 +1,181 @@
+//! When the acknowledgments between Velas are sent and applied, and what waits for them.
+
+use std::task::{Poll, ready};
+
+use vela_log::Position;
+use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
+
+use super::controller::{Controller, next_marker};
+use super::marker::Marker;
+use super::{export, follow, import, with};
+use crate::keys::SubscriptionKey;
+use crate::topic::{Topic, TopicContext, replication};
+
+/// The id of a request for all replicated subscriptions. Other brokers take it for that of a snapshot.
+pub(super) const ASKS_FOR_ALL: &str = "vela-subscriptions";
+/// Subscriptions that a topic announces at a time. The others wait for the next period.
+const SHARED_MAX: usize = 512;
+
+/// Takes up what was unsent when the topic left memory.
+pub(super) fn recover(this: &mut Controller, topic: &Topic) {
+    if let Some(after) = position_property(&topic.state, UNSETTLED_PROPERTY) {
+        let members = this.members.iter().filter(|it| it.1.replicated);
+        members.for_each(|(key, _)| this.outbox.repeat(*key, after));
+    }
+}
+
+/// Announces the subscriptions that other clusters may not know, and makes all acknowledgments due. False if work is left.
+pub(super) fn end_period(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) -> bool {
+    let is_on = export::is_on(topic, cx);
+    let is_replicated = |key| this.members.get(&key).is_some_and(|it| it.replicated);
+    this.outbox.make_due(|key| is_on && is_replicated(key));
+    this.is_stalled = false;
+    let has_room = this.store.may_grow(&cx.engine.account);
+    let new = this
+        .cursors(topic)
+        .filter(|(_, it, _)| is_on && (!it.is_shared || (it.lacks_acks && has_room)));
+    let new = Vec::from_iter(new.take(SHARED_MAX).map(|it| it.0));
+    for key in &new {
+        export::share(this, topic, cx, *key, true);
+    }
+    if replication::targets(topic).any(|it| this.stored.ignored.as_deref() == Some(it))
+        && let Some(at) = next_marker(topic, cx, true)
+    {
+        this.stored.ignored = None;
+        this.write(
+            topic,
+            cx,
+            at,
+            Marker::Request {
+                id: ASKS_FOR_ALL.into(),
+            },
+        );
+    }
+    let unsettled = release(this, topic, cx);
+    let needed = this.cursors(topic).map(|it| it.2).chain(unsettled).min();
+    this.origins.forget_before(
+        (topic, &mut this.store),
+        cx,
+        needed.unwrap_or(Position::LATEST),
+    );
+    follow::resume(this, topic, cx);
+    new.is_empty()
+        && unsettled.is_none()
+        && !(is_on && this.cursors(topic).any(|it| it.1.lacks_acks))
+}
+
+/// Stores from where on entries are still needed, and returns that.
+fn release(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) -> Option<Position> {
+    let after = this
+        .outbox
+        .after()
+        .into_iter()
+        .chain(this.stored.inbox.map(|it| it.0))
+        .min();
+    if after != position_property(&topic.state, UNSETTLED_PROPERTY) {
+        this.save(topic, cx);
+        this.store.set_unsettled(topic, cx.commits, after);
+        topic.trim(cx.commits, cx.now);
+    }
+    after
+}
+
+pub(super) fn has_work(this: &Controller, topic: &Topic) -> bool {
+    !this.is_stalled && (import::has_work(this, topic) || this.outbox.next_due().is_some())
+}
+
+pub(super) fn poll(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) -> Poll<()> {
+    let imported = import::poll(this, topic, cx);
+    let applied = this
+        .stored
+        .inbox
+        .filter(|_| !this.is_stalled)
+        .map_or(Position::LATEST, |it| it.0);
+    for (key, _) in this
+        .awaiting
+        .extract_if(.., |_, through| *through <= applied)
+    {
+        // The subscription may be deleted.
+        if let Some(sub) = topic.subs.find_mut(key) {
+            sub.awaits_acks = false;
+        }
+    }
+    ready!(imported);
+    ready!(export::poll(this, topic, cx));
+    this.is_stalled |= this.outbox.next_due().is_some();
+    release(this, topic, cx);
+    Poll::Ready(())
+}
+
+/// A subscription's first consumer gets nothing until the acknowledgments that have arrived are applied.
+pub(super) fn hold_dispatch(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+) {
+    if let Some((_, through)) = this
+        .stored
+        .inbox
+        .filter(|_| topic.subs[key].consumers.len() == 1)
+    {
+        topic.subs[key].awaits_acks = true;
+        this.awaiting.insert(key, through);
+        follow::resume(this, topic, cx);
+    }
+}
+
+/// Has all replicated subscriptions announced again, with what they have acknowledged.
+pub(super) fn forget_told(this: &mut Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) {
+    for key in Vec::from_iter(this.cursors(topic).map(|it| it.0)) {
+        this.change(topic, cx, key, |member| {
+            (member.is_shared, member.sent) = (false, None)
+        });
+    }
+    this.has_unannounced = true;
+    end_period(this, topic, cx);
+    this.wake(topic, cx);
+}
+
+/// A target is new, or has lost what it was told.
+pub(crate) fn tell_again(topic: &mut Topic, cx: &mut TopicContext<'_>) {
+    if topic.replicated_subscriptions.is_some() {
+        with(topic, cx, forget_told);
+    }
+}
+
+/// Whether acknowledgments have yet to get into the backlogs of the replicators.
+pub(crate) fn has_unsent(topic: &Topic) -> bool {
+    topic
+        .replicated_subscriptions
+        .as_ref()
+        .is_some_and(|it| it.outbox.after().is_some() || it.stored.inbox.is_some())
+}
+
+/// The position up to which acknowledged entries need not be read any more.
+pub(crate) fn purgeable(topic: &Topic) -> Position {
+    let needed = |it: &Controller| {
+        it.outbox
+            .reads_after(&it.origins)
+            .into_iter()
+            .chain(it.stored.inbox.map(|it| it.0))
+            .min()
+    };
+    topic
+        .replicated_subscriptions
+        .as_deref()
+        .and_then(needed)
+        .unwrap_or(Position::LATEST)
+}

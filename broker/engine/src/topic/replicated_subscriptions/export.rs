@@ -1,0 +1,351 @@
+//! Sending acknowledgments to other Velas, as markers in the log.
+//!
+//! Until its marker is written, an acknowledgment is known only in memory. So the topic stores where such ones begin, and after a
+//! crash repeats what its cursors have from there on.
+
+use std::collections::BTreeMap;
+use std::task::{Poll, ready};
+
+use vela_limiter::{Account, Charge, Kind, Owner};
+use vela_log::{AckState, Ledgers, Position, PositionSet};
+
+use super::controller::{Controller, next_marker, sends_markers};
+use super::marker::{Marker, Update};
+use super::origins::{Origins, last_of_page};
+use super::ranges::{AckKind, Acks};
+use super::start::StartSearch;
+use super::unconsumed;
+use crate::keys::SubscriptionKey;
+use crate::topic::replication::target;
+use crate::topic::{Topic, TopicContext};
+
+/// Entries that are translated at once. Their ranges exceed a marker's limit by no more.
+const STEP_RANGES: usize = 64;
+
+/// What one subscription has yet to send.
+#[derive(Default)]
+struct Unsent {
+    /// Acknowledged in this period.
+    fresh: PositionSet,
+    /// Acknowledged before, and due.
+    due: PositionSet,
+    /// All that the cursor has after this position is due too.
+    repeat_after: Option<Position>,
+    start: Option<StartSearch>,
+    /// The marker that is being filled, and the position before its entries.
+    open: Option<(Position, Acks)>,
+}
+
+impl Unsent {
+    fn sets(&self) -> impl Iterator<Item = &PositionSet> {
+        [&self.fresh, &self.due].into_iter()
+    }
+
+    /// No entry up to here is concerned.
+    fn after(&self) -> Option<Position> {
+        let sets = self.sets().filter_map(|it| Some(it.first()?.before()));
+        sets.chain(self.repeat_after)
+            .chain(self.open.as_ref().map(|it| it.0))
+            .min()
+    }
+
+    fn is_due(&self) -> bool {
+        !self.due.is_empty() || self.repeat_after.is_some() || self.open.is_some()
+    }
+}
+
+pub(super) struct Outbox {
+    unsent: BTreeMap<SubscriptionKey, Unsent>,
+    /// The subscription whose turn it is, or the next one.
+    turn: Option<SubscriptionKey>,
+    charge: Charge,
+}
+
+impl Outbox {
+    pub(super) fn new(topic: &Topic, account: &Account) -> Self {
+        let charge = account.charge(Kind::Acknowledgments, Owner::tenant(topic.name.tenant()), 0);
+        Outbox {
+            unsent: BTreeMap::new(),
+            turn: None,
+            charge,
+        }
+    }
+
+    /// No entry up to here has an unsent acknowledgment.
+    pub(super) fn after(&self) -> Option<Position> {
+        self.unsent.values().filter_map(Unsent::after).min()
+    }
+
+    /// No entry up to here has to be read for that.
+    pub(super) fn reads_after(&self, origins: &Origins) -> Option<Position> {
+        let unknown = |set: &PositionSet| {
+            let mut at = set.first()?;
+            while origins.known_until(at) > at {
+                at = set.next_present(origins.known_until(at))?;
+            }
+            Some(at.before())
+        };
+        self.unsent
+            .values()
+            .flat_map(|it| it.sets().filter_map(unknown).chain(it.repeat_after))
+            .min()
+    }
+
+    pub(super) fn add(
+        &mut self,
+        key: SubscriptionKey,
+        ranges: impl Iterator<Item = (Position, Position)>,
+    ) {
+        let fresh = &mut self.unsent.entry(key).or_default().fresh;
+        let others = self.charge.bytes().saturating_sub(fresh.bytes() as u64);
+        ranges.for_each(|(first, last)| _ = fresh.insert_range(first, last.entry));
+        self.charge.set(others + fresh.bytes() as u64);
+    }
+
+    pub(super) fn repeat(&mut self, key: SubscriptionKey, after: Position) {
+        let repeat = &mut self.unsent.entry(key).or_default().repeat_after;
+        *repeat = Some(repeat.map_or(after, |it| it.min(after)));
+    }
+
+    /// A period ends. Drops what subscriptions have that are not `wanted`.
+    pub(super) fn make_due(&mut self, wanted: impl Fn(SubscriptionKey) -> bool) {
+        self.unsent
+            .retain(|key, it| wanted(*key) && it.after().is_some());
+        for it in self.unsent.values_mut().filter(|it| it.due.is_empty()) {
+            it.due = std::mem::take(&mut it.fresh);
+        }
+        let sets = self.unsent.values().flat_map(Unsent::sets);
+        self.charge
+            .set(sets.map(PositionSet::bytes).sum::<usize>() as u64);
+    }
+
+    pub(super) fn next_due(&self) -> Option<SubscriptionKey> {
+        let later = self
+            .turn
+            .into_iter()
+            .flat_map(|turn| self.unsent.range(turn..));
+        later
+            .chain(&self.unsent)
+            .find(|(_, it)| it.is_due())
+            .map(|(key, _)| *key)
+    }
+}
+
+/// Whether acknowledgments are sent by their origins. Until a target has said what it is, it may be a Vela.
+pub(super) fn is_on(topic: &Topic, cx: &TopicContext<'_>) -> bool {
+    target::is_allowed(cx.engine)
+        && sends_markers(topic)
+        && target::take_acks(topic).any(|it| it != Some(false))
+}
+
+/// The first range of existing entries after a position that a cursor has acknowledged.
+fn acked_range(
+    acks: &AckState,
+    ledgers: &Ledgers,
+    after: Position,
+) -> Option<(Position, Position)> {
+    let first = ledgers.next(after)?;
+    match first <= acks.mark_delete() {
+        true => Some((
+            first,
+            ledgers.last_of(first.ledger)?.min(acks.mark_delete()),
+        )),
+        false => acks.acked().range_from(first),
+    }
+}
+
+/// Appends a marker about a subscription. `None` if the log takes none now.
+pub(super) fn write(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    acks: Acks,
+) -> Option<()> {
+    let at = next_marker(topic, cx, true)?;
+    let update = Update {
+        subscription: topic.subs[key].name.clone(),
+        positions: Vec::new(),
+        asked_ms: None,
+        acks: Some(acks),
+    };
+    super::import::expect(this, topic, cx, at);
+    this.write(topic, cx, at, Marker::Update(update));
+    Some(())
+}
+
+/// Tells the other clusters all about a subscription, and with `asks` wants the same of them.
+pub(super) fn share(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    asks: bool,
+) -> Option<()> {
+    if asks {
+        let mut acks = Acks::new(AckKind::Repeated);
+        acks.asks = true;
+        write(this, topic, cx, key, acks)?;
+    }
+    unconsumed::begin(topic, cx);
+    let after = unconsumed::through(topic, key);
+    this.hold(topic, cx, after);
+    this.outbox.repeat(key, after);
+    this.change(topic, cx, key, |member| {
+        (member.is_shared, member.owes_start) = (member.is_shared || asks, true);
+        member.sent.get_or_insert(0);
+        member.lacks_acks &= !asks;
+    });
+    Some(())
+}
+
+/// Writes the markers that are due. If the log takes none, the next period tries again.
+pub(super) fn poll(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) -> Poll<()> {
+    while let Some(key) = this.outbox.next_due() {
+        let mut unsent = this.outbox.unsent.remove(&key).unwrap_or_default();
+        // The subscription may be deleted.
+        if topic.subs.find(key).is_none() {
+            continue;
+        }
+        let progress = Sender {
+            this,
+            topic,
+            cx,
+            key,
+            unsent: &mut unsent,
+        }
+        .send_one();
+        let next = this.outbox.unsent.range(key..).next().map(|it| *it.0);
+        this.outbox.turn = if progress.is_pending() {
+            Some(key)
+        } else {
+            next
+        };
+        this.outbox.unsent.insert(key, unsent);
+        if ready!(progress).is_none() {
+            break;
+        }
+    }
+    Poll::Ready(())
+}
+
+struct Sender<'a, 'c> {
+    this: &'a mut Controller,
+    topic: &'a mut Topic,
+    cx: &'a mut TopicContext<'c>,
+    key: SubscriptionKey,
+    unsent: &'a mut Unsent,
+}
+
+impl Sender<'_, '_> {
+    fn take_turn(&mut self) -> Poll<()> {
+        match self.cx.commits.catch_up.admits(self.topic.key) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    }
+
+    /// Fills and writes one marker. Fresh acknowledgments go first.
+    fn send_one(&mut self) -> Poll<Option<()>> {
+        let is_fresh = !self.unsent.due.is_empty();
+        let (after, mut acks) = match self.unsent.open.take() {
+            Some(open) => open,
+            None if !is_fresh
+                && self
+                    .this
+                    .members
+                    .get(&self.key)
+                    .is_some_and(|it| it.owes_start) =>
+            {
+                return self.send_start();
+            }
+            None => (
+                self.unsent.after().unwrap_or(Position::LATEST),
+                Acks::new(if is_fresh {
+                    AckKind::Fresh
+                } else {
+                    AckKind::Repeated
+                }),
+            ),
+        };
+        let progress = self.fill(&mut acks).map(|()| self.write(&acks));
+        self.unsent.open = (progress != Poll::Ready(Some(()))).then_some((after, acks));
+        progress
+    }
+
+    fn write(&mut self, acks: &Acks) -> Option<()> {
+        match acks.sources.is_empty() {
+            true => Some(()),
+            false => write(self.this, self.topic, self.cx, self.key, acks.clone()),
+        }
+    }
+
+    fn next_range(&mut self, kind: AckKind) -> Option<(Position, Position)> {
+        if kind == AckKind::Fresh {
+            return self.unsent.due.range_from(self.unsent.due.first()?);
+        }
+        let (state, floor) = (&self.topic.state, unconsumed::through(self.topic, self.key));
+        let after = self
+            .unsent
+            .repeat_after
+            .filter(|_| self.unsent.due.is_empty())?
+            .max(floor);
+        let range = acked_range(self.topic.subs[self.key].acks(state), &state.ledgers, after);
+        self.unsent.repeat_after = range.map(|_| after);
+        range
+    }
+
+    fn fill(&mut self, acks: &mut Acks) -> Poll<()> {
+        for step in 0_usize.. {
+            let Some((first, last)) = self.next_range(acks.kind()).filter(|_| !acks.is_full())
+            else {
+                break;
+            };
+            if step.is_multiple_of(STEP_RANGES) {
+                ready!(self.take_turn());
+            }
+            let mut last = last.min(last_of_page(first));
+            let page = ready!(self.this.origins.page(
+                (self.topic, &mut self.this.store),
+                self.cx,
+                last,
+                true
+            ));
+            if page.origins(first, last).nth(STEP_RANGES).is_some() {
+                last.entry = last.entry.min(first.entry + STEP_RANGES as i64 - 1);
+            }
+            page.origins(first, last)
+                .for_each(|(source, entries)| acks.push(source, entries));
+            match acks.kind() {
+                AckKind::Fresh => self
+                    .unsent
+                    .due
+                    .remove_before(Position::new(last.ledger, last.entry + 1)),
+                AckKind::Repeated | AckKind::Start => self.unsent.repeat_after = Some(last),
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Tells what lies before the backlog.
+    fn send_start(&mut self) -> Poll<Option<()>> {
+        let search = self
+            .unsent
+            .start
+            .get_or_insert_with(|| StartSearch::new(self.topic, self.cx, self.key));
+        ready!(search.poll(self.this, self.topic, self.cx));
+        let (start, trimmed) = search.finish(self.topic, self.cx, self.key);
+        self.unsent.start = None;
+        let written = write(self.this, self.topic, self.cx, self.key, start)
+            .and_then(|()| self.write(&trimmed));
+        Poll::Ready(written.map(|()| {
+            self.this.change(self.topic, self.cx, self.key, |member| {
+                member.owes_start = false
+            })
+        }))
+    }
+}

@@ -1,0 +1,226 @@
+//! Applying the acknowledgments of other Velas.
+//!
+//! Their markers are stored like messages, and applied in the order of the log. So the sender waits for no read, and a crash loses
+//! none.
+
+use std::task::{Poll, ready};
+
+use vela_codec::entry::Entry;
+use vela_log::{Position, Read, ReadHint};
+
+use super::controller::Controller;
+use super::follow::acknowledge;
+use super::marker::{Marker, Update};
+use super::origins::{last_of_page, own_source};
+use super::ranges::{AckKind, Acks};
+use super::{export, unconsumed};
+use crate::commit::catch_up::STRIDE;
+use crate::keys::SubscriptionKey;
+use crate::topic::{Topic, TopicContext, replication};
+
+/// A marker that is being applied.
+pub(super) struct Applying {
+    at: Position,
+    key: SubscriptionKey,
+    acks: Acks,
+    /// The backlog is done up to here.
+    after: Position,
+    /// Entries that it names, and that were not found yet.
+    missing: u64,
+}
+
+/// A marker is about to be stored at this position.
+pub(super) fn expect(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    at: Position,
+) {
+    this.hold(topic, cx, at.before());
+    this.stored.inbox = Some((this.stored.inbox.map_or(at.before(), |it| it.0), at));
+}
+
+/// Whether a marker that is not applied may be readable.
+pub(super) fn has_work(this: &Controller, topic: &Topic) -> bool {
+    let next = |(after, last)| topic.state.ledgers.next(after).filter(|at| *at <= last);
+    this.stored
+        .inbox
+        .is_some_and(|it| next(it) <= Some(topic.readable()))
+}
+
+/// Applies the readable markers. During a seek, or without room in the log, the next period tries again.
+pub(super) fn poll(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) -> Poll<()> {
+    let (mut hint, mut steps) = (ReadHint::default(), 0_usize);
+    while let Some((after, last)) = this.stored.inbox.filter(|_| has_work(this, topic)) {
+        steps += 1;
+        if steps.is_multiple_of(STRIDE) && !cx.commits.catch_up.admits(topic.key) {
+            return Poll::Pending;
+        }
+        let Some(at) = topic.state.ledgers.next(after).filter(|at| *at <= last) else {
+            this.stored.inbox = None;
+            break;
+        };
+        let applying = match this.applying.take().filter(|it| it.at == at) {
+            Some(applying) => Some(applying),
+            None => match cx.commits.log.read_kept(&topic.state, at, &mut hint) {
+                Read::Entry(data) => Applying::begin(this, topic, cx, at, &data),
+                Read::Miss => return Poll::Pending,
+                Read::Gone | Read::Corrupt => None,
+            },
+        };
+        if let Some(mut applying) = applying {
+            let progress = applying.advance(this, topic, cx);
+            if progress != Poll::Ready(true) {
+                (this.applying, this.is_stalled) = (Some(applying), progress.is_ready());
+                return progress.map(drop);
+            }
+        }
+        this.stored.inbox = this.stored.inbox.map(|(_, last)| (at, last));
+    }
+    Poll::Ready(())
+}
+
+impl Applying {
+    /// `None` if the entry is no such marker, or its subscription is not replicated here.
+    fn begin(
+        this: &mut Controller,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+        at: Position,
+        data: &[u8],
+    ) -> Option<Self> {
+        let Marker::Update(Update {
+            subscription,
+            acks: Some(mut acks),
+            ..
+        }) = Marker::parse(data)?
+        else {
+            return None;
+        };
+        let key = *topic.sub_names.get(&subscription)?;
+        let member = this.members.get(&key).filter(|it| it.replicated)?;
+        let sender = Entry::parse(data).ok()?.metadata_view()?.replicated_from;
+        let is_original = member.copied_from.as_ref().map(String::as_bytes) == sender;
+        if sender.is_none() || (acks.kind() == AckKind::Start && !is_original) {
+            acks = Acks::new(AckKind::Repeated);
+        }
+        if acks.asks && export::is_on(topic, cx) {
+            export::share(this, topic, cx, key, false);
+        }
+        let missing = acks.entries();
+        Some(Applying {
+            at,
+            key,
+            acks,
+            after: Position::EARLIEST,
+            missing,
+        })
+    }
+
+    /// False if it cannot go on for now.
+    fn advance(
+        &mut self,
+        this: &mut Controller,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+    ) -> Poll<bool> {
+        // The subscription may be deleted meanwhile.
+        let Some((sub, member)) = topic.subs.find(self.key).zip(this.members.get(&self.key)) else {
+            return Poll::Ready(true);
+        };
+        if sub.resetting {
+            return Poll::Ready(false);
+        }
+        let is_news = |reset: &Position| self.acks.kind() == AckKind::Fresh && self.at > *reset;
+        self.after = self.after.max(
+            member
+                .reset_at
+                .filter(|it| !is_news(it))
+                .unwrap_or(self.after),
+        );
+        while self.missing > 0
+            && let Some(first) = topic.subs[self.key]
+                .acks(&topic.state)
+                .next_unacked(&topic.state.ledgers, self.after)
+            && first < self.at
+        {
+            if !cx.commits.catch_up.admits(topic.key) {
+                return Poll::Pending;
+            }
+            ready!(self.apply_page(this, topic, cx, first));
+        }
+        // Only the count of the backlog depends on this.
+        acknowledge(topic, cx, self.key, &[self.at]);
+        if self.acks.kind() == AckKind::Start {
+            this.change(topic, cx, self.key, |member| member.copied_from = None);
+            return Poll::Ready(true);
+        }
+        Poll::Ready(self.relay(this, topic, cx))
+    }
+
+    /// Acknowledges what the marker names in the page of the unacknowledged entry `first`, and the hidden entries among that.
+    fn apply_page(
+        &mut self,
+        this: &mut Controller,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+        first: Position,
+    ) -> Poll<()> {
+        let last = last_of_page(first).min(self.at);
+        let may_have = ready!(this.origins.page((topic, &mut this.store), cx, last, false))
+            .may_have(&self.acks);
+        let page = ready!(
+            this.origins
+                .page((topic, &mut this.store), cx, last, may_have)
+        );
+        let mut found = if may_have {
+            page.find(&self.acks)
+        } else {
+            Vec::new()
+        };
+        let (named, end) = (found.len() as u64, found.last().copied());
+        if named > 0 || page.hidden(first).next() == Some(first) {
+            found.extend(page.hidden(first));
+        }
+        let sub = &topic.subs[self.key];
+        found.retain(|at| *at >= first && !sub.acks(&topic.state).is_acked(*at));
+        found.sort_unstable();
+        if let (AckKind::Start, Some(cursor), Some(end)) = (self.acks.kind(), sub.cursor, end) {
+            unconsumed::starting(topic, cx, cursor, end);
+        }
+        // The work counts towards the turn's share, so the next page may have to wait.
+        _ = found
+            .chunks(16 * STRIDE)
+            .skip(1)
+            .all(|_| cx.commits.catch_up.admits(topic.key));
+        if !acknowledge(topic, cx, self.key, &found) {
+            // Later markers may close holes and so free memory. They must not wait for this one.
+            this.change(topic, cx, self.key, |member| member.lacks_acks = true);
+        }
+        (self.after, self.missing) = (last, self.missing.saturating_sub(named));
+        Poll::Ready(())
+    }
+
+    /// The marker may have reached a third cluster before this cluster's messages. So it is sent again behind them.
+    fn relay(&self, this: &mut Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
+        let (own, mut acks) = (
+            own_source(topic, cx, 0).cluster,
+            Acks::new(AckKind::Repeated),
+        );
+        acks.sources.extend(
+            self.acks
+                .sources
+                .iter()
+                .filter(|it| it.source.cluster == own)
+                .cloned(),
+        );
+        let is_needed = !acks.sources.is_empty()
+            && replication::targets(topic).count() > 1
+            && export::is_on(topic, cx);
+        !is_needed || export::write(this, topic, cx, self.key, acks).is_some()
+    }
+}

@@ -1,0 +1,387 @@
+//! Translates between the positions of a topic's entries and those that they have where they were published.
+//!
+//! Each entry names its origin, so this is only a cache. A [`Page`] is read from the log when it is first needed.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::task::Poll;
+
+use serde::{Deserialize, Serialize};
+use vela_codec::entry::{Entry, SOURCE_POSITION, source_stamp};
+use vela_codec::replication::stamp;
+use vela_limiter::{Account, Charge, Kind, Owner};
+use vela_log::{Position, Read, ReadHint};
+
+use super::ranges::{Acks, Source};
+use super::store::{self, Store};
+use crate::commit::catch_up::STRIDE;
+use crate::topic::produce::parse_position;
+use crate::topic::{Topic, TopicContext};
+
+const PAGE_ENTRIES: i64 = 8192;
+/// Bytes of a topic's pages, or a sixteenth of the working size if that is less. Further pages keep only their outlines, and
+/// are read again when an acknowledgment falls into them.
+const PAGES_MAX: u64 = 64 << 20;
+/// A page is stored when this much of it was read, counted in entries and in 4 KiB. A larger one than this is stored as an outline.
+const STORE_AFTER: usize = 1024;
+const STORED_BYTES: usize = 1024;
+/// The runs that an entry may continue.
+const OPEN_RUNS: usize = 8;
+
+/// Entries that are consecutive both here and in their source: the first in the page, their number, and the first there.
+#[derive(Copy, Clone, Serialize, Deserialize)]
+struct Span(u16, u16, u32);
+
+impl Span {
+    fn here(self) -> Range<u32> {
+        self.0.into()..u32::from(self.0) + u32::from(self.1)
+    }
+
+    fn there(self) -> Range<u32> {
+        self.2..self.2.saturating_add(self.1.into())
+    }
+}
+
+/// Entries of one source, in its order.
+#[derive(Clone, Serialize, Deserialize)]
+struct Run {
+    source: Source,
+    bounds: Range<u32>,
+    spans: Vec<Span>,
+}
+
+impl Run {
+    /// The parts of a range of one side that the run has, as ranges of the other side.
+    fn translate(
+        &self,
+        range: Range<u32>,
+        from: fn(Span) -> Range<u32>,
+        to: fn(Span) -> Range<u32>,
+    ) -> impl Iterator<Item = Range<u32>> {
+        let rest = self.spans.iter().skip(
+            self.spans
+                .partition_point(|it| from(*it).end <= range.start),
+        );
+        rest.map(move |it| (from(*it), to(*it)))
+            .take_while(move |(from, _)| from.start < range.end)
+            .map(move |(from, to)| {
+                to.start + range.start.saturating_sub(from.start)
+                    ..to.end - from.end.saturating_sub(range.end)
+            })
+    }
+
+    /// The ranges of its source that a marker names, within its bounds.
+    fn named_by(&self, acks: &Acks) -> impl Iterator<Item = Range<u32>> {
+        acks.sources
+            .iter()
+            .flat_map(|it| it.among(&self.source, self.bounds.clone()))
+    }
+}
+
+/// The origins of [`PAGE_ENTRIES`] consecutive entries of a ledger.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Page {
+    first: Position,
+    /// The entries that were read.
+    len: u16,
+    runs: Vec<Run>,
+    /// Markers and aborted entries, which no consumer gets.
+    hidden: Vec<Range<u16>>,
+    /// It lacks the spans of its runs.
+    is_outline: bool,
+    #[serde(skip)]
+    unstored: usize,
+}
+
+fn first_of_page(at: Position) -> Position {
+    Position::new(at.ledger, at.entry & !(PAGE_ENTRIES - 1))
+}
+
+pub(super) fn last_of_page(at: Position) -> Position {
+    Position::new(at.ledger, at.entry | (PAGE_ENTRIES - 1))
+}
+
+/// The origin of a copy. Pulsar before 4.0.4 does not tell it.
+pub(super) fn origin_of_copy(entry: &Entry<'_>, cluster: &[u8]) -> Option<(Source, i64)> {
+    let at = parse_position(entry.property_values(SOURCE_POSITION).last()?)?;
+    Some((
+        Source::new(
+            cluster,
+            at.ledger,
+            source_stamp(entry.metadata?).unwrap_or(0),
+        ),
+        at.entry,
+    ))
+}
+
+/// A ledger of this cluster, as other clusters know it.
+pub(super) fn own_source(topic: &Topic, cx: &TopicContext<'_>, ledger: i64) -> Source {
+    let opened_ms = topic
+        .state
+        .ledgers
+        .starting_at(ledger)
+        .next()
+        .map_or(0, |it| it.opened_ms);
+    Source::new(
+        cx.engine.settings.cluster_name.as_bytes(),
+        ledger,
+        stamp(topic.state.created_ms, opened_ms),
+    )
+}
+
+impl Page {
+    fn new(first: Position) -> Self {
+        Page {
+            first,
+            len: 0,
+            runs: Vec::new(),
+            hidden: Vec::new(),
+            is_outline: false,
+            unstored: 0,
+        }
+    }
+
+    fn at(&self, index: impl Into<i64>) -> Position {
+        Position::new(self.first.ledger, self.first.entry + index.into())
+    }
+
+    fn index(&self, at: Position) -> u32 {
+        (at.entry - self.first.entry) as u32
+    }
+
+    fn bytes(&self) -> usize {
+        let spans: usize = self.runs.iter().map(|it| it.spans.capacity()).sum();
+        2 * size_of::<Page>()
+            + self.runs.capacity() * size_of::<Run>()
+            + spans * size_of::<Span>()
+            + self.hidden.capacity() * size_of::<Range<u16>>()
+    }
+
+    fn reduce_to_outline(&mut self) {
+        self.runs.iter_mut().for_each(|it| it.spans = Vec::new());
+        self.is_outline = true;
+    }
+
+    /// Reads on to an entry, within the turn's share for consumers that catch up.
+    fn read(&mut self, topic: &Topic, cx: &mut TopicContext<'_>, through: Position) -> Poll<()> {
+        let (own, mut hint) = (
+            own_source(topic, cx, self.first.ledger),
+            ReadHint::default(),
+        );
+        for count in 1_usize.. {
+            let next = topic.state.ledgers.next(self.at(self.len).before());
+            let Some(at) = next.filter(|at| *at <= through) else {
+                break;
+            };
+            if count.is_multiple_of(STRIDE) && !cx.commits.catch_up.admits(topic.key) {
+                return Poll::Pending;
+            }
+            self.len = self.index(at) as u16;
+            match cx.commits.log.read_kept(&topic.state, at, &mut hint) {
+                Read::Miss => return Poll::Pending,
+                _ if topic.state.aborted(at).is_some() => self.add_hidden(),
+                Read::Entry(data) => _ = self.add(&data, own),
+                Read::Gone | Read::Corrupt => {}
+            }
+            self.len += 1;
+        }
+        Poll::Ready(())
+    }
+
+    fn add_hidden(&mut self) {
+        match self.hidden.last_mut() {
+            Some(last) if last.end == self.len => last.end += 1,
+            _ => self.hidden.push(self.len..self.len + 1),
+        }
+    }
+
+    /// `None` if the entry has no origin that other clusters would know.
+    fn add(&mut self, data: &[u8], own: Source) -> Option<()> {
+        self.unstored += 1 + (data.len() >> 12);
+        let entry = Entry::parse(data).ok()?;
+        let metadata = entry.metadata_view()?;
+        if metadata.marker_type.is_some() {
+            self.add_hidden();
+            return None;
+        }
+        let (mut source, number) = match metadata.replicated_from {
+            Some(cluster) => origin_of_copy(&entry, cluster)?,
+            None => (own, self.at(self.len).entry),
+        };
+        (source.earliest_ms, source.latest_ms) = (metadata.publish_time, metadata.publish_time);
+        let span = Span(
+            self.len,
+            1,
+            number.try_into().ok().filter(|it| *it < u32::MAX)?,
+        );
+        let mut open = self.runs.iter_mut().rev().take(OPEN_RUNS);
+        let Some(run) = open.find(|it| it.source.key() == source.key() && it.bounds.end <= span.2)
+        else {
+            self.runs.push(Run {
+                source,
+                bounds: span.there(),
+                spans: vec![span],
+            });
+            return Some(());
+        };
+        run.source.widen(&source);
+        run.bounds.end = span.there().end;
+        match run.spans.last_mut() {
+            _ if self.is_outline => {}
+            Some(last) if (last.here().end, last.there().end) == (span.0.into(), span.2) => {
+                last.1 += 1
+            }
+            _ => run.spans.push(span),
+        }
+        Some(())
+    }
+
+    /// The origins of the entries from `first` to `last`, which are of this page.
+    pub(super) fn origins(
+        &self,
+        first: Position,
+        last: Position,
+    ) -> impl Iterator<Item = (Source, Range<u32>)> {
+        let range = self.index(first)..self.index(last) + 1;
+        self.runs.iter().flat_map(move |run| {
+            run.translate(range.clone(), Span::here, Span::there)
+                .map(|it| (run.source, it))
+        })
+    }
+
+    /// An outline tells this too.
+    pub(super) fn may_have(&self, acks: &Acks) -> bool {
+        self.runs
+            .iter()
+            .any(|run| run.named_by(acks).next().is_some())
+    }
+
+    /// The entries that a marker names, in order.
+    pub(super) fn find(&self, acks: &Acks) -> Vec<Position> {
+        let of_run = |run| {
+            Run::named_by(run, acks)
+                .flat_map(move |it| Run::translate(run, it, Span::there, Span::here))
+        };
+        let mut found = vela_log::PositionSet::new();
+        for range in self.runs.iter().flat_map(of_run) {
+            found.insert_range(self.at(range.start), self.at(range.end).entry - 1);
+        }
+        let entries = found
+            .ranges()
+            .flat_map(|(first, last)| first.entry..=last.entry);
+        entries
+            .map(|entry| Position::new(self.first.ledger, entry))
+            .collect()
+    }
+
+    /// The hidden entries from this one on.
+    pub(super) fn hidden(&self, from: Position) -> impl Iterator<Item = Position> {
+        let from = self.index(from) as u16;
+        let rest = self
+            .hidden
+            .iter()
+            .skip(self.hidden.partition_point(|it| it.end <= from));
+        rest.flat_map(move |it| it.start.max(from)..it.end)
+            .map(|index| self.at(index))
+    }
+}
+
+/// The pages of a topic, by their first positions.
+pub(super) struct Origins {
+    pages: BTreeMap<Position, Page>,
+    /// The page that was last read. It keeps its spans in any case.
+    current: Position,
+    charge: Charge,
+}
+
+impl Origins {
+    pub(super) fn load(topic: &Topic, account: &Account) -> Self {
+        let pages: Vec<Page> = store::all(&topic.state, store::PAGES);
+        let (owner, bytes) = (
+            Owner::tenant(topic.name.tenant()),
+            pages.iter().map(Page::bytes).sum::<usize>(),
+        );
+        Origins {
+            pages: pages.into_iter().map(|it| (it.first, it)).collect(),
+            current: Position::EARLIEST,
+            charge: account.charge(Kind::Acknowledgments, owner, bytes as u64),
+        }
+    }
+
+    /// The first position from `at` on whose origin would have to be read, or else the first of the next page.
+    pub(super) fn known_until(&self, at: Position) -> Position {
+        let page = self
+            .pages
+            .get(&first_of_page(at))
+            .filter(|it| !it.is_outline);
+        page.map_or(at, |it| it.at(it.len).max(at))
+    }
+
+    fn take(&mut self, first: Position) -> Option<Page> {
+        let page = self.pages.remove(&first)?;
+        self.charge.set(self.charge.bytes() - page.bytes() as u64);
+        Some(page)
+    }
+
+    fn put(&mut self, page: Page) -> &Page {
+        self.charge.set(self.charge.bytes() + page.bytes() as u64);
+        self.pages.entry(page.first).or_insert(page)
+    }
+
+    /// The page of a readable position, read up to there.
+    pub(super) fn page(
+        &mut self,
+        (topic, store): (&mut Topic, &mut Store),
+        cx: &mut TopicContext<'_>,
+        through: Position,
+        with_spans: bool,
+    ) -> Poll<&Page> {
+        let first = first_of_page(through);
+        let known = self.take(first).filter(|it| !(with_spans && it.is_outline));
+        let mut page = known.unwrap_or_else(|| Page::new(first));
+        let before = page.len;
+        let progress = page.read(topic, cx, through);
+        let has_room = store.may_grow(&cx.engine.account);
+        if page.len > before
+            && let previous = std::mem::replace(&mut self.current, first)
+            && (!has_room || self.charge.bytes() > cx.engine.account.part(16, PAGES_MAX))
+            && let Some(mut previous) = self.take(previous)
+        {
+            previous.reduce_to_outline();
+            match has_room {
+                true => _ = self.put(previous),
+                false => store.remove(topic, cx.commits, &store::page_key(previous.first)),
+            }
+        }
+        if has_room && progress.is_ready() && page.unstored >= STORE_AFTER {
+            page.unstored = 0;
+            let mut stored = page.clone();
+            if stored.bytes() > STORED_BYTES {
+                stored.reduce_to_outline();
+            }
+            if stored.bytes() <= STORED_BYTES {
+                store.put(topic, cx.commits, &store::page_key(first), &stored);
+            }
+        }
+        let page = self.put(page);
+        progress.map(|()| page)
+    }
+
+    /// Drops the pages before that of a position.
+    pub(super) fn forget_before(
+        &mut self,
+        (topic, store): (&mut Topic, &mut Store),
+        cx: &mut TopicContext<'_>,
+        at: Position,
+    ) {
+        while let Some(&first) = self
+            .pages
+            .keys()
+            .next()
+            .filter(|it| last_of_page(**it) < at)
+        {
+            self.take(first);
+            store.remove(topic, cx.commits, &store::page_key(first));
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Acknowledgments as Velas send them to each other: ranges of the positions that entries have where they were published.
+
+use std::ops::Range;
+
+use prost::{Enumeration, Message};
+use serde::{Deserialize, Serialize};
+use vela_codec::replication::is_same_topic;
+use vela_log::Position;
+
+/// Ranges in one marker, of which each source counts as [`SOURCE_WEIGHT`]. The rest goes into the next.
+const RANGES_MAX: usize = 1024;
+const SOURCE_WEIGHT: usize = 8;
+
+/// A ledger of the cluster in which entries were published.
+#[derive(Copy, Clone, Eq, PartialEq, Message, Serialize, Deserialize)]
+pub(super) struct Source {
+    /// The hash of the cluster's name.
+    #[prost(fixed32, tag = "1")]
+    pub(super) cluster: u32,
+    #[prost(int64, tag = "2")]
+    pub(super) ledger: i64,
+    /// The ledger's [stamp](vela_codec::replication); 0 for copies that Pulsar or an earlier Vela has sent.
+    #[prost(fixed64, tag = "3")]
+    pub(super) stamp: u64,
+    /// Bounds of the entries' publish times. Without a stamp, they tell apart ledgers that had one id.
+    #[prost(uint64, tag = "4")]
+    pub(super) earliest_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub(super) latest_ms: u64,
+}
+
+impl Source {
+    /// The entries of any time.
+    pub(super) fn new(cluster: &[u8], ledger: i64, stamp: u64) -> Self {
+        Source {
+            cluster: crate::murmur::murmur3(cluster),
+            ledger,
+            stamp,
+            earliest_ms: 0,
+            latest_ms: u64::MAX,
+        }
+    }
+
+    pub(super) fn key(&self) -> (u32, i64, u64) {
+        (self.cluster, self.ledger, self.stamp)
+    }
+
+    pub(super) fn widen(&mut self, other: &Source) {
+        self.earliest_ms = self.earliest_ms.min(other.earliest_ms);
+        self.latest_ms = self.latest_ms.max(other.latest_ms);
+    }
+
+    fn is_same(&self, other: &Source) -> bool {
+        (self.cluster, self.ledger) == (other.cluster, other.ledger)
+            && match self.stamp.min(other.stamp) {
+                0 => self.earliest_ms <= other.latest_ms && other.earliest_ms <= self.latest_ms,
+                _ => self.stamp == other.stamp,
+            }
+    }
+
+    /// Whether it is an earlier ledger of the same log.
+    fn precedes(&self, other: &Source) -> bool {
+        self.cluster == other.cluster
+            && self.ledger < other.ledger
+            && match self.stamp.min(other.stamp) {
+                0 => self.earliest_ms >= other.earliest_ms,
+                _ => is_same_topic(self.stamp, other.stamp),
+            }
+    }
+}
+
+/// Entries of one source, in rising order.
+#[derive(Clone, Eq, PartialEq, Message)]
+pub(super) struct SourceRanges {
+    #[prost(message, required, tag = "1")]
+    pub(super) source: Source,
+    /// The first entry of each range, and the one after its last.
+    #[prost(uint32, repeated, tag = "2")]
+    bounds: Vec<u32>,
+    /// If set, all entries of the earlier ledgers are meant too, from this ledger and this entry of it on.
+    #[prost(int64, optional, tag = "3")]
+    since_ledger: Option<i64>,
+    #[prost(uint32, tag = "4")]
+    since_entry: u32,
+}
+
+impl SourceRanges {
+    /// The entries of a log after one position, up to the entry before `end` in the ledger of `source`.
+    pub(super) fn between(after: Position, source: Source, end: u32) -> Self {
+        let since_entry = (after.entry + 1) as u32;
+        let start = if after.ledger == source.ledger {
+            since_entry.min(end)
+        } else {
+            0
+        };
+        SourceRanges {
+            source,
+            bounds: vec![start, end],
+            since_ledger: Some(after.ledger),
+            since_entry,
+        }
+    }
+
+    /// The parts of some entries of a ledger that it names.
+    pub(super) fn among(
+        &self,
+        source: &Source,
+        entries: Range<u32>,
+    ) -> impl Iterator<Item = Range<u32>> {
+        let since = self
+            .since_ledger
+            .filter(|it| *it <= source.ledger && source.precedes(&self.source));
+        let earlier = since.map(|it| {
+            entries.start.max(if it == source.ledger {
+                self.since_entry
+            } else {
+                0
+            })..entries.end
+        });
+        let same = self.source.is_same(source).then(|| self.within(entries));
+        same.into_iter()
+            .flatten()
+            .chain(earlier)
+            .filter(|it| !it.is_empty())
+    }
+
+    /// The parts of the ranges that lie `within`.
+    fn within(&self, within: Range<u32>) -> impl Iterator<Item = Range<u32>> {
+        let all = self.bounds.as_chunks::<2>().0;
+        let rest = all
+            .iter()
+            .skip(all.partition_point(|[_, end]| *end <= within.start));
+        rest.take_while(move |[start, _]| *start < within.end)
+            .map(move |[start, end]| within.start.max(*start)..within.end.min(*end))
+    }
+}
+
+/// What the ranges of a marker mean.
+#[derive(Copy, Clone, Eq, PartialEq, Debug, Enumeration)]
+#[repr(i32)]
+pub(super) enum AckKind {
+    /// They were acknowledged at some time. That does not undo a seek of the receiver.
+    Repeated = 0,
+    /// They were just acknowledged.
+    Fresh = 1,
+    /// The sender's cursor has passed them. Only a copy of the subscription begins there.
+    Start = 2,
+}
+
+/// What an update says about its subscription.
+#[derive(Clone, Eq, PartialEq, Message)]
+pub(super) struct Acks {
+    #[prost(enumeration = "AckKind", tag = "1")]
+    kind: i32,
+    /// The receiver is to send all that it has acknowledged.
+    #[prost(bool, tag = "2")]
+    pub(super) asks: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) sources: Vec<SourceRanges>,
+}
+
+impl Acks {
+    pub(super) fn new(kind: AckKind) -> Self {
+        Acks {
+            kind: kind.into(),
+            ..Acks::default()
+        }
+    }
+
+    /// Other markers have no effect: they may be of a later release.
+    pub(super) fn is_valid(&self) -> bool {
+        AckKind::is_valid(self.kind) && self.sources.iter().all(|it| it.bounds.is_sorted())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.sources
+            .iter()
+            .map(|it| SOURCE_WEIGHT + it.bounds.len() / 2)
+            .sum::<usize>()
+            >= RANGES_MAX
+    }
+
+    /// The most entries that it names.
+    pub(super) fn entries(&self) -> u64 {
+        if self.sources.iter().any(|it| it.since_ledger.is_some()) {
+            return u64::MAX;
+        }
+        self.sources
+            .iter()
+            .flat_map(|it| it.within(0..u32::MAX))
+            .map(|it| it.len() as u64)
+            .sum()
+    }
+
+    pub(super) fn push(&mut self, source: Source, entries: Range<u32>) {
+        let continues = |it: &&mut SourceRanges| {
+            it.source.key() == source.key() && it.bounds.last() <= Some(&entries.start)
+        };
+        let Some(known) = self.sources.iter_mut().rfind(continues) else {
+            let bounds = vec![entries.start, entries.end];
+            return self.sources.push(SourceRanges {
+                source,
+                bounds,
+                ..SourceRanges::default()
+            });
+        };
+        known.source.widen(&source);
+        if known.bounds.pop_if(|end| *end == entries.start).is_none() {
+            known.bounds.push(entries.start);
+        }
+        known.bounds.push(entries.end);
+    }
+}
+
+/// A further field of Pulsar's `ReplicatedSubscriptionsUpdate`, which Pulsar and earlier Velas pass over.
+#[derive(Message)]
+pub(super) struct Extension {
+    #[prost(message, optional, tag = "100")]
+    pub(super) acks: Option<Acks>,
+}

@@ -1,0 +1,160 @@
+//! Where a subscription's backlog begins in the log of each origin. That says what its cursor has passed, also of entries that
+//! are trimmed.
+
+use std::task::{Poll, ready};
+
+use vela_log::Position;
+
+use super::controller::Controller;
+use super::origins::{last_of_page, own_source};
+use super::ranges::{AckKind, Acks, Source, SourceRanges};
+use super::unconsumed;
+use crate::keys::SubscriptionKey;
+use crate::topic::produce::marks;
+use crate::topic::{Topic, TopicContext};
+
+/// Entries of a backlog that are searched for the first of each origin. Nothing is said of an origin that is not found by then.
+const SEARCHED_MAX: u64 = 32_768;
+/// Origins of which something is said.
+const ORIGINS_MAX: usize = 16;
+/// A restore raises ledger ids by more than this. So no entry that one has lost is within this distance of a later ledger.
+const LEDGERS_BACK: i64 = 1 << 25;
+
+pub(super) struct StartSearch {
+    /// The mark-delete position, the last entry that was searched, and the end of the log when the search began.
+    passed: Position,
+    after: Position,
+    end: Position,
+    /// All that the topic had then of the origins that were not found yet.
+    missing: Vec<SourceRanges>,
+    /// All before the first entry of each other origin.
+    found: Vec<SourceRanges>,
+}
+
+fn before(source: Source, entry: i64) -> SourceRanges {
+    SourceRanges::between(
+        Position::EARLIEST,
+        Source {
+            earliest_ms: 0,
+            ..source
+        },
+        entry as u32,
+    )
+}
+
+impl StartSearch {
+    pub(super) fn new(topic: &Topic, cx: &TopicContext<'_>, key: SubscriptionKey) -> Self {
+        let (passed, ledgers) = (
+            topic.subs[key].mark_delete(&topic.state),
+            &topic.state.ledgers,
+        );
+        let mut this = StartSearch {
+            passed,
+            after: passed,
+            end: ledgers.last().unwrap_or(passed),
+            missing: Vec::new(),
+            found: Vec::new(),
+        };
+        if passed > Position::EARLIEST && !unconsumed::has_losses(topic, key) {
+            let own = ledgers.next(passed).map_or(ledgers.end(), Position::before);
+            this.found
+                .push(before(own_source(topic, cx, own.ledger), own.entry + 1));
+            let ends = marks::ends(&topic.state).take(ORIGINS_MAX);
+            this.missing.extend(ends.map(|(cluster, at, stamp)| {
+                before(
+                    Source::new(cluster.as_bytes(), at.ledger, stamp),
+                    at.entry + 1,
+                )
+            }));
+        }
+        this
+    }
+
+    pub(super) fn poll(
+        &mut self,
+        this: &mut Controller,
+        topic: &mut Topic,
+        cx: &mut TopicContext<'_>,
+    ) -> Poll<()> {
+        while !self.missing.is_empty()
+            && topic.state.ledgers.entries_between(self.passed, self.after) < SEARCHED_MAX
+        {
+            let Some(first) = topic
+                .state
+                .ledgers
+                .next(self.after)
+                .filter(|it| *it <= self.end)
+            else {
+                self.found.append(&mut self.missing);
+                break;
+            };
+            // A commit polls the topic again. An open transaction may take long, and is not waited for.
+            if first > topic.confirmed {
+                return Poll::Pending;
+            }
+            let last = last_of_page(first).min(topic.readable()).min(self.end);
+            if last < first {
+                break;
+            }
+            let page = ready!(this.origins.page((topic, &mut this.store), cx, last, true));
+            for (source, entries) in page.origins(first, last) {
+                let ended = self
+                    .missing
+                    .extract_if(.., |it| it.source.cluster == source.cluster);
+                self.found
+                    .extend(ended.map(|_| before(source, entries.start.into())));
+            }
+            self.after = last;
+        }
+        Poll::Ready(())
+    }
+
+    /// The start for a copy of the subscription, and the trimmed entries that were consumed.
+    pub(super) fn finish(
+        &self,
+        topic: &Topic,
+        cx: &TopicContext<'_>,
+        key: SubscriptionKey,
+    ) -> (Acks, Acks) {
+        let (mut start, mut consumed) = (Acks::new(AckKind::Start), Acks::new(AckKind::Repeated));
+        start.sources.clone_from(&self.found);
+        let floor = unconsumed::through(topic, key);
+        let Some(trimmed) = topic
+            .state
+            .ledgers
+            .trimmed_through()
+            .filter(|it| floor < *it)
+        else {
+            return (start, consumed);
+        };
+        // The marks say what the topic has had of other clusters, but not whether that was before the floor.
+        for (cluster, first, last, stamp) in
+            marks::runs(&topic.state).filter(|_| floor == Position::EARLIEST)
+        {
+            let source = Source {
+                earliest_ms: topic.state.created_ms,
+                ..Source::new(cluster.as_bytes(), first.ledger, stamp)
+            };
+            for entries in self
+                .found
+                .iter()
+                .flat_map(|it| it.among(&source, first.entry as u32..(last + 1) as u32))
+            {
+                if !consumed.is_full() {
+                    consumed.push(source, entries);
+                }
+            }
+        }
+        let own = Source {
+            earliest_ms: topic.state.created_ms,
+            ..own_source(topic, cx, trimmed.ledger)
+        };
+        let after = floor.max(Position::new(trimmed.ledger - LEDGERS_BACK, -1));
+        consumed.sources.push(SourceRanges::between(
+            after,
+            own,
+            (trimmed.entry + 1) as u32,
+        ));
+        (start, consumed)
+    }
+}

@@ -1,0 +1,102 @@
+//! How far the cursors of a replicated topic have moved without a consumer or an operator. Only beyond that is a cursor
+//! proof of consumption. It is kept for all durable subscriptions, because any may be replicated later.
+
+use vela_log::replicators::{position_property, position_value};
+use vela_log::{CursorId, Position, TopicState, given_up};
+
+use super::controller::Member;
+use super::store;
+use crate::keys::SubscriptionKey;
+use crate::subscription::roles;
+use crate::topic::replication::target::is_allowed;
+use crate::topic::{Topic, TopicContext};
+
+/// The last entry that a TTL, a quota or a truncation has discarded. Without this property nothing has been noted.
+const DISCARDED: &str = "unconsumed";
+
+fn start_key(cursor: CursorId) -> String {
+    format!("unconsumed/{cursor}")
+}
+
+fn set(topic: &mut Topic, cx: &mut TopicContext<'_>, key: &str, at: Option<Position>) {
+    if at != position_property(&topic.state, key) {
+        let state = topic.state.change(&mut cx.commits.checkpoint);
+        cx.commits
+            .set_property(state, key, &at.map(position_value).unwrap_or_default());
+    }
+}
+
+fn raise(topic: &mut Topic, cx: &mut TopicContext<'_>, key: &str, to: Position) {
+    if begin(topic, cx) && to > position_property(&topic.state, key).unwrap_or(Position::EARLIEST) {
+        set(topic, cx, key, Some(to));
+    }
+}
+
+/// Whether moves are noted. That begins with the first replicator or with an upgrade, and no earlier move counts as consumption.
+/// The exception is a subscription that has been sending its position by snapshots.
+pub(crate) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
+    if topic.state.properties.contains_key(DISCARDED) {
+        return true;
+    }
+    if topic.replicators.is_empty() || !is_allowed(cx.engine) {
+        return false;
+    }
+    let has_led = |cursor| {
+        store::get::<Member>(&topic.state, &store::member_key(cursor))
+            .is_some_and(|it| it.leads && it.sent > Some(0))
+    };
+    let cursors = topic
+        .subs
+        .values(roles::durable)
+        .filter_map(|it| Some((it.cursor?, it.mark_delete(&topic.state))));
+    for (cursor, at) in Vec::from_iter(cursors.filter(|it| !has_led(it.0))) {
+        set(
+            topic,
+            cx,
+            &start_key(cursor),
+            Some(at).max(topic.state.ledgers.trimmed_through()),
+        );
+    }
+    set(topic, cx, DISCARDED, Some(Position::EARLIEST));
+    true
+}
+
+/// Backlogs are about to be discarded up to `to`.
+pub(crate) fn discarding(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position) {
+    raise(topic, cx, DISCARDED, to.min(topic.readable()));
+}
+
+/// A cursor is about to begin after `at`.
+pub(crate) fn starting(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    cursor: CursorId,
+    at: Position,
+) {
+    let at = at.max(topic.state.ledgers.trimmed_through().unwrap_or(at));
+    raise(topic, cx, &start_key(cursor), at);
+}
+
+pub(crate) fn forget(topic: &mut Topic, cx: &mut TopicContext<'_>, cursor: CursorId) {
+    set(topic, cx, &start_key(cursor), None);
+}
+
+fn discarded(state: &TopicState) -> Option<Position> {
+    position_property(state, DISCARDED).max(given_up::last(state))
+}
+
+fn start(topic: &Topic, key: SubscriptionKey) -> Option<Position> {
+    position_property(&topic.state, &start_key(topic.subs[key].cursor?))
+}
+
+/// Whether a subscription may have lost messages since it began.
+pub(super) fn has_losses(topic: &Topic, key: SubscriptionKey) -> bool {
+    discarded(&topic.state) > start(topic, key).or(Some(Position::EARLIEST))
+}
+
+/// What a subscription has acknowledged after this position was consumed or skipped.
+pub(super) fn through(topic: &Topic, key: SubscriptionKey) -> Position {
+    discarded(&topic.state)
+        .max(start(topic, key))
+        .unwrap_or(Position::EARLIEST)
+}

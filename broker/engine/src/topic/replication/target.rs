@@ -1,0 +1,192 @@
+//! Comparing a topic with its targets. Each replicator keeps what it knows of its own in a property of the topic.
+
+use vela_base::format::Feature;
+use vela_log::{CursorId, Position, TopicState};
+
+use super::{find, listed};
+use crate::Context;
+use crate::admin::diagnosis::{Cause, ReplicatorCause, Severity, Wait};
+use crate::admin::replication::Greeting;
+use crate::admin::{Answer, Responder};
+use crate::keys::SubscriptionKey;
+use crate::subscription::Subscription;
+use crate::subscription::replicator::target::Target;
+use crate::topic::replicated_subscriptions::{self, by_origin};
+use crate::topic::{Topic, TopicContext};
+
+/// How long the position that a busy target has confirmed may stay unstored, milliseconds.
+const STORE_MS: u64 = 1000;
+
+/// Whether the stored format lets regions compare their state.
+pub(crate) fn is_allowed(cx: &Context) -> bool {
+    cx.format.unwrap_or_default().allows(Feature::RegionState)
+}
+
+fn property(cursor: CursorId) -> String {
+    format!("target/{cursor}")
+}
+
+pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
+    if let (Some(replicator), Some(cursor)) = (&mut sub.replicator, sub.cursor)
+        && let Some(value) = state.properties.get(&property(cursor))
+    {
+        match serde_json::from_slice(value) {
+            Ok(target) => replicator.target = target,
+            Err(error) => {
+                tracing::error!(topic = %state.name, %error, "what a replicator knew of its target is unreadable, and ignored")
+            }
+        }
+    }
+}
+
+fn store(topic: &mut Topic, cx: &mut TopicContext<'_>, cursor: CursorId, value: &[u8]) {
+    if topic
+        .state
+        .properties
+        .get(&property(cursor))
+        .map(Vec::as_slice)
+        .unwrap_or_default()
+        != value
+    {
+        let state = topic.state.change(&mut cx.commits.checkpoint);
+        cx.commits.set_property(state, &property(cursor), value);
+    }
+}
+
+/// Changes and stores what a replicator knows. Any other subscription is left alone.
+fn change<T>(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    change: impl FnOnce(&mut Target) -> T,
+) -> Option<T> {
+    let sub = &mut topic.subs[key];
+    let (cursor, target) = (
+        sub.cursor.filter(|_| is_allowed(cx.engine))?,
+        &mut sub.replicator.as_mut()?.target,
+    );
+    let outcome = change(target);
+    target.unstored_since = None;
+    let value = serde_json::json!(target).to_string();
+    store(topic, cx, cursor, value.as_bytes());
+    Some(outcome)
+}
+
+/// The replicator is being deleted.
+pub(super) fn forget(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
+    if let Some(cursor) = topic.subs[key].cursor {
+        store(topic, cx, cursor, &[]);
+    }
+}
+
+/// Stores how far the target has confirmed, or has the replicator's timer do that.
+pub(super) fn store_when_due(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
+    match topic.subs[key]
+        .replicator
+        .as_ref()
+        .and_then(|it| it.target.unstored_since)
+    {
+        Some(since) if since + STORE_MS <= cx.now.ms => _ = change(topic, cx, key, |_| {}),
+        Some(_) => super::reading::set_timer(topic, cx, key, STORE_MS),
+        None => {}
+    }
+}
+
+/// For each target, whether it takes acknowledgments by their origins, if that is known.
+pub(crate) fn take_acks(topic: &Topic) -> impl Iterator<Item = Option<bool>> {
+    listed(topic).map(|(_, it)| it.target.takes_acks)
+}
+
+/// A cluster has sent such acknowledgments. It may have been upgraded since its greeting.
+pub(crate) fn sends_acks(topic: &mut Topic, cx: &mut TopicContext<'_>, cluster: &str) {
+    let key = find(topic, cluster);
+    if key.and_then(|key| change(topic, cx, key, |it| it.takes_acks.replace(true))?) == Some(false)
+    {
+        by_origin::tell_again(topic, cx);
+    }
+}
+
+pub(super) fn greeted(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    greeting: Greeting,
+) {
+    let wall_ms = cx.now.wall_ms;
+    let Some((before, true, gap)) = change(topic, cx, key, |it| {
+        (it.gap, it.greet(greeting, wall_ms), it.gap)
+    }) else {
+        return;
+    };
+    if let Some(gap) = gap.filter(|_| gap != before) {
+        let cluster = topic.subs[key].replicates_to();
+        tracing::warn!(topic = %topic.name, cluster, after = %gap.after, through = %gap.through, "the other cluster has lost entries that it had confirmed; see `vela why`");
+    }
+    by_origin::tell_again(topic, cx);
+}
+
+/// A cluster was restored or set up anew: its replicator connects, and subscriptions are announced again.
+pub(crate) fn compare(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
+    for key in &topic.replicators {
+        topic.subs[*key]
+            .replicator
+            .iter_mut()
+            .for_each(|it| it.renew());
+    }
+    topic.mark_dirty(cx.dirty);
+    by_origin::tell_again(topic, cx);
+    topic.answer_after_commit(cx, responder, Answer::Done);
+}
+
+/// A cursor is about to be reset. If it is a replicator's, that fills its gap from there on.
+pub(crate) fn reset(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    to: Position,
+) {
+    if to > topic.subs[key].mark_delete(&topic.state) {
+        replicated_subscriptions::skipping(topic, cx, key, to);
+    }
+    let fills = change(topic, cx, key, |it| {
+        it.gap
+            .iter_mut()
+            .for_each(|gap| gap.through = gap.through.min(to))
+    });
+    if fills.is_some() {
+        by_origin::tell_again(topic, cx);
+    }
+}
+
+/// An operator accepts the gap.
+pub(crate) fn dismiss_gap(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
+    change(topic, cx, key, |it| it.gap = None);
+}
+
+/// The finding of a gap, for as long as the topic has entries of it.
+pub(crate) fn gap_wait(topic: &Topic, sub: &Subscription) -> Option<Wait> {
+    let (gap, ledgers) = (sub.replicator.as_ref()?.target.gap?, &topic.state.ledgers);
+    let after = gap
+        .after
+        .max(super::cursors::start(topic, sub.replicates_to()?)?);
+    let first = ledgers.next(after).filter(|it| *it <= gap.through)?;
+    let cause = ReplicatorCause::Gap(first, ledgers.entries_between(after, gap.through));
+    Some(Wait::new(
+        Cause::Replicator(cause),
+        Severity::Slowed,
+        gap.since_ms,
+    ))
+}
+
+/// The topic's schema is erased, so its numbers may soon mean other schemas. Both directions learn them anew.
+pub(crate) fn schema_erased(topic: &mut Topic, cx: &mut TopicContext<'_>) {
+    for key in topic.replicators.clone() {
+        topic.disconnect_consumers(
+            cx,
+            key,
+            None,
+            crate::topic::consume::cursor::Disconnect::Seek,
+        );
+    }
+    topic.close_producers(cx, true, |it| it.open.has_stamps());
+}

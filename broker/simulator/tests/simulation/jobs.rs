@@ -1,0 +1,142 @@
+//! A job queue loses no job in silence.
+
+use vela_engine::admin::{SkippedId, SubscriptionRequest, TopicRequest};
+use vela_log::Position;
+use vela_proto::MessageMetadata;
+use vela_simulator::World;
+use vela_simulator::client::{Client, say};
+
+const TOPIC: &str = "persistent://public/default/jobs";
+
+fn worker(world: &mut World) -> Client {
+    let mut client = Client::connect(world, 0);
+    client.consume(world, TOPIC, "s", true, 1, 1000);
+    client
+}
+
+fn publish(world: &mut World, metadata: MessageMetadata) -> Position {
+    let mut producer = Client::producing(world, 0, TOPIC);
+    let publish_time = world.now.wall_ms;
+    producer.send_metadata(
+        world,
+        MessageMetadata {
+            publish_time,
+            ..metadata
+        },
+        b"job",
+    );
+    let (_, ledger, entry) = producer.receipt(world);
+    producer.close_producer(world, 1);
+    Position::new(ledger as i64, entry as i64)
+}
+
+#[test]
+fn a_ttl_counts_from_the_delivery_time_only_with_its_setting() {
+    for is_on in [false, true] {
+        let world = &mut World::with_settings(|it| {
+            (it.ttl_from_delivery_time, it.policies.ttl_seconds) = (is_on, 10);
+            (
+                it.message_expiry_check_interval_ms,
+                it.keep_alive_interval_seconds,
+            ) = (1000, 0);
+        });
+        let mut worker = worker(world);
+        let deliver_at_time = Some(world.now.wall_ms as i64 + 60_000);
+        publish(
+            world,
+            MessageMetadata {
+                deliver_at_time,
+                ..Default::default()
+            },
+        );
+        world.pass(65_000, 1000);
+        assert_eq!(worker.messages(world).len(), usize::from(is_on));
+        assert_eq!(
+            world.stats(TOPIC).subscriptions["s"].backlog,
+            u64::from(is_on)
+        );
+        world.pass(10_000, 1000);
+        assert_eq!(world.stats(TOPIC).subscriptions["s"].backlog, 0);
+    }
+}
+
+#[test]
+fn lost_connections_raise_only_the_count_of_the_job_that_kills_its_workers() {
+    let world = &mut World::with_settings(|it| it.count_lost_deliveries = true);
+    let mut client = worker(world);
+    Client::producing(world, 0, TOPIC).publish_many(world, 0..100, "job");
+    let mut deaths = 0;
+    while world.stats(TOPIC).subscriptions["s"].backlog > 0 {
+        let got = client.messages(world);
+        assert!(
+            !got.is_empty()
+                && got
+                    .iter()
+                    .all(|it| it.entry == 40 || it.redelivery_count == 0)
+        );
+        // The acknowledgments of the jobs before it die with the worker.
+        if got
+            .iter()
+            .any(|it| it.entry == 40 && it.redelivery_count < 3)
+        {
+            world.cut(client.peer);
+            (client, deaths) = (worker(world), deaths + 1);
+            assert!(deaths <= 5);
+        } else {
+            client.ack_all(world, 1, &got);
+        }
+    }
+    assert_eq!(deaths, 5);
+}
+
+#[test]
+fn the_id_of_any_chunk_cancels_its_whole_job_and_no_other() {
+    for named in [0, 2, 4] {
+        let world = &mut World::default();
+        worker(world).close_consumer(world, 1);
+        let chunk = |n: i32| MessageMetadata {
+            uuid: Some((n % 2).to_string()),
+            chunk_id: Some(n / 2),
+            num_chunks_from_msg: Some(3),
+            ..Default::default()
+        };
+        let position = Vec::from_iter((0..6).map(|n| publish(world, chunk(n))))[named];
+        let request = SubscriptionRequest::SkipIds(vec![SkippedId {
+            position,
+            batch_index: None,
+            first_chunk: None,
+        }]);
+        world.expect_done(
+            TOPIC,
+            TopicRequest::Subscription {
+                name: "s".into(),
+                request,
+            },
+        );
+        assert_eq!(
+            Vec::from_iter(worker(world).messages(world).iter().map(|it| it.entry)),
+            [1, 3, 5]
+        );
+    }
+}
+
+#[test]
+fn producers_without_names_do_not_push_a_named_one_out_of_deduplication() {
+    let world = &mut World::with_settings(|it| {
+        (
+            it.policies.deduplication,
+            it.broker_deduplication_max_number_of_producers,
+        ) = (true, 3)
+    });
+    for expected in [-1, 7, 7] {
+        let mut client = Client::connect(world, 0);
+        client.say(world, &say::producer(TOPIC, 1, 1, Some("outbox")));
+        assert_eq!(client.producer_success(world).last_sequence_id(), expected);
+        client.publish(world, 1, 7, "job");
+        client.close_producer(world, 1);
+        for _ in 0..2 {
+            (0..5).for_each(|_| _ = publish(world, MessageMetadata::default()));
+            world.restart();
+        }
+    }
+}

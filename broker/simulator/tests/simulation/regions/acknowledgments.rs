@@ -1,0 +1,242 @@
+//! What travels of a subscription between two Velas, where the model of a topic does not look.
+
+use vela_engine::admin::{CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_log::memory::Kept;
+use vela_log::{Format, Position};
+use vela_simulator::WorldConfig;
+use vela_simulator::client::{Client, Got, say};
+use vela_simulator::regions::Regions;
+use vela_simulator::scenario::policies_key;
+
+use super::{PATIENCE, TOPIC, TOPICS, publish, stored, subscribed};
+
+const FIRST: CursorTarget = CursorTarget {
+    position: Position::EARLIEST,
+    batch_index: -1,
+    excluded: false,
+};
+
+fn two_regions() -> Regions {
+    let mut config = WorldConfig::sized(1, 1);
+    (config.format, config.audits) = (Some(Format::NEWEST), false);
+    config.settings.keep_alive_interval_seconds = 0;
+    subscribed(2, &config)
+}
+
+fn admin(regions: &mut Regions, region: usize, name: &str, request: SubscriptionRequest) {
+    regions.world(region).expect_done(
+        TOPIC,
+        TopicRequest::Subscription {
+            name: name.into(),
+            request,
+        },
+    );
+    regions.pass(10_000, 500);
+}
+
+fn create(regions: &mut Regions, region: usize, position: Position) {
+    let at = CursorTarget { position, ..FIRST };
+    admin(
+        regions,
+        region,
+        "r",
+        SubscriptionRequest::Create {
+            at,
+            properties: Vec::new(),
+            create_topic: true,
+        },
+    );
+}
+
+fn replicate(regions: &mut Regions, region: usize) {
+    admin(
+        regions,
+        region,
+        "r",
+        SubscriptionRequest::SetReplicated(true),
+    );
+}
+
+/// Returns the backlog, and acknowledges a part of it.
+fn work(regions: &mut Regions, region: usize, finishes: impl Fn(&str) -> bool) -> Vec<String> {
+    let world = regions.world(region);
+    let mut client = Client::connect(world, 0);
+    client.consume(world, TOPIC, "r", true, 1, 1_000_000);
+    let got = client.messages(world);
+    let done = got.iter().filter(|it| finishes(&it.text())).map(Got::id);
+    client.say(world, &say::ack(1, done.collect(), false, None));
+    client.close_consumer(world, 1);
+    got.iter().map(Got::text).collect()
+}
+
+fn backlog(regions: &mut Regions, region: usize) -> Vec<String> {
+    regions.pass(10_000, 500);
+    work(regions, region, |_| false)
+}
+
+#[test]
+fn a_subscription_follows_only_once_it_is_replicated_on_its_own_side() {
+    let regions = &mut two_regions();
+    (0..2).for_each(|region| create(regions, region, Position::EARLIEST));
+    replicate(regions, 0);
+    publish(regions, TOPIC, &["1", "2", "3"]);
+    work(regions, 0, |it| it != "2");
+    assert_eq!(backlog(regions, 1), ["1", "2", "3"]);
+    replicate(regions, 1);
+    assert_eq!(backlog(regions, 1), ["2"]);
+}
+
+#[test]
+fn a_start_at_the_latest_moves_no_existing_subscription_but_is_the_start_of_a_copy() {
+    for (starter, exists) in [(0, false), (1, false), (0, true), (1, true)] {
+        let regions = &mut two_regions();
+        publish(regions, TOPIC, &["1"]);
+        create(regions, starter, Position::LATEST);
+        if exists {
+            create(regions, 1 - starter, Position::EARLIEST);
+            replicate(regions, 1 - starter);
+        }
+        publish(regions, TOPIC, &["2"]);
+        replicate(regions, starter);
+        assert_eq!(
+            backlog(regions, 1 - starter),
+            ["1", "2"][usize::from(!exists)..]
+        );
+    }
+}
+
+#[test]
+fn what_the_sender_has_consumed_and_trimmed_is_still_repeated() {
+    for consumer in 0..2 {
+        let regions = &mut two_regions();
+        regions
+            .world(consumer)
+            .configure(|it| it.managed_ledger_max_entries_per_ledger = 1);
+        (0..2).for_each(|region| create(regions, region, Position::EARLIEST));
+        admin(
+            regions,
+            consumer,
+            "all",
+            SubscriptionRequest::Delete { force: false },
+        );
+        publish(regions, TOPIC, &["1", "2", "3"]);
+        work(regions, consumer, |it| it != "3");
+        assert_eq!(stored(regions, consumer, TOPIC), ["3"]);
+        (0..2).for_each(|region| replicate(regions, region));
+        assert_eq!(backlog(regions, 1 - consumer), ["3"]);
+    }
+}
+
+#[test]
+fn an_upgrade_passes_on_what_was_consumed_before_it_and_not_what_has_expired() {
+    let regions = &mut subscribed(2, &WorldConfig::sized(1, 1));
+    for region in 0..2 {
+        create(regions, region, Position::EARLIEST);
+        replicate(regions, region);
+    }
+    publish(regions, TOPIC, &["1"]);
+    admin(regions, 1, "r", SubscriptionRequest::ExpireBefore(u64::MAX));
+    publish(regions, TOPIC, &["2", "3"]);
+    work(regions, 0, |it| it == "3");
+    for region in 0..2 {
+        regions.world(region).config.format = Some(Format::NEWEST);
+        regions.crash(region, |_, _| Kept::All);
+        assert_eq!(backlog(regions, 0), ["1", "2"]);
+    }
+    assert_eq!(backlog(regions, 1), ["2"]);
+}
+
+#[test]
+fn a_comparison_does_not_undo_a_seek() {
+    let regions = &mut two_regions();
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    publish(regions, TOPIC, &["1", "2"]);
+    admin(regions, 0, "r", SubscriptionRequest::SkipAll);
+    assert!(backlog(regions, 1).is_empty());
+    admin(regions, 0, "r", SubscriptionRequest::ResetTo(FIRST));
+    regions
+        .world(1)
+        .expect_done(TOPIC, TopicRequest::CompareTargets);
+    assert_eq!(backlog(regions, 0), ["1", "2"]);
+}
+
+#[test]
+fn thousands_of_holes_among_the_messages_of_two_regions_travel_despite_crashes() {
+    let regions = &mut two_regions();
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    let producers = [0, 1].map(|region| Client::producing(regions.world(region), 0, TOPIC));
+    for n in 0..20_000 {
+        let region = n as usize / 20 % 2;
+        producers[region].send(regions.world(region), 1, n, &n.to_string());
+        if n % 20 == 19 {
+            regions.pass(10, 10);
+        }
+    }
+    for (region, digits) in [(0, ['1', '4', '7']), (1, ['2', '5', '9'])] {
+        regions.pass(10_000, 500);
+        let mut left = work(regions, region, |it| it.ends_with(digits));
+        left.retain(|it| !it.ends_with(digits));
+        (0..2).for_each(|each| regions.crash(each, |_, _| Kept::Nothing));
+        let mut found = backlog(regions, 1 - region);
+        [&mut left, &mut found].into_iter().for_each(|it| it.sort());
+        assert!(
+            found == left && left.len() == 14_000 - 6000 * region,
+            "{} of {}",
+            found.len(),
+            left.len()
+        );
+    }
+}
+
+#[test]
+fn a_reset_of_the_replicator_fills_the_gap_of_a_rebuilt_region() {
+    let regions = &mut two_regions();
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    publish(regions, TOPIC, &["1", "2"]);
+    work(regions, 0, |it| it == "1");
+    regions.pass(PATIENCE, 1000);
+    regions.replace(1);
+    publish(regions, TOPIC, &["3"]);
+    assert_eq!(stored(regions, 1, TOPIC), ["3"]);
+    admin(
+        regions,
+        0,
+        "pulsar.repl.b",
+        SubscriptionRequest::ResetTo(FIRST),
+    );
+    assert_eq!(stored(regions, 1, TOPIC), ["3", "1", "2"]);
+    assert_eq!(backlog(regions, 1), ["3", "2"]);
+}
+
+#[test]
+fn a_publish_rate_on_the_target_slows_only_its_topic() {
+    let regions = &mut two_regions();
+    let rate =
+        r#"{"publishRate":{"publishThrottlingRateInMsg":10,"publishThrottlingRateInByte":-1}}"#;
+    regions.world(1).apply_metadata(&policies_key(TOPIC), rate);
+    publish(regions, TOPIC, &[&*"x".repeat(2000); 1000]);
+    publish(regions, TOPICS[1], &["other"]);
+    assert_eq!(stored(regions, 1, TOPICS[1]), ["other"]);
+    assert!(stored(regions, 1, TOPIC).len() < 500);
+    regions.pass(PATIENCE, 1000);
+    assert_eq!(stored(regions, 1, TOPIC).len(), 1000);
+}
+
+#[test]
+fn a_topic_that_is_deleted_on_the_target_returns_only_for_a_message() {
+    let regions = &mut two_regions();
+    publish(regions, TOPIC, &["1"]);
+    regions
+        .world(1)
+        .expect_done(TOPIC, TopicRequest::Delete { force: true });
+    regions.pass(PATIENCE, 1000);
+    assert!(matches!(
+        regions.world(1).ask(TOPIC, TopicRequest::Clients),
+        Some(vela_engine::admin::Answer::NoTopic)
+    ));
+    publish(regions, TOPIC, &["2"]);
+    assert_eq!(stored(regions, 1, TOPIC), ["2"]);
+}
