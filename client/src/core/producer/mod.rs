@@ -265,9 +265,6 @@ impl<S: Ticket> Producer<S> {
             let known = u64::try_from(self.last_sequence_id).ok();
             self.next_sequence = known.map_or(0, |last| last.saturating_add(1));
         }
-        if !self.opened_once && self.segment.is_some() {
-            self.skip_stored();
-        }
         self.opened_once = true;
         self.ready = true;
         self.given = 0;

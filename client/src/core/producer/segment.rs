@@ -3,7 +3,6 @@
 
 use vela_proto::CompressionType;
 
-use super::super::event::Receipt;
 use super::super::layout::Segment;
 use super::super::{Nanos, Ticket};
 use super::encode::Encoded;
@@ -20,8 +19,6 @@ pub(crate) struct Route {
     pub(crate) bucket_hash: u16,
     /// The index of its bucket in the present segment.
     pub(crate) bucket: u16,
-    /// The highest sequence id of the entry in which it went to an earlier segment, and got no receipt.
-    pub(crate) sent_as: Option<u64>,
 }
 
 /// A message of an encoded entry, without its ticket.
@@ -58,7 +55,7 @@ impl<S: Ticket> Producer<S> {
             let bucket = splits.partition_point(|first| *first <= route.bucket_hash.into());
             route.bucket = u16::try_from(bucket).unwrap_or(u16::MAX);
         }
-        route.sent_as.take_if(|_| self.opened_once);
+
         // Deduplication would drop a message that a higher sequence id has overtaken.
         if queued.message.sequence_id.is_some() && self.batches.would_overtake(&queued) {
             self.seal();
@@ -95,58 +92,24 @@ impl<S: Ticket> Producer<S> {
     /// Gives up all messages that have no end, with their tickets.
     pub(crate) fn take_back(&mut self) -> Vec<Queued<S>> {
         self.seal();
-        let has_heirs = self
-            .segment
-            .as_ref()
-            .is_some_and(|it| !it.segment.is_legacy);
+
         let mut messages = Vec::with_capacity(self.pending);
         for op in self.ops.drain(..) {
             match op.body {
                 Body::Sealed(unsent) => messages.extend(unsent),
                 Body::Encoded(entry) => {
-                    let sent_as = has_heirs.then_some(entry.highest);
                     let pairs = entry.originals.into_iter().zip(entry.sends);
                     messages.extend(pairs.map(|(it, ticket)| Queued {
                         message: it.message,
                         ticket,
                         at: it.at,
-                        route: Route {
-                            sent_as,
-                            ..it.route
-                        },
+                        route: it.route,
                     }));
                 }
             }
         }
         (self.given, self.pending) = (0, 0);
         messages
-    }
-
-    /// Ends the messages that the parent has stored, and whose receipts were lost. At the first opening the last sequence id
-    /// tells which: with deduplication the child of a split has inherited it, and otherwise there is none.
-    pub(super) fn skip_stored(&mut self) {
-        self.seal();
-        let last = u64::try_from(self.last_sequence_id).ok();
-        let mut stored = Vec::new();
-        self.ops.retain_mut(|op| {
-            let Body::Sealed(messages) = &mut op.body else {
-                return true;
-            };
-            let is_stored =
-                |it: &mut Queued<S>| it.route.sent_as.take().is_some_and(|id| Some(id) <= last);
-            stored.extend(messages.extract_if(.., is_stored).map(|it| it.ticket));
-            !messages.is_empty()
-        });
-        if !stored.is_empty() {
-            let duplicate = Receipt {
-                ledger: u64::MAX,
-                entry: u64::MAX,
-                partition: self.config.partition,
-                batch_size: 0,
-                first_chunk: None,
-            };
-            self.end(stored, Ok(duplicate));
-        }
     }
 
     /// The lowest and the highest bucket hash of an entry, if its metadata is to have them.

@@ -269,27 +269,23 @@ impl World {
         layout.active.iter().map(|it| it.id as usize).collect()
     }
 
-    fn add(&mut self, start: u32, end: u32, highest: i64) {
+    fn add(&mut self, start: u32, end: u32) {
         self.segments.push(info(self.segments.len(), start, end));
-        self.highest.push(highest);
+        self.highest.push(-1);
     }
 
     fn split(&mut self, id: usize) {
         let (start, end) = (self.segments[id].hash_start, self.segments[id].hash_end);
         if start < end {
             self.segments[id].state = 1;
-            self.add(start, start.midpoint(end), self.highest[id]);
-            self.add(start.midpoint(end) + 1, end, self.highest[id]);
+            self.add(start, start.midpoint(end));
+            self.add(start.midpoint(end) + 1, end);
         }
     }
 
     fn merge(&mut self, low: usize, high: usize) {
         (self.segments[low].state, self.segments[high].state) = (1, 1);
-        self.add(
-            self.segments[low].hash_start,
-            self.segments[high].hash_end,
-            -1,
-        );
+        self.add(self.segments[low].hash_start, self.segments[high].hash_end);
     }
 
     fn assert_nothing_is_left(&self) {
@@ -408,7 +404,7 @@ fn a_held_message_keeps_its_ticket_until_its_own_timeout() {
 }
 
 #[test]
-fn a_new_session_finds_the_split_and_what_the_parent_has_stored() {
+fn a_new_session_finds_the_split_and_repeats_what_has_no_receipt() {
     let mut world = World::new(batched(2));
     assert!(world.session.as_ref().unwrap().create_if_missing());
     world.send(&["k0", "k1"]);
@@ -419,11 +415,12 @@ fn a_new_session_finds_the_split_and_what_the_parent_has_stored() {
     world.pass(200);
     world.reply_all();
     assert!(!world.session.as_ref().unwrap().create_if_missing());
-    assert_eq!(world.stored, [(0, 0), (0, 1), (1, 2), (2, 3)]);
+    world.stored.sort_unstable();
     assert_eq!(
-        Vec::from_iter(world.ended.into_values()),
-        [u64::MAX, u64::MAX, 0, 0].map(Ok)
+        world.stored,
+        [(0, 0), (0, 1), (1, 0), (1, 2), (2, 1), (2, 3)]
     );
+    assert_eq!(world.ended.values().flatten().count(), 4);
 }
 
 #[test]
@@ -470,7 +467,7 @@ fn opening_fails_without_the_feature_or_without_an_answer() {
 }
 
 proptest! {
-    /// Only a lost connection together with a merge may store a message twice.
+    /// Only a lost connection may store a message twice.
     #[test]
     fn each_message_is_stored_once_and_in_the_order_of_its_key(
         steps in prop::collection::vec((0..16u8, 0..60usize), 0..150),
@@ -510,7 +507,7 @@ proptest! {
             let key = &world.keys[number as usize];
             match seen.insert(number) {
                 true => assert!(key.is_empty() || last.insert(key, number) < Some(number)),
-                false => assert!(merges && cuts, "{number} is stored twice"),
+                false => assert!(cuts, "{number} is stored twice"),
             }
         }
         assert_eq!(seen.len(), world.keys.len());
