@@ -10,6 +10,9 @@ distance  A relay delays each direction by 50 ms. It stands for a network whose 
 topics    10,000 topics get a subscription and a message, on a source that replicates them and on one that does not. Memory is the
           difference in RssAnon after --rest seconds, and again after a restart, which drops what the allocator has kept from the
           load. Writes are the records in the logs of both regions during --seconds after the rest.
+queue     A Shared subscription has a million jobs that wait for a month, and gets 1,000 a second that are due. Each second also
+          has 10 that wait and, until 2 s before a move, 10 that are cancelled. The source is killed, and the worker goes to the
+          other region. The source starts again, and the worker returns once replicationBacklog is 0. Each stay has 3 x --seconds.
 cpu       The source's whole CPU time for a message that it stores and replicates, at --rate on 8 topics without subscriptions.
           The target is Vela for both sources. Apache Pulsar 5.0.1 gets the load until its CPU time has settled; it needs Maven and
           Java 21.
@@ -36,8 +39,9 @@ from ..load import Result
 from ..pipeline import Pipeline, producer, send, subscribe
 from ..processes import require
 from ..servers import BROKER_CPU, LOAD_CPU, PATIENCE, leave_broker_cpu, memory_mib, new_folder, running
+from .geo_queue import JOBS_PER_SECOND, JobQueue
 
-ROWS = ["outage", "distance", "topics", "cpu"]
+ROWS = ["outage", "distance", "topics", "queue", "cpu"]
 TOPICS, BLOCK = 8, 500
 DELAY_MS = 50
 CPU = "CPU s per million replicated messages"
@@ -177,6 +181,35 @@ class Geo(Case):
                 region.broker.start()
             time.sleep(self.args.seconds)
             memory_row("after a restart")
+
+    def queue(self) -> None:
+        waiting, stay = round(1_000_000 * self.args.scale), 3 * self.args.seconds
+        with self.vela("a", BROKER_CPU) as a, self.vela("b", LOAD_CPU) as b:
+            join_directly(a, b)
+            topic = f"persistent://{new_namespace(a, b, keeps_all=False)}/jobs"
+            jobs = JobQueue(topic)
+            with jobs.worker(a):
+                jobs.schedule(a, waiting)
+                a.await_sent(topic, b)
+                jobs.produce(a, stay)
+                a.broker.kill()
+            with jobs.worker(b):
+                jobs.produce(b, stay)
+                a.broker.start()
+            over = jobs.repeats()
+            b.await_sent(topic, a)
+            with jobs.worker(a):
+                jobs.produce(a, stay)
+                time.sleep(self.args.seconds)
+            most, back = 2 * JOBS_PER_SECOND, jobs.repeats() - over
+            self.row("jobs that never ran", "0", f"{jobs.missing():,}", jobs.missing() == 0)
+            self.row("cancelled or waiting jobs that ran", "0", f"{jobs.wrongly_run():,}", jobs.wrongly_run() == 0)
+            self.row("finished jobs that ran again", f"at most {most:,}", f"{over:,} after the kill, {back:,} after the return",
+                     over + back <= most)
+            for region in a, b:
+                held = region.admin("GET", f"{topic}/stats")["subscriptions"]["s"]["msgBacklog"]
+                self.row(f"backlog and memory of {region.name}", f"at least {waiting:,}", f"{held:,}; {memory_mib(region.broker):.0f} MiB",
+                         held >= waiting)
 
     def cpu(self) -> None:
         for name, source in (("Vela", self.vela("a", BROKER_CPU)), ("Pulsar", self.pulsar())):
