@@ -5,7 +5,7 @@ import pytest
 from harness.cluster import SHARDS, SUITE_FLAGS, Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.polling import eventually
-from rawpulsar.frames import crc32c
+from rawpulsar.frames import crc32c, entry_bytes, send_frame
 from scalable_topic import TIDYING, ScalableTopic, receive_backlog
 from stored_scalable import assert_scalable, store_scalable
 from test_cluster_stored import migrate
@@ -89,3 +89,27 @@ def test_the_bucket_alone_restores_scalable_topics(empty):
 def test_a_directory_brings_its_scalable_topics_into_a_cluster(empty, make_broker):
     migrate(empty, unpack(make_broker(), FORMAT_9), "--shards", str(COUNT))
     assert_scalable(empty.start(2).brokers[0])
+
+
+def test_a_send_to_a_sealed_segment_fails_only_when_its_client_can_find_the_layout(empty):
+    survivor, victim = empty.start(2).by_age()
+    topics = (ScalableTopic(survivor, "t" * length) for length in range(1, 20))
+    topic = next(it for it in topics if (crc32c(it.ordinary.encode()) - crc32c(it.path.encode())) % COUNT).create()
+    move(topic, 0, survivor)
+    victim.call("POST", f"{SHARDS}/{crc32c(topic.ordinary.encode()) % COUNT}/broker/{victim.name}")
+    with topic.producer(0) as connection:
+        def layout_broker():
+            """None if the lookup waits for an owner."""
+            connection.send("LOOKUP", topic=topic.name, request_id=100)
+            connection.send("PING")
+            found = connection.next().get("brokerServiceUrl")
+            return found and connection.expect("PONG") and found
+
+        eventually(lambda: connection.request("LOOKUP", "LOOKUP_RESPONSE", topic=topic.name)["brokerServiceUrl"] == victim.url)
+        topic.do("POST", "/split/0")
+        victim.kill()
+        [found] = eventually(lambda: {layout_broker()} - {victim.url})
+        connection.write(send_frame(entry_bytes(b"late"), producer_id=1, sequence_id=0))
+        if found is None:
+            connection.expect("LOOKUP_RESPONSE", brokerServiceUrl=survivor.url)
+        connection.expect("SEND_ERROR", error="TopicTerminatedError")

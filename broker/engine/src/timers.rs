@@ -51,6 +51,8 @@ pub(crate) enum TopicTimer {
     Replicator(SubscriptionKey),
     /// A sealed segment checks that the metadata says whether a subscription has drained it.
     Mark(SubscriptionKey),
+    /// A sealed segment checks whether the errors of SENDs must still wait.
+    Withheld,
     /// A transaction of this coordinator times out, or its topics are told the outcome again.
     Transaction(TxnId),
     /// The coordinators of transactions that stay open are asked about them.

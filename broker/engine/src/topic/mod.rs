@@ -304,6 +304,7 @@ impl Topic {
             TopicTimer::Replicator(sub) => replication::reading::on_timer(self, cx, sub),
             TopicTimer::ReplicatedSubscriptions => replicated_subscriptions::on_timer(self, cx),
             TopicTimer::Mark(sub) => segment::review_mark(self, cx, sub),
+            TopicTimer::Withheld => produce::terminate::review_withheld(self, cx),
             TopicTimer::Trials(sub) => self.on_trial_timer(cx, sub),
             TopicTimer::Orphan(sub) => self.on_orphan_timer(cx, sub),
         }

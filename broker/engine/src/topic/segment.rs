@@ -113,8 +113,8 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if is_sealed && topic.state.terminated.is_none() {
         terminate::terminate(topic, cx, Responder::new(drop));
     }
-    for key in topic.producers.keys().into_iter().filter(|_| is_sealed) {
-        terminate::refuse_withheld(topic, cx, key);
+    if is_sealed {
+        terminate::review_withheld(topic, cx);
     }
     if topic.terminated {
         topic.mark_dirty(cx.dirty);

@@ -240,6 +240,7 @@ impl Topic {
             && (super::terminate::awaits_children(self, cx.engine)
                 || !self.producers[key].withheld.is_empty())
         {
+            super::terminate::review_later(self, cx);
             return self.producers[key].withheld.push(send);
         }
         let producer = &mut self.producers[key];

@@ -16,9 +16,13 @@ use crate::commit::{BROKEN, Response};
 use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::layout::scalable::MANAGED;
 use crate::message::{ClientEvent, ClientRef};
+use crate::name::shard_of_stored;
 use crate::subscription::roles;
+use crate::timers::TopicTimer;
 use crate::topic::reads::cut_chunks;
 use crate::topic::{Topic, TopicContext, migration, segment};
+
+const REVIEW_MS: u64 = 250;
 
 /// Terminates a topic, and answers with its last position once that is committed. A repeat gets the same answer.
 pub(crate) fn terminate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
@@ -64,17 +68,33 @@ pub(crate) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Whether a segment is sealed, and its layout does not say so yet. Clients give up 4 s after their first error, and a broker's
-/// death can delay the layout for longer. So they get none until then.
+/// Whether a segment is sealed, and clients cannot know that yet: its layout does not say so, or the broker that tells them the
+/// layout is gone. They give up 4 s after their first error, and a take-over can last longer. So they get none until then.
 pub(crate) fn awaits_children(topic: &Topic, cx: &crate::Context) -> bool {
+    let is_unserved = || {
+        let shard = shard_of_stored(topic.name.base(), cx.routing.shards());
+        (cx.cluster.as_ref()).is_some_and(|map| map.serving(shard).is_none())
+    };
     topic.state.terminated.is_some()
-        && cx
-            .metadata
-            .segment(&topic.name)
-            .is_some_and(|(_, it)| it.is_active())
+        && (cx.metadata.segment(&topic.name)).is_some_and(|(_, it)| it.is_active() || is_unserved())
 }
 
-/// The error of a producer that has waited long for them. Clients try again after it.
+/// Sends the errors that have waited, or looks again soon.
+pub(crate) fn review_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>) {
+    if !awaits_children(topic, cx.engine) {
+        (topic.producers.keys().into_iter()).for_each(|key| refuse_withheld(topic, cx, key));
+    } else if topic.producers.values().any(|it| !it.withheld.is_empty()) {
+        review_later(topic, cx);
+    }
+}
+
+pub(super) fn review_later(topic: &Topic, cx: &mut TopicContext<'_>) {
+    // Equal deadlines make one timer.
+    let at = (cx.now.ms + 1).next_multiple_of(REVIEW_MS);
+    cx.timers.set(at, topic.timer(TopicTimer::Withheld));
+}
+
+/// The error of a producer that has waited long for the children. Clients try again after it.
 pub(super) fn no_children(topic: &Topic) -> (ServerError, String) {
     (
         ServerError::MetadataError,
@@ -85,8 +105,7 @@ pub(super) fn no_children(topic: &Topic) -> (ServerError, String) {
     )
 }
 
-/// Sends the errors that have waited for them.
-pub(crate) fn refuse_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>, key: ProducerKey) {
+pub(super) fn refuse_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>, key: ProducerKey) {
     for send in std::mem::take(&mut topic.producers[key].withheld) {
         cx.engine.refuse_send(send, super::publish::TERMINATED);
     }
