@@ -1,6 +1,8 @@
 """Replicated subscriptions between two brokers, and their routes."""
 
+import tarfile
 from contextlib import closing
+from pathlib import Path
 
 import pulsar
 import pytest
@@ -8,6 +10,7 @@ import pytest
 from geo_topics import new_topic, publish, read_until
 from harness.polling import LIMIT_MS, eventually
 from harness.regions import Region
+from stored_origins import FLAGS, assert_heritage, assert_origins
 
 pytest_plugins = ["geo_fixtures"]
 pytestmark = pytest.mark.restart
@@ -74,3 +77,12 @@ def test_the_flag_is_set_over_rest_and_outlasts_growth_consumers_and_a_crash(reg
     assert a.call("POST", status, "perhaps")[0] == 400
     a.admin("POST", status, False)
     assert a.admin("GET", status) == dict.fromkeys(partitions, False)
+
+
+def test_stored_acknowledgments_by_origin_and_a_stored_heritage_open_whole(regions):
+    with tarfile.open(Path(__file__).parents[1] / "data/regions-11/data.tar.gz") as archive:
+        archive.extractall(regions.folder, filter="data")
+    a, b = regions.vela("a", *FLAGS), regions.vela("b", *FLAGS)
+    regions.join(a, b, method="POST")
+    assert_origins(a, b)
+    assert_heritage(a)

@@ -132,13 +132,13 @@ class Regions:
         self._stack.callback(broker.kill)
         return Region(name, [broker.start()])
 
-    def join(self, *regions: Region, delay: float = 0) -> None:
-        """Gives each region a link to each other one, and a cluster record that leads through it."""
+    def join(self, *regions: Region, delay: float = 0, method: str = "PUT") -> None:
+        """Gives each region a link to each other one, and a cluster record that leads through it. POST replaces the records."""
         for source, target in itertools.permutations(regions, 2):
             ports = [broker.port for broker in target.brokers]
             web_ports = [urlparse(broker.admin).port or 0 for broker in target.brokers]
             link = source.links[target.name] = self._stack.enter_context(Link(ports, web_ports, delay))
-            source.admin("PUT", f"clusters/{target.name}", {"serviceUrl": link.admin, "brokerServiceUrl": link.url})
+            source.admin(method, f"clusters/{target.name}", {"serviceUrl": link.admin, "brokerServiceUrl": link.url})
 
 
 def new_name() -> str:
