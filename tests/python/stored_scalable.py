@@ -51,11 +51,13 @@ def assert_scalable(broker: Broker, is_rebuilt: bool = False) -> None:
     assert layout(orders) == LAYOUT
     # Only a registered subscription gets a message that precedes its first consumer on a new segment.
     orders.do("POST", "/split/3")
-    orders.publish(6, b"new")
+    # A restore skips the ids that the lost future may have used.
+    child = orders.segments()[3]["childIds"][0]
+    orders.publish(child, b"new")
     assert orders.assigned() == ([0] if is_rebuilt else [1, 2])
     assert orders.assigned("behind") == [0]
-    assert orders.backlog("behind") == MESSAGES | {6: [b"new"]}
-    assert orders.backlog() == {number: MESSAGES[number] for number in range(1, 6)} | {6: [b"new"]}
+    assert orders.backlog("behind") == MESSAGES | {child: [b"new"]}
+    assert orders.backlog() == {number: MESSAGES[number] for number in range(1, 6)} | {child: [b"new"]}
     if not is_rebuilt:
         assert orders.do("GET")["properties"] == {"team": "shop"}
         assert orders.do("GET", "/autoScalePolicy") == {"enabled": False}
