@@ -66,6 +66,7 @@ pub(super) static GUARDS: &[Guard] = &[
     guard("defaultRetentionTimeInMinutes", Lower, has_retained),
     guard("defaultRetentionSizeInMB", Lower, has_retained),
     guard("ttlDurationDefaultInSeconds", LowerAboveZero, always),
+    guard("ttlFromDeliveryTime", OFF, always),
     guard("subscriptionExpirationTimeMinutes", LowerAboveZero, always),
     guard("brokerCloseInactiveTopicsEnabled", OFF, always),
     guard("brokerDeleteInactiveTopicsEnabled", ON, deletes_topics),

@@ -35,6 +35,7 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ("defaultRetentionTimeInMinutes", "-1", "60", KEEP),
     ("defaultRetentionSizeInMB", "100", "0", KEEP),
     ("ttlDurationDefaultInSeconds", "0", "60", ""),
+    ("ttlFromDeliveryTime", "true", "false", ""),
     ("subscriptionExpirationTimeMinutes", "100", "20", ""),
     ("brokerCloseInactiveTopicsEnabled", "true", "false", ""),
     ("brokerDeleteInactiveTopicsEnabled", "false", "true", ""),
@@ -55,7 +56,7 @@ const UNGUARDED: &str = "\
     authenticationRefreshCheckSeconds strictAuthMethod proxyRoles tokenAllowedClockSkewSeconds tokenAlternateSecretKey \
     tokenAlternatePublicKey openIDKeySetUrl openIDRequireIssuersUseHttps openIDAcceptedTimeLeewaySeconds \
     authorizationProvider httpAllowedOrigins retentionCheckIntervalInSeconds messageExpiryCheckIntervalInMinutes \
-    subscriptionExpiryCheckIntervalInMinutes policyGraceMinutes \
+    subscriptionExpiryCheckIntervalInMinutes policyGraceMinutes countLostDeliveries \
     brokerDeleteInactivePartitionedTopicMetadataEnabled backlogQuotaCheckIntervalInSeconds \
     allowAclChangesOnNonExistentTopics";
 
