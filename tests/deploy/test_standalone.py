@@ -17,10 +17,15 @@ from typing import Any
 
 from support import BENCH, DEPLOY, VELA, Broker, build, run, until
 
-PROGRAMS = ["/bin/sh", "/bin/bash", "/usr/bin/env", "/usr/bin/dirname", "/usr/bin/sleep", "/usr/bin/curl"]
+PROGRAMS = ["/bin/sh", "/bin/bash", "/usr/bin/env", "/usr/bin/dirname", "/usr/bin/sleep", "/usr/bin/curl", "/bin/mkdir", "/usr/bin/setsid"]
 # The modules for Java and Go.
 APPLY = "/pulsar/bin/apply-config-from-env.py /pulsar/conf/standalone.conf"
 TESTCONTAINERS = ["/bin/bash", "-c", f"{APPLY} && bin/pulsar standalone --no-functions-worker -nss"]
+AWAITED_LINES = {
+    "Quarkus Dev Services": "Created namespace public/default",
+    "Testcontainers for Rust": "(?s)HTTP Service started at.*messaging service is ready",
+    "older Testcontainers for Go": "Successfully updated the policies on namespace public/default",
+}
 # The module for .NET copies its script in after the start.
 DOTNET = ["/bin/sh", "-c", "while [ ! -f /testcontainers.sh ]; do sleep 0.1; done; /testcontainers.sh"]
 DOTNET_WITH_TOKENS = """#!/bin/bash
@@ -108,6 +113,20 @@ class Standalone(unittest.TestCase):
         # The load generator fails unless every message gets its receipt.
         self.inside("/vela-bench", "publish", "--connections", "1", "--rate", "100", "--warmup", "0", "--duration", "1")
         self.stop(broker)
+
+    def test_standard_output_has_the_lines_that_set_ups_wait_for(self) -> None:
+        self.start(TESTCONTAINERS)
+        until(lambda: all(re.search(it, (self.place / "out").read_text()) for it in AWAITED_LINES.values()), f"{AWAITED_LINES} appear")
+
+    def test_the_daemon_starts_once_restarts_and_stops(self) -> None:
+        (self.root / "pulsar/conf/client.conf").write_bytes(b"webServiceUrl=http://127.0.0.1:8080\r\n")
+        script = """pulsar-daemon start standalone --wipe-data || echo failed
+            pulsar-daemon start standalone -nfw -nss && pulsar-admin topics create kept
+            pulsar-daemon start standalone || echo refused
+            pulsar-daemon restart standalone && pulsar-admin topics list public/default
+            pulsar-daemon stop standalone && ! pulsar-admin brokers healthcheck && echo stopped"""
+        lines = run(*self.prepare(["/bin/bash", "-c", f"exec 2>/dev/null; {script}"]), cwd=self.place).splitlines()
+        self.assertEqual([it for it in lines if " " not in it], ["failed", "refused", "persistent://public/default/kept", "stopped"])
 
     def test_the_script_of_dotnet_turns_tokens_on(self) -> None:
         script = self.root / "testcontainers.sh"

@@ -254,16 +254,19 @@ fn with_caches(
     }
 }
 
-/// The size of segment files: `segmentSizeMb`, or what fits a small volume.
+/// The size of segment files: `segmentSizeMb`, or what fits a small volume. The default grows with `maxMessageSize`.
 pub(super) fn segment_bytes(
     settings: &Settings,
     dir: &Path,
     shards: u32,
     config: &ShardConfig,
 ) -> usize {
-    let wanted = mebibytes(settings.segment_size_mb) as u64;
+    let mut wanted = mebibytes(settings.segment_size_mb) as u64;
     // The segment's own header is less than a block's overhead.
     let largest = (config.max_entry + 2 * BLOCK_OVERHEAD) as u64;
+    if settings.segment_size_mb == Settings::default().segment_size_mb {
+        wanted = wanted.max(largest.next_power_of_two());
+    }
     to_usize(Volume::of(dir).segment_bytes(wanted, shards, largest))
 }
 

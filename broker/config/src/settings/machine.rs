@@ -29,7 +29,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     tick_us: u64 = 2000,
     "tickUs" in 0..=10000 as "microseconds";
 
-    /// Size of one segment file of the log. On a volume that has no room for 16 of them per shard they are smaller.
+    /// Size of one segment file of the log. On a volume that has no room for 16 of them per shard they are smaller. The default doubles until a message of `maxMessageSize` fits.
     segment_size_mb: u64 = 64,
     "segmentSizeMb" in 8..=4096 as "MiB";
 

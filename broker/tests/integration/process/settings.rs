@@ -11,6 +11,24 @@ fn a_message_larger_than_a_segment_is_refused() {
     }
 }
 
+#[test]
+fn default_segments_grow_to_take_the_largest_message() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags =
+        "--port 0 --web-port 0 --bind 127.0.0.1 --cores 1 --shards 1 --max-message-size 104857600";
+    let running = Running::start(
+        vela()
+            .args(flags.split(' '))
+            .arg("--data-dir")
+            .arg(dir.path()),
+    );
+    assert!(
+        running.ready.starts_with("vela is ready"),
+        "{}",
+        running.ready
+    );
+}
+
 /// A limit that single messages exceed is allowed, and said to be one.
 #[test]
 fn a_publish_buffer_below_single_messages_is_named() {
