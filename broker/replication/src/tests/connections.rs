@@ -76,6 +76,11 @@ fn a_closed_producer_is_opened_again_and_a_migrated_one_at_the_new_address() {
         ..Default::default()
     };
     rig.tell(&command!(CloseProducer, close_producer, close));
+    rig.run(500);
+    assert!(
+        rig.pulsar.producers.is_empty(),
+        "it is opened without an entry"
+    );
     rig.publish(&[5], 500);
     let migrated = CommandTopicMigrated {
         resource_id: rig.pulsar.producers.pop_first().unwrap().0,

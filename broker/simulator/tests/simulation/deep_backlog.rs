@@ -232,7 +232,8 @@ fn a_first_read_and_a_seek_by_time_take_a_few_reads() {
             assert_eq!(numbers(&client.receive(world, 1, 1)), [number]);
         };
         let reads = backlog.reads_of(seek);
-        assert!(reads <= 5, "{reads} reads for message {number}");
+        // One of them finds where entries with a later publish time may begin.
+        assert!(reads <= 6, "{reads} reads for message {number}");
     }
 }
 
