@@ -1,5 +1,6 @@
 //! Who the client says it is: asked for with every connection, and again when the broker challenges (PIP-30).
 
+mod cache;
 mod oauth2;
 
 pub use self::oauth2::OAuth2;
@@ -27,6 +28,9 @@ pub trait AuthProvider: Send + Sync {
     fn challenge(&self, _data: Bytes) -> AuthFuture<'_> {
         self.data()
     }
+
+    /// A server has refused the credentials. A provider that keeps them should get new ones.
+    fn refused(&self) {}
 }
 
 /// For a method that is chosen at run time.
@@ -41,6 +45,10 @@ impl AuthProvider for Box<dyn AuthProvider> {
 
     fn challenge(&self, data: Bytes) -> AuthFuture<'_> {
         (**self).challenge(data)
+    }
+
+    fn refused(&self) {
+        (**self).refused();
     }
 }
 

@@ -87,6 +87,7 @@ enum Action {
     Transmit(Arc<net::Wakers>),
     Connect(ConnKey, String, Arc<net::Wakers>),
     Disconnect(Arc<net::Wakers>, String),
+    Refused,
     Authenticate(ConnKey, Option<Bytes>),
     Answer(oneshot::Sender<Result<Answer>>, Result<Answer>),
     Consumer(Arc<dyn ConsumerSink>, ConsumerEvent),
@@ -176,6 +177,9 @@ impl Shared {
             let mut inner = self.lock();
             let now = self.now();
             let result = run(&mut inner, now);
+            if std::mem::take(&mut inner.machine.is_refused) {
+                actions.push(Action::Refused);
+            }
             inner.collect(&mut actions);
             (result, inner.machine.poll_timeout())
         };
@@ -271,6 +275,7 @@ impl Shared {
                     tracing::debug!(%why, "connection closed");
                     wakers.close();
                 }
+                Action::Refused => self.auth.iter().for_each(|it| it.refused()),
                 Action::Authenticate(conn, challenge) => self.authenticate(conn, challenge),
                 // Whoever does not wait any more does not want to know.
                 Action::Answer(sender, result) => drop(sender.send(result)),

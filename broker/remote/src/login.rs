@@ -82,6 +82,15 @@ impl Login {
         }
     }
 
+    /// The other cluster has refused the credentials. Only those of OAuth 2.0 are kept.
+    pub(crate) fn refused(&self) {
+        if let Self::OAuth2(grant) = self
+            && let Ok(cached) = grant.client.try_lock()
+        {
+            cached.iter().for_each(|(_, client)| client.refused());
+        }
+    }
+
     /// The value of the header `Authorization`.
     pub(crate) async fn authorization(&self) -> Result<Option<Vec<u8>>, String> {
         let data = self.data(None).await?;

@@ -154,6 +154,11 @@ impl RemoteCluster {
                 let next = redirected(response.url(), response.headers().get(LOCATION))?;
                 response = send(next).await.map_err(|error| explain(&error))?;
             }
+            if response.status() == StatusCode::UNAUTHORIZED
+                && let Some(login) = &self.login
+            {
+                login.refused();
+            }
             return read(response).await;
         }
         Err(failure)

@@ -88,6 +88,11 @@ pub enum Action {
         /// The data of the challenge.
         challenge: Bytes,
     },
+    /// A cluster has refused the credentials, so those that are kept should be renewed.
+    Refused {
+        /// The cluster.
+        cluster: Arc<str>,
+    },
     /// Queue bytes, and call [`Pump::written`] as the socket takes them. The pump bounds that queue.
     Write {
         /// The connection.

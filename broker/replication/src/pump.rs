@@ -415,6 +415,18 @@ impl Pump {
                 });
             }
         } else if state.peer().is_none() {
+            let is_refused = command
+                .error
+                .as_ref()
+                .is_some_and(|it| it.error() == vela_proto::ServerError::AuthenticationError);
+            let cluster = state
+                .address
+                .as_ref()
+                .filter(|_| is_refused)
+                .map(|it| it.cluster.clone());
+            self.cx
+                .actions
+                .extend(cluster.map(|cluster| Action::Refused { cluster }));
             return Err(Fault::answered(WaitCause::Connection, &command).text.into());
         } else if let Some(id) = addressee(&command) {
             if let Some(closing) = &mut self.cx.draining {

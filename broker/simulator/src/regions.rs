@@ -260,6 +260,7 @@ impl Regions {
                 Some(to) => self.open(region, link, to),
                 None => process.pump.closed(link, "no route", now),
             },
+            Action::Refused { .. } => {}
             Action::Authenticate { link, .. } => process.pump.authenticated(link, None),
             Action::Write { link, bytes } => {
                 if let Some(link) = process.links.get_mut(&link) {

@@ -1,8 +1,11 @@
 //! The client credentials grant of OAuth 2.0 (RFC 6749, 4.4), with the token endpoint found by OpenID discovery.
 
+use super::cache::Cached;
 use super::{AuthFuture, AuthProvider};
 use crate::{Error, Result};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -18,12 +21,11 @@ use ureq::{Agent, Body};
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of an issuer's answer; a longer one is an error.
 const MAX_ANSWER: u64 = 1 << 20;
-/// A token this young answers a challenge, too: all connections of a client are challenged at about the same time.
-const FRESH: Duration = Duration::from_secs(1);
 
 /// `token`, with tokens that an OAuth 2.0 server issues for a client id and a secret.
 ///
-/// New connections share a token for half of its lifetime; a challenge fetches a new one.
+/// New connections share a token for half of its lifetime; a challenge or a refusal fetches a new one. While the
+/// issuer fails, the last token is used until it expires.
 pub struct OAuth2 {
     grant: Grant,
     /// Locked during a fetch, so that connections opened together cause one request.
@@ -38,12 +40,6 @@ struct Grant {
     audience: Option<String>,
     scope: Option<String>,
     trusted: Option<PathBuf>,
-}
-
-struct Cached {
-    token: Bytes,
-    asked_at: Instant,
-    usable_for: Duration,
 }
 
 impl OAuth2 {
@@ -103,17 +99,24 @@ impl OAuth2 {
         self
     }
 
-    async fn token(&self, max_age: Duration) -> Result<Bytes> {
+    async fn token(&self, is_challenged: bool) -> Result<Bytes> {
         let mut cached = self.cached.lock().await;
         if let Some(cached) = &*cached
-            && cached.asked_at.elapsed() < cached.usable_for.min(max_age)
+            && cached.serves(Instant::now(), is_challenged)
         {
             return Ok(cached.token.clone());
         }
         let grant = self.grant.clone();
         let fetched = tokio::task::spawn_blocking(move || grant.fetch()).await;
-        let fetched = fetched.map_err(|error| fault(&self.grant.issuer_url, error))??;
-        Ok(cached.insert(fetched).token.clone())
+        let error = match fetched.map_err(|error| fault(&self.grant.issuer_url, error))? {
+            Ok(fetched) => return Ok(cached.insert(fetched).token.clone()),
+            Err(error) => error,
+        };
+        let last = cached
+            .as_mut()
+            .and_then(|it| it.outlast_failure(Instant::now()));
+        last.inspect(|_| tracing::warn!(%error, "the last token stays in use"))
+            .ok_or(error)
     }
 }
 
@@ -134,13 +137,36 @@ impl Grant {
             .into_iter()
             .filter_map(|(name, value)| Some((name, value?)));
         let asked_at = Instant::now();
-        let answer = document(url, agent.post(url).send_form(form))?;
+        let mut answer = agent.post(url).send_form(form.clone());
+        // Pulsar's clients send the secret in the body, but an issuer need only take HTTP Basic (RFC 6749, 2.3.1).
+        if answer
+            .as_ref()
+            .is_ok_and(|it| matches!(it.status().as_u16(), 400 | 401))
+        {
+            let request = agent.post(url).header("authorization", self.basic());
+            match request.send_form(form.filter(|(name, _)| !name.starts_with("client_"))) {
+                Ok(second) if second.status().is_success() => answer = Ok(second),
+                second => {
+                    tracing::debug!(outcome = ?second.map(|it| it.status()), "HTTP Basic gets no token either")
+                }
+            }
+        }
+        let answer = document(url, answer)?;
         let lifetime = answer.get("expires_in").and_then(Value::as_u64);
-        Ok(Cached {
-            token: field(url, &answer, "access_token")?.to_owned().into(),
+        let token = field(url, &answer, "access_token")?.to_owned().into();
+        Ok(Cached::new(
+            token,
             asked_at,
-            usable_for: lifetime.map_or(FRESH, |seconds| Duration::from_secs(seconds) / 2),
-        })
+            lifetime.map(Duration::from_secs),
+        ))
+    }
+
+    fn basic(&self) -> String {
+        const ESCAPED: &percent_encoding::AsciiSet =
+            &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+        let [id, secret] =
+            [&self.client_id, &self.client_secret].map(|it| utf8_percent_encode(it, ESCAPED));
+        format!("Basic {}", BASE64_STANDARD.encode(format!("{id}:{secret}")))
     }
 
     fn agent(&self) -> Result<Agent> {
@@ -201,11 +227,18 @@ impl AuthProvider for OAuth2 {
     }
 
     fn data(&self) -> AuthFuture<'_> {
-        Box::pin(self.token(Duration::MAX))
+        Box::pin(self.token(false))
     }
 
     fn challenge(&self, _data: Bytes) -> AuthFuture<'_> {
-        Box::pin(self.token(FRESH))
+        Box::pin(self.token(true))
+    }
+
+    fn refused(&self) {
+        // While it is locked, a new token is on its way.
+        if let Ok(mut cached) = self.cached.try_lock() {
+            cached.iter_mut().for_each(Cached::refuse);
+        }
     }
 }
 

@@ -79,6 +79,8 @@ pub struct Machine<S> {
     pub(crate) broker_of: Option<BrokerOf>,
     /// For new consumers.
     pub(crate) unpacks_lazily: bool,
+    /// A broker has refused the credentials since this was last taken.
+    pub(crate) is_refused: bool,
 }
 
 type BrokerOf = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
@@ -110,6 +112,7 @@ impl<S: Ticket> Machine<S> {
             single_connection: false,
             broker_of: None,
             unpacks_lazily: false,
+            is_refused: false,
             config,
         })
     }
@@ -360,6 +363,13 @@ impl<S: Ticket> Machine<S> {
     /// Closes a connection from this side.
     fn disconnect(&mut self, now: Nanos, conn: ConnKey, error: Error) {
         if self.conns.contains_key(&conn) {
+            self.is_refused |= matches!(
+                error,
+                Error::Broker {
+                    code: vela_proto::ServerError::AuthenticationError,
+                    ..
+                }
+            );
             let why = error.to_string();
             self.events.push_back(Event::Disconnect { conn, why });
             let error = match error {

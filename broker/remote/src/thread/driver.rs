@@ -155,6 +155,13 @@ impl Driver {
                     open.login.replace(task);
                 }
             }
+            Action::Refused { cluster } => {
+                if let Ok(destination) = self.records.get(&cluster)
+                    && let Some(login) = &destination.cluster.login
+                {
+                    login.refused();
+                }
+            }
             Action::Write { link, bytes } => {
                 // If the link has ended since, the pump knows that.
                 if let Some(open) = self.links.borrow().get(&link) {

@@ -196,6 +196,7 @@ impl Rig {
                 self.links.insert(link, url);
                 self.pump.opened(link, credentials("first"), self.now);
             }
+            Action::Refused { .. } => {}
             Action::Authenticate { link, .. } => {
                 self.pump.authenticated(link, credentials("second"))
             }

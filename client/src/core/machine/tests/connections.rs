@@ -114,6 +114,7 @@ fn a_refused_handshake_ends_what_waits_for_it() {
         panic!("{result:?}");
     };
     assert_eq!(code, ServerError::AuthenticationError);
+    assert!(bench.machine.is_refused);
     assert!(matches!(bench.event(), Event::ProducerFailed { .. }));
     bench.silent();
 }
