@@ -52,7 +52,7 @@ def test_an_operator_sees_all_brokers_and_moves_a_shard(page, cluster, broker, c
 
     link(page, "Cluster").click()
     expect(column(page, "Version")).to_have_text([re.compile(r"^\d+\.\d+")] * 3)
-    for store in ["etcd", "Bucket"]:
+    for store in ["Metadata store", "Bucket"]:
         expect(region(page, store)).to_contain_text("3 of 3 brokers")
     target = next(each for each in cluster.brokers if each.name != cluster.placement()["shards"][5]["broker"])
     button(page, "Move shard 5").click()
@@ -71,16 +71,16 @@ def test_an_operator_sees_all_brokers_and_moves_a_shard(page, cluster, broker, c
 @pytest.mark.long
 def test_a_stop_is_no_loss_and_an_outage_of_etcd_is_red_while_it_lasts(page, cluster, look):
     page.goto("/#/cluster")
-    events, red = region(page, "Recent events"), region(page, "etcd").locator(".stopped")
+    events, red = region(page, "Recent events"), region(page, "Metadata store").locator(".stopped")
     cluster.brokers[2].stop()
     expect(events.get_by_text("stopped after handing over")).to_contain_text(cluster.brokers[2].name)
     expect(page.get_by_text("was lost")).to_have_count(0)
     cluster.etcd.members[0].kill()
     expect(red).to_have_text("failing")
-    expect(events).to_contain_text("could not use etcd")
+    expect(events).to_contain_text("could not use the metadata store")
     look("cluster-outage")
     cluster.etcd.members[0].start(cluster.etcd.members)
-    expect(events).to_contain_text("reached etcd again")
+    expect(events).to_contain_text("reached the metadata store again")
     expect(red).to_have_count(0)
 
 

@@ -44,7 +44,7 @@ def serve(cluster: Cluster, database: Postgres | None) -> None:
     for broker in cluster.brokers:
         print(f"  {broker.url}  {broker.admin}  process {broker.child.pid}, log {broker.log_path}")
     if database:
-        print(f"Its journals are in PostgreSQL. If you kill -9 the primary, a standby is promoted after {RESTART_SECONDS} s.")
+        print(f"Metadata and journals are in PostgreSQL. If you kill -9 the primary, a standby is promoted after {RESTART_SECONDS} s.")
         describe(database)
     print(f"A broker that you kill is started again after {RESTART_SECONDS} s. Ctrl-C stops the cluster and deletes its messages.")
     while True:
@@ -78,12 +78,12 @@ def main(binary: str, *arguments: str) -> int:
     try:
         with tempfile.TemporaryDirectory(prefix="vela-cluster-") as folder, ExitStack() as stack:
             database = None
-            if "--postgres" in flags:
-                database = stack.enter_context(Postgres(stack.enter_context(folder_for_a_server())))
-                flags[flags.index("--postgres")] = f"--journal-url={database.url}"
+            if "--postgres" in flags or os.environ.get("TEST_CLUSTER_STORE") == "postgres":
+                database = stack.enter_context(Postgres(stack.enter_context(folder_for_a_server()), cheap_logins=bool(command)))
+                flags = [each for each in flags if each != "--postgres"]
             elif command:
                 flags = [*SUITE_FLAGS, *flags]
-            cluster = stack.enter_context(cluster_with_minio(Path(binary), Path(folder), flags))
+            cluster = stack.enter_context(cluster_with_minio(Path(binary), Path(folder), flags, database=database))
             if command:
                 return run(cluster, command)
             serve(cluster, database)

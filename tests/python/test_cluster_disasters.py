@@ -43,13 +43,13 @@ def started(binary, folder, *flags):
 class Administrator:
     """Changes schemas, policies and permissions beside a load, and remembers what was confirmed."""
 
-    def __init__(self, load):
-        self.load, self.expected = load, []
+    def __init__(self, load, pause=0.2):
+        self.load, self.pause, self.expected = load, pause, []
         load.spawn(self.run)
 
     def run(self):
         for number, broker in enumerate(itertools.cycle(self.load.cluster.brokers)):
-            if self.load.stopping.wait(0.2):
+            if self.load.stopping.wait(self.pause):
                 return
             with suppress(OSError):
                 self.change(broker, number)

@@ -20,6 +20,7 @@ from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.postgres import Postgres
 from numbered import seeded
+from test_cluster_disasters import Administrator
 
 pytestmark = pytest.mark.restart
 
@@ -47,8 +48,8 @@ def stack():
 def make_cluster(vela_binary, tmp_path, minio, stack):
     """A cluster without brokers. The ends of their logs are printed, which pytest shows if the test has failed."""
 
-    def make(*flags, members=1):
-        cluster = stack.enter_context(Cluster(vela_binary, tmp_path, minio.bucket(), [*FLAGS, *flags], members=members, proxies=True))
+    def make(*flags, **stores):
+        cluster = stack.enter_context(Cluster(vela_binary, tmp_path, minio.bucket(), [*FLAGS, *flags], proxies=True, **stores))
         stack.callback(lambda: print(*(broker.log(40) for broker in cluster.brokers), sep="\n"))
         return cluster
 
@@ -59,8 +60,8 @@ def make_cluster(vela_binary, tmp_path, minio, stack):
 def start(make_cluster, stack):
     """Three brokers, and the load on them."""
 
-    def start_loaded(*flags, members=1, **options):
-        cluster = make_cluster(*flags, members=members).start()
+    def start_loaded(*flags, members=1, database=None, **options):
+        cluster = make_cluster(*flags, members=members, database=database).start()
         return cluster, stack.enter_context(Load(cluster, **options))
 
     return start_loaded
@@ -286,7 +287,7 @@ def test_a_broker_stops_when_etcd_has_lost_its_data(make_cluster):
     shutil.rmtree(member.folder / member.name)
     member.start([member])
     until(lambda: not broker.running, "the broker has stopped")
-    assert "a cluster that etcd does not know" in broker.log()
+    assert "a cluster that the metadata store does not know" in broker.log()
 
 
 @pytest.mark.long
@@ -303,7 +304,7 @@ def test_a_broker_stops_when_etcd_has_gone_back(make_cluster, tmp_path):
     shutil.move(copy, member.folder / member.name)
     member.start([member])
     until(lambda: not broker.running, "the broker has stopped")
-    assert "etcd is older than the bucket" in broker.log() and "`vela restore`" in broker.log()
+    assert "the metadata store is older than the bucket" in broker.log() and "`vela restore`" in broker.log()
 
 
 def test_a_broker_without_etcd_does_not_take_the_prefix_of_a_cluster_for_its_backup(make_cluster, tmp_path):
@@ -442,19 +443,21 @@ def suffer_a_round(load, choices, counts, database=None):
     """One or two brokers fail, and the database if one is given. A fault ends before, during or after the take-over."""
     cluster = load.cluster
     brokers, ids = choices.sample(cluster.brokers, choices.choice([1, 1, 2])), cluster.ids()
-    # A broker cannot stop in order while another one is away.
-    faults = choices.choices(FAILURES + SLOWNESS + [stop] * (len(brokers) == 1), k=len(brokers))
+    # A broker cannot stop in order while another one or the metadata store is away.
+    may_stop = len(brokers) == 1 and not (database and cluster.database)
+    faults = choices.choices(FAILURES + SLOWNESS + [stop] * may_stop, k=len(brokers))
     steps = [(fault, broker, choices.uniform(0, (5 if fault in SLOWNESS else 1.75) * LEASE_SECONDS))
              for broker, fault in zip(brokers, faults, strict=True)]
     if database:
         fault, (first, broker, seconds), gap = choices.choice(DATABASE_FAULTS), steps[0], choices.choice([0, choices.uniform(0, 0.7)])
         # The broker fails in the middle of its switch, or leaves a journal that only the failing database has.
         steps[:1] = choices.choice([[(fault, database, gap), steps[0]], [(first, broker, gap), (fault, database, seconds)]])
-    with ExitStack() as lasting:
+    with ExitStack() as lasting, ExitStack() as outage:
         for fault, target, seconds in steps:
             counts[fault.__name__] += 1
             print(f"{time.strftime('%H:%M:%S', time.gmtime())} fault {counts.total()}: {fault.__name__} {target}, then {seconds:.1f} s")
-            lasting.enter_context(fault(target))
+            # No broker starts before its metadata store is back.
+            (outage if target is cluster.database else lasting).enter_context(fault(target))
             time.sleep(seconds)
     load.await_progress()
     cluster.settle()
@@ -477,11 +480,13 @@ def test_random_faults_lose_nothing_and_slowness_restarts_no_broker(start):
 
 @pytest.mark.timeout(400 + 20 * ROUNDS)
 @pytest.mark.long
-def test_journals_in_postgres_lose_nothing_through_faults_and_promotions(start, stack):
+@pytest.mark.parametrize("content", ["journals", "metadata"])
+def test_a_cluster_on_postgres_loses_nothing_through_faults_and_promotions(start, stack, content):
     """`ROUNDS` counts faults here, of which a round has two on average. Each round begins with all journals in the database."""
     choices, counts = seeded(), Counter()
     database = stack.enter_context(Postgres(stack.enter_context(folder_for_a_server()), cheap_logins=True))
-    cluster, load = start(f"--journal-url={database.url}", QUICK_RETURN)
+    cluster, load = start(f"--journal-url={database.url}", QUICK_RETURN, database=database if content == "metadata" else None)
+    administrator = Administrator(load, pause=1)
     while counts.total() < ROUNDS:
         if choices.random() < 0.3:
             choices.choice(database.standbys).kill()  # Only the other one gets the next commits.
@@ -490,4 +495,5 @@ def test_journals_in_postgres_lose_nothing_through_faults_and_promotions(start, 
         suffer_a_round(load, choices, counts, database if choices.random() < 0.75 else None)
         database.heal()
     load.check()
+    administrator.check()
     print(dict(counts), sum(len(topic.receipts) for topic in load.topics), "receipts")

@@ -31,7 +31,7 @@ def follow(title, cluster, at="", **variables):
     examples = {"2026-12-26T14:30:07Z": at, "6660": str(free_port()), "8090": str(free_port())}
     variables = {
         **environment(cluster.bucket.port), "PATH": f"{cluster.binary.parent}:{os.environ['PATH']}",
-        "BUCKET": cluster.url, "ETCD": cluster.etcd.url, **variables,
+        "BUCKET": cluster.url, "STORE": cluster.etcd.url, **variables,
     }
     for broker in cluster.running():
         variables |= {"BROKER": broker.url, "WEB": broker.admin}
@@ -62,9 +62,9 @@ def test_each_section_of_the_runbook_is_followed_by_a_test():
 def test_the_runbook_replaces_a_lost_and_an_outdated_etcd(cluster):
     broker, numbers = open_shop(cluster)
     cluster.destroy(keeps_addresses=True)
-    with pytest.raises(RuntimeError, match="a cluster that etcd does not know"):
+    with pytest.raises(RuntimeError, match="a cluster that the metadata store does not know"):
         broker.start()
-    follow("etcd is lost", cluster)
+    follow("The metadata store is lost", cluster)
     broker.start()
     everything = {"key": "AA==", "range_end": "AA=="}
     snapshot = cluster.etcd.members[0].call("kv/range", everything)["kvs"]
@@ -73,9 +73,9 @@ def test_the_runbook_replaces_a_lost_and_an_outdated_etcd(cluster):
     cluster.etcd.wipe()
     for pair in snapshot:
         assert "lease" in pair or cluster.etcd.members[0].call("kv/put", {"key": pair["key"], "value": pair.get("value", "")})
-    with pytest.raises(RuntimeError, match="etcd is older than the bucket"):
+    with pytest.raises(RuntimeError, match="the metadata store is older than the bucket"):
         broker.start()
-    follow("etcd is out of date", cluster)
+    follow("The metadata store is out of date", cluster)
     assert waiting(broker.start(), TOPIC) == numbers
 
 
@@ -92,7 +92,7 @@ def test_the_runbook_loses_messages_only_with_the_database_and_only_when_told(cl
         (broker, numbers), log_length = open_shop(cluster), 0
         numbers += publish_to_rows(2000)
         cluster.destroy(keeps_addresses=True)
-        follow("etcd is lost", cluster, VELA_JOURNAL_URL=database.url)
+        follow("The metadata store is lost", cluster, VELA_JOURNAL_URL=database.url)
         log_length = len(broker.log_path.read_text())
         assert waiting(broker.start(), TOPIC) == numbers
 
@@ -115,7 +115,7 @@ def test_the_runbook_loses_messages_only_with_the_database_and_only_when_told(cl
         cluster.destroy(keeps_addresses=True)
     refusal = cluster.run("restore", status=2)
     assert "--salvage" in refusal and PASSWORD not in refusal
-    follow("etcd and the database are lost", cluster)
+    follow("Metadata and journals are lost", cluster)
     assert waiting(broker.start(), TOPIC)[:len(numbers)] == numbers
 
 
@@ -143,7 +143,7 @@ def test_the_runbook_brings_a_deleted_namespace_back(cluster, tmp_path):
     follow("Undoing a deletion", cluster, at)
     (tmp_path / "new").mkdir()
     with Cluster(cluster.binary, tmp_path / "new", Bucket(cluster.bucket.port), FLAGS) as new:
-        follow("Taking a cluster back in time", cluster, at, NEW_BUCKET=new.url, NEW_ETCD=new.etcd.url)
+        follow("Taking a cluster back in time", cluster, at, NEW_BUCKET=new.url, NEW_STORE=new.etcd.url)
         for each in (broker, new.start(1).brokers[0]):
             assert waiting(each, TOPIC) == numbers
             assert each.call("GET", f"{NAMESPACE}/messageTTL") == 86400

@@ -178,7 +178,7 @@ def test_stores_that_do_not_belong_together_are_refused(empty):
     snapshot = etcd.call("kv/range", ALL_KEYS)["kvs"]
     broker.start().stop()
     assert "leave --shards out" in refusal(empty, "--shards=7")
-    assert "that etcd does not know" in refusal(empty, "--cluster-name=another")
+    assert "that the metadata store does not know" in refusal(empty, "--cluster-name=another")
     assert "all brokers need the same one" in refusal(empty, "--authentication-bootstrap")
     client = connect(broker.start())
     assert client.subscribe("kept", "s").receive(20_000).data() == b"kept"
@@ -186,7 +186,7 @@ def test_stores_that_do_not_belong_together_are_refused(empty):
     broker.stop()
     for pair in snapshot:
         etcd.call("kv/put", {"key": pair["key"], "value": pair.get("value", "")})
-    assert "etcd is older than the bucket" in refusal(empty)
+    assert "the metadata store is older than the bucket" in refusal(empty)
 
 
 @pytest.mark.long

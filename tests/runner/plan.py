@@ -25,7 +25,7 @@ CRASH = f"{EMBEDDED} -m restart"
 BUCKET = "tests/python/test_bucket*.py"
 CLUSTER = "tests/python/test_cluster*.py"
 GEO = "tests/python/test_geo*.py"
-POSTGRES = "tests/python/test_cluster_postgres.py"
+POSTGRES = "tests/python/test_cluster_postgres*.py"
 
 DEFAULT = [
     Step("setup", "checks and installs the programs that the other steps need",
@@ -81,8 +81,8 @@ DEFAULT = [
          Kind.TIMED, "compare"),
     Step("etcd", "the client of etcd against real members",
          nextest("package(vela-node)", "--run-ignored only"), Kind.TIMED, "servers", AFTER_COMPILE),
-    Step("postgres", "the journal's table against real servers: fail-overs, TLS, privileges",
-         nextest("package(vela-postgres)", "--run-ignored only"), Kind.TIMED, "postgres", AFTER_COMPILE),
+    Step("postgres", "journals and metadata against real servers: fail-overs, PgBouncer, TLS, privileges",
+         nextest("package(vela-postgres)", "--run-ignored only"), Kind.TIMED, "pooler", AFTER_COMPILE),
     Step("compare", "what scripts/compare decides and calculates",
          pytest("bench/tests/test_compare*.py"), needs="compare", after=AFTER_SETUP),
     Step("dependencies", "licenses, bans and sources of the crates", "scripts/check-dependencies", needs="dependencies", after=AFTER_SETUP),
@@ -158,7 +158,13 @@ LONG = {
     ],
     "postgres": [
         Step("promotions", "200 random faults of brokers and PostgreSQL, with promotions of a standby",
-             faults(200, "test_cluster_faults.py -k promotions"), Kind.TIMED, "cluster"),
+             faults(200, "test_cluster_faults.py -k 'promotions and not metadata'"), Kind.TIMED, "cluster"),
+        Step("no-etcd-faults", "the same with the metadata in PostgreSQL, and admin calls under way",
+             faults(200, "test_cluster_faults.py -k 'promotions and metadata'"), Kind.TIMED, "cluster"),
+        Step("java-no-etcd", "`java` against three brokers without etcd",
+             given(maven("--cluster"), TEST_CLUSTER_STORE="postgres"), Kind.TIMED, "cluster", AFTER_DOWNLOADS, "java"),
+        Step("go-no-etcd", "`go` against them", given("tests/go/run --cluster -v -vet=off", TEST_CLUSTER_STORE="postgres"),
+             Kind.TIMED, "cluster", AFTER_DOWNLOADS, "go"),
         Step("postgres-whole", "journals in PostgreSQL: outages, changes of the URL, restores, transactions, permissions, TLS",
              pytest(f"-raP {POSTGRES}"), Kind.TIMED, "cluster"),
     ],

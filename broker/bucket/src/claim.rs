@@ -181,7 +181,7 @@ pub(crate) async fn check_no_cluster(client: &Client<impl Bucket>, url: &str) ->
         Err(Error::Absent(_)) => Ok(()),
         Err(error) => Err(error),
         Ok(_) => Err(Error::Refused(format!(
-            "{url} belongs to a cluster. To join it, set metadataStoreUrl=etcd:http://HOST:PORT; for a backup, use another \
+            "{url} belongs to a cluster. To join it, set metadataStoreUrl; for a backup, use another \
              prefix"
         ))),
     }

@@ -1,4 +1,5 @@
-//! What a broker asks of etcd. Keys are relative to the prefix of the cluster.
+//! What a broker asks of its metadata store. The terms are those of etcd, and PostgreSQL follows them.
+//! Keys are relative to the prefix of the cluster.
 
 use bytes::Bytes;
 
@@ -12,13 +13,13 @@ pub type Lease = i64;
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum EtcdError {
     /// The request may have taken effect, or may still do so.
-    #[error("etcd does not answer: {0}")]
+    #[error("the metadata store is unavailable: {0}")]
     Unavailable(String),
     /// etcd has refused the request, and would do so again: wrong credentials, no permission, no space, no such lease.
-    #[error("etcd refuses the request: {0}")]
+    #[error("the metadata store refuses the request: {0}")]
     Refused(String),
     /// etcd no longer has the revision at which a watch was to begin.
-    #[error("etcd has compacted its history")]
+    #[error("the metadata store has compacted its history")]
     Compacted,
 }
 
@@ -61,7 +62,8 @@ pub trait Etcd {
     async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, EtcdError>;
 
     /// Calls `apply` with the changes of all keys from revision `from` on, in order, until the watch breaks or its
-    /// member is cut off. The changes of one revision come in one call.
+    /// member is cut off. After each call the keys are as of its last revision. It may leave out a change that a
+    /// later one of the same call replaces.
     async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> EtcdError;
 
     /// Makes a lease that ends after so many seconds without a renewal.

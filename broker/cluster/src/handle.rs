@@ -20,6 +20,7 @@ pub(crate) enum Command {
     Leave(Reply<()>),
     Status(Reply<Status>),
     StuckWithout(String, Reply<Vec<u32>>),
+    Refusal(BrokerId, bool),
     Lock(Reply<Lock>),
     Move(u32, Option<BrokerId>, Reply<()>),
     Upgrade(Reply<()>),
@@ -55,6 +56,11 @@ impl Handle {
     /// Sets the reservation of a shard's ledger ids. It holds at once, for the journal has it before any later block.
     pub fn reserve_ledgers(&self, shard: u32, mark: Bytes) -> bool {
         self.send(Command::Log(shard, Call::ReserveLedgers(mark)))
+    }
+
+    /// The port of another broker refuses connections, which it has taken before; or it no longer does.
+    pub fn note_refusal(&self, broker: BrokerId, refuses: bool) {
+        self.send(Command::Refusal(broker, refuses));
     }
 
     /// Gives all shards to other brokers, or to nobody if there is no other, and ends the node.

@@ -22,8 +22,8 @@ const MIGRATION: &str = "migration";
 /// The folders that a copy writes to. The points come first, so that none outlasts its files.
 const FOLDERS: [&str; 3] = ["points", "metadata", SHARD_FOLDERS];
 /// The refusal to fill a cluster that is not new.
-pub const EXISTS: &str = "the cluster exists already in this etcd. If an earlier run has made it, that copy is complete; \
-                          else give the new cluster an empty prefix, and an etcd that has no keys of this clusterName";
+pub const EXISTS: &str = "the cluster exists already in this metadata store. If an earlier run has made it, that copy is complete; \
+                          else give the new cluster an empty prefix, and a metadata store that has no keys of this clusterName";
 
 /// A cluster that is being filled from one copy of a data directory or of a restore point.
 pub struct Import<'a, E> {
@@ -288,7 +288,7 @@ impl<'a, E: Etcd> Import<'a, E> {
             .map(|(key, value)| (Some(key.as_str()), Some(value))))
         {
             return Err(Error::Local(
-                "etcd does not have the metadata that was written to it".into(),
+                "the metadata store does not have the metadata that was written to it".into(),
             ));
         }
         Ok(())

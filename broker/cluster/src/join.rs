@@ -18,8 +18,8 @@ const BACKUP_WRITERS: &str = "writers";
 const MARK_REMEDY: &str =
     "`vela repair --storage-url URL --metadata-store-url ETCD` stores it again";
 /// Why a start is refused if etcd has no record of the bucket's cluster.
-const UNKNOWN: &str = "the bucket belongs to a cluster that etcd does not know: check metadataStoreUrl and clusterName, \
-                       or give a new cluster an empty prefix. If etcd has lost its data, fill it with `vela restore`";
+const UNKNOWN: &str = "the bucket belongs to a cluster that the metadata store does not know: check metadataStoreUrl and clusterName, \
+                       or give a new cluster an empty prefix. If the metadata store has lost its data, fill it with `vela restore`";
 
 /// What a cluster is made with if there is none yet.
 #[derive(Clone, Debug)]
@@ -217,7 +217,7 @@ pub async fn found_or_read<B: Bucket>(
     let url = url.unwrap_or("not set");
     match ids.map(|id| id == Some(record.id)) {
         [false, _] => refuse(&format!(
-            "storageUrl is not the bucket of the cluster that etcd knows: give every broker the same one{if_lost}"
+            "storageUrl is not the bucket of the cluster that the metadata store knows: give every broker the same one{if_lost}"
         )),
         _ if is_changed && !may_change => refuse(&format!(
             "journalUrl of this cluster is {url}, and cannot be changed until the cluster has format 3: first upgrade \

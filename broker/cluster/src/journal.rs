@@ -11,6 +11,7 @@
 mod backlog;
 mod changes;
 pub(crate) mod detour;
+mod fitness;
 mod pace;
 mod rows;
 mod times;
@@ -63,6 +64,8 @@ struct Write {
     /// The last [`Journal::flush`] that it serves.
     flush: u64,
     detour: Option<Detour>,
+    /// When the oldest row with blocks was sent that it is the first to count.
+    counts_since_ms: Option<u64>,
     /// With it the journal has the metadata up to this revision; 0 if it ends no batch.
     revision: u64,
 }
@@ -123,6 +126,12 @@ impl State {
 
     fn next(&self) -> u64 {
         self.committed + self.writes.len() as u64
+    }
+
+    /// When the oldest committed row with blocks was sent that no committed object counts.
+    fn uncounted_since_ms(&self) -> Option<u64> {
+        let under_way = self.writes.iter().find_map(|it| it.counts_since_ms);
+        under_way.or(self.rows.uncounted_since_ms)
     }
 
     /// Bytes of the blocks that wait, unless they wait for a round.
@@ -437,8 +446,7 @@ async fn follow_up<H: Host>(node: Rc<Node<H>>) {
 /// Ends the journal of a broker that has no shards any more, after its detour. Returns the number of its fence.
 pub(crate) async fn close<H: Host>(node: &Node<H>) -> Result<u64, Error> {
     let journal = &node.journal;
-    node.changed.notify();
-    journal.switch.run(1, async {}).await;
+    detour::until_ended(node).await;
     journal.state.borrow_mut().is_closed = true;
     let is_quiet = || journal.state.borrow().writes.is_empty();
     journal.progress.until(is_quiet).await;
@@ -471,6 +479,7 @@ fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
         ..JournalObject::default()
     });
     let flush = if is_behind { 0 } else { state.flushes.take() };
+    let counts_since_ms = state.rows.uncounted_since_ms.take();
     state.writes.push_back(Write {
         began_ms,
         attempts: Attempts::new(began_ms),
@@ -478,6 +487,7 @@ fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
         load,
         flush,
         detour,
+        counts_since_ms,
         revision,
     });
     (state.is_wanted, state.is_urgent, state.due_ms) = (is_behind, is_behind, None);
@@ -509,6 +519,7 @@ fn commit<H: Host>(node: &Node<H>, number: u64) -> bool {
         state.commit_load(&write.load, write.began_ms);
         state.manifests.extend(write.load.manifests);
     }
+    node.journal.row_work.notify();
     node.journal.work.notify();
     node.journal.progress.notify();
     state.committed > before

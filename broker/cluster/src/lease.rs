@@ -162,7 +162,7 @@ pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
                 was_away = true;
                 note(
                     &mut node.status.borrow_mut().etcd_error,
-                    "reach etcd",
+                    "reach the metadata store",
                     Some(error.to_string()),
                 );
                 node.sleep(RETRY_MS).await;
@@ -225,7 +225,7 @@ async fn is_member<H: Host>(node: &Node<H>) -> Result<bool, EtcdError> {
     let (found, _) = node.etcd.read(&own).await?;
     let is_known = found.iter().any(|entry| entry.key == own);
     if !is_known && !node.lease.has_closed.get() {
-        node.end(End::Fenced("etcd no longer knows it".into()));
+        node.end(End::Fenced("the metadata store no longer knows it".into()));
     }
     Ok(is_known)
 }
@@ -290,7 +290,7 @@ fn report<H: Host>(node: &Node<H>, error: Option<String>) {
     if slot.is_some() && error.is_none() {
         node.etcd.end_outage();
     }
-    note(slot, "reach etcd", error);
+    note(slot, "reach the metadata store", error);
 }
 
 /// Renews the lease while the broker works. No renewal waits for the one before, so they reach etcd at the same pace
@@ -336,7 +336,8 @@ pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
         };
         if isolated_ms > STALL_MS {
             return node.end(End::Fenced(
-                "its lease is over, and it reaches neither etcd nor the bucket".into(),
+                "its lease is over, and it reaches neither the metadata store nor the bucket"
+                    .into(),
             ));
         }
         node.sleep(pause).await;

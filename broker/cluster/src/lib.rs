@@ -1,4 +1,4 @@
-//! A cluster on a bucket and etcd: the journal, the shards' files, ownership, take-over, and metadata.
+//! A cluster on a bucket and a metadata store: the journal, the shards' files, ownership, take-over, and metadata.
 //!
 //! A [`Node`] is one broker's part in it. The crate has no IO, clock or thread. Its procedures are `async` functions
 //! over a [`Bucket`](vela_objects::Bucket), an [`Etcd`] and a [`Host`], so the broker and the simulator run the same code.
@@ -9,6 +9,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
 mod balance;
+pub mod contract;
 pub mod etcd;
 pub mod files;
 pub mod format;
@@ -36,6 +37,7 @@ mod shard;
 mod status;
 mod strays;
 mod stuck;
+mod suspects;
 mod take_over;
 mod tasks;
 mod upgrade;

@@ -256,12 +256,12 @@ fn unavailable(error: EtcdError) -> MetadataError {
 }
 
 fn lost_lease() -> MetadataError {
-    MetadataError::Unavailable("this broker has lost its lease in etcd".into())
+    MetadataError::Unavailable("this broker has lost its lease in the metadata store".into())
 }
 
 fn lagging() -> MetadataError {
     MetadataError::Unavailable(
-        "this broker lags behind etcd, and the change was not made; try again".into(),
+        "this broker lags behind the metadata store, and the change was not made; try again".into(),
     )
 }
 

@@ -63,7 +63,7 @@ impl<E: Etcd> Monitor<E> {
         let was_reported = before.as_ref().is_some_and(|it| it.is_reported);
         let Some(error) = error.filter(|it| **it != EtcdError::Compacted).cloned() else {
             if was_reported {
-                tracing::info!("can {kind} in etcd again");
+                tracing::info!("can {kind} in the metadata store again");
             }
             return;
         };

@@ -15,6 +15,7 @@ use crate::{BrokerId, journal, lease, points, reader, take_over};
 const MOVE_MS: u64 = 9000;
 /// How long a broker that stops tries to hand its shards over, milliseconds.
 const LEAVE_MS: u64 = 20_000;
+const SLOW: &str = "the metadata store or the bucket is slow";
 
 /// The broker that a shard is to go to.
 fn choose<H: Host>(
@@ -143,12 +144,12 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
         Ok::<_, String>(())
     };
     let outcome = within(node.clock(), LEAVE_MS / 4, remove).await;
-    if let Err(error) = outcome.unwrap_or_else(|| Err("etcd or the bucket is slow".into())) {
+    if let Err(error) = outcome.unwrap_or_else(|| Err(SLOW.into())) {
         tracing::warn!("another broker will remove this one's journal: {error}");
         return Ok(());
     }
     let stored = within(node.clock(), LEAVE_MS / 4, points::store_last(node)).await;
-    let is_slow = || Err(Error::Local("etcd or the bucket is slow".into()));
+    let is_slow = || Err(Error::Local(SLOW.into()));
     if let Err(error) = stored.unwrap_or_else(is_slow) {
         tracing::warn!("no last restore point is stored, so a restore needs the journals: {error}");
     }

@@ -23,6 +23,7 @@ use crate::points::{self, Keeper, Schedule};
 use crate::replica::{self, Replica};
 use crate::shard::{self, Shard};
 use crate::stuck::{self, Stuck};
+use crate::suspects::{self, Suspects};
 use crate::tasks::{Limit, Signal, Spawner, within};
 use crate::wal::Call;
 use crate::{
@@ -170,6 +171,7 @@ pub struct Node<H: Host> {
     /// The shards whose manifests the journal has to keep.
     pub(crate) shards: RefCell<BTreeMap<u32, Rc<Shard>>>,
     pub(crate) stuck: Stuck,
+    pub(crate) suspects: Suspects,
     pub(crate) loads: Limit,
     pub(crate) sorts: Limit,
     pub(crate) merges: Limit,
@@ -203,6 +205,7 @@ impl<H: Host> Node<H> {
             points: Keeper::default(),
             shards: RefCell::default(),
             stuck: Stuck::default(),
+            suspects: Suspects::default(),
             loads: Limit::default(),
             sorts: Limit::default(),
             merges: Limit::default(),
@@ -307,6 +310,7 @@ impl<H: Host> Node<H> {
         self.spawn(stuck::follow);
         self.spawn(leader::lead);
         self.spawn(leader::take_over_all);
+        self.spawn(suspects::end_leases);
         self.spawn(crate::strays::collect);
         self.spawn(points::keep);
         self.spawn(points::audit);
@@ -330,6 +334,7 @@ impl<H: Host> Node<H> {
                 Command::StuckWithout(name, reply) => {
                     drop(reply.send(Ok(self.stuck.without(&name))))
                 }
+                Command::Refusal(broker, refuses) => suspects::note(self, broker, refuses),
                 Command::Lock(reply) => self.spawn(|node| metadata::lock(node, reply)),
                 Command::Upgrade(reply) => self.spawn(|node| upgrade::on_request(node, reply)),
                 Command::Move(shard, to, reply) => {

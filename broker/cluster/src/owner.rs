@@ -20,7 +20,10 @@ use crate::shard::{self, Shard};
 use crate::{BrokerId, BucketWal, stuck};
 
 /// Shards that are loaded at once; further ones wait. Fewer, if their downloads would take more than a quarter of the memory.
-const LOADS_MAX: usize = 8;
+const LOADS_MAX: u64 = 32;
+/// Each load has connections, so a broker loads one shard at once for so many bytes of its memory, and at least `LOADS_MIN`.
+const MEMORY_PER_LOAD: u64 = 32 << 20;
+const LOADS_MIN: u64 = 8;
 /// Ledger ids that a new owner reserves for a shard, at least.
 const LEDGERS_MIN: u64 = 1024;
 /// Until a shard that could not be loaded is tried again, milliseconds.
@@ -113,7 +116,8 @@ async fn load<H: Host>(
         errors.extract_if(.., |(shard, _)| *shard == number).count() > 0
     };
     let packing = Packing::within(node.host.memory(), node.config.shards).beside_clients();
-    let place = (node.host.memory() / 4 / LOADS_MAX as u64).max(1);
+    let most = (node.host.memory() / MEMORY_PER_LOAD).clamp(LOADS_MIN, LOADS_MAX);
+    let place = (node.host.memory() / 4 / most).max(1);
     let places = load_bytes(manifest).div_ceil(place) as usize;
     while is_wanted() {
         let own = manifest.clone();
@@ -122,7 +126,7 @@ async fn load<H: Host>(
             .run_for(number, async move |files: Rc<Files<_>>| {
                 files.load(&own, packing).await
             });
-        let error = match node.loads.run_as(places, LOADS_MAX, load).await {
+        let error = match node.loads.run_as(places, most as usize, load).await {
             Ok(found) => {
                 loaded = Some(found);
                 break;

@@ -212,7 +212,7 @@ impl Reader {
         self
     }
 
-    /// If the operator has given this flag, the rows of a store that fails count as lost, unless it refuses the login. If not,
+    /// If the operator has given this flag, the rows of a store that fails count as lost, unless a server answers. If not,
     /// the error names it.
     pub(crate) fn with_waiver(mut self, flag: &'static str, is_given: bool) -> Self {
         self.waiver = Some((flag, is_given));
@@ -322,7 +322,7 @@ impl Reader {
             };
             match (Box::pin(work).await, self.waiver) {
                 (Ok(()), _) => {}
-                (Err(error), Some((flag, true))) if !error.is_refused_login() => {
+                (Err(error), Some((flag, true))) if !error.is_answered() => {
                     tracing::warn!(%error, "the rows in {url} count as lost, because of {flag}");
                     rows.give_up();
                 }
@@ -340,6 +340,7 @@ impl Reader {
 fn detour_error(url: &str, error: Error, flag: Option<&str>) -> Error {
     let remedy = flag.map(|it| match error.is_refused_login() {
         true => " (give the brokers' --journal-url and password; stop a server that has only taken its address)".into(),
+        false if error.is_answered() => " (let it commit again, or promote a standby; stop its servers only to give the rows up)".into(),
         false => format!(" (if that store is lost for good, add {it})"),
     });
     let cause = match error {

@@ -52,7 +52,7 @@ pub(crate) fn number(value: &[u8]) -> Option<u64> {
 /// The record in an entry; `None` if the key is deleted or its value is no such record.
 pub(crate) fn record<M: Message + Default>(entry: &Entry) -> Option<M> {
     let record = M::decode(entry.value.clone()?);
-    let complain = |error: &_| tracing::error!(key = entry.key, %error, "a key of the cluster in etcd cannot be read");
+    let complain = |error: &_| tracing::error!(key = entry.key, %error, "a key of the cluster in the metadata store cannot be read");
     record.inspect_err(complain).ok()
 }
 

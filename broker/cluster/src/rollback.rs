@@ -18,6 +18,7 @@ use crate::etcd::{Check, Entry, Etcd, EtcdError, Lease, Op};
 use crate::format::{ClusterRecord, JOURNALS, JournalObject, JournalRecord, META, STAMP};
 use crate::generation::ended_key;
 use crate::join::{etcd_error, read_record, read_starts};
+use crate::journal::detour;
 use crate::node::{End, Host, Node};
 use crate::reader::{self, Buckets};
 use crate::replica::record;
@@ -29,12 +30,15 @@ const JOURNALS_AT_ONCE: usize = 4;
 const TRIES: usize = 3;
 /// How long it waits for the store of a detour, milliseconds. Brokers start without that.
 const DETOUR_MS: u64 = 1000;
+/// How long a broker that has to end tries to upload what it has written there, milliseconds.
+const UPLOAD_MS: u64 = 60_000;
 
 /// What the operator is told.
 pub(crate) fn too_old(evidence: &str) -> String {
     format!(
-        "etcd is older than the bucket, as after a restore from a snapshot: {evidence}. Its records would lose \
-         acknowledged messages. Stop all brokers, and fill an empty etcd with `vela restore`"
+        "the metadata store is older than the bucket, as after a restore from a snapshot or the promotion of a standby that \
+         lagged: {evidence}. Its records would lose acknowledged messages. When all brokers have stopped, fill it anew \
+         with `vela restore` and --force"
     )
 }
 
@@ -80,7 +84,7 @@ async fn last_stamp(buckets: &Buckets<'_, impl Bucket>, entry: &Entry) -> Result
     };
     tracing::warn!(
         error,
-        "etcd is not compared with the last second of journal {id}, which is in {}",
+        "the metadata store is not compared with the last second of journal {id}, which is in {}",
         detour.url
     );
     Ok(object.stamp)
@@ -130,7 +134,7 @@ pub(crate) async fn check_start(
     let url = cluster.journal_url.as_str();
     match check_journals(etcd, bucket).await {
         Err(error @ Error::Failed(_)) if !url.is_empty() && url != own_url => {
-            tracing::warn!(url, %error, "etcd is not compared with the former journalUrl");
+            tracing::warn!(url, %error, "the metadata store is not compared with the former journalUrl");
             Ok(())
         }
         outcome => outcome,
@@ -173,6 +177,10 @@ impl<E: Etcd> Guard<E> {
     fn refuse(&self, evidence: &str) {
         self.refusal.get_or_init(|| too_old(evidence));
         self.has_refused.notify();
+    }
+
+    pub(crate) fn has_gone_back(&self) -> bool {
+        self.refusal.get().is_some()
     }
 
     fn verdict(&self) -> Result<(), EtcdError> {
@@ -226,7 +234,9 @@ impl<E: Etcd> Etcd for Guard<E> {
         let mut apply = |entries: Vec<Entry>| {
             let revision = entries.last().map_or(0, |it| it.revision);
             self.note(revision, stamp_in(&entries));
-            apply(entries);
+            if !self.has_gone_back() {
+                apply(entries);
+            }
         };
         self.etcd.watch(from, &mut apply).await
     }
@@ -256,5 +266,14 @@ pub(crate) async fn watch<H: Host>(node: Rc<Node<H>>) {
     let guard = node.etcd.guard();
     let refusal = || guard.refusal.get().cloned();
     guard.has_refused.until(|| refusal().is_some()).await;
+    // A database that has lost metadata may have lost rows too, whose blocks are then only in memory.
+    if within(node.clock(), UPLOAD_MS, detour::until_ended(&node))
+        .await
+        .is_none()
+    {
+        tracing::error!(
+            "the journal still needs its rows, since the bucket has not taken their blocks"
+        );
+    }
     node.end(End::Fenced(refusal().unwrap_or_default()));
 }

@@ -54,6 +54,8 @@ pub enum Reason {
     Upgrade,
     /// A write has failed with this error.
     Failed(String),
+    /// The store works, but must not be relied on, for this reason.
+    Unfit(String),
     /// A write was not answered in time.
     Slow,
     /// The broker writes more bytes a second than that store is to get.
@@ -69,6 +71,7 @@ impl Reason {
             Self::Starting => "starting",
             Self::Upgrade => "upgrade",
             Self::Failed(_) => "failed",
+            Self::Unfit(_) => "unfit",
             Self::Slow => "slow",
             Self::Rate => "rate",
             Self::Stopping => "stopping",
@@ -82,6 +85,7 @@ impl fmt::Display for Reason {
             Self::Starting => f.write_str("the broker is starting"),
             Self::Upgrade => f.write_str("the cluster is not upgraded to format 3 yet"),
             Self::Failed(error) => write!(f, "a write has failed: {error}"),
+            Self::Unfit(cause) => f.write_str(cause),
             Self::Slow => f.write_str("a write was not answered in time"),
             Self::Rate => f.write_str("the rate is above journalDatabaseMaxByteRate"),
             Self::Stopping => f.write_str("the broker is stopping"),

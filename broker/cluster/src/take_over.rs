@@ -50,13 +50,13 @@ enum Failure {
     #[error("{}", too_old(&format!("the journal has a later state of shard {}", .0)))]
     Outdated(u32),
     #[error(
-        "the journal is kept, because the record of shard {0} in etcd is missing or damaged. Replace it with `vela repair`"
+        "the journal is kept, because the record of shard {0} in the metadata store is missing or damaged. Replace it with `vela repair`"
     )]
     Unrecorded(u32),
     #[error("an invariant is broken, which the log names")]
     Broken,
     /// Somebody else was first, or the replica lags.
-    #[error("etcd has changed meanwhile")]
+    #[error("the metadata store has changed meanwhile")]
     Conflict,
 }
 
@@ -182,7 +182,7 @@ async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<Stored<JournalR
     let (journal, mut revision) = stored.ok_or(Failure::Conflict)?;
     if !journal.taken {
         let has_successor = node.replica.borrow().has_broker(&journal.name);
-        if !has_successor && !is_gone(node, &journal.name).await {
+        if !has_successor && !node.suspects.has(dead) && !is_gone(node, &journal.name).await {
             return Err(Failure::Conflict);
         }
         let checks = [

@@ -146,7 +146,7 @@ pub(crate) async fn on_request<H: Host>(node: Rc<Node<H>>, reply: Reply<()>) {
     let late = || match (is_raised(), node.etcd_error()) {
         (true, _) => HALF_DONE.to_owned(),
         (false, error) => format!(
-            "etcd has not confirmed it ({}). It may still take effect",
+            "the metadata store has not confirmed it ({}). It may still take effect",
             error.as_deref().unwrap_or("no answer")
         ),
     };

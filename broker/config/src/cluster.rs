@@ -29,6 +29,18 @@ pub(crate) const PULSAR_NAMES: &[&str] = &[
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct MetadataUrl(String);
 
+impl MetadataUrl {
+    /// The URL with its password, if it names PostgreSQL.
+    #[must_use]
+    pub fn database(&self) -> Option<&str> {
+        is_database_url(&self.0).then_some(&self.0)
+    }
+
+    fn names_store(&self) -> bool {
+        self.0.starts_with("etcd:") || is_database_url(&self.0)
+    }
+}
+
 impl From<String> for MetadataUrl {
     fn from(text: String) -> Self {
         Self(text)
@@ -48,6 +60,7 @@ impl Value for MetadataUrl {
 
     fn show(&self) -> String {
         match self.0.rsplit_once('@') {
+            _ if is_database_url(&self.0) => crate::hide_passwords(&self.0),
             Some((_, host)) => format!("********@{host}"),
             None => self.0.clone(),
         }
@@ -58,7 +71,7 @@ impl Value for MetadataUrl {
     }
 }
 
-/// Whether a value of `journalUrl` names PostgreSQL, and not a bucket.
+/// Whether a URL names PostgreSQL.
 #[must_use]
 pub fn is_database_url(url: &str) -> bool {
     url.starts_with("postgres://") || url.starts_with("postgresql://")
@@ -67,7 +80,7 @@ pub fn is_database_url(url: &str) -> bool {
 /// What a broker of a cluster is told.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ClusterSettings {
-    /// The members of etcd, each as `http://HOST:PORT` or `https://HOST:PORT`. There is at least one.
+    /// The members of etcd, each as `http://HOST:PORT` or `https://HOST:PORT`. None with PostgreSQL.
     pub endpoints: Vec<String>,
     /// The prefix of the cluster's keys in etcd: `/vela/CLUSTERNAME/`.
     pub prefix: String,
@@ -86,10 +99,10 @@ pub struct ClusterSettings {
 }
 
 impl Settings {
-    /// Whether these are the settings of a broker of a cluster: they name both a bucket and etcd.
+    /// Whether these are the settings of a broker of a cluster: they name both a bucket and a metadata store.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
-        self.storage_url.is_some() && self.metadata_store_url.0.starts_with("etcd:")
+        self.storage_url.is_some() && self.metadata_store_url.names_store()
     }
 
     /// Whether `journalUrl` names PostgreSQL.
@@ -115,7 +128,7 @@ impl Settings {
         if !self.is_cluster() {
             return match self.journal_url {
                 Some(_) => Err(
-                    "journalUrl is for a cluster: set storageUrl and metadataStoreUrl=etcd:http://HOST:PORT too"
+                    "journalUrl is for a cluster: set storageUrl and metadataStoreUrl too"
                         .to_owned(),
                 ),
                 None => Ok(None),
@@ -144,12 +157,12 @@ impl Settings {
     #[must_use]
     pub fn cluster_warning(&self) -> Option<&'static str> {
         let url = &self.metadata_store_url.0;
-        match (url.starts_with("etcd:"), &self.storage_url) {
+        match (self.metadata_store_url.names_store(), &self.storage_url) {
             (true, None) => Some(
                 "metadataStoreUrl has no effect without storageUrl: this broker is part of no cluster",
             ),
             (false, Some(_)) if !url.is_empty() => Some(
-                "metadataStoreUrl does not begin with etcd:, so this broker is part of no cluster, and storageUrl is its backup",
+                "metadataStoreUrl does not begin with etcd: or postgres://, so this broker is part of no cluster, and storageUrl is its backup",
             ),
             _ => None,
         }
@@ -164,16 +177,19 @@ impl Settings {
             || self.sources.of("metadataStoreUrl") == Source::File
         {
             None
-        } else if url.starts_with("etcd:") {
+        } else if self.metadata_store_url.names_store() {
             Some("metadataStoreUrl has no effect without storageUrl")
         } else {
-            Some("metadataStoreUrl does not begin with \"etcd:\"")
+            Some("metadataStoreUrl does not begin with \"etcd:\" or \"postgres://\"")
         }
     }
 }
 
 fn endpoints(settings: &Settings) -> Result<Vec<String>, String> {
     let url = &settings.metadata_store_url;
+    if url.database().is_some() {
+        return Ok(Vec::new());
+    }
     let refusal = |fault: &str| format!("metadataStoreUrl is {url:?}: {fault}");
     if url.0.contains('@') {
         return Err(refusal(
@@ -321,6 +337,35 @@ mod tests {
                     settings.bucket_interval_ms()
                 ),
                 expected
+            );
+        }
+    }
+
+    #[test]
+    fn the_database_of_the_metadata_is_the_default_journal_of_a_cluster() {
+        let url = "postgres://me:hunter2@h/d";
+        for (storage, journal, expected) in [
+            ("s3://b/p", "", Some(url)),
+            ("s3://b/p", "s3://b/p", Some("s3://b/p")),
+            ("", "", None),
+        ] {
+            let given = [
+                ("metadataStoreUrl", url),
+                ("storageUrl", storage),
+                ("journalUrl", journal),
+                ("advertisedAddress", "me"),
+            ];
+            let conf = Conf::read(
+                None,
+                given.map(|(name, it)| (format!("{PREFIX}{name}"), it.to_owned())),
+            )
+            .unwrap();
+            let settings = resolve_with(&|_| None, &|_| None, &conf).unwrap().settings;
+            assert_eq!(settings.journal_url.as_deref(), expected);
+            assert_eq!(settings.cluster().unwrap().is_some(), expected.is_some());
+            assert_eq!(
+                settings.metadata_store_url.show(),
+                "postgres://me:********@h/d"
             );
         }
     }

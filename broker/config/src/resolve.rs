@@ -144,6 +144,9 @@ pub fn resolve_with(
             settings.max_pending_publish_requests_per_connection = CLUSTER_PENDING_PUBLISHES;
         }
     }
+    if settings.is_cluster() && settings.journal_url.is_none() {
+        settings.journal_url = settings.metadata_store_url.database().map(str::to_owned);
+    }
     if settings.journal_is_database()
         && settings.sources.of("journalIntervalMillis") == Source::Default
     {

@@ -11,9 +11,9 @@ const condition = (fails, works) => ({ error }) => (error ? `${fails}: ${error}`
 const WORDS = new Map(Object.entries({
   started: () => "started",
   left: () => "stopped after handing over its shards",
-  lost: () => "was lost: it ended without notice, or no longer reached etcd",
+  lost: () => "was lost: it ended without notice, or no longer reached the metadata store",
   gained: ({ shards }) => `took over ${plural(shards, "shard")}`,
-  etcd: condition("could not use etcd", "reached etcd again"),
+  etcd: condition("could not use the metadata store", "reached the metadata store again"),
   bucket: condition("could not write to the bucket", "wrote to the bucket again"),
   journal: condition("switched its journal to the bucket", "switched its journal back"),
   backup: condition("could not store a restore point", "stored restore points again"),

@@ -58,8 +58,8 @@ function reach(nodes, brokers, key) {
 function etcdCard(brokers) {
   const nodes = nodesOf(brokers);
   const failing = nodes.filter((node) => node.etcdError);
-  if (!nodes.length) return card("etcd", badge("unknown"), empty("No broker gives a report."));
-  return card("etcd", failing.length ? badge("stopped", "failing") : badge("ok"), h("div.body", null, facts([
+  if (!nodes.length) return card("Metadata store", badge("unknown"), empty("No broker gives a report."));
+  return card("Metadata store", failing.length ? badge("stopped", "failing") : badge("ok"), h("div.body", null, facts([
     ["Works for", reach(nodes, brokers, "etcdError")],
     ["Metadata", `${plural(nodes[0].metadataKeys, "key")} · ${bytes(nodes[0].metadataBytes)}`],
     ["Leading broker", brokers.find((row) => row.leader)?.name],

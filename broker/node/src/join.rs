@@ -12,7 +12,7 @@ use vela_config::Settings;
 use vela_objects::{Bucket, Client, Error};
 use vela_s3::Report;
 
-use crate::EtcdClient;
+use crate::MetadataStore;
 use crate::store::{Store, journal_bucket_url};
 
 /// The pause between two attempts to reach etcd and the buckets at a start.
@@ -104,7 +104,7 @@ pub fn read_cluster(
     let began = Instant::now();
     let read = async {
         let (etcd, buckets) = (
-            EtcdClient::new(settings).map_err(Error::Refused)?,
+            MetadataStore::new(settings).map_err(Error::Refused)?,
             Buckets::open(settings)?,
         );
         let (founding, mut has_warned) = (founding(settings, &buckets, metadata)?, false);

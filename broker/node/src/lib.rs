@@ -1,4 +1,4 @@
-//! Carries out what `vela-cluster` decides: the threads of a broker that talk to etcd and to the buckets.
+//! Carries out what `vela-cluster` decides: the threads of a broker that talk to the metadata store and to the buckets.
 //!
 //! One thread runs the node itself, so the journal and the lease wait for no computing. One reads the shards' files, and
 //! one uploads, sorts and merges.
@@ -8,6 +8,7 @@
 pub mod copy;
 mod etcd;
 mod join;
+mod metadata;
 mod probe;
 mod repair;
 mod restore;
@@ -19,8 +20,9 @@ pub use copy::{migrate, open_target};
 pub use etcd::EtcdClient;
 pub use join::read_cluster;
 use join::{Buckets, founding};
-pub use probe::Probes;
-pub use repair::{check_restore_point, with_access};
+pub use metadata::MetadataStore;
+pub use probe::{Probes, Reach};
+pub use repair::{Purpose, check_restore_point, with_access};
 pub use restore::{is_cluster_prefix, restore};
 pub use settings::{admit, allow};
 pub use store::Store;

@@ -1,7 +1,7 @@
 //! Notices that another broker's address works, and that its process has ended, seconds before its lease does.
 //!
 //! Clients double their pause after each refused connection, so a lookup that names a dead broker makes the outage
-//! longer. A suspicion only makes lookups wait. It takes nothing over.
+//! longer. So one refusal makes lookups wait, and the second is reported to the node.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,6 +19,8 @@ use vela_net::Dialer;
 const PAUSE: Duration = Duration::from_millis(200);
 /// The pause after a connection has ended.
 const RECONNECT: Duration = Duration::from_millis(5);
+/// The pause after the first refusal.
+const SECOND_TRY: Duration = Duration::from_millis(50);
 /// A connection that ends sooner than this twice in a row is followed by the longer pause.
 const SHORT: Duration = Duration::from_secs(1);
 /// Connecting begins anew after this time, because the name may have another address by then.
@@ -26,7 +28,18 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// A broker that was never reached is logged after this time.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-type Report = Arc<dyn Fn(BrokerId, bool) + Send + Sync>;
+/// What a broker's port does with connections.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Reach {
+    /// It takes them, is silent, or has never taken one.
+    Unsuspected,
+    /// It has refused the last one.
+    Suspect,
+    /// It has refused two in a row.
+    Refusing,
+}
+
+type Report = Arc<dyn Fn(BrokerId, Reach) + Send + Sync>;
 
 /// One silent connection to the web port of each other broker.
 pub struct Probes {
@@ -36,8 +49,8 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// `report` is told when a broker becomes suspect, and when it is no longer.
-    pub fn new(report: impl Fn(BrokerId, bool) + Send + Sync + 'static) -> Self {
+    /// `report` is told of each change.
+    pub fn new(report: impl Fn(BrokerId, Reach) + Send + Sync + 'static) -> Self {
         Self {
             report: Arc::new(report),
             tasks: RefCell::default(),
@@ -76,7 +89,7 @@ async fn probe(id: BrokerId, address: String, was_open: Arc<AtomicBool>, report:
     else {
         return tracing::error!(peer = address, "the name of another broker has no port");
     };
-    let (mut is_suspect, mut short) = (false, 0);
+    let (mut reach, mut short) = (Reach::Unsuspected, 0);
     let mut warn_at = Some(Instant::now() + WARN_AFTER);
     loop {
         let connected = timeout(CONNECT_LIMIT, dialer.connect()).await;
@@ -93,8 +106,13 @@ async fn probe(id: BrokerId, address: String, was_open: Arc<AtomicBool>, report:
             && connected
                 .as_ref()
                 .is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused);
-        if std::mem::replace(&mut is_suspect, is_refused) != is_refused {
-            report(id, is_suspect);
+        let now = match (is_refused, reach) {
+            (false, _) => Reach::Unsuspected,
+            (true, Reach::Unsuspected) => Reach::Suspect,
+            (true, _) => Reach::Refusing,
+        };
+        if std::mem::replace(&mut reach, now) != now {
+            report(id, reach);
         }
         let began = Instant::now();
         if let Ok(stream) = connected {
@@ -108,6 +126,11 @@ async fn probe(id: BrokerId, address: String, was_open: Arc<AtomicBool>, report:
         } else {
             0
         };
-        tokio::time::sleep(if short > 2 { PAUSE } else { RECONNECT }).await;
+        let pause = match reach {
+            Reach::Suspect => SECOND_TRY,
+            _ if short > 2 => PAUSE,
+            _ => RECONNECT,
+        };
+        tokio::time::sleep(pause).await;
     }
 }

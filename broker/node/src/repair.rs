@@ -7,7 +7,16 @@ use vela_cluster::repair::{Access, Command, Findings, check_point, read_record};
 use vela_config::Settings;
 use vela_objects::{Bucket, Client, Error};
 
-use crate::{Buckets, EtcdClient, Store};
+use crate::{Buckets, MetadataStore, Store};
+
+/// What a command does with the stores.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Purpose {
+    /// It changes no journal, so it may read those in a database that cannot commit.
+    Check,
+    /// It acts on what it reads.
+    Repair,
+}
 
 /// Does `work` with the stores that the settings name. The cluster knows where its journals are, so
 /// `journalUrl` only gives access.
@@ -16,7 +25,8 @@ use crate::{Buckets, EtcdClient, Store};
 /// If the stores cannot be used, or `journalUrl` is not the cluster's.
 pub fn with_access<T>(
     settings: &Settings,
-    work: impl AsyncFnOnce(&Access<Store, EtcdClient>) -> T,
+    purpose: Purpose,
+    work: impl AsyncFnOnce(&Access<Store, MetadataStore>) -> T,
 ) -> Result<T, Error> {
     // No client connects to this command.
     let settings = Settings {
@@ -24,13 +34,19 @@ pub fn with_access<T>(
         ..settings.clone()
     };
     vela_s3::run(async {
-        let etcd = EtcdClient::new(&settings).map_err(Error::Refused)?;
+        let etcd = MetadataStore::new(&settings).map_err(Error::Refused)?;
+        etcd.end_overdue_leases()
+            .await
+            .map_err(|error| Error::Local(error.to_string()))?;
         let recorded = read_record(&etcd).await?.journal_url;
         let Buckets {
             storage,
             journal,
             journal_url,
         } = Buckets::open(&settings)?;
+        if purpose == Purpose::Check {
+            storage.0.only_inspect();
+        }
         let is_known = journal_url.is_empty() || journal_url == recorded;
         if !is_known && !journal.retry(async || journal.0.has(CLUSTER).await).await? {
             return Err(Error::Refused(

@@ -6,7 +6,7 @@ use vela_cluster::test_store;
 use vela_config::Settings;
 use vela_objects::Error;
 
-use crate::{Buckets, EtcdClient, founding};
+use crate::{Buckets, MetadataStore, founding};
 
 /// Whether `storageUrl` is the prefix of a cluster, and not that of a single broker's backup.
 ///
@@ -28,7 +28,7 @@ pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error>
         ..settings.clone()
     };
     vela_s3::run(async {
-        let etcd = EtcdClient::new(settings).map_err(Error::Refused)?;
+        let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
         let buckets = Buckets::open(settings)?;
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         test_store(&buckets.journal, fresh.id).await?;

@@ -9,7 +9,7 @@ use vela_config::record::{Allowance, Profile, Record, Values};
 use vela_metadata::Table;
 use vela_objects::Error;
 
-use crate::EtcdClient;
+use crate::MetadataStore;
 
 /// The pause before etcd is asked again.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -50,7 +50,7 @@ fn change(
 ) -> Result<(), String> {
     let began = Instant::now();
     let outcome = vela_s3::run(async {
-        let etcd = EtcdClient::new(settings).map_err(Error::Refused)?;
+        let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
         loop {
             match attempt(&etcd, decide).await {
                 Ok(verdict) => return Ok(verdict),

@@ -1,6 +1,6 @@
 //! A bucket or a database, and the way from one to the others that a cluster's records name.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::{Rc, Weak};
@@ -26,8 +26,11 @@ enum Kind {
 /// What the stores have in common that were opened from each other.
 struct Shared {
     settings: Settings,
-    /// The database of `journalUrl`, with its password.
+    /// The databases of `journalUrl` and `metadataStoreUrl`, with their passwords.
     own: Option<Location>,
+    of_metadata: Option<Location>,
+    /// See [`Database::for_inspection`].
+    only_inspects: Cell<bool>,
     report: Report,
     /// Kept, since a new client of a bucket takes milliseconds to read certificates.
     storage: Rc<Objects>,
@@ -35,9 +38,9 @@ struct Shared {
     databases: RefCell<BTreeMap<String, Weak<Database>>>,
 }
 
-fn locate(url: &str) -> Result<Location, Error> {
+pub(crate) fn locate(setting: &str, url: &str) -> Result<Location, Error> {
     Location::parse(url, |name| std::env::var(name).ok())
-        .map_err(|cause| Error::Refused(format!("journalUrl cannot be used: {cause}")))
+        .map_err(|cause| Error::Refused(format!("{setting} cannot be used: {cause}")))
 }
 
 /// The recorded form of `journalUrl` if it is a bucket other than `storageUrl`, and else nothing.
@@ -70,7 +73,11 @@ impl Store {
             .filter(|it| is_database_url(it));
         let shared = Rc::new(Shared {
             settings: settings.clone(),
-            own: url.map(locate).transpose()?,
+            of_metadata: (settings.metadata_store_url.database())
+                .map(|it| locate("metadataStoreUrl", it))
+                .transpose()?,
+            own: url.map(|it| locate("journalUrl", it)).transpose()?,
+            only_inspects: Cell::new(false),
             report: storage.report(),
             storage: Rc::new(storage),
             databases: RefCell::default(),
@@ -84,6 +91,11 @@ impl Store {
     /// What counts the requests to all buckets. It has the URL of the storage.
     pub(crate) fn report(&self) -> Report {
         self.shared.report.clone()
+    }
+
+    /// Lets the databases that are opened from now on be read although they cannot commit.
+    pub(crate) fn only_inspect(&self) {
+        self.shared.only_inspects.set(true);
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
@@ -122,13 +134,17 @@ impl Shared {
     fn database(&self, url: &str) -> Result<Rc<Database>, Error> {
         let recorded = Location::recorded(url, |name| std::env::var(name).ok())
             .map_err(|cause| Error::Refused(format!("a journal's URL cannot be used: {cause}")))?;
-        let location = self.own.iter().fold(recorded, Location::with_access_of);
+        let location =
+            (self.of_metadata.iter().chain(&self.own)).fold(recorded, Location::with_access_of);
         let mut databases = self.databases.borrow_mut();
         databases.retain(|_, it| it.strong_count() > 0);
         let known = databases.entry(location.to_string()).or_default();
         let database = known
             .upgrade()
-            .unwrap_or_else(|| Rc::new(Database::new(location)));
+            .unwrap_or_else(|| match self.only_inspects.get() {
+                true => Rc::new(Database::new(location).for_inspection()),
+                false => Rc::new(Database::new(location)),
+            });
         *known = Rc::downgrade(&database);
         Ok(database)
     }
@@ -167,6 +183,10 @@ impl Bucket for Store {
 
     async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
         either!(self, it => Box::pin(it.put_pieces(name, pieces, only_new)).await)
+    }
+
+    async fn append(&self, name: &str, pieces: &[Bytes], earlier: &[String]) -> Result<(), Error> {
+        either!(self, it => Box::pin(it.append(name, pieces, earlier)).await)
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {

@@ -12,7 +12,7 @@ use vela_s3::{Objects, Report};
 use vela_system::Niceness;
 
 use crate::store::journal_bucket_url;
-use crate::{EtcdClient, Store};
+use crate::{MetadataStore, Store};
 
 /// The journal leaves the store of `journalUrl` when a write has had no answer for so long, milliseconds.
 const DETOUR_TIMEOUT_MS: u64 = 500;
@@ -101,7 +101,7 @@ fn detour(settings: &Settings, url: String) -> DetourConfig {
 ///
 /// # Errors
 /// A text for the operator if a thread or a client cannot be made.
-pub fn start_in<H: Host<Bucket = Store, Etcd = EtcdClient> + Send>(
+pub fn start_in<H: Host<Bucket = Store, Etcd = MetadataStore> + Send>(
     settings: &Settings,
     sizes: (Config, Caches),
     (record, report): (&ClusterRecord, &Report),
@@ -132,7 +132,7 @@ pub fn start_in<H: Host<Bucket = Store, Etcd = EtcdClient> + Send>(
 ///
 /// # Errors
 /// As [`start_in`].
-pub fn start<H: Host<Bucket = Objects, Etcd = EtcdClient> + Send>(
+pub fn start<H: Host<Bucket = Objects, Etcd = MetadataStore> + Send>(
     settings: &Settings,
     sizes: (Config, Caches),
     report: &Report,
@@ -146,7 +146,7 @@ pub fn start<H: Host<Bucket = Objects, Etcd = EtcdClient> + Send>(
 }
 
 /// `route` returns the URL of the journal's bucket, and its detour.
-fn launch<H: Host<Etcd = EtcdClient> + Send>(
+fn launch<H: Host<Etcd = MetadataStore> + Send>(
     settings: &Settings,
     (config, caches): (Config, Caches),
     report: &Report,
@@ -178,9 +178,12 @@ fn launch<H: Host<Etcd = EtcdClient> + Send>(
     let (settings, report) = (settings.clone(), report.clone());
     spawn("vela-journal", move || {
         vela_s3::spread_connections("vela-send", caches.threads)?;
-        let etcd = EtcdClient::new(&settings).map_err(Error::Refused)?;
-        let checker = EtcdClient::new(&settings).map_err(Error::Refused)?;
-        tokio::spawn(checker.check_versions());
+        let etcd = MetadataStore::new(&settings).map_err(Error::Refused)?;
+        if let MetadataStore::Etcd(checker) =
+            MetadataStore::new(&settings).map_err(Error::Refused)?
+        {
+            tokio::spawn(checker.check_versions());
+        }
         let storage = connect(&settings, report)?;
         let (bucket_url, detour) = route(&settings, &storage)?;
         let journal = storage.open(&bucket_url)?;

@@ -61,6 +61,16 @@ impl Error {
     /// Stands in the text of [`Self::Failed`] for each server that has answered, but has not let the client in.
     pub const LOGIN_REFUSED: &str = "it refuses the login";
 
+    /// Stands there for each server that has answered, but could not do the request.
+    pub const ANSWERS: &str = "it answers, but";
+
+    /// Whether a server of the store is there, so that its data may be too.
+    #[must_use]
+    pub fn is_answered(&self) -> bool {
+        self.is_refused_login()
+            || matches!(self, Self::Failed(text) if text.contains(Self::ANSWERS))
+    }
+
     /// Whether a server of the store is there, and has refused the login. That says nothing about its data.
     #[must_use]
     pub fn is_refused_login(&self) -> bool {
@@ -94,6 +104,12 @@ pub trait Bucket: Clock {
             _ => pieces.concat().into(),
         };
         self.put(name, data, only_new).await
+    }
+
+    /// Creates an object for which receipts wait. A store that can go back in time or lose its durability checks both in
+    /// the same step: `Refused` if it lacks one of the consecutive objects `earlier`, or is not fit for another reason.
+    async fn append(&self, name: &str, pieces: &[Bytes], _earlier: &[String]) -> Result<(), Error> {
+        self.put_pieces(name, pieces, true).await
     }
 
     /// An object, or a range of it. `Absent` may come from a proxy whose store is away: see [`Client::get`].

@@ -18,6 +18,8 @@ pub struct DatabaseStatus {
     pub table_bytes: Option<u64>,
     /// Whether its commits wait for a standby.
     pub has_synchronous_standby: Option<bool>,
+    /// What can let a commit pass without that standby.
+    pub warnings: Vec<&'static str>,
     /// Why it could not be asked.
     pub error: Option<String>,
 }

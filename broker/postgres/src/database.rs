@@ -1,7 +1,8 @@
 //! [`Bucket`] over the table: an object is a row.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -10,9 +11,12 @@ use tokio_postgres::types::{FromSql, Type};
 use vela_objects::{Bucket, Clock, DatabaseStatus, Error};
 
 use crate::Location;
+use crate::bloat::Bloat;
+use crate::connection::{Access, Connection, Parameter, SILENCE};
+use crate::health::Health;
 use crate::pool::{Pool, Target};
 use crate::session::Failure;
-use crate::table::{Data, Parameter, Table};
+use crate::table::{self, CHORE_SILENCE, Data, NewRow, SCHEMA};
 
 /// Connections for inserts: a journal's window, and fences beside it. Further inserts wait.
 const WRITERS_MAX: usize = 10;
@@ -22,16 +26,25 @@ const READERS_MAX: usize = 4;
 const PAGE_ROWS: i64 = 4096;
 /// The time between two calls of [`Database::tend`].
 const TEND_MS: u64 = 5000;
+/// A take-over may need a new connection, so one is made this often.
+const LOGIN_MS: u64 = 10_000;
 
 /// One cluster's rows in a database. It connects on demand, and needs a runtime with sockets and timers.
 ///
-/// Inserts, reads and chores have their own connections, so an insert waits for neither of the others.
+/// Inserts, reads, deletions and [`Self::tend`] have their own connections, so an insert waits for none of the others.
 pub struct Database {
     target: Target,
     writers: Pool,
     readers: Pool,
     chores: Pool,
+    watcher: Pool,
+    /// See [`Self::for_inspection`].
+    fallback: Option<(Target, Pool)>,
     needs_vacuum: Cell<bool>,
+    /// Commits have been seen to wait for a standby, so receipts are expected to.
+    needs_standby: Cell<bool>,
+    bloat: Cell<Bloat>,
+    login_due_ms: Cell<u64>,
     started: Instant,
 }
 
@@ -56,35 +69,70 @@ impl Database {
     /// Makes no request.
     pub fn new(location: Location) -> Self {
         Self {
-            target: Target {
-                location: location.into(),
-                primary: RefCell::default(),
-            },
+            target: Target::new(location.into(), &SCHEMA, Access::Commit),
             writers: Pool::new(WRITERS_MAX),
             readers: Pool::new(READERS_MAX),
             chores: Pool::new(1),
+            watcher: Pool::new(1),
+            fallback: None,
             needs_vacuum: Cell::new(false),
+            needs_standby: Cell::new(false),
+            bloat: Cell::default(),
+            login_due_ms: Cell::new(0),
             started: Instant::now(),
         }
     }
 
-    /// Vacuums if rows were deleted, closes spare connections, and returns the state of the database.
+    /// While no server commits, reads go to any that answers. Nothing may be changed on their word.
+    #[must_use]
+    pub fn for_inspection(mut self) -> Self {
+        let target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Read);
+        self.fallback = Some((target, Pool::new(1)));
+        self
+    }
+
+    async fn health(&self, connection: &mut Connection) -> Result<Health, Failure> {
+        let health = Health::read(connection).await?;
+        self.needs_standby
+            .update(|it| it || health.waits_for_standby());
+        Ok(health)
+    }
+
+    /// Vacuums if rows were deleted, closes spare connections, and returns the state of the database. If it cannot log
+    /// in, all connections are closed, so the journal leaves a database from which nobody could take it over.
     pub async fn tend(&self) -> DatabaseStatus {
         self.writers.shrink();
         self.readers.shrink();
-        let chores = async |table: &mut Table| {
+        if self.now_ms() >= self.login_due_ms.get() {
+            self.login_due_ms.set(self.now_ms() + LOGIN_MS);
+            self.watcher.close_idle();
+        }
+        let mut has_logged_in = false;
+        let chores = async |connection: &mut Connection| {
+            has_logged_in = true;
             if self.needs_vacuum.take() {
-                table.vacuum().await?;
+                table::vacuum(connection, false).await?;
             }
-            table.health().await
+            let health = self.health(connection).await?;
+            self.bloat.set(
+                self.bloat
+                    .get()
+                    .after(connection, health.table_bytes)
+                    .await?,
+            );
+            Ok(health)
         };
-        let outcome = self.chores.run(&self.target, chores).await;
-        let (table_bytes, has_synchronous_standby) = outcome.as_ref().ok().copied().unzip();
+        let outcome = self.watcher.run(&self.target, chores).await;
+        if !has_logged_in {
+            self.reconnect();
+        }
+        let health = outcome.as_ref().ok();
         DatabaseStatus {
             url: self.target.location.to_string(),
-            table_bytes,
-            has_synchronous_standby,
-            error: outcome.err(),
+            table_bytes: health.map(|it| it.table_bytes),
+            has_synchronous_standby: health.map(Health::has_synchronous_standby),
+            warnings: health.map(Health::warnings).unwrap_or_default(),
+            error: outcome.err().map(|it| it.text),
         }
     }
 
@@ -104,6 +152,13 @@ impl Database {
                      lose messages that have a receipt. Check synchronous_standby_names"
                 );
             }
+            for warning in status
+                .warnings
+                .iter()
+                .filter(|it| !before.warnings.contains(it))
+            {
+                tracing::warn!("a fail-over can lose messages that have a receipt: {warning}");
+            }
             before = status.clone();
             report(status);
             self.sleep(TEND_MS).await;
@@ -114,26 +169,51 @@ impl Database {
     async fn run<T>(
         &self,
         pool: &Pool,
-        request: impl AsyncFnOnce(&mut Table) -> Result<T, Failure>,
+        request: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
     ) -> Result<T, Error> {
         let outcome = pool.run(&self.target, request).await;
-        outcome.inspect_err(|_| self.reconnect()).map_err(failed)
+        outcome
+            .inspect_err(|_| self.reconnect())
+            .map_err(|it| failed(it.text))
+    }
+
+    /// `$1` is the cluster.
+    fn with_cluster<'a>(&'a self, parameters: &[Parameter<'a>]) -> Vec<Parameter<'a>> {
+        let cluster: Parameter<'_> = (&self.target.location.cluster, Type::INT8);
+        [&[cluster], parameters].concat()
     }
 
     async fn read(&self, text: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
-        Box::pin(self.run(&self.readers, async |table| {
-            table.read(text, parameters).await
-        }))
-        .await
+        let all = self.with_cluster(parameters);
+        let read = async |it: &mut Connection| it.transact(SILENCE, text, &all, Ok).await;
+        match (
+            Box::pin(self.run(&self.readers, &read)).await,
+            &self.fallback,
+        ) {
+            (Err(error), Some((target, pool))) if error.is_answered() => {
+                tracing::warn!(%error, "rows are read without a commit, and may be out of date");
+                Box::pin(pool.run(target, &read))
+                    .await
+                    .map_err(|it| failed(it.text))
+            }
+            (outcome, _) => outcome,
+        }
     }
 
     async fn change(&self, text: &str, parameters: &[Parameter<'_>]) -> Result<(), Error> {
-        Box::pin(self.run(&self.chores, async |table| {
-            table.change(text, parameters).await
-        }))
-        .await?;
+        let all = self.with_cluster(parameters);
+        let change = async |it: &mut Connection| it.transact(CHORE_SILENCE, text, &all, Ok).await;
+        Box::pin(self.run(&self.chores, change)).await?;
         self.needs_vacuum.set(true);
         Ok(())
+    }
+
+    fn row<'a>(&self, name: &'a str, pieces: &'a [Bytes]) -> NewRow<'a> {
+        NewRow {
+            cluster: self.target.location.cluster,
+            name,
+            data: Data(pieces),
+        }
     }
 }
 
@@ -160,20 +240,36 @@ impl Bucket for Database {
     }
 
     async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
-        let data = Data(pieces);
+        let row = self.row(name, pieces);
         if !only_new {
             let text = "insert into vela_journal values ($1, $2, $3) on conflict (cluster, name) do update set data = $3";
             return self
-                .change(text, &[(&name, Type::TEXT), (&data, Type::BYTEA)])
+                .change(text, &[(&name, Type::TEXT), (&row.data, Type::BYTEA)])
                 .await;
         }
         match self
-            .run(&self.writers, async |table| table.insert(name, data).await)
+            .run(&self.writers, async |it| row.insert(it).await)
             .await?
         {
             true => Ok(()),
             false => Err(Error::Exists(name.to_owned())),
         }
+    }
+
+    async fn append(&self, name: &str, pieces: &[Bytes], earlier: &[String]) -> Result<(), Error> {
+        let (row, needs_standby) = (self.row(name, pieces), self.needs_standby.get());
+        let append = async |it: &mut Connection| {
+            if row.append(it, earlier, needs_standby).await? {
+                return Ok(None);
+            }
+            let obstacle = Box::pin(self.health(it)).await?.obstacle(needs_standby);
+            Ok(obstacle.or(Some("the database has lost rows that it had committed")))
+        };
+        let obstacle = match self.bloat.get().obstacle() {
+            None => self.run(&self.writers, append).await?,
+            obstacle => obstacle,
+        };
+        obstacle.map_or(Ok(()), |text| Err(Error::Refused(text.into())))
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
@@ -267,9 +363,7 @@ impl Bucket for Database {
     }
 
     fn reconnect(&self) {
-        self.target.primary.take();
-        [&self.writers, &self.readers, &self.chores]
-            .into_iter()
-            .for_each(Pool::close_idle);
+        self.target
+            .reconnect([&self.writers, &self.readers, &self.chores, &self.watcher]);
     }
 }

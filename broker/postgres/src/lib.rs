@@ -1,4 +1,4 @@
-//! A PostgreSQL table as the store of a cluster's journals.
+//! PostgreSQL as the store of a cluster's journals and metadata.
 //!
 //! Every answer rests on a commit that the primary's synchronous standby has confirmed. That includes reads and conflicts,
 //! so a standby, or a primary that has been replaced, gives none.
@@ -7,8 +7,12 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod bloat;
+mod connection;
 mod database;
+mod health;
 mod location;
+mod metadata;
 mod password;
 mod pool;
 mod primary;
@@ -19,3 +23,4 @@ mod url;
 
 pub use self::database::Database;
 pub use self::location::Location;
+pub use self::metadata::Metadata;

@@ -1,12 +1,12 @@
 //! Finds the password for a server. The password file is read for each connection, so a new password needs no restart.
 
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
 use crate::location::{Location, SOCKET_FOLDER, Server};
 
-const UNNAMED: &str = "it gets no password unless journalUrl names this database, or a line of the password file this host";
+const UNNAMED: &str = "it gets no password unless a setting names this database, or a line of the password file this host";
 
 /// An error says why there is none. That matters only to a server that asks for a password.
 pub(crate) fn find(location: &Location, server: &Server) -> Result<Option<String>, String> {
@@ -48,10 +48,12 @@ fn of_file(text: &str, location: &Location, server: &Server) -> Option<String> {
 
 fn read(path: &Path) -> io::Result<String> {
     let metadata = fs::metadata(path)?;
-    match metadata.is_file() && metadata.permissions().mode() & 0o077 == 0 {
+    // A mounted Secret belongs to root, and its pod reads it as the group. libpq has this rule for keys.
+    let forbidden = if metadata.uid() == 0 { 0o037 } else { 0o077 };
+    match metadata.is_file() && metadata.mode() & forbidden == 0 {
         true => fs::read_to_string(path),
         false => Err(io::Error::other(
-            "it must be a file that only its owner can use (chmod 600)",
+            "it must be a file that only its owner can use (chmod 600), or root's with mode 640",
         )),
     }
 }

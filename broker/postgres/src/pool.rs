@@ -1,32 +1,72 @@
 //! The connections for one kind of request.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Mutex, Semaphore};
+use futures_util::future::{Either, select};
+use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
+use crate::connection::{Access, Connection, Schema};
 use crate::session::{Address, Failure};
-use crate::table::Table;
 use crate::{Location, primary};
 
 /// An idle connection is closed after this time, unless it is the last one.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+/// A request waits so much longer for a connection than connecting may take.
+const QUEUE_MAX: Duration = Duration::from_secs(5);
 
-/// What the pools of one database share.
+/// What the pools for one set of tables share.
 pub(crate) struct Target {
     pub(crate) location: Arc<Location>,
+    schema: &'static Schema,
+    access: Access,
     /// Where the last request has succeeded.
-    pub(crate) primary: RefCell<Option<Address>>,
+    primary: RefCell<Option<Address>>,
+    /// A connection is not used again once this has changed.
+    epoch: Cell<u64>,
+}
+
+impl Target {
+    pub(crate) fn new(location: Arc<Location>, schema: &'static Schema, access: Access) -> Self {
+        Self {
+            location,
+            schema,
+            access,
+            primary: RefCell::default(),
+            epoch: Cell::new(0),
+        }
+    }
+
+    /// Closes the idle connections of these pools, and the busy ones when their requests end.
+    pub(crate) fn reconnect<const N: usize>(&self, pools: [&Pool; N]) {
+        self.primary.take();
+        self.epoch.update(|it| it + 1);
+        pools.into_iter().for_each(Pool::close_idle);
+    }
 }
 
 pub(crate) struct Pool {
     places: Semaphore,
     /// The one that was used last is at the end.
-    idle: RefCell<Vec<Table>>,
+    idle: RefCell<Vec<Connection>>,
+    busy: Cell<usize>,
+    released: Notify,
     /// Connecting outlives its request, so that callers with little patience get through at a later attempt.
-    connecting: Mutex<Option<JoinHandle<Result<Table, String>>>>,
+    connecting: Mutex<Option<JoinHandle<Result<Connection, String>>>>,
+}
+
+/// Counts a connection as busy.
+struct Busy<'a>(&'a Pool);
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        self.0.busy.update(|it| it - 1);
+        self.0.released.notify_waiters();
+    }
 }
 
 impl Pool {
@@ -35,6 +75,8 @@ impl Pool {
         Self {
             places: Semaphore::new(most),
             idle: RefCell::default(),
+            busy: Cell::new(0),
+            released: Notify::new(),
             connecting: Mutex::default(),
         }
     }
@@ -43,33 +85,47 @@ impl Pool {
     pub(crate) async fn run<T>(
         &self,
         target: &Target,
-        request: impl AsyncFnOnce(&mut Table) -> Result<T, Failure>,
-    ) -> Result<T, String> {
-        let _place = self
-            .places
-            .acquire()
-            .await
-            .map_err(|error| error.to_string())?;
-        let mut table = match self.take_idle() {
-            Some(table) => table,
-            None => Box::pin(self.connect(target)).await?,
+        request: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let turn = async {
+            let place = self
+                .places
+                .acquire()
+                .await
+                .map_err(|error| error.to_string())?;
+            match self.take_idle() {
+                Some(connection) => Ok((place, connection)),
+                None => Ok((place, Box::pin(self.next(target)).await?)),
+            }
         };
-        let answer = request(&mut table).await.map_err(|failure| failure.text)?;
+        let turn = timeout(
+            target.location.connect_timeout.saturating_add(QUEUE_MAX),
+            turn,
+        )
+        .await;
+        let turn = turn.unwrap_or_else(|_| Err("no connection is free".to_owned()));
+        let (_place, mut connection) = turn.map_err(|text| Failure {
+            text,
+            ..Failure::new("")
+        })?;
+        self.busy.update(|it| it + 1);
+        let (_busy, epoch) = (Busy(self), target.epoch.get());
+        let answer = request(&mut connection).await?;
         target
             .primary
-            .replace(Some(table.session.route.address.clone()));
+            .replace(Some(connection.session.route.address.clone()));
         let mut idle = self.idle.borrow_mut();
-        if !table.has_large_buffers || idle.is_empty() {
-            idle.push(table);
+        if epoch == target.epoch.get() && (!connection.has_large_buffers || idle.is_empty()) {
+            idle.push(connection);
         }
         Ok(answer)
     }
 
-    fn take_idle(&self) -> Option<Table> {
+    fn take_idle(&self) -> Option<Connection> {
         loop {
-            let mut table = self.idle.borrow_mut().pop()?;
-            match table.session.check() {
-                Ok(()) => return Some(table),
+            let mut connection = self.idle.borrow_mut().pop()?;
+            match connection.session.check() {
+                Ok(()) => return Some(connection),
                 Err(failure) => tracing::debug!(
                     "an idle connection to PostgreSQL has ended: {}",
                     failure.text
@@ -78,20 +134,43 @@ impl Pool {
         }
     }
 
-    async fn connect(&self, target: &Target) -> Result<Table, String> {
+    /// A new connection or a released one, whichever comes first. A server that takes no logins may still serve those.
+    async fn next(&self, target: &Target) -> Result<Connection, String> {
+        let released = async {
+            while self.busy.get() > 0 && self.idle.borrow().is_empty() {
+                self.released.notified().await;
+            }
+            self.take_idle()
+        };
+        match select(pin!(released), pin!(self.connect(target))).await {
+            Either::Left((Some(connection), _)) | Either::Right((Ok(connection), _)) => {
+                Ok(connection)
+            }
+            Either::Left((None, connect)) => connect.await,
+            Either::Right((Err(error), released)) => released.await.ok_or(error),
+        }
+    }
+
+    async fn connect(&self, target: &Target) -> Result<Connection, String> {
         let mut connecting = self.connecting.lock().await;
         // An earlier request has left this outcome. A failure is reported, or an impatient caller would never see one.
         if let Some(ended) = connecting.take_if(|it| it.is_finished()) {
-            let table = ended.await.map_err(|error| error.to_string())??;
-            self.idle.borrow_mut().push(table);
+            let connection = ended.await.map_err(|error| error.to_string())??;
+            self.idle.borrow_mut().push(connection);
         }
-        if let Some(table) = self.take_idle() {
-            return Ok(table);
+        if let Some(connection) = self.take_idle() {
+            return Ok(connection);
         }
         let begin = || {
-            tokio::spawn(primary::connect(
+            let (location, likely) = (
                 Arc::clone(&target.location),
                 target.primary.borrow().clone(),
+            );
+            tokio::spawn(primary::connect(
+                location,
+                target.schema,
+                target.access,
+                likely,
             ))
         };
         let outcome = connecting.get_or_insert_with(begin).await;
@@ -99,15 +178,19 @@ impl Pool {
         outcome.map_err(|error| error.to_string())?
     }
 
+    /// Also closes a new one that no request has fetched.
     pub(crate) fn close_idle(&self) {
         self.idle.borrow_mut().clear();
+        if let Ok(mut connecting) = self.connecting.try_lock() {
+            connecting.take_if(|it| it.is_finished());
+        }
     }
 
     /// Closes the connections that only a burst has needed.
     pub(crate) fn shrink(&self) {
         let mut idle = self.idle.borrow_mut();
         let last = idle.pop();
-        idle.retain(|table| table.session.idle_time() < IDLE_MAX);
+        idle.retain(|it| it.session.idle_time() < IDLE_MAX);
         idle.extend(last);
     }
 }

@@ -14,9 +14,9 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use crate::connection::{Access, Connection, Schema};
 use crate::location::{Location, Server};
 use crate::session::{Address, Failure, Route, Session};
-use crate::table::Table;
 use crate::{password, tls};
 
 /// The head start of the address that was the primary's at the last request.
@@ -28,6 +28,8 @@ type Password = Result<Option<String>, String>;
 
 struct Search {
     location: Arc<Location>,
+    schema: &'static Schema,
+    access: Access,
     likely: Option<Address>,
     tls: MakeRustlsConnect,
     deadline: Instant,
@@ -36,8 +38,10 @@ struct Search {
 /// A new connection to the primary. An error says what is wrong with each server.
 pub(crate) async fn connect(
     location: Arc<Location>,
+    schema: &'static Schema,
+    access: Access,
     likely: Option<Address>,
-) -> Result<Table, String> {
+) -> Result<Connection, String> {
     let (deadline, files) = (
         Instant::now() + location.connect_timeout.min(CONNECT_MAX),
         Arc::clone(&location),
@@ -52,6 +56,8 @@ pub(crate) async fn connect(
     let (tls, passwords) = read.map_err(|error| error.to_string())?;
     let search = Search {
         location,
+        schema,
+        access,
         likely,
         tls: tls?,
         deadline,
@@ -64,12 +70,12 @@ pub(crate) async fn connect(
 }
 
 async fn first(
-    mut attempts: FuturesUnordered<impl Future<Output = Result<Table, String>>>,
-) -> Result<Table, String> {
+    mut attempts: FuturesUnordered<impl Future<Output = Result<Connection, String>>>,
+) -> Result<Connection, String> {
     let mut errors = Vec::new();
     while let Some(outcome) = attempts.next().await {
         match outcome {
-            Ok(table) => return Ok(table),
+            Ok(connection) => return Ok(connection),
             Err(error) => errors.push(error),
         }
     }
@@ -79,7 +85,7 @@ async fn first(
 }
 
 impl Search {
-    async fn try_host(&self, server: &Server, password: &Password) -> Result<Table, String> {
+    async fn try_host(&self, server: &Server, password: &Password) -> Result<Connection, String> {
         let attempts = FuturesUnordered::new();
         if server.address.starts_with('/') {
             let path = Path::new(&server.address).join(format!(".s.PGSQL.{}", server.port));
@@ -103,7 +109,7 @@ impl Search {
         server: &Server,
         address: Address,
         password: &Password,
-    ) -> Result<Table, String> {
+    ) -> Result<Connection, String> {
         if self.likely.as_ref().is_some_and(|it| *it != address) {
             sleep(HEAD_START).await;
         }
@@ -112,16 +118,17 @@ impl Search {
             host: server.host.clone(),
             tls: self.tls.clone(),
         };
-        let mut if_late = "it does not answer";
+        let mut if_late = Failure::new("it does not answer");
         let attempt = async {
-            let connection = self.log_in(route, password).await?;
-            if_late = "it takes the login, but does not find or make the table in time";
-            let mut table = Table::open(connection, self.location.cluster).await?;
-            if_late = "it commits nothing: is its synchronous standby away?";
-            table.confirm().await.map(|()| table)
+            let login = self.log_in(route, password).await?;
+            if_late = Failure::answered("does not find or make the tables in time");
+            let mut connection = Connection::open(login, self.schema, self.access).await?;
+            if_late = Failure::answered("commits nothing: is its synchronous standby away?");
+            connection.confirm().await.map(|()| connection)
         };
-        let outcome = timeout_at(self.deadline, attempt).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(Failure::new(if_late)));
+        let outcome = timeout_at(self.deadline, attempt)
+            .await
+            .unwrap_or(Err(if_late));
         outcome.map_err(|failure| match password {
             Ok(_) => format!("{server}: {}", failure.text),
             Err(ignored) => format!("{server}: {} ({ignored})", failure.text),

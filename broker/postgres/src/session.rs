@@ -15,7 +15,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{Severity, SqlState};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, CancelToken, Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -41,6 +41,11 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
+    /// The server is there, so its data may be too.
+    pub(crate) fn answered(clause: impl std::fmt::Display) -> Self {
+        Self::new(format!("{} {clause}", vela_objects::Error::ANSWERS))
+    }
+
     pub(crate) fn new(text: impl ToString) -> Self {
         let line = text.to_string().replace(char::is_control, " ");
         Self {
@@ -59,13 +64,21 @@ impl From<tokio_postgres::Error> for Failure {
             (None, Some(cause)) => format!("{error}: {cause}"),
             (None, None) => error.to_string(),
         };
-        // The library has no code for a password that the server has asked for in vain.
+        // The library has no code for a password that the server has asked for in vain, and PgBouncer has none for a wrong one.
         let is_refusal = error
             .code()
             .is_some_and(|it| it.code().starts_with(AUTHORIZATION_CLASS))
-            || text.ends_with("password missing");
+            || text.ends_with("password missing")
+            || text.ends_with("authentication failed");
         let text = match is_refusal {
             true => format!("{}: {text}", vela_objects::Error::LOGIN_REFUSED),
+            false
+                if error
+                    .code()
+                    .is_some_and(|it| *it != SqlState::INVALID_CATALOG_NAME) =>
+            {
+                Self::answered(format!("fails: {text}")).text
+            }
             false => text,
         };
         Self {
@@ -188,10 +201,13 @@ impl Session {
         while let Poll::Ready(message) = self.messages.poll_next_unpin(cx) {
             if let AsyncMessage::Notice(notice) =
                 message.ok_or_else(|| Failure::new("connection closed"))??
+                && notice
+                    .parsed_severity()
+                    .is_none_or(|it| it == Severity::Warning)
             {
                 warning = Some(Failure {
                     is_warning: true,
-                    ..Failure::new(notice.message())
+                    ..Failure::answered(format!("warns: {}", notice.message()))
                 });
             }
         }
@@ -201,7 +217,7 @@ impl Session {
     /// Fails if the server has ended the idle connection. It makes no system call otherwise.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
         if let Some(warning) = self.pump(&mut Context::from_waker(Waker::noop()))? {
-            tracing::debug!("PostgreSQL warns: {}", warning.text);
+            tracing::debug!("PostgreSQL: {}", warning.text);
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ pub(super) fn command() -> Command {
         .required(true);
     Command::new("allow-settings")
         .about("Let a broker start with settings that protect or keep less, as after a rollback")
-        .after_help("It changes the --data-dir of a stopped broker, or the etcd of a cluster, which may be running. It replaces what was allowed before.\nExit code: 0 if they are allowed, 2 if they are not.")
+        .after_help("It changes the --data-dir of a stopped broker, or the metadata store of a cluster, which may be running. It replaces what was allowed before.\nExit code: 0 if they are allowed, 2 if they are not.")
         .arg(values)
 }
 

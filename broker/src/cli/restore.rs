@@ -32,10 +32,10 @@ const USES: &str = "\
 From a single broker's backup:
   --data-dir DIR                        a directory that takes the broker's place; start it with the same --storage-url
 From a cluster's bucket:
-  --metadata-store-url ETCD             the same cluster with all that it has confirmed, after the loss of etcd's data
+  --metadata-store-url STORE            the same cluster with all that it has confirmed, after the loss of its metadata
   --data-dir DIR                        a single broker, from a restore point
 From either:
-  --to URL --metadata-store-url ETCD    a new cluster, from a restore point
+  --to URL --metadata-store-url STORE   a new cluster, from a restore point
 
 If the command fails, run it again.
 Exit code: 0 if the result is complete, 1 if shards of a cluster wait for `vela repair`, 2 if it has failed.";
@@ -52,7 +52,7 @@ pub(super) fn command() -> Command {
         .conflicts_with_all(["force", "copy", "salvage"]);
     let force = flag(
         "force",
-        "Take the place of brokers even if they are running, and replace the keys that etcd has of the cluster",
+        "Take the place of brokers even if they are running, and replace the keys that the metadata store has of the cluster",
     );
     let copy = flag(
         "copy",
@@ -101,9 +101,9 @@ fn plan<'a>(
     let wants_directory = names("dataDir") || flags.get_flag("copy");
     match flags.get_one::<String>("to") {
         Some(url) if settings.is_cluster() => Ok(Plan::Cluster(url)),
-        Some(_) => Err(
-            "--to makes a new cluster: name its etcd with --metadata-store-url etcd:http://HOST:PORT",
-        ),
+        Some(_) => {
+            Err("--to makes a new cluster: name its metadata store with --metadata-store-url")
+        }
         None if !is_cluster && force && salvage => {
             Err("--salvage cannot be used with --force: it takes no broker's place")
         }
@@ -120,7 +120,7 @@ fn plan<'a>(
         ),
         None if settings.is_cluster() => Ok(Plan::InPlace),
         None => Err(
-            "this is the bucket of a cluster: add --metadata-store-url etcd:http://HOST:PORT to restore it, or --data-dir \
+            "this is the bucket of a cluster: add --metadata-store-url to restore it, or --data-dir \
              to make a single broker of it",
         ),
     }
@@ -269,7 +269,11 @@ mod tests {
             ("--data-dir d --force", "Backup", "do not apply"),
             ("ETCD --at 10m", "Backup", "cannot go back"),
             ("ETCD --to b", "Cluster", "Cluster"),
-            ("--to b", "name its etcd", "name its etcd"),
+            (
+                "--to b",
+                "name its metadata store",
+                "name its metadata store",
+            ),
         ] {
             for (is_cluster, expected) in [(false, of_backup), (true, of_cluster)] {
                 let found = outcome(line, is_cluster);

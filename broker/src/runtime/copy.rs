@@ -75,8 +75,7 @@ pub fn copy_to_cluster(
     };
     if !new.is_cluster() {
         return Err(
-            "--to makes a cluster: name its etcd with --metadata-store-url etcd:http://HOST:PORT"
-                .into(),
+            "--to makes a cluster: name its metadata store with --metadata-store-url".into(),
         );
     }
     vela_s3::connect(new).map_err(|error| format!("--to: {error}"))?;

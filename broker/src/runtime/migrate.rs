@@ -26,7 +26,7 @@ use super::reshard::{log_progress, open_directory, open_metadata};
 /// If the settings name no cluster or one that is in use, or something cannot be read or written.
 pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     if !settings.is_cluster() {
-        return Err("name the new cluster with --storage-url and --metadata-store-url etcd:http://HOST:PORT".into());
+        return Err("name the new cluster with --storage-url and --metadata-store-url".into());
     }
     let (settings, path) = (&of_command(settings), Path::new(&settings.data_dir));
     let data = open_directory(path, 1)?;

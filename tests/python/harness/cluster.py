@@ -1,10 +1,11 @@
-"""Brokers of one cluster on loopback, with an etcd of their own and a bucket in MinIO."""
+"""Brokers of one cluster on loopback, with a metadata store and a bucket in MinIO."""
 
 import functools
 import http.client
 import itertools
 import json
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -20,6 +21,7 @@ from harness.etcd import Etcd
 from harness.minio import Bucket, Minio
 from harness.polling import LIMIT_SECONDS, eventually
 from harness.ports import HOST, free_port
+from harness.postgres import Postgres
 from rawpulsar.frames import crc32c
 
 PREFIX = "vela"
@@ -68,18 +70,21 @@ class ClusterBroker(BucketBroker):
 
 
 class Cluster:
-    """Runs within `with`, and begins without brokers. With `proxies`, each broker reaches etcd and MinIO through its own."""
+    """Runs within `with`, and begins without brokers. With `proxies`, each broker reaches the stores through its own.
+
+    The metadata is in `database`, or else in an etcd of its own."""
 
     def __init__(self, binary: Path, folder: Path, bucket: Bucket, flags: Sequence[str] = (), *, cores: int = 1,
-                 members: int = 1, proxies: bool = False) -> None:
+                 members: int = 1, proxies: bool = False, database: Postgres | None = None) -> None:
         self.binary, self.folder, self.bucket, self.flags = binary, folder, bucket, flags
-        self.cores, self.members, self.has_proxies = cores, members, proxies
+        self.cores, self.members, self.has_proxies, self.database = cores, members, proxies, database
         self.brokers: list[ClusterBroker] = []
         self.stack, self.shards = ExitStack(), 0
 
     def __enter__(self) -> "Cluster":
         with ExitStack() as stack:
-            self.etcd = stack.enter_context(Etcd(stack.enter_context(folder_for_a_server()), self.members))
+            if not self.database:
+                self.etcd = stack.enter_context(Etcd(stack.enter_context(folder_for_a_server()), self.members))
             self.stack = stack.pop_all()
         return self
 
@@ -91,10 +96,14 @@ class Cluster:
         """The value of `--storage-url`."""
         return f"s3://{self.bucket.name}/{PREFIX}"
 
+    @property
+    def metadata_url(self) -> str:
+        return (self.database or self.etcd).url
+
     def command(self, name: str, *flags: str, etcd: bool = True) -> list[str]:
         """`vela NAME` with the bucket, the etcd and the flags of the cluster. Without `etcd` it gets only the bucket."""
         variables = [f"{variable}={value}" for variable, value in environment(self.bucket.port).items()]
-        own = [f"--metadata-store-url={self.etcd.url}", *self.flags] if etcd else []
+        own = [f"--metadata-store-url={self.metadata_url}", *self.flags] if etcd else []
         return ["env", "-i", *variables, str(self.binary), name, f"--storage-url={self.url}", *own, *flags]
 
     def run(self, name: str, *flags: str, status: int = 0, etcd: bool = True) -> str:
@@ -116,14 +125,18 @@ class Cluster:
 
     def add(self, *flags: str, port: int = 0, web_port: int = 0) -> ClusterBroker:
         """A further broker, which is not started yet."""
-        bucket_port, etcd_ports = self.bucket.port, [member.port for member in self.etcd.members]
+        bucket_port, url = self.bucket.port, self.metadata_url
         if self.has_proxies:
             proxy = self.stack.enter_context(UnreliableProxy(bucket_port))
-            relays = [self.stack.enter_context(Relay(each)) for each in etcd_ports]
-            bucket_port, etcd_ports = proxy.port, [relay.port for relay in relays]
+            relays = [self.stack.enter_context(Relay(int(each))) for each in re.findall(rf"{HOST}:(\d+)", url)]
+            for relay in relays:
+                url = url.replace(f":{relay.upstream}", f":{relay.port}")
+            bucket_port = proxy.port
+        if self.database and self.has_proxies:
+            flags = (f"--journal-url={self.database.url}", *flags)  # Other brokers could not follow a journal's URL through this relay.
         arguments = [
             f"--storage-url={self.url}", f"--advertised-address={HOST}",
-            "--metadata-store-url=etcd:" + ",".join(f"http://{HOST}:{each}" for each in etcd_ports), *self.flags, *flags,
+            f"--metadata-store-url={url}", *self.flags, *flags,
         ]
         log = self.folder / f"broker-{len(self.brokers)}.log"
         broker = ClusterBroker(self.binary, log, bucket_port, arguments, self.cores, port or free_port(), web_port or free_port())
@@ -227,7 +240,9 @@ def folder_for_a_server() -> Iterator[Path]:
 
 
 @contextmanager
-def cluster_with_minio(binary: Path, folder: Path, flags: Sequence[str], cores: int = 1) -> Iterator[Cluster]:
+def cluster_with_minio(binary: Path, folder: Path, flags: Sequence[str], cores: int = 1,
+                       database: Postgres | None = None) -> Iterator[Cluster]:
     """A cluster without brokers yet, on a MinIO of its own."""
-    with folder_for_a_server() as data, Minio(data) as minio, Cluster(binary, folder, minio.bucket(), flags, cores=cores) as cluster:
+    with (folder_for_a_server() as data, Minio(data) as minio,
+          Cluster(binary, folder, minio.bucket(), flags, cores=cores, database=database) as cluster):
         yield cluster

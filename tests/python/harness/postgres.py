@@ -164,6 +164,7 @@ class Postgres:
         self.primary = self.servers[0]
         #: A former primary is not among them before `heal`.
         self.standbys: list[Server] = []
+        self._clients: list[subprocess.Popen[Any]] = []
         self._secret = secrets.token_hex()
         self._verifier = _verifier(1 if cheap_logins else 4096)
 
@@ -181,13 +182,16 @@ class Postgres:
         return self
 
     def __exit__(self, *_: object) -> None:
+        for client in self._clients:
+            with client:
+                client.kill()
         for server in self.servers:
             server.kill()
         shutil.rmtree(self.folder)
 
     @property
     def url(self) -> str:
-        """The value of `--journal-url`. It names all servers."""
+        """The value of `--journal-url` or `--metadata-store-url`. It names all servers."""
         return f"postgres://{USER}:{PASSWORD}@{','.join(f'{HOST}:{each.port}' for each in self.servers)}/{USER}"
 
     def sql(self, *statements: str) -> str:
@@ -195,6 +199,36 @@ class Postgres:
 
     def pids(self) -> list[int]:
         return [pid for server in self.servers for pid in server.pids()]
+
+    def pool(self) -> str:
+        """Starts PgBouncer in transaction mode before the primary, and returns its URL."""
+        port, users = free_port(), self._file("pool-users", f'"{USER}" "{PASSWORD}"\n')
+        lines = ["[databases]", f"{USER} = host={HOST} port={self.primary.port}", "[pgbouncer]", f"listen_addr = {HOST}",
+                 f"listen_port = {port}", "unix_socket_dir =", f"auth_file = {users}", "pool_mode = transaction",
+                 "server_round_robin = 1", f"logfile = {self._file('pool.log', '')}", ""]
+        self._clients.append(self.spawn("pgbouncer", "--quiet", self._file("pool.ini", "\n".join(lines))))
+        log = self.folder / "pool.log"
+        eventually(lambda: "process up" in log.read_text(), log.read_text, pause=0.05)
+        return f"postgres://{USER}:{PASSWORD}@{HOST}:{port}/{USER}"
+
+    def leave_open(self, statement: str) -> None:
+        """`USER` runs it in a transaction, and then says nothing more."""
+        self._clients.append(self.spawn("psql", "-Xq", self.primary.url, f"--command=begin; {statement}", "--file=-",
+                                        stdin=subprocess.PIPE, stdout=subprocess.DEVNULL))
+        self.primary.await_true("select count(*) > 0 from pg_stat_activity where state = 'idle in transaction'")
+
+    def recycle_log(self) -> None:
+        """Gives each server 256 MB of log files to use again, as one has that has been running for a while."""
+        for server in self.servers:
+            server.configure("min_wal_size", "1GB")
+            server.configure("wal_keep_size", "0")
+        self.sql(*["create table filler (); drop table filler", "select pg_switch_wal()"] * 16, "checkpoint")
+        end = self.sql("select pg_current_wal_flush_lsn()")
+        for standby in self.standbys:
+            standby.await_true(f"select pg_last_wal_replay_lsn() >= '{end}'")
+            standby.sql("checkpoint")
+        for server in self.servers:
+            server.configure("wal_keep_size", self.settings["wal_keep_size"])
 
     def cpu_seconds(self) -> float:
         """Of the running servers, with their children that have ended."""

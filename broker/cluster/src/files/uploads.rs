@@ -11,6 +11,10 @@ use crate::tasks::Limit;
 
 /// Segments and parts of other files that are uploaded at once; further ones wait.
 const UPLOADS_MAX: usize = 8;
+/// An upload below this size waits only for the store's latency, as those of a take-over under light load do.
+const TINY_BYTES: u64 = 128 << 10;
+/// So many of them count as one.
+const TINY_UPLOADS: usize = 4;
 /// A smaller upload takes little from the others.
 const LARGE_BYTES: u64 = 512 << 10;
 /// No upload that ends within so many milliseconds is slow.
@@ -71,7 +75,8 @@ impl Uploads {
             true => Some(self.large.enter(1, || self.width.get().uploads).await),
             false => None,
         };
-        let _among_all = self.all.enter(1, || UPLOADS_MAX).await;
+        let places = if bytes < TINY_BYTES { 1 } else { TINY_UPLOADS };
+        let _among_all = self.all.enter(places, || TINY_UPLOADS * UPLOADS_MAX).await;
         let began_ms = clock.now_ms();
         let outcome = upload.await?;
         if bytes >= LARGE_BYTES {

@@ -4,6 +4,8 @@
 //! and the object that closes it says how many do. Readers fence the bucket first, so a broker that is being taken over
 //! can neither open nor close one. No write of a row is repeated: whatever its outcome, its load goes to the bucket.
 
+use std::cell::RefCell;
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -16,6 +18,7 @@ use vela_base::format::Feature;
 use vela_base::invariant::{broken, subtract};
 use vela_objects::{Bucket, Error, object};
 
+use super::fitness::{Meter, next_wait_ms};
 use super::pace::{Demand, Pace};
 use super::{FOLLOW_MS, give_up, object_bytes};
 use crate::format::{JournalObject, Kind, journal_folder, journal_name};
@@ -34,8 +37,9 @@ const TEST_TIMEOUTS: u64 = 10;
 const IDLE_MS: u64 = 5000;
 /// A round lets those rows go within this time, milliseconds.
 const IDLE_ROUND_MS: u64 = 3_600_000;
-/// The least time over which the rate is measured, milliseconds.
-const RATE_MS: u64 = 1000;
+/// No row is sent while the bucket has not counted one that was sent so long ago, milliseconds. So a broker that is cut
+/// off together with a former primary confirms no more than this, and the loss of any earlier row is noticed.
+const UNCOUNTED_MS: u64 = 2000;
 /// The least time between two deletions of rows, milliseconds, unless rounds are shorter.
 const TRIM_MS: u64 = 5000;
 /// How long a broker that stops waits for the deletion of its rows, milliseconds.
@@ -52,38 +56,15 @@ pub struct DetourConfig {
     pub bytes_per_second_max: u64,
     /// It also goes there when a write has had no answer for so long.
     pub timeout_ms: u64,
-    /// It returns when test writes have been good, and the rate low, for so long.
+    /// It returns when test writes have been good, and the rate low, for so long at most.
     pub return_ms: u64,
-}
-
-/// Measures the rate at which blocks come.
-struct Meter {
-    since_ms: u64,
-    total: u64,
-}
-
-impl Meter {
-    fn new<H: Host>(node: &Node<H>) -> Self {
-        Self {
-            since_ms: node.now(),
-            total: node.journal.state.borrow().backlog.total(),
-        }
-    }
-
-    fn exceeds<H: Host>(&mut self, node: &Node<H>, most: u64) -> bool {
-        let now = Self::new(node);
-        let (ms, bytes) = (now.since_ms - self.since_ms, now.total - self.total);
-        if ms >= RATE_MS {
-            *self = now;
-        }
-        most > 0 && bytes * 1000 / ms.max(RATE_MS) > most
-    }
 }
 
 struct Switch<'a, H: Host> {
     node: &'a Node<H>,
     config: &'a DetourConfig,
     store: H::Bucket,
+    meter: RefCell<Meter>,
 }
 
 /// Has the journal in the faster store whenever that is fit for it, until the broker stops.
@@ -97,11 +78,13 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
             node,
             config,
             store,
+            meter: RefCell::default(),
         },
         Err(error) => return report(node, Some(failed(error))),
     };
     let work = async {
-        let is_stopping = node.until(|_| node.lease.has_closed.get());
+        let is_stopping =
+            node.until(|_| node.lease.has_closed.get() || node.etcd.guard().has_gone_back());
         select(
             pin!(is_stopping),
             pin!(join(switch.alternate(), switch.trim())),
@@ -119,9 +102,16 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
     journal.switch.run(1, work).await;
 }
 
+/// Returns when the journal has left the faster store for good, and needs no row.
+pub(crate) async fn until_ended<H: Host>(node: &Node<H>) {
+    node.changed.notify();
+    node.journal.switch.run(1, async {}).await;
+}
+
 fn failed(error: Error) -> Reason {
     Reason::Failed(match error {
         Error::Failed(text) => text,
+        Error::Refused(text) => return Reason::Unfit(text),
         Error::Exists(name) => format!("{name} exists already"),
         error => error.to_string(),
     })
@@ -154,8 +144,10 @@ impl<H: Host> Switch<'_, H> {
             report(node, Some(Reason::Upgrade));
         }
         upgrade::until_detours(node).await;
-        self.until_fit(0).await;
+        let mut wait_ms = 0;
         loop {
+            self.until_fit(wait_ms).await;
+            let began_ms = node.now();
             journal.state.borrow_mut().rows.open(config.url.clone());
             journal.flush().await;
             report(node, None);
@@ -164,16 +156,21 @@ impl<H: Host> Switch<'_, H> {
                 .await
                 .factor_first()
                 .0;
+            wait_ms = next_wait_ms(wait_ms, node.now() - began_ms, config.return_ms);
             self.leave(reason).await;
-            self.until_fit(config.return_ms).await;
         }
+    }
+
+    fn exceeds_rate(&self) -> bool {
+        let total = self.node.journal.state.borrow().backlog.total();
+        (self.meter.borrow_mut()).exceeds(self.node.now(), total, self.config.bytes_per_second_max)
     }
 
     /// Returns after a test write, when all of them have been good for so long.
     async fn until_fit(&self, ms: u64) {
-        let (node, mut meter, mut good_since_ms) = (self.node, Meter::new(self.node), None);
+        let (node, mut good_since_ms) = (self.node, None);
         loop {
-            let outcome = match meter.exceeds(node, self.config.bytes_per_second_max) {
+            let outcome = match self.exceeds_rate() {
                 true => Err(Reason::Rate),
                 false => self.test().await,
             };
@@ -204,7 +201,7 @@ impl<H: Host> Switch<'_, H> {
             kind: Kind::Data.into(),
             ..JournalObject::default()
         };
-        let put = self.put(number, empty.encode_to_vec().into());
+        let put = self.put(number, empty.encode_to_vec().into(), 0..0);
         let Some(outcome) = within(node.clock(), TEST_TIMEOUTS * timeout_ms, put).await else {
             self.store.reconnect();
             return Err(Reason::Slow);
@@ -215,13 +212,14 @@ impl<H: Host> Switch<'_, H> {
             .ok_or(Reason::Slow)
     }
 
-    /// Returns the bytes that it has stored.
-    async fn put(&self, number: u64, content: Bytes) -> Result<u64, Error> {
+    /// Stores a row if the store still has those `earlier`. Returns its bytes.
+    async fn put(&self, number: u64, content: Bytes, earlier: Range<u64>) -> Result<u64, Error> {
         let name = journal_name(self.node.me.get(), number);
         let bytes = object::stored_len(content.len() as u64);
         let stored = object::encode_pieces(&name, [content]);
+        let earlier = Vec::from_iter(earlier.map(|it| journal_name(self.node.me.get(), it)));
         self.store
-            .put_pieces(&name, &stored, true)
+            .append(&name, &stored, &earlier)
             .await
             .map(|()| bytes)
     }
@@ -233,8 +231,11 @@ impl<H: Host> Switch<'_, H> {
         let demand = || {
             let state = journal.state.borrow();
             let bytes = state.admitted_bytes(&node.config);
+            let is_counted = state
+                .uncounted_since_ms()
+                .is_none_or(|it| node.now() < it + UNCOUNTED_MS);
             Demand {
-                has_work: bytes > 0 || state.backlog.tickets.wants_object(),
+                has_work: is_counted && (bytes > 0 || state.backlog.tickets.wants_object()),
                 is_urgent: bytes >= most,
                 under_way: state.rows.under_way(),
             }
@@ -252,15 +253,15 @@ impl<H: Host> Switch<'_, H> {
                 Either::Right(_) => {}
             }
             let (number, content) = self.build(most);
-            puts.push_back(self.put(number, content));
+            puts.push_back(self.put(number, content, journal.state.borrow().rows.unproven()));
         }
     }
 
     /// Returns when a row is overdue or the rate is too high. It takes no timer for each row.
     async fn watch(&self) -> Reason {
-        let (node, config, mut meter) = (self.node, self.config, Meter::new(self.node));
+        let (node, config) = (self.node, self.config);
         let (mut known, mut idle_since_ms) = (0, 0);
-        while !meter.exceeds(node, config.bytes_per_second_max) {
+        while !self.exceeds_rate() {
             let (now, oldest) = (
                 node.now(),
                 node.journal.state.borrow().rows.oldest_sent_ms(),

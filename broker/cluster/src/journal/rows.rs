@@ -1,10 +1,19 @@
 //! The rows of a [`Detour`]: their numbers, and what the bucket is to say of them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use super::backlog::Load;
 use super::changes::Changes;
 use crate::format::{Detour, Manifest};
+
+/// A row that is not committed.
+struct Sent {
+    at_ms: u64,
+    /// The rows before this one were committed then.
+    committed: u64,
+    load: Load,
+}
 
 #[derive(Default)]
 pub(super) struct Rows {
@@ -14,8 +23,12 @@ pub(super) struct Rows {
     stated: Option<Detour>,
     /// No number is used twice, since an abandoned write may arrive at any time.
     next: u64,
-    /// The rows that are not committed, each with the time when it was sent. A window at most.
-    under_way: VecDeque<(u64, Load)>,
+    /// The rows that are not committed. A window at most.
+    under_way: VecDeque<Sent>,
+    /// A store that has the last committed row has all before this one too.
+    proven: u64,
+    /// When the oldest committed row with blocks was sent that no object in the bucket counts.
+    pub(super) uncounted_since_ms: Option<u64>,
     /// The manifests in committed rows that no object in the bucket has yet.
     manifests: BTreeMap<u32, Manifest>,
     /// The blocks of the rows before this one are in segments.
@@ -41,12 +54,17 @@ impl Rows {
         self.detour.as_ref().map_or(0, |it| it.committed)
     }
 
+    /// A store that has these rows has lost none. It is usually the last one alone.
+    pub(super) fn unproven(&self) -> Range<u64> {
+        (self.detour.as_ref()).map_or(0..0, |it| self.proven.max(it.first)..it.committed)
+    }
+
     pub(super) fn under_way(&self) -> usize {
         self.under_way.len()
     }
 
     pub(super) fn oldest_sent_ms(&self) -> Option<u64> {
-        self.under_way.front().map(|(sent_ms, _)| *sent_ms)
+        self.under_way.front().map(|it| it.at_ms)
     }
 
     pub(super) fn has_manifests(&self) -> bool {
@@ -81,13 +99,25 @@ impl Rows {
 
     /// Returns the row's number.
     pub(super) fn send(&mut self, load: Load, now_ms: u64) -> u64 {
-        self.under_way.push_back((now_ms, load));
+        self.under_way.push_back(Sent {
+            at_ms: now_ms,
+            committed: self.committed(),
+            load,
+        });
         self.take_number()
     }
 
     /// The oldest row under way is stored. Returns when it was sent, and its blocks.
     pub(super) fn commit(&mut self) -> Option<(u64, Load)> {
-        let (sent_ms, mut load) = self.under_way.pop_front()?;
+        let Sent {
+            at_ms: sent_ms,
+            committed,
+            mut load,
+        } = self.under_way.pop_front()?;
+        self.proven = committed;
+        if load.bytes > 0 {
+            self.uncounted_since_ms.get_or_insert(sent_ms);
+        }
         self.detour.as_mut()?.committed += 1;
         self.manifests.append(&mut load.manifests);
         Some((sent_ms, load))
@@ -99,7 +129,7 @@ impl Rows {
             detour.is_open = false;
         }
         self.metadata = Changes::default();
-        self.under_way.drain(..).rev().map(|(_, it)| it).collect()
+        self.under_way.drain(..).rev().map(|it| it.load).collect()
     }
 
     /// A round has uploaded the blocks of the rows before this one, and the manifests that say so are committed.

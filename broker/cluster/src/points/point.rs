@@ -94,7 +94,8 @@ pub struct Point {
 async fn read_replica(etcd: &impl Etcd) -> Result<Replica, Error> {
     let (entries, revision) = etcd.read("").await.map_err(etcd_error)?;
     let cluster = entries.iter().find(|it| it.key == CLUSTER);
-    let unknown = "etcd does not know this cluster: check metadataStoreUrl and clusterName";
+    let unknown =
+        "the metadata store does not know this cluster: check metadataStoreUrl and clusterName";
     let cluster: ClusterRecord =
         (cluster.and_then(record)).ok_or_else(|| Error::Refused(unknown.into()))?;
     let mut replica = Replica::new(cluster.shards);
@@ -114,7 +115,7 @@ impl Point {
                 ..record.clone()
             }),
             None => Err(Error::Refused(format!(
-                "the record of shard {number} in etcd is damaged: run `vela repair`"
+                "the record of shard {number} in the metadata store is damaged: run `vela repair`"
             ))),
         };
         let shards = (0..replica.shards.len() as u32).map(shard);

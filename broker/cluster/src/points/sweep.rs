@@ -110,7 +110,7 @@ impl Sweep {
         }
         let (generation, mut points) = (last.generation, bucket.points().await?);
         if points.last().is_some_and(|it| it.generation > generation) {
-            let text = "the cluster was restored into another etcd: stop this broker";
+            let text = "the cluster was restored into another metadata store: stop this broker";
             return Err(Error::Refused(text.into()));
         }
         let now_ms = bucket.0.wall_ms();

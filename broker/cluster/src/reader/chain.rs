@@ -187,7 +187,11 @@ impl Chain {
             let fitting = (self.memory_bytes / 2).checked_div(self.largest);
             let at_once = fitting.map_or(WINDOW, |it| it.clamp(WINDOW / 2, READS_MAX)) as usize;
             // Far enough that few pauses are left, and near enough to follow a change of the sizes.
-            let count = if range.is_empty() { 4 * at_once } else { 0 };
+            let count = match (range.is_empty(), fitting) {
+                (false, _) => 0,
+                (true, None) => at_once,
+                (true, Some(_)) => 4 * at_once,
+            };
             let batch = std::iter::from_fn(|| listed.pop_first()).take(count);
             let singles = stream::iter(batch)
                 .map(async |number| (number, get(bucket, broker, number).await))

@@ -92,7 +92,7 @@ pub(super) async fn check_storage(
     match mark.is_none() || is_recognised(storage, replica).await? {
         true => Ok(mark),
         false => Err(Error::Refused(
-            "storageUrl is not the bucket of the cluster that etcd knows".into(),
+            "storageUrl is not the bucket of the cluster that the metadata store knows".into(),
         )),
     }
 }

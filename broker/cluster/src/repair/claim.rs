@@ -44,7 +44,7 @@ pub(super) struct Claim<'a, E, C> {
 }
 
 fn lapsed() -> Error {
-    Error::Refused("the repair has lost its lease in etcd".into())
+    Error::Refused("the repair has lost its lease in the metadata store".into())
 }
 
 impl<'a, E: Etcd, C: Clock> Claim<'a, E, C> {

@@ -272,7 +272,7 @@ impl<'a, B: Bucket, E: Etcd> Logs<'a, B, E> {
         {
             log.is_open_ended = true;
             present.damage.push(format!(
-                "the record of shard {shard} in etcd is missing or cannot be read"
+                "the record of shard {shard} in the metadata store is missing or cannot be read"
             ));
         }
         Ok(present)

@@ -171,7 +171,7 @@ async fn claim<B: Bucket>(
     if !request.force {
         if !occupant.is_vacant() && !planned.is_unused(buckets).await? {
             return refuse(
-                "etcd has keys of this cluster. If they are out of date, stop all brokers and add --force to replace them",
+                "the metadata store has keys of this cluster. If they are out of date, stop all brokers and add --force to replace them",
             );
         }
         planned.await_silence(storage, buckets).await?;

@@ -51,7 +51,7 @@ impl Base {
         let Some(&newest) = points.last() else {
             return refuse(
                 "the cluster has no restore point, so the bucket alone cannot restore it. A cluster of format 1 gets its \
-                 first point when all its brokers are upgraded, and needs its etcd until then. One that has never served \
+                 first point when all its brokers are upgraded, and needs its metadata store until then. One that has never served \
                  has no data: give it an empty prefix",
             );
         };

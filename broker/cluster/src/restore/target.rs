@@ -37,7 +37,7 @@ impl Occupant {
         let cluster: Option<ClusterRecord> = find(CLUSTER).or(find(RESTORE)).and_then(record);
         if cluster.as_ref().is_some_and(|it| it.id != id) {
             return refuse(
-                "etcd has another cluster of this clusterName: check storageUrl and metadataStoreUrl, or use an empty etcd",
+                "the metadata store has another cluster of this clusterName: check storageUrl and metadataStoreUrl, or use an empty metadata store",
             );
         }
         let revision = |key| find(key).map_or(0, |it: &Entry| it.revision);
@@ -112,7 +112,7 @@ impl<'a, E: Etcd> Target<'a, E> {
             self.commit(&ops).await?;
             done += ops.len();
             if number % PROGRESS_EVERY == 0 {
-                tracing::info!(done, "changing keys in etcd");
+                tracing::info!(done, "changing keys in the metadata store");
             }
         }
         Ok(())
@@ -125,7 +125,7 @@ impl<'a, E: Etcd> Target<'a, E> {
         counter: Counter,
         metadata: Vec<Key>,
     ) -> Result<(), Error> {
-        tracing::info!(keys = metadata.len(), "filling etcd");
+        tracing::info!(keys = metadata.len(), "filling the metadata store");
         let starts = Op::Put(STARTS.into(), point.starts.to_string().into(), None);
         let shards = (point.shards.iter()).map(|it| put(key(SHARDS, it.manifest.shard), it));
         let journals = (point.journals.iter()).map(|(id, it)| put(key(JOURNALS, *id), it));

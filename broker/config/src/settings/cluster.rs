@@ -2,15 +2,15 @@
 //! starting. [`Settings::cluster`](crate::Settings::cluster) parses them.
 
 macro_rules! cluster { ($($before:tt)*) => { settings! { $($before)*
-    /// The members of etcd: etcd:http://HOST:PORT,http://HOST:PORT, or https for TLS. Together with storageUrl it makes this a broker of a cluster, without a data directory. Any other value has no effect.
+    /// PostgreSQL as postgres://USER:PASSWORD@HOST:PORT,HOST:PORT/DATABASE, or the members of etcd as etcd:http://HOST:PORT,http://HOST:PORT, or https for TLS. Together with storageUrl it makes this a broker of a cluster, without a data directory. Any other value has no effect.
     metadata_store_url: MetadataUrl = MetadataUrl::default(),
     "metadataStoreUrl";
 
-    /// Milliseconds of a broker's lease in etcd, 2000 to 600000, rounded up to seconds. Other brokers take over its shards when it has not renewed the lease for so long.
+    /// Milliseconds of a broker's lease, 2000 to 600000, rounded up to seconds. Other brokers take over its shards when it has not renewed the lease for so long.
     metadata_store_session_timeout_millis: Option<String> = Some(crate::cluster::LEASE_MS.to_string()),
     "metadataStoreSessionTimeoutMillis" as "milliseconds";
 
-    /// Where a cluster writes its journals for earlier receipts: postgres://USER:PASSWORD@HOST:PORT,HOST:PORT/DATABASE, or a bucket with less latency. Empty: storageUrl.
+    /// Where a cluster writes its journals for earlier receipts: postgres://USER:PASSWORD@HOST:PORT,HOST:PORT/DATABASE, or a bucket with less latency. Empty: metadataStoreUrl if that is PostgreSQL, else storageUrl.
     journal_url: Option<String> = None,
     "journalUrl";
 
@@ -18,11 +18,11 @@ macro_rules! cluster { ($($before:tt)*) => { settings! { $($before)*
     journal_interval_millis: u64 = crate::cluster::BUCKET_INTERVAL_MS,
     "journalIntervalMillis" in 0..=1000 as "milliseconds";
 
-    /// The rate of one broker's journal above which it goes to storageUrl in place of PostgreSQL. 0: no limit.
+    /// The rate of one broker's journal above which it goes to storageUrl in place of PostgreSQL. A burst may have the bytes of 10 seconds. 0: no limit.
     journal_database_max_byte_rate: u64 = 8 << 20,
     "journalDatabaseMaxByteRate" in 0..=9223372036854775807 as "bytes/second";
 
-    /// How long test writes must succeed, below that rate, before a journal returns from storageUrl to journalUrl.
+    /// How long test writes must succeed, below that rate, before a journal returns from storageUrl to journalUrl, if it keeps having to leave. The first wait is a thirtieth of this.
     journal_database_retry_seconds: u64 = 30,
     "journalDatabaseRetrySeconds" in 1..=86400 as "seconds";
 

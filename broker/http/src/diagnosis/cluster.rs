@@ -41,19 +41,19 @@ const UPLOAD_BEHIND: Kind = (
 const ETCD_FAILS: Kind = (
     "etcd-fails",
     Stopped,
-    "publishing and consuming go on: check etcd and the way to it",
+    "publishing and consuming go on: check the metadata store and the way to it",
 );
 const LOAD_FAILS: Kind = ("load-fails", Stopped, MEND_BUCKET);
 const TAKE_OVER_FAILS: Kind = (
     "take-over-fails",
     Stopped,
-    "it is tried again by itself: check the bucket, etcd and the store of `journalUrl`, if any. \
+    "it is tried again by itself: check the bucket, the metadata store and the store of `journalUrl`, if any. \
      Lost objects take `vela repair`, lost records `vela restore`",
 );
 const NO_OWNER: Kind = (
     "no-owner",
     Stopped,
-    "the leader gives shards to live brokers by itself, which needs etcd, the bucket and the store of `journalUrl`, if any",
+    "the leader gives shards to live brokers by itself, which needs the metadata store, the bucket and the store of `journalUrl`, if any",
 );
 const MOVING: Kind = ("shard-moving", Waiting, "it goes on by itself");
 const UNREACHABLE: Kind = (
@@ -139,7 +139,7 @@ fn of_status(broker: &str, status: &Status) -> Vec<Value> {
         found.push(finding(
             ETCD_FAILS,
             &subject,
-            &format!("its requests to etcd fail: {error}"),
+            &format!("its requests to the metadata store fail: {error}"),
         ));
     }
     for (shard, error) in &status.load_errors {

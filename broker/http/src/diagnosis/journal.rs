@@ -17,6 +17,7 @@ pub(super) fn json(detour: &DetourStatus, sample: &Sample) -> Value {
         "switches": detour.switches,
         "tableBytes": database.and_then(|it| it.table_bytes),
         "synchronousStandby": database.and_then(|it| it.has_synchronous_standby),
+        "warnings": database.map(|it| &it.warnings),
     })
 }
 
@@ -28,8 +29,9 @@ fn trouble(detour: &DetourStatus) -> Option<(&Reason, &'static str)> {
         Reason::Upgrade => "upgrade all brokers",
         Reason::Rate => "it returns when the rate falls, or raise `journalDatabaseMaxByteRate`",
         Reason::Failed(error) if error.contains(vela_objects::Error::LOGIN_REFUSED) => {
-            "let its user log in to the database, or correct the user and the password of `journalUrl` and restart the broker"
+            "let its user log in to the database, or correct the password: in the password file, or in the URL with a restart"
         }
+        Reason::Unfit(_) => "it returns by itself when the cause is gone",
         Reason::Failed(_) | Reason::Slow => {
             "it returns by itself: check the store of `journalUrl`, its standbys and the way to it"
         }

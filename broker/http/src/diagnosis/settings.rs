@@ -11,7 +11,7 @@ pub(crate) async fn findings(api: &ApiState) -> Vec<Value> {
     let mut found = Vec::from_iter(api.diagnostics.differences.lock().await.iter().map(differs));
     if let Some(cause) = api.settings().cluster_mistake() {
         let remedy = "this broker keeps messages on its own disk: give both `storageUrl` and \
-                      `metadataStoreUrl=etcd:http://HOST:PORT`, or leave the second out";
+                      `metadataStoreUrl`, or leave the second out";
         found.push(finding(
             ("no-cluster", Stopped, remedy),
             "Joining a cluster",

@@ -54,7 +54,7 @@ impl Changes {
         let late = |_| Err(format!("it was not free within {LOCK_SECONDS} s"));
         taken.unwrap_or_else(late).map_err(|why| {
             ErrorKind::Unavailable.with(&format!(
-                "Nothing was changed, because the cluster's lock in etcd cannot be taken: {why}"
+                "Nothing was changed, because the cluster's lock in the metadata store cannot be taken: {why}"
             ))
         })
     }

@@ -41,7 +41,7 @@ const GAUGES: [Metric<Status, u64>; 10] = [
     ),
     (
         "vela_cluster_etcd_failing",
-        "1 while etcd refuses requests of this broker or does not answer them, else 0",
+        "1 while the metadata store refuses requests of this broker or does not answer them, else 0",
         |it| it.etcd_error.is_some().into(),
     ),
     (
@@ -76,7 +76,7 @@ const GAUGES: [Metric<Status, u64>; 10] = [
     ),
     (
         "vela_cluster_metadata_keys",
-        "Keys of metadata in etcd",
+        "Keys of metadata in the metadata store",
         |it| it.metadata_keys,
     ),
     (

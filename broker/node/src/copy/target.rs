@@ -17,7 +17,7 @@ use vela_store::reshard::{Floors, Plan, Progress, Staged, Summary};
 
 use super::Failure;
 use super::upload::Upload;
-use crate::{Buckets, EtcdClient, founding};
+use crate::{Buckets, MetadataStore, founding};
 
 /// Bytes of the cache through which a copy reads a cluster's files: that of the source, and that of the target.
 pub(super) const CACHE_BYTES: usize = 64 << 20;
@@ -27,7 +27,7 @@ pub(super) const CACHE_BYTES: usize = 64 << 20;
 /// # Errors
 /// If etcd has a cluster of this name that is in use, or does not answer.
 pub fn unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
-    run(async { import::unfinished(&EtcdClient::new(settings).map_err(Error::Refused)?).await })
+    run(async { import::unfinished(&MetadataStore::new(settings).map_err(Error::Refused)?).await })
 }
 
 async fn is_marked(bucket: &Client<impl Bucket>) -> Result<bool, Error> {
@@ -75,12 +75,12 @@ pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
 /// etcd or a bucket cannot be used.
 pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord, Failure> {
     let open = async {
-        let etcd = EtcdClient::new(settings).map_err(Error::Refused)?;
+        let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
         let buckets = Buckets::open(settings)?;
         // The shards that etcd records as done would be missing in this prefix.
         if !is_marked(&buckets.storage).await? && !import::unfinished(&etcd).await?.is_empty() {
             return Err(Error::Refused(format!(
-                "etcd has an unfinished copy whose objects are not at this prefix: give the prefix of that run, or delete \
+                "the metadata store has an unfinished copy whose objects are not at this prefix: give the prefix of that run, or delete \
                  the keys below /vela/{}/ to begin anew",
                 settings.cluster_name
             )));
@@ -127,7 +127,7 @@ impl NewCluster<'_> {
     /// As [`Import::begin`].
     pub fn begin(&self) -> Result<(), Error> {
         run(async {
-            let etcd = EtcdClient::new(self.settings).map_err(Error::Refused)?;
+            let etcd = MetadataStore::new(self.settings).map_err(Error::Refused)?;
             Import::begin(&etcd, &connect(self.settings)?, self.token.clone())
                 .await
                 .map(drop)
@@ -143,7 +143,7 @@ impl NewCluster<'_> {
         plan: Plan<impl StoredShard>,
         progress: Progress<'_>,
     ) -> Result<Copied, Failure> {
-        let (etcd, storage) = (EtcdClient::new(self.settings)?, connect(self.settings)?);
+        let (etcd, storage) = (MetadataStore::new(self.settings)?, connect(self.settings)?);
         let import = Import::begin(&etcd, &storage, self.token.clone()).await?;
         let (files, (_lane, end)) = (
             Files::new(connect(self.settings)?.0, CACHE_BYTES),

@@ -20,7 +20,7 @@ use vela_s3::Objects;
 use vela_store::reshard::{Layout, NewShard, ReshardError};
 
 use super::target::NewCluster;
-use crate::EtcdClient;
+use crate::MetadataStore;
 
 /// Bytes of a segment, unless one block has more.
 const SEGMENT_BYTES: usize = 4 << 20;
@@ -31,7 +31,7 @@ const FIRST: u64 = 1;
 
 pub(super) struct Upload<'a> {
     cluster: &'a NewCluster<'a>,
-    import: &'a Import<'a, EtcdClient>,
+    import: &'a Import<'a, MetadataStore>,
     files: &'a Rc<Files<Objects>>,
     shard: u32,
     segments: Vec<SegmentRef>,
@@ -42,7 +42,7 @@ pub(super) struct Upload<'a> {
 impl<'a> Upload<'a> {
     pub(super) fn new(
         cluster: &'a NewCluster<'a>,
-        import: &'a Import<'a, EtcdClient>,
+        import: &'a Import<'a, MetadataStore>,
         files: &'a Rc<Files<Objects>>,
         shard: u32,
     ) -> Self {
@@ -194,7 +194,7 @@ fn of_target(error: WalError) -> WalError {
 }
 
 /// The files of a new shard, which only the copy that has the cluster uploads.
-struct Guarded<'a>(ShardDisk<Objects>, &'a Import<'a, EtcdClient>);
+struct Guarded<'a>(ShardDisk<Objects>, &'a Import<'a, MetadataStore>);
 
 impl Guarded<'_> {
     async fn check(&self) -> Result<(), WalError> {

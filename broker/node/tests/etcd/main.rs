@@ -132,24 +132,14 @@ async fn a_read_of_many_pages_is_of_one_revision() {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn a_key_lives_as_long_as_its_lease() {
+async fn etcd_keeps_the_contract_of_a_metadata_store() {
     let servers = Servers::start(1, "http", &[]);
-    let client = servers.client(&[]);
-    let (short, long) = (
-        client.grant(2).await.unwrap(),
-        client.grant(60).await.unwrap(),
-    );
-    let leased = |key: &str, lease| Op::Put(key.to_owned(), Bytes::new(), Some(lease));
-    let revision = write(&client, &[leased("short", short), leased("long", long)]).await;
-    assert_eq!(client.renew(short).await, Ok(true));
-    let expired = watched(&client, revision + 1, 1).await;
-    assert_eq!(expired, [entry("short", None, revision + 1)]);
-    assert_eq!(client.renew(short).await, Ok(false));
-    assert!(refusal(client.commit(&[], &[leased("x", short)]).await).contains("lease not found"));
-    for _ in 0..2 {
-        assert_eq!(client.revoke(long).await, Ok(()));
-    }
-    assert_eq!(client.read("").await.unwrap().0, []);
+    let broken = timeout(
+        4 * LIMIT,
+        vela_cluster::contract::violations(&servers.client(&[])),
+    )
+    .await;
+    assert_eq!(broken, Ok(Ok(vec![])));
 }
 
 #[tokio::test]

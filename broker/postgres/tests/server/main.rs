@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod fitness;
+mod metadata;
 mod servers;
 
 use std::fs;
@@ -14,9 +16,13 @@ use vela_postgres::{Database, Location};
 
 const WAITING: &str = "from pg_stat_activity where wait_event = 'SyncRep'";
 
-fn open(url: &str) -> Database {
+fn locate(url: &str) -> Location {
     let patient = |name: &str| (name == "PGCONNECT_TIMEOUT").then(|| "60".to_owned());
-    Database::new(Location::parse(url, patient).unwrap())
+    Location::parse(url, patient).unwrap()
+}
+
+fn open(url: &str) -> Database {
+    Database::new(locate(url))
 }
 
 async fn create(database: &Database, name: &str) -> Result<(), Error> {

@@ -9,7 +9,7 @@ from pathlib import Path
 from harness.postgres import Postgres
 
 folder, standbys, *tls = sys.argv[1:]
-settings = {"fsync": "off", "autovacuum": "off", "unix_socket_directories": folder}
+settings = {"autovacuum": "off", "unix_socket_directories": folder}
 with Postgres(Path(folder), int(standbys), tls=(tls[0], tls[1]) if tls else None, settings=settings) as db:
     for line in sys.stdin:
         print(*str(eval(line, {"db": db})).splitlines(), flush=True)

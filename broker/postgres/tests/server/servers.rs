@@ -86,6 +86,11 @@ impl Servers {
         self.ask(&format!("db.sql({text:?})"))
     }
 
+    /// Runs a statement as the brokers' role, in a transaction that stays open.
+    pub(crate) fn leave_open(&mut self, text: &str) {
+        self.ask(&format!("db.leave_open({text:?})"));
+    }
+
     pub(crate) async fn until(&mut self, query: &str, expected: &str) {
         let began = Instant::now();
         while self.sql(query) != expected {

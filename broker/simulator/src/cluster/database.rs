@@ -23,7 +23,8 @@ impl Other<'_> {
         effect: impl FnOnce(&Servers, &Store) -> Result<T, Error> + 'static,
     ) -> Result<T, Error> {
         let link = self.0;
-        let store = link.servers.store.open(&link.url);
+        let store =
+            (link.cuts.fork.borrow().clone()).unwrap_or_else(|| link.servers.store.open(&link.url));
         let (there, cut_until) = (Rc::clone(&store), || {
             link.cuts.database_until.get().max(store.away_until.get())
         });
@@ -31,10 +32,22 @@ impl Other<'_> {
         (answer.await).unwrap_or_else(|| Err(Error::Failed("no answer".into())))
     }
 
-    pub(super) async fn put(&self, name: String, data: Bytes, only_new: bool) -> Result<(), Error> {
+    pub(super) async fn put(
+        &self,
+        name: String,
+        data: Bytes,
+        only_new: bool,
+        earlier: Vec<String>,
+    ) -> Result<(), Error> {
         let put = move |servers: &Servers, store: &Store| {
             if only_new && store.objects.borrow().contains_key(&name) {
                 return Err(Error::Exists(name));
+            }
+            if !earlier
+                .iter()
+                .all(|it| store.objects.borrow().contains_key(it))
+            {
+                return Err(Error::Refused("rows are lost".into()));
             }
             servers.note_row(&name, &data);
             store.objects.borrow_mut().insert(name, data);

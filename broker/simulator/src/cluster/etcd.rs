@@ -40,6 +40,8 @@ pub struct State {
     pub away_until: u64,
     /// Its quota is used up, so it sets no key.
     pub is_full: bool,
+    /// As in PostgreSQL, a watch has only the last state of each key that has changed.
+    pub(super) merges: bool,
     watchers: Vec<Waker>,
     /// How often another etcd has taken its place, which breaks all watches.
     replacements: u64,
@@ -108,6 +110,7 @@ impl State {
         self.stir();
         *self = Self {
             granted: self.granted,
+            merges: self.merges,
             replacements: self.replacements + 1,
             ..other
         };
@@ -206,6 +209,13 @@ pub(super) fn check_transaction(checks: &[Check], ops: &[Op]) {
     assert!(checks.len().max(ops.len()) <= TRANSACTION_OPS_MAX);
 }
 
+fn merged(mut entries: Vec<Entry>) -> Vec<Entry> {
+    let last = BTreeMap::from_iter(entries.iter().map(|it| (it.key.clone(), it.revision)));
+    entries.retain(|it| last[&it.key] == it.revision);
+    entries.sort_by_key(|it| (it.revision, it.key.clone()));
+    entries
+}
+
 pub(super) fn no_answer() -> EtcdError {
     EtcdError::Unavailable("no answer".into())
 }
@@ -272,6 +282,10 @@ impl Etcd for Link {
             if is_cut() || servers.is_unlucky() {
                 return no_answer();
             }
+            let changes = match servers.etcd.borrow().merges && !changes.is_empty() {
+                true => vec![merged(changes.concat())],
+                false => changes,
+            };
             for revisions in changes.chunks(1 + servers.below(3) as usize) {
                 apply(revisions.concat());
                 servers.sleep(servers.below(2)).await;

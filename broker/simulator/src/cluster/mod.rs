@@ -122,6 +122,7 @@ impl Cluster {
         let servers = Servers::new(seed, config.latency_ms, config.planted);
         // A new etcd is at revision 1.
         servers.etcd.borrow_mut().compact();
+        servers.etcd.borrow_mut().merges = matches!(seed % 4, 1 | 2);
         Rc::new(Self {
             machines: (0..config.brokers).map(machine).collect(),
             config: Rc::new(config),

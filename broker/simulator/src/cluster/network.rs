@@ -49,7 +49,7 @@ impl Servers {
 
     /// Whether a start is refused because a restore has replaced its etcd.
     pub(super) fn is_due_to_restore(&self, refusal: &str) -> bool {
-        refusal.contains("etcd is older") && !self.names("generations").is_empty()
+        refusal.contains("the metadata store is older") && !self.names("generations").is_empty()
     }
 
     fn get_altered(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
@@ -147,6 +147,8 @@ pub struct Cuts {
     pub status: RefCell<Status>,
     pub bucket_until: Cell<u64>,
     pub database_until: Cell<u64>,
+    /// In place of the database it reaches this one, a former primary that still commits.
+    pub fork: RefCell<Option<Rc<Store>>>,
     pub etcd_until: Cell<u64>,
     /// The way to etcd takes so much longer in each direction.
     pub etcd_delay_ms: Cell<u64>,
@@ -253,7 +255,7 @@ impl Bucket for Link {
 
     async fn put(&self, name: &str, mut data: Bytes, only_new: bool) -> Result<(), Error> {
         if let Some(other) = self.other() {
-            return other.put(name.into(), data, only_new).await;
+            return other.put(name.into(), data, only_new, Vec::new()).await;
         }
         if database::plant(&self.servers, name, &mut data) {
             return Ok(());
@@ -269,6 +271,20 @@ impl Bucket for Link {
             && matches!(outcome, Err(Error::Failed(_)))
             && parse_journal_name(name).is_some_and(has_next);
         if skips { Ok(()) } else { outcome }
+    }
+
+    async fn append(&self, name: &str, pieces: &[Bytes], earlier: &[String]) -> Result<(), Error> {
+        match self
+            .other()
+            .filter(|_| self.url.starts_with(database::DATABASE))
+        {
+            Some(other) => {
+                other
+                    .put(name.into(), pieces.concat().into(), true, earlier.to_vec())
+                    .await
+            }
+            None => self.put_pieces(name, pieces, true).await,
+        }
     }
 
     async fn get_range(

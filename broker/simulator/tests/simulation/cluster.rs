@@ -9,6 +9,7 @@ mod control;
 mod costs;
 mod detours;
 mod features;
+mod forks;
 mod journals;
 mod membership;
 mod opening;
@@ -190,6 +191,10 @@ impl Run {
             machine.process().map(|it| it.threads.clone()),
         );
         let threads = threads.unwrap_or_default();
+        // Its port refuses connections, whether the broker is about to die or not.
+        if let Some(process) = machine.process().filter(|_| ms.is_multiple_of(5)) {
+            membership::refuse(&self.cluster, &process);
+        }
         match servers.below(16) {
             0 | 1 => {
                 machine.down_until.set(until * servers.below(2));

@@ -15,7 +15,7 @@ use vela_store::file::random_nonce;
 use super::{backup, confirmed, progress, say};
 use crate::runtime::repair::{lines, lost_entries, namespace_keys, orphaned_views};
 
-const BEHIND: &str = "storageUrl lacks the newest restore points that etcd knows, so it may be an older copy of the \
+const BEHIND: &str = "storageUrl lacks the newest restore points that the metadata store knows, so it may be an older copy of the \
                       cluster's bucket. If there is no newer one, repair with --bucket-is-lost";
 
 const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may be unmounted or at another endpoint. If \
@@ -133,7 +133,7 @@ pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box
     );
     let command = &terminal(settings, false, is_journal_lost);
     let findings = match settings.is_cluster() && at.is_none() {
-        true => vela_node::with_access(settings, async |access| {
+        true => vela_node::with_access(settings, vela_node::Purpose::Check, async |access| {
             repair::check(access, command).await
         })??,
         false => vela_node::check_restore_point(settings, at, command)?,
@@ -171,7 +171,7 @@ pub(super) fn repair(settings: &Settings, flags: &ArgMatches) -> Result<bool, Bo
         ["yes", "bucket-is-lost", "journal-is-lost"].map(|it| flags.get_flag(it));
     let command = &terminal(settings, yes, is_journal_lost);
     let again = |error| format!("{error}. Remove the cause and run the command again");
-    vela_node::with_access(settings, async |access| {
+    vela_node::with_access(settings, vela_node::Purpose::Repair, async |access| {
         let mut findings = repair::check(access, command).await?;
         let was_sound = findings.is_sound();
         repair::save(access, command, &mut findings)

@@ -1,19 +1,19 @@
 //! The broker as its node sees it. Everything here runs on the node's thread.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use vela_cluster::{Applied, BrokerId, Loaded, View};
+use vela_cluster::{Applied, BrokerId, Handle, Loaded, View};
 use vela_driver::{MovingShard, ShardIo};
 use vela_engine::cluster::{ClusterMap, Placement};
 use vela_engine::{RoutingTable, ShardParts};
 use vela_limiter::{Account, Holder, MemoryLimiter};
 use vela_log::wal::Wal;
 use vela_log::{ShardConfig, ShardLog};
-use vela_node::{EtcdClient, Probes};
+use vela_node::{MetadataStore, Probes, Reach};
 use vela_store::file::random_nonce;
 
 use super::address;
@@ -25,12 +25,21 @@ use crate::runtime::wal::AnyWal;
 pub(super) struct Maps {
     current: watch::Sender<Arc<ClusterMap>>,
     hosts: Vec<Arc<Host>>,
+    /// Is told of brokers that refuse connections.
+    pub(super) node: OnceLock<Handle>,
 }
 
 impl Maps {
     pub(super) fn new(hosts: Vec<Arc<Host>>) -> (Arc<Self>, watch::Receiver<Arc<ClusterMap>>) {
         let (current, receiver) = watch::channel(Arc::default());
-        (Arc::new(Self { current, hosts }), receiver)
+        (
+            Arc::new(Self {
+                current,
+                hosts,
+                node: OnceLock::new(),
+            }),
+            receiver,
+        )
     }
 
     fn now(&self) -> Arc<ClusterMap> {
@@ -51,12 +60,15 @@ impl Maps {
         }
     }
 
-    fn suspect(&self, id: BrokerId, is_suspect: bool) {
+    fn suspect(&self, id: BrokerId, reach: Reach) {
+        if let Some(node) = self.node.get() {
+            node.note_refusal(id, reach == Reach::Refusing);
+        }
         let mut map = ClusterMap::clone(&self.now());
         map.brokers
             .iter_mut()
             .filter(|peer| peer.id == id)
-            .for_each(|peer| peer.suspect = is_suspect);
+            .for_each(|peer| peer.suspect = reach != Reach::Unsuspected);
         self.publish(map);
     }
 }
@@ -86,7 +98,7 @@ impl NodeHost {
     ) -> Self {
         maps.set_beat(sizes.beat_ms);
         let of_probes = Arc::clone(&maps);
-        let probes = Probes::new(move |id, is_suspect| of_probes.suspect(id, is_suspect));
+        let probes = Probes::new(move |id, reach| of_probes.suspect(id, reach));
         Self {
             maps,
             probes,
@@ -115,7 +127,7 @@ impl NodeHost {
 
 impl vela_cluster::Host for NodeHost {
     type Bucket = vela_node::Store;
-    type Etcd = EtcdClient;
+    type Etcd = MetadataStore;
 
     fn is_healthy(&self) -> bool {
         self.maps.hosts.iter().all(|host| !host.is_stalled())

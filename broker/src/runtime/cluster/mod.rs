@@ -148,6 +148,32 @@ fn caches(settings: &Settings, cores: u16) -> Caches {
     }
 }
 
+fn node_config(
+    settings: &Settings,
+    found: &Found,
+    topology: &Topology,
+    shard: &ShardConfig,
+) -> Config {
+    let cluster = &found.settings;
+    let web_port = Some(topology.web_port)
+        .filter(|port| *port != 0)
+        .unwrap_or(topology.web_port_tls);
+    Config {
+        name: authority(&cluster.advertised_address, web_port),
+        address: address::encode(topology),
+        shards: found.record.shards,
+        lease_ms: cluster.lease_ms,
+        beat_ms: shard.beat_ms,
+        // A restore point lacks the last round, so rounds follow a short interval.
+        round_ms: ROUND_MS.min(3000 * settings.backup_interval_seconds),
+        held_bytes: share(settings, 4, 1, 4 << 20, HELD_MAX) as u64,
+        segment_bytes: shard.segment_bytes as u64,
+        balances: cluster.balancing,
+        pin_ms: cluster.grace_ms,
+        salt: random_nonce() as u32,
+    }
+}
+
 impl Member {
     /// Starts the node. It joins when the cores run.
     pub(super) fn start(
@@ -159,32 +185,13 @@ impl Member {
         limiter: Arc<MemoryLimiter>,
         account: Account,
     ) -> Result<Self, StartError> {
-        let (cluster, shard) = (
-            &found.settings,
-            sizes(settings, found, topology.routing.cores()),
-        );
-        let web_port = Some(topology.web_port)
-            .filter(|port| *port != 0)
-            .unwrap_or(topology.web_port_tls);
-        let config = Config {
-            name: authority(&cluster.advertised_address, web_port),
-            address: address::encode(topology),
-            shards: found.record.shards,
-            lease_ms: cluster.lease_ms,
-            beat_ms: shard.beat_ms,
-            // A restore point lacks the last round, so rounds follow a short interval.
-            round_ms: ROUND_MS.min(3000 * settings.backup_interval_seconds),
-            held_bytes: share(settings, 4, 1, 4 << 20, HELD_MAX) as u64,
-            segment_bytes: shard.segment_bytes as u64,
-            balances: cluster.balancing,
-            pin_ms: cluster.grace_ms,
-            salt: random_nonce() as u32,
-        };
+        let shard = sizes(settings, found, topology.routing.cores());
+        let config = node_config(settings, found, topology, &shard);
         let caches = caches(settings, topology.routing.cores());
         let (sender, joined) = sync_channel(2);
         let (maps, map) = Maps::new(hosts.to_vec());
         let host = NodeHost::new(
-            maps,
+            Arc::clone(&maps),
             Arc::clone(&topology.routing),
             shard,
             subscribers,
@@ -204,6 +211,7 @@ impl Member {
             running.map_err(StartError::Cluster)?.handle,
             found.record.secret[..].into(),
         );
+        maps.node.get_or_init(|| node.clone());
         Ok(Self {
             http: vela_http::Cluster { map, node, secret },
             joined,

@@ -38,7 +38,7 @@ pub fn config(seed: u64, planted: Planted) -> ClusterConfig {
     config
 }
 
-fn steady(seed: u64) -> ClusterConfig {
+pub fn steady(seed: u64) -> ClusterConfig {
     let mut config = super::config(seed, Planted::None);
     (config.detour, config.shard.beat_ms) = (Some(database()), 0);
     (
@@ -98,13 +98,13 @@ fn rows(cluster: &Cluster, broker: BrokerId) -> Vec<u64> {
 }
 
 /// Sends one message after another for so long. Returns the time that each has taken, in rising order.
-fn send_for(cluster: &Rc<Cluster>, ms: u64) -> Vec<u64> {
+pub fn send_for(cluster: &Rc<Cluster>, ms: u64) -> Vec<u64> {
     let mut times = try_sending(cluster, ms).expect("a send has failed");
     times.sort_unstable();
     times
 }
 
-fn try_sending(cluster: &Rc<Cluster>, ms: u64) -> Option<Vec<u64>> {
+pub fn try_sending(cluster: &Rc<Cluster>, ms: u64) -> Option<Vec<u64>> {
     let own = Rc::clone(cluster);
     outcome(cluster, async move {
         let (servers, topic) = (&own.servers, "persistent://public/default/timed");
@@ -121,7 +121,7 @@ fn try_sending(cluster: &Rc<Cluster>, ms: u64) -> Option<Vec<u64>> {
     })
 }
 
-fn busiest(cluster: &Cluster) -> Rc<Process> {
+pub fn busiest(cluster: &Cluster) -> Rc<Process> {
     let objects = |it: &Rc<Process>| status(cluster, it).journal_objects;
     cluster.processes().max_by_key(objects).unwrap()
 }
@@ -197,7 +197,6 @@ fn a_send_waits_under_a_second_when_the_database_goes_away_even_without_etcd() {
         assert!(times.last() < Some(&1000), "{times:?}");
         let broker = busiest(cluster);
         take_database_away(cluster, 0);
-        cluster.pass(RETURN_MS - 100);
         assert!(matches!(
             avoided(cluster, &broker),
             Some(Reason::Failed(_) | Reason::Slow)

@@ -3,10 +3,12 @@
 use std::rc::Rc;
 
 use vela_cluster::Status;
-use vela_simulator::cluster::{Cluster, ClusterConfig, Machine, Planted, Process};
+use vela_cluster::contract::violations;
+use vela_simulator::cluster::{Cluster, ClusterConfig, Link, Machine, Planted, Process};
 use vela_simulator::rng::seeds;
 
 use super::clients::Topic;
+use super::journals::outcome;
 use super::{MINUTE, Run, config};
 
 /// Three brokers at rest with a shard each, and their processes by age.
@@ -140,4 +142,68 @@ fn a_take_over_keeps_the_journal_of_a_shard_whose_record_is_missing() {
     assert!(errors[0].1.contains("journal is kept"), "{errors:?}");
     servers.etcd.borrow_mut().keys.insert(key, record);
     run.await_owners();
+}
+
+/// All other brokers find that this one's port refuses connections.
+pub fn refuse(cluster: &Cluster, broker: &Process) {
+    for other in cluster.processes().filter(|it| it.name != broker.name) {
+        other.handle().note_refusal(broker.id.get(), true);
+    }
+}
+
+#[test]
+fn a_broker_whose_port_refuses_is_taken_over_at_once_but_not_twice_in_a_minute() {
+    for seed in seeds(4) {
+        let (run, brokers) = start_with(
+            seed,
+            ClusterConfig {
+                latency_ms: 25,
+                ..config(seed, Planted::None)
+            },
+        );
+        let (cluster, machine) = (
+            &run.cluster,
+            machine(&run.cluster, &brokers[seed as usize % 3]),
+        );
+        for is_quick in [true, false] {
+            let dead = machine.process().unwrap();
+            machine.down_until.set(u64::MAX);
+            dead.kill();
+            refuse(cluster, &dead);
+            assert_eq!(
+                cluster.pass_until(1000, || (0..3).all(|it| cluster.serves(it))),
+                is_quick
+            );
+            run.heal();
+            cluster.pass(10_000);
+        }
+    }
+}
+
+#[test]
+fn a_broker_that_all_others_refuse_ends_no_lease() {
+    let (run, brokers) = start(0);
+    let granted = || run.cluster.servers.etcd.borrow().granted;
+    let before = granted();
+    (brokers[..2].iter()).for_each(|it| brokers[2].handle().note_refusal(it.id.get(), true));
+    run.cluster.pass(10_000);
+    assert_eq!(granted(), before);
+}
+
+#[test]
+fn the_simulated_stores_keep_the_contract_of_a_metadata_store() {
+    for seed in seeds(4) {
+        let cluster = Cluster::new(
+            seed,
+            ClusterConfig {
+                brokers: 0,
+                ..config(seed, Planted::None)
+            },
+        );
+        let link = Link::new(&cluster.servers);
+        assert_eq!(
+            outcome(&cluster, async move { violations(&link).await }),
+            Ok(vec![])
+        );
+    }
 }

@@ -345,7 +345,7 @@ fn a_refused_restore_fences_no_broker() {
         .bytes = record.encode_to_vec().into();
     for (spare, force, reason) in [
         (spare(servers, false), false, "are writing"),
-        (spare(servers, true), false, "etcd has keys"),
+        (spare(servers, true), false, "the metadata store has keys"),
         (foreign, true, "another cluster"),
     ] {
         let outcome = command(cluster, &[spare], force, u64::MAX);

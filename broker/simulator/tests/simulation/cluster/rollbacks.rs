@@ -15,20 +15,20 @@ use super::membership::{start, start_with};
 use super::{MINUTE, config};
 
 #[derive(Default)]
-struct Snapshot {
+pub struct Snapshot {
     keys: BTreeMap<String, Value>,
     revision: u64,
 }
 
 impl Snapshot {
-    fn of(cluster: &Cluster) -> Self {
+    pub fn of(cluster: &Cluster) -> Self {
         let etcd = cluster.servers.etcd.borrow();
         let (keys, revision) = (etcd.keys.clone(), etcd.revision);
         Self { keys, revision }
     }
 
     /// `bumps`: as with `--bump-revision`, or in an etcd that others write to.
-    fn restore(&self, cluster: &Cluster, bumps: bool) {
+    pub fn restore(&self, cluster: &Cluster, bumps: bool) {
         let mut etcd = cluster.servers.etcd.borrow_mut();
         etcd.keys.clone_from(&self.keys);
         etcd.history
@@ -56,7 +56,7 @@ fn is_refused(cluster: &Cluster, broker: &Process) -> bool {
     }
 }
 
-fn keep_down(cluster: &Cluster) {
+pub fn keep_down(cluster: &Cluster) {
     (cluster.machines.iter()).for_each(|it| it.down_until.set(u64::MAX));
 }
 

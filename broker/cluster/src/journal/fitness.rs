@@ -1,0 +1,81 @@
+//! When a journal writes too much for the faster store, and how long it stays away from that.
+
+/// A burst may have the bytes of so many seconds at the highest rate.
+const BURST_SECONDS: u64 = 10;
+/// The first wait is this part of the longest.
+const FIRST_WAIT_PART: u64 = 30;
+
+/// A leaky bucket for the bytes of blocks.
+#[derive(Default)]
+pub(super) struct Meter {
+    at_ms: u64,
+    total: u64,
+    level: u64,
+    /// From an overflow until it is half empty.
+    is_exceeded: bool,
+}
+
+impl Meter {
+    /// `total`: all bytes so far. A `rate` of 0 is no limit.
+    pub(super) fn exceeds(&mut self, now_ms: u64, total: u64, rate: u64) -> bool {
+        let (burst, leaked) = (
+            rate.saturating_mul(BURST_SECONDS),
+            rate.saturating_mul(now_ms - self.at_ms) / 1000,
+        );
+        let level = (self.level + (total - self.total)).saturating_sub(leaked);
+        *self = Self {
+            at_ms: now_ms,
+            total,
+            level: level.min(burst),
+            is_exceeded: rate > 0 && level > burst >> u8::from(self.is_exceeded),
+        };
+        self.is_exceeded
+    }
+}
+
+/// For how long tests must be good before a journal returns. That doubles while its stays are short.
+pub(super) fn next_wait_ms(last_ms: u64, stayed_ms: u64, longest_ms: u64) -> u64 {
+    let doubled = if stayed_ms < longest_ms / 2 {
+        2 * last_ms
+    } else {
+        0
+    };
+    doubled.clamp(longest_ms / FIRST_WAIT_PART, longest_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds of a minute in which a limit of 8 is exceeded.
+    fn exceeded(bytes: impl Fn(u64) -> u64) -> Vec<u64> {
+        let (mut meter, mut total) = (Meter::default(), 0);
+        let seconds = (1..=60).filter(|second| {
+            total += bytes(*second);
+            meter.exceeds(1000 * second, total, 8)
+        });
+        seconds.collect()
+    }
+
+    #[test]
+    fn bursts_pass_and_a_lasting_excess_does_not() {
+        assert_eq!(
+            exceeded(|second| if second % 20 == 0 { 80 } else { 4 }),
+            [0; 0]
+        );
+        assert_eq!(
+            exceeded(|second| if second <= 30 { 16 } else { 0 }),
+            Vec::from_iter(11..35)
+        );
+    }
+
+    #[test]
+    fn the_wait_grows_only_while_the_trouble_recurs() {
+        let mut last = 0;
+        let waits = [9, 9, 9, 9, 9, 9, 9, 60_000].map(|stayed| {
+            last = next_wait_ms(last, stayed, 30_000);
+            last / 1000
+        });
+        assert_eq!(waits, [1, 2, 4, 8, 16, 30, 30, 1]);
+    }
+}

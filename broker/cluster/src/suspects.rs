@@ -1,0 +1,69 @@
+//! Ends the lease of a broker whose port refuses connections, so that its shards do not wait for the lease to run out.
+//!
+//! A firewall can refuse too. The fence makes a mistake safe, and the rules here make it rare.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use crate::BrokerId;
+use crate::etcd::Etcd;
+use crate::format::BrokerRecord;
+use crate::node::{Host, Node};
+use crate::replica::Replica;
+
+/// A broker's name loses a lease in this way once in so many milliseconds.
+const PAUSE_MS: u64 = 60_000;
+
+/// The brokers whose ports have taken a connection from this one, and refuse them now.
+#[derive(Default)]
+pub(crate) struct Suspects(RefCell<BTreeSet<BrokerId>>);
+
+impl Suspects {
+    pub(crate) fn has(&self, broker: BrokerId) -> bool {
+        self.0.borrow().contains(&broker)
+    }
+
+    /// Those that `me` is to judge, as the oldest of the others. One that most brokers refuse is probably cut off itself.
+    fn accused<'a>(&self, replica: &'a Replica, me: BrokerId) -> Vec<&'a BrokerRecord> {
+        let suspects = self.0.borrow();
+        let mut accused = Vec::from_iter(suspects.iter().filter_map(|id| replica.brokers.get(id)));
+        let may_judge = 2 * accused.len() <= replica.brokers.len()
+            && replica.takers().find(|id| !self.has(*id)) == Some(me);
+        accused.retain(|it| may_judge && !it.leaving);
+        accused
+    }
+}
+
+pub(crate) fn note<H: Host>(node: &Node<H>, broker: BrokerId, refuses: bool) {
+    let mut suspects = node.suspects.0.borrow_mut();
+    suspects.retain(|id| *id != broker && node.replica.borrow().journals.contains_key(id));
+    suspects.extend(refuses.then_some(broker));
+    node.changed.notify();
+}
+
+pub(crate) async fn end_leases<H: Host>(node: Rc<Node<H>>) {
+    let mut spared_until = BTreeMap::new();
+    loop {
+        let mut found = Vec::new();
+        let find = |replica: &Replica| {
+            spared_until.retain(|_, ms| node.now() < *ms);
+            let accused = node.suspects.accused(replica, node.me.get()).into_iter();
+            found = accused
+                .filter(|it| !spared_until.contains_key(&it.name))
+                .cloned()
+                .collect();
+            !found.is_empty() && !node.lease.is_cautious(node.now())
+        };
+        node.until(find).await;
+        for broker in found {
+            tracing::warn!(
+                broker = broker.name,
+                "another broker refuses connections, so its lease is ended"
+            );
+            spared_until.insert(broker.name, node.now() + PAUSE_MS);
+            // The monitor reports a failure, and the lease then runs out.
+            drop(node.etcd.revoke(broker.lease).await);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The metadata store that the settings name.
+
+use vela_cluster::etcd::{Check, Entry, Etcd, EtcdError, Lease, Op};
+use vela_config::Settings;
+use vela_postgres::Metadata;
+
+use crate::EtcdClient;
+use crate::store::locate;
+
+/// It connects when it is first used, which must be in a runtime of tokio.
+#[derive(Debug)]
+pub enum MetadataStore {
+    /// `etcd:`
+    Etcd(Box<EtcdClient>),
+    /// `postgres://`
+    Postgres(Box<Metadata>),
+}
+
+impl MetadataStore {
+    /// Makes no request.
+    ///
+    /// # Errors
+    /// A text for the operator that names the setting to correct.
+    pub fn new(settings: &Settings) -> Result<Self, String> {
+        let Some(url) = settings.metadata_store_url.database() else {
+            return Ok(Self::Etcd(EtcdClient::new(settings)?.into()));
+        };
+        let location = locate("metadataStoreUrl", url).map_err(|error| error.to_string())?;
+        Ok(Self::Postgres(
+            Metadata::new(location, &settings.cluster_name).into(),
+        ))
+    }
+
+    /// Returns when the keys of brokers that died long ago are gone. etcd sees to that itself.
+    pub(crate) async fn end_overdue_leases(&self) -> Result<(), EtcdError> {
+        match self {
+            Self::Etcd(_) => Ok(()),
+            Self::Postgres(it) => it.end_overdue_leases().await,
+        }
+    }
+}
+
+/// The same request to either kind. It is boxed, since it is nested in many futures.
+macro_rules! ask {
+    ($store:ident.$($request:tt)*) => {
+        match $store {
+            Self::Etcd(it) => Box::pin(it.$($request)*).await,
+            Self::Postgres(it) => Box::pin(it.$($request)*).await,
+        }
+    };
+}
+
+impl Etcd for MetadataStore {
+    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), EtcdError> {
+        ask!(self.read(prefix))
+    }
+
+    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, EtcdError> {
+        ask!(self.commit(checks, ops))
+    }
+
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> EtcdError {
+        ask!(self.watch(from, apply))
+    }
+
+    async fn grant(&self, seconds: u64) -> Result<Lease, EtcdError> {
+        ask!(self.grant(seconds))
+    }
+
+    async fn renew(&self, lease: Lease) -> Result<bool, EtcdError> {
+        ask!(self.renew(lease))
+    }
+
+    async fn revoke(&self, lease: Lease) -> Result<(), EtcdError> {
+        ask!(self.revoke(lease))
+    }
+}

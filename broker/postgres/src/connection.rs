@@ -1,0 +1,213 @@
+//! Transactions on one connection to the primary. Each takes one round trip and leaves no state in the session, so a
+//! pooler may give the next one to another backend.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use futures_util::future::join3;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Error, Row};
+
+use crate::session::{Failure, Session};
+
+/// A request is given up after this silence.
+pub(crate) const SILENCE: Duration = Duration::from_secs(10);
+/// After a request or a row of so many bytes, the connection's buffers are too large to keep many.
+pub(crate) const LARGE_BYTES: usize = 1 << 20;
+/// Attempts at a transaction that does not get its locks.
+const LOCK_ATTEMPTS: usize = 3;
+
+/// Overrides the defaults of the role and the server. The statistics of a queue are always wrong, so plans get no choice.
+const BEGIN: &str = "begin isolation level read committed; set local synchronous_commit = on; \
+    set local client_min_messages = warning; set local lock_timeout = '1s'; set local statement_timeout = 0; \
+    set local idle_in_transaction_session_timeout = '10s'; set local enable_seqscan = off; \
+    set local enable_bitmapscan = off; set local jit = off";
+
+const STATE: &str = "select current_setting('transaction_read_only') = 'off', \
+    (select bool_and(relpersistence = 'p') from unnest($1) name join pg_class on oid = to_regclass(name)), \
+    current_setting('default_transaction_isolation') = 'serializable'";
+
+/// Ends the transactions of this role that have written to the tables, and wait for a client that has vanished.
+const EVICT: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
+    where datname = current_database() and pg_has_role(usesysid, 'usage') and wait_event = 'ClientRead' \
+    and xact_start < clock_timestamp() - interval '1 s' \
+    and pid in (select pid from pg_locks, unnest($1) name where relation = to_regclass(name) and mode <> 'AccessShareLock')";
+
+pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+
+/// Tables that are made together.
+pub(crate) struct Schema {
+    pub(crate) tables: &'static [&'static str],
+    pub(crate) create: &'static str,
+    /// A write that leaves nothing and waits for no lock. The server's log is replicated in order, so once its commit is
+    /// confirmed, so is every row that the transaction has seen. A row can be visible before that, after a cancel or a restart.
+    pub(crate) probe: &'static str,
+}
+
+/// What a server must be able to do.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Access {
+    Commit,
+    /// Its answers may be out of date.
+    Read,
+}
+
+pub(crate) struct Connection {
+    pub(crate) session: Session,
+    pub(crate) has_large_buffers: bool,
+    /// Statements outside [`Self::transact`] can fail each other.
+    pub(crate) is_serializable: bool,
+    client: Client,
+    schema: &'static Schema,
+    begin: String,
+}
+
+impl Connection {
+    /// Checks the server, and makes the tables if there are none.
+    pub(crate) async fn open(
+        (client, session): (Client, Session),
+        schema: &'static Schema,
+        access: Access,
+    ) -> Result<Self, Failure> {
+        let mut connection = Self {
+            session,
+            has_large_buffers: false,
+            is_serializable: false,
+            client,
+            schema,
+            begin: BEGIN.into(),
+        };
+        if access == Access::Read {
+            return Ok(connection);
+        }
+        connection.begin = format!("{BEGIN}; {}", schema.probe);
+        let state = only(
+            connection
+                .ask(SILENCE, STATE, &[(&schema.tables, Type::TEXT_ARRAY)])
+                .await?,
+        )?;
+        connection.is_serializable = state.try_get(2)?;
+        match (state.try_get(0)?, state.try_get(1)?) {
+            (false, _) => Err(Failure::answered("is a standby, or read-only")),
+            (_, Some(false)) => Err(Failure::answered(format!(
+                "the table {} is unlogged, so a crash would empty it",
+                schema.tables.join(" or ")
+            ))),
+            (_, Some(true)) => Ok(connection),
+            (_, None) => connection.create().await.map(|()| connection),
+        }
+    }
+
+    async fn create(&mut self) -> Result<(), Failure> {
+        // Whoever loses a race to make them gets one of these, even with `if not exists`.
+        let lost = [
+            SqlState::DUPLICATE_TABLE,
+            SqlState::DUPLICATE_OBJECT,
+            SqlState::UNIQUE_VIOLATION,
+        ]
+        .map(Some);
+        match self.execute(SILENCE, self.schema.create).await {
+            Err(failure) if !lost.contains(&failure.code) => Err(Failure::new(format!(
+                "cannot create the table {}: {}",
+                self.schema.tables.join(", "),
+                failure.text
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Commands with the session's own settings.
+    pub(crate) async fn execute(&mut self, limit: Duration, text: &str) -> Result<(), Failure> {
+        self.session
+            .run(limit, self.client.batch_execute(text))
+            .await
+    }
+
+    /// One statement with the session's own settings. A fail-over may undo what it has read.
+    pub(crate) async fn ask(
+        &mut self,
+        limit: Duration,
+        text: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<Row>, Failure> {
+        self.session
+            .run(limit, self.client.query_typed(text, parameters))
+            .await
+    }
+
+    /// Proves that the server is the primary.
+    pub(crate) async fn confirm(&mut self) -> Result<(), Failure> {
+        self.transact(SILENCE, "select", &[], Ok).await.map(drop)
+    }
+
+    /// One statement whose effect and answer survive a fail-over. `take` gets each row as it comes.
+    pub(crate) async fn transact<T>(
+        &mut self,
+        limit: Duration,
+        text: &str,
+        parameters: &[Parameter<'_>],
+        take: fn(Row) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Failure> {
+        for _ in 1..LOCK_ATTEMPTS {
+            match self.attempt(limit, text, parameters, take).await {
+                Err(failure) if failure.code == Some(SqlState::LOCK_NOT_AVAILABLE) => {
+                    self.evict(limit).await?
+                }
+                outcome => return outcome,
+            }
+        }
+        self.attempt(limit, text, parameters, take).await
+    }
+
+    async fn evict(&mut self, limit: Duration) -> Result<(), Failure> {
+        let tables = self.schema.tables;
+        if let sessions @ 1.. = self
+            .ask(limit, EVICT, &[(&tables, Type::TEXT_ARRAY)])
+            .await?
+            .len()
+        {
+            tracing::warn!(
+                sessions,
+                "ended sessions of PostgreSQL that kept locks while their clients were silent"
+            );
+        }
+        Ok(())
+    }
+
+    async fn attempt<T>(
+        &mut self,
+        limit: Duration,
+        text: &str,
+        parameters: &[Parameter<'_>],
+        take: fn(Row) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Failure> {
+        let (client, is_large) = (&self.client, &mut self.has_large_buffers);
+        let statement = async {
+            let rows = client.query_typed_raw(text, parameters.to_vec()).await?;
+            let (mut rows, mut taken) = (std::pin::pin!(rows), Vec::new());
+            while let Some(row) = rows.try_next().await? {
+                *is_large |= row.raw_size_bytes() > LARGE_BYTES;
+                taken.push(take(row)?);
+            }
+            Ok(taken)
+        };
+        // Each request is queued by its first poll, so they leave together and in order. After an error `commit` rolls back.
+        let all = join3(
+            client.batch_execute(&self.begin),
+            statement,
+            client.batch_execute("commit"),
+        );
+        let request = async {
+            let (begun, taken, committed) = all.await;
+            begun.and(taken).and_then(|taken| committed.map(|()| taken))
+        };
+        self.session.run(limit, Box::pin(request)).await
+    }
+}
+
+/// The row of a statement that always has one.
+pub(crate) fn only<T>(mut rows: Vec<T>) -> Result<T, Failure> {
+    rows.pop()
+        .ok_or_else(|| Failure::new("an answer has no row"))
+}

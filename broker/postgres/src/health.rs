@@ -1,0 +1,106 @@
+//! What a server says about the conditions for a receipt.
+
+use crate::connection::{Connection, SILENCE, only};
+use crate::session::Failure;
+
+/// A role without `pg_read_all_stats` sees that there are standbys, but not their state.
+const HEALTH: &str = "select coalesce(pg_total_relation_size(to_regclass('vela_journal')), 0), \
+    coalesce(pg_stat_get_dead_tuples(to_regclass('vela_journal')), 0), \
+    current_setting('synchronous_standby_names'), \
+    exists (select from pg_stat_replication where coalesce(sync_state, 'sync') in ('sync', 'quorum')), \
+    current_setting('fsync') = 'on', current_setting('server_version_num')::int";
+
+#[derive(Default)]
+pub(crate) struct Health {
+    /// With its indexes.
+    pub(crate) table_bytes: u64,
+    /// Deleted rows that no vacuum has removed.
+    pub(crate) dead_rows: u64,
+    standby_names: String,
+    has_standby: bool,
+    has_fsync: bool,
+    version: i32,
+}
+
+impl Health {
+    pub(crate) async fn read(connection: &mut Connection) -> Result<Self, Failure> {
+        let row = only(connection.ask(SILENCE, HEALTH, &[]).await?)?;
+        Ok(Self {
+            table_bytes: row.try_get::<_, i64>(0)?.unsigned_abs(),
+            dead_rows: row.try_get::<_, i64>(1)?.unsigned_abs(),
+            standby_names: row.try_get(2)?,
+            has_standby: row.try_get(3)?,
+            has_fsync: row.try_get(4)?,
+            version: row.try_get(5)?,
+        })
+    }
+
+    /// Whether commits wait for a standby, connected or not.
+    pub(crate) fn waits_for_standby(&self) -> bool {
+        !self.standby_names.is_empty()
+    }
+
+    pub(crate) fn has_synchronous_standby(&self) -> bool {
+        self.waits_for_standby() && self.has_standby
+    }
+
+    /// Whether a commit outlasts the server's machine.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.has_fsync && self.waits_for_standby()
+    }
+
+    /// Why a commit is not good for a receipt.
+    pub(crate) fn obstacle(&self, needs_standby: bool) -> Option<&'static str> {
+        if !self.has_fsync {
+            Some("the database runs with fsync=off")
+        } else if needs_standby && !self.waits_for_standby() {
+            Some(
+                "the database no longer waits for a standby: set synchronous_standby_names again, or restart the broker to do without",
+            )
+        } else {
+            None
+        }
+    }
+
+    /// What can let a commit pass without a real standby.
+    pub(crate) fn warnings(&self) -> Vec<&'static str> {
+        let is_old = matches!(
+            (self.version / 10_000, self.version % 10_000),
+            (..13, _) | (13, ..21) | (14, ..18) | (15, ..13) | (16, ..9) | (17, ..5)
+        );
+        let all = [
+            (
+                self.standby_names.contains('*'),
+                "the * in synchronous_standby_names also matches backup tools",
+            ),
+            (
+                is_old && self.waits_for_standby(),
+                "a PostgreSQL from before May 2025 can skip the wait for its standby after a start",
+            ),
+        ];
+        all.into_iter().filter(|it| it.0).map(|it| it.1).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_and_an_old_release_are_warned_of() {
+        for (names, version, count) in [
+            ("a", 150_013, 0),
+            ("a", 150_012, 1),
+            ("", 150_012, 0),
+            ("any 1 (*)", 180_000, 1),
+            ("*", 170_004, 2),
+        ] {
+            let health = Health {
+                standby_names: names.into(),
+                version,
+                ..Health::default()
+            };
+            assert_eq!(health.warnings().len(), count, "{names} {version}");
+        }
+    }
+}

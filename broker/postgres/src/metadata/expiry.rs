@@ -1,0 +1,74 @@
+//! For how long leases could be renewed, as one client has seen it. A fail-over must end no lease.
+
+use std::time::{Duration, Instant};
+
+/// Time between two looks at the leases.
+pub(super) const SWEEP: Duration = Duration::from_millis(700);
+/// A longer time between two good looks counts as an outage.
+const GAP: Duration = Duration::from_secs(3);
+
+pub(super) struct Witness {
+    /// After an outage, others may take so much longer to connect.
+    grace: Duration,
+    had_outage: bool,
+    asked: Option<Instant>,
+    /// The first and the last of the good looks in a row.
+    good: Option<(Instant, Instant)>,
+}
+
+impl Witness {
+    pub(super) fn new(connect_timeout: Duration) -> Self {
+        Self {
+            grace: connect_timeout,
+            had_outage: false,
+            asked: None,
+            good: None,
+        }
+    }
+
+    /// Whether nobody looks regularly.
+    pub(super) fn is_idle(&self, now: Instant) -> bool {
+        self.asked.is_none_or(|it| now - it > SWEEP * 5 / 4)
+    }
+
+    pub(super) fn ask(&mut self, now: Instant) {
+        self.asked = Some(now);
+    }
+
+    /// A look has ended. Returns for how long everybody has been able to commit.
+    pub(super) fn note(&mut self, now: Instant, is_good: bool) -> Duration {
+        if !is_good || self.good.is_some_and(|(_, last)| now - last > GAP) {
+            (self.had_outage, self.good) = (true, None);
+        }
+        let first = self.good.map_or(now, |(first, _)| first);
+        self.good = is_good.then_some((first, now));
+        (now - first).saturating_sub(self.grace * u32::from(self.had_outage))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_or_a_gap_begins_the_count_anew_after_a_grace() {
+        let (mut witness, start) = (Witness::new(Duration::from_secs(2)), Instant::now());
+        for (second, is_good, expected) in [
+            (0, true, 0),
+            (2, true, 2),
+            (3, false, 0),
+            (4, true, 0),
+            (7, true, 1),
+            (60, true, 0),
+            (63, true, 1),
+        ] {
+            assert_eq!(
+                witness
+                    .note(start + Duration::from_secs(second), is_good)
+                    .as_secs(),
+                expected,
+                "{second}"
+            );
+        }
+    }
+}

@@ -1,0 +1,437 @@
+//! A cluster's metadata in PostgreSQL, with etcd's revisions, transactions, leases and watches.
+
+mod expiry;
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::fmt;
+use std::pin::pin;
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use futures_util::future::select;
+use ring::digest::{SHA256, digest};
+use ring::rand::{SystemRandom, generate};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Error, Row};
+use vela_cluster::etcd::{Check, Entry, Etcd, EtcdError, Lease, Op};
+
+use self::expiry::{SWEEP, Witness};
+use crate::Location;
+use crate::connection::{Access, Connection, Parameter, Schema, only};
+use crate::health::Health;
+use crate::pool::{Pool, Target};
+use crate::session::Failure;
+use crate::table::Data;
+
+static SCHEMA: Schema = Schema {
+    tables: &["vela_head", "vela_keys", "vela_leases"],
+    create: include_str!("schema.sql"),
+    probe: "insert into vela_leases values (-txid_current(), '', 0, now()); delete from vela_leases where id = -txid_current()",
+};
+
+/// A request about keys is given up after this silence.
+const SILENCE: Duration = Duration::from_secs(5);
+/// The same for a poll, and for a request about leases.
+const SHORT_SILENCE: Duration = Duration::from_secs(2);
+/// A watch pauses for an eighth of the time since the last change, within these bounds.
+const POLL_MIN: Duration = Duration::from_millis(5);
+const POLL_MAX: Duration = Duration::from_millis(100);
+/// Bytes of a key that the index has. An entry of a B-tree is limited to 2,704.
+const ID_BYTES: usize = 512;
+/// Time between two looks for tombstones that are an hour old.
+const COMPACTION: Duration = Duration::from_secs(60);
+
+/// Goes before keys, as a row without one. A new cluster is at revision 1.
+const HEAD: &str = "select null::bytea, null::bytea, coalesce(max(revision), 1), coalesce(max(compacted), 0) from vela_head \
+    where cluster = $1";
+
+/// Keys as of one revision.
+#[derive(Default)]
+struct Snapshot {
+    entries: Vec<Entry>,
+    revision: u64,
+    compacted: u64,
+}
+
+/// A row of a snapshot.
+enum Part {
+    Head(u64, u64),
+    Key(Entry),
+}
+
+fn number(row: &Row, index: usize) -> Result<u64, Error> {
+    row.try_get(index).map(i64::unsigned_abs)
+}
+
+fn part(row: Row) -> Result<Part, Error> {
+    let (value, revision): (Option<&[u8]>, _) = (row.try_get(1)?, number(&row, 2)?);
+    Ok(match row.try_get(0)? {
+        None => Part::Head(revision, number(&row, 3)?),
+        Some(key) => Part::Key(Entry {
+            key: String::from_utf8_lossy(key).into_owned(),
+            value: value.map(Bytes::copy_from_slice),
+            revision,
+        }),
+    })
+}
+
+fn signed(number: u64) -> i64 {
+    number.try_into().unwrap_or(i64::MAX)
+}
+
+/// A short key itself, or the beginning of a long one with its hash.
+fn id(key: &str) -> Vec<u8> {
+    match key.as_bytes().get(..ID_BYTES) {
+        Some(beginning) => [beginning, &[0], digest(&SHA256, key.as_bytes()).as_ref()].concat(),
+        None => key.into(),
+    }
+}
+
+fn error(failure: Failure) -> EtcdError {
+    let text = format!("{}{}", vela_objects::Error::OF_DATABASE, failure.text);
+    match failure.code == Some(SqlState::INSUFFICIENT_PRIVILEGE)
+        || text.contains(vela_objects::Error::LOGIN_REFUSED)
+    {
+        true => EtcdError::Refused(text),
+        false => EtcdError::Unavailable(text),
+    }
+}
+
+/// The keys of one cluster. It connects on demand, and needs a runtime with sockets and timers.
+///
+/// The server has no timers, so leases run out only while some client watches, or renews its own.
+pub struct Metadata {
+    target: Target,
+    cluster: String,
+    keys: Pool,
+    /// No renewal waits behind a large request or answer.
+    leases: Pool,
+    polls: Pool,
+    has_committed: Notify,
+    witness: RefCell<Witness>,
+    compaction_due: Cell<Instant>,
+    is_durable: Cell<bool>,
+}
+
+impl fmt::Debug for Metadata {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} in {}", self.cluster, self.target.location)
+    }
+}
+
+impl Metadata {
+    /// Makes no request.
+    pub fn new(location: Location, cluster: &str) -> Self {
+        Self {
+            witness: RefCell::new(Witness::new(location.connect_timeout)),
+            target: Target::new(location.into(), &SCHEMA, Access::Commit),
+            cluster: cluster.to_owned(),
+            keys: Pool::new(3),
+            leases: Pool::new(3),
+            polls: Pool::new(1),
+            has_committed: Notify::new(),
+            compaction_due: Cell::new(Instant::now()),
+            is_durable: Cell::new(true),
+        }
+    }
+
+    async fn run<T>(
+        &self,
+        pool: &Pool,
+        request: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
+    ) -> Result<T, EtcdError> {
+        let request = async |connection: &mut Connection| {
+            // The primary may have been replaced. A failed login closes nothing, since the open connections are then all there is.
+            (request(connection).await).inspect_err(|_| {
+                self.target
+                    .reconnect([&self.keys, &self.leases, &self.polls])
+            })
+        };
+        Box::pin(pool.run(&self.target, request))
+            .await
+            .map_err(error)
+    }
+
+    /// `$1` is the cluster.
+    async fn transact<T>(
+        &self,
+        (pool, limit): (&Pool, Duration),
+        text: &str,
+        parameters: &[Parameter<'_>],
+        take: fn(Row) -> Result<T, Error>,
+    ) -> Result<Vec<T>, EtcdError> {
+        let cluster: Parameter<'_> = (&self.cluster, Type::TEXT);
+        let all = [&[cluster], parameters].concat();
+        self.run(pool, async |it| it.transact(limit, text, &all, take).await)
+            .await
+    }
+
+    fn of_keys(&self) -> (&Pool, Duration) {
+        (&self.keys, SILENCE)
+    }
+
+    fn of_leases(&self) -> (&Pool, Duration) {
+        (&self.leases, SHORT_SILENCE)
+    }
+
+    async fn snapshot(
+        &self,
+        pool: &Pool,
+        condition: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Snapshot, EtcdError> {
+        let text = format!(
+            "{HEAD} union all select key, value, revision, 0 from vela_keys where cluster = $1 and {condition}"
+        );
+        let mut snapshot = Snapshot::default();
+        for part in self
+            .transact((pool, SILENCE), &text, parameters, part)
+            .await?
+        {
+            match part {
+                Part::Head(revision, compacted) => {
+                    (snapshot.revision, snapshot.compacted) = (revision, compacted)
+                }
+                Part::Key(entry) => snapshot.entries.push(entry),
+            }
+        }
+        Ok(snapshot)
+    }
+
+    async fn follow(
+        &self,
+        mut known: u64,
+        apply: &mut dyn FnMut(Vec<Entry>),
+    ) -> Result<Infallible, EtcdError> {
+        let poll = async |it: &mut Connection| {
+            let head = only(
+                it.ask(SHORT_SILENCE, HEAD, &[(&self.cluster, Type::TEXT)])
+                    .await?,
+            )?;
+            Ok(number(&head, 2)?)
+        };
+        let mut changed = Instant::now();
+        loop {
+            if self.run(&self.polls, &poll).await? != known {
+                let mut news = self
+                    .snapshot(
+                        &self.polls,
+                        "revision > $2",
+                        &[(&signed(known), Type::INT8)],
+                    )
+                    .await?;
+                // A database that has gone back is noticed by the read that follows this error.
+                if !(news.compacted..=news.revision).contains(&known) {
+                    return Err(EtcdError::Compacted);
+                }
+                news.entries
+                    .sort_unstable_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
+                if !news.entries.is_empty() {
+                    apply(news.entries);
+                }
+                (known, changed) = (news.revision, Instant::now());
+            }
+            let pause = (changed.elapsed() / 8).clamp(POLL_MIN, POLL_MAX);
+            timeout(pause, self.has_committed.notified())
+                .await
+                .unwrap_or_default();
+        }
+    }
+
+    /// Does what etcd does by its own timers.
+    async fn tend(&self) -> Result<Infallible, EtcdError> {
+        loop {
+            self.sweep().await?;
+            if Instant::now() >= self.compaction_due.get() {
+                self.compaction_due.set(Instant::now() + COMPACTION);
+                self.compact().await?;
+                self.check_durability().await?;
+                self.keys.shrink();
+                self.leases.shrink();
+            }
+            sleep(SWEEP).await;
+        }
+    }
+
+    /// It only warns: the metadata has no other place to go, and the bucket can restore it.
+    async fn check_durability(&self) -> Result<(), EtcdError> {
+        let is_durable = self.run(&self.keys, Health::read).await?.is_durable();
+        if self.is_durable.replace(is_durable) && !is_durable {
+            tracing::warn!(
+                "the metadata's database runs without fsync or a synchronous standby: if it loses a change, all brokers stop \
+                 until `vela restore` has run"
+            );
+        }
+        Ok(())
+    }
+
+    async fn compact(&self) -> Result<(), EtcdError> {
+        let advance = "update vela_head set compacted = marked, marked = revision, marked_at = now() \
+            where cluster = $1 and marked_at < now() - interval '1 h'";
+        let delete = "delete from vela_keys where ctid = any(array(select ctid from vela_keys where cluster = $1 and value is null \
+            and revision <= (select compacted from vela_head where cluster = $1) limit 10000 for update skip locked)) returning true";
+        self.transact(self.of_keys(), advance, &[], Ok).await?;
+        if !self
+            .transact(self.of_keys(), delete, &[], |_| Ok(()))
+            .await?
+            .is_empty()
+        {
+            self.compaction_due.set(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Ends the leases whose owners could have renewed them. Returns the number of those that are overdue and stay.
+    ///
+    /// Judging and ending are two requests: one alone might be carried out after a long stall of the server.
+    async fn sweep(&self) -> Result<usize, EtcdError> {
+        // After a fail-over the clock may be behind.
+        let text = "select id, seconds, renewed from vela_leases \
+            where id > 0 and cluster = $1 and abs(extract(epoch from clock_timestamp() - renewed)) > seconds";
+        let lease = |row: Row| Ok((row.try_get(0)?, number(&row, 1)?, row.try_get(2)?));
+        self.witness.borrow_mut().ask(Instant::now());
+        let overdue = self.transact(self.of_leases(), text, &[], lease).await;
+        let available = self
+            .witness
+            .borrow_mut()
+            .note(Instant::now(), overdue.is_ok());
+        let mut staying = 0;
+        for (lease, seconds, renewed) in overdue? {
+            match available.as_secs() >= seconds {
+                true => self.end_lease(lease, renewed).await?,
+                false => staying += 1,
+            }
+        }
+        Ok(staying)
+    }
+
+    /// Returns when no lease is overdue. After the death of all brokers that takes as long as their leases.
+    ///
+    /// # Errors
+    /// That of a request.
+    pub async fn end_overdue_leases(&self) -> Result<(), EtcdError> {
+        while self.sweep().await? > 0 {
+            sleep(SWEEP).await;
+        }
+        Ok(())
+    }
+
+    async fn end_lease(&self, lease: Lease, seen: Option<SystemTime>) -> Result<(), EtcdError> {
+        let parameters: [Parameter<'_>; _] = [(&lease, Type::INT8), (&seen, Type::TIMESTAMPTZ)];
+        self.transact(
+            self.of_keys(),
+            "select vela_end_lease_1($1, $2, $3)",
+            &parameters,
+            Ok,
+        )
+        .await?;
+        self.has_committed.notify_one();
+        Ok(())
+    }
+}
+
+impl Etcd for Metadata {
+    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), EtcdError> {
+        let start = prefix
+            .as_bytes()
+            .get(..ID_BYTES)
+            .unwrap_or(prefix.as_bytes());
+        // UTF-8 has no such byte.
+        let end = [start, &[0xff]].concat();
+        let bounds: [Parameter<'_>; _] = [(&start, Type::BYTEA), (&end, Type::BYTEA)];
+        let mut found = self
+            .snapshot(
+                &self.keys,
+                "id >= $2 and id < $3 and value is not null",
+                &bounds,
+            )
+            .await?;
+        found.entries.retain(|it| it.key.starts_with(prefix));
+        found.entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        Ok((found.entries, found.revision))
+    }
+
+    async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, EtcdError> {
+        let checks = checks.iter().map(|check| match check {
+            Check::Revision(key, revision) => (id(key), signed(*revision)),
+            Check::Exists(key) => (id(key), -1),
+        });
+        let ops = ops.iter().map(|op| match op {
+            Op::Put(key, value, lease) => (
+                id(key),
+                key.as_bytes(),
+                Some(Data(std::slice::from_ref(value))),
+                *lease,
+            ),
+            Op::Delete(key) => (id(key), key.as_bytes(), None, None),
+        });
+        let (checked, wanted): (Vec<_>, Vec<_>) = checks.collect();
+        let (ids, keys, values, leases): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) = ops.collect();
+        let parameters: [Parameter<'_>; _] = [
+            (&checked, Type::BYTEA_ARRAY),
+            (&wanted, Type::INT8_ARRAY),
+            (&ids, Type::BYTEA_ARRAY),
+            (&keys, Type::BYTEA_ARRAY),
+            (&values, Type::BYTEA_ARRAY),
+            (&leases, Type::INT8_ARRAY),
+        ];
+        let text = "select vela_commit_1($1, $2, $3, $4, $5, $6, $7)";
+        let outcome = self
+            .transact(self.of_keys(), text, &parameters, |row| {
+                row.try_get::<_, i64>(0)
+            })
+            .await?;
+        self.has_committed.notify_one();
+        match only(outcome).map_err(error)? {
+            ..0 => Err(EtcdError::Refused("requested lease not found".into())),
+            0 => Ok(None),
+            revision => Ok(Some(revision.unsigned_abs())),
+        }
+    }
+
+    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> EtcdError {
+        let (follow, tend) = (
+            pin!(self.follow(from.saturating_sub(1), apply)),
+            pin!(self.tend()),
+        );
+        let (Err(error), _) = select(follow, tend).await.factor_first();
+        self.witness.borrow_mut().note(Instant::now(), false);
+        error
+    }
+
+    async fn grant(&self, seconds: u64) -> Result<Lease, EtcdError> {
+        // A sequence would repeat its numbers in a database that has gone back.
+        let random = generate(&SystemRandom::new())
+            .map_err(|_| EtcdError::Refused("the system gives no random numbers".into()))?;
+        let lease = i64::from_le_bytes(random.expose()) & i64::MAX | 1;
+        let text = "insert into vela_leases values ($2, $1, $3, clock_timestamp())";
+        self.transact(
+            self.of_leases(),
+            text,
+            &[(&lease, Type::INT8), (&signed(seconds), Type::INT8)],
+            Ok,
+        )
+        .await?;
+        Ok(lease)
+    }
+
+    async fn renew(&self, lease: Lease) -> Result<bool, EtcdError> {
+        let text = "update vela_leases set renewed = clock_timestamp() where id = $2 and cluster = $1 returning true";
+        let renewed = self
+            .transact(self.of_leases(), text, &[(&lease, Type::INT8)], Ok)
+            .await?;
+        // A command watches nothing.
+        if self.witness.borrow().is_idle(Instant::now()) {
+            self.sweep().await?;
+        }
+        Ok(!renewed.is_empty())
+    }
+
+    async fn revoke(&self, lease: Lease) -> Result<(), EtcdError> {
+        self.end_lease(lease, None).await
+    }
+}

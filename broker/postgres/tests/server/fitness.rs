@@ -1,0 +1,111 @@
+//! The conditions for a receipt, and what a take-over or a repair needs.
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use vela_objects::{Bucket, Error};
+use vela_postgres::Database;
+
+use super::servers::Servers;
+use super::{WAITING, assert_fails, create, open};
+
+async fn append(database: &Database, name: &str, earlier: &[&str]) -> Result<(), Error> {
+    let earlier = Vec::from_iter(earlier.iter().map(ToString::to_string));
+    database.append(name, &[Bytes::new()], &earlier).await
+}
+
+#[track_caller]
+fn assert_unfit(outcome: Result<(), Error>, cause: &str) {
+    assert!(
+        matches!(&outcome, Err(Error::Refused(it)) if it.contains(cause)),
+        "{outcome:?}"
+    );
+}
+
+async fn set(servers: &mut Servers, name: &str, value: &str) {
+    servers.ask(&format!("db.primary.configure({name:?}, {value:?})"));
+    servers.until(&format!("show {name}"), value).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_row_needs_its_predecessors_a_sync_and_the_standby_that_there_was() {
+    let mut servers = Servers::start(1, false);
+    servers.sql("alter role vela set synchronous_commit = off; alter role vela set client_min_messages = error");
+    let url = servers.ask("db.pool()");
+    assert_fails(
+        open(&format!("{url}?password=wrong")).has("1").await,
+        Error::LOGIN_REFUSED,
+    );
+    let database = open(&url);
+    assert!(
+        database
+            .tend()
+            .await
+            .warnings
+            .concat()
+            .contains("backup tools")
+    );
+    append(&database, "1", &[]).await.unwrap();
+    append(&database, "2", &["1"]).await.unwrap();
+    servers.sql("delete from vela_journal where name = '1'");
+    assert_unfit(append(&database, "3", &["1", "2"]).await, "lost rows");
+
+    servers.ask("db.standbys[0].kill()");
+    let cancel = format!("select pg_cancel_backend(pid) {WAITING}");
+    assert_fails(
+        tokio::join!(append(&database, "4", &[]), servers.until(&cancel, "t")).0,
+        "canceling wait",
+    );
+    set(&mut servers, "synchronous_standby_names", "").await;
+    assert_unfit(append(&database, "5", &[]).await, "no longer waits");
+    create(&database, "a fence").await.unwrap();
+    set(&mut servers, "fsync", "off").await;
+    assert_unfit(append(&database, "5", &[]).await, "fsync=off");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn open_connections_serve_a_fence_and_are_closed_when_a_login_fails() {
+    let mut servers = Servers::start(0, false);
+    let database = open(&servers.ask("db.url"));
+    append(&database, "1", &[]).await.unwrap();
+    servers.sql("alter role vela password 'another'");
+    try_join_all(["a", "b", "c", "d"].map(|it| create(&database, it)))
+        .await
+        .unwrap();
+    assert!(database.tend().await.error.is_some());
+    assert_fails(append(&database, "2", &[]).await, Error::LOGIN_REFUSED);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_fence_passes_an_abandoned_insert_and_a_read_only_server_is_not_lost() {
+    let mut servers = Servers::start(0, false);
+    let url = servers.ask("db.url");
+    let database = open(&url);
+    create(&database, "1").await.unwrap();
+    servers.leave_open("insert into vela_journal values (0, '2', '')");
+    create(&database, "2").await.unwrap();
+    set(&mut servers, "default_transaction_read_only", "on").await;
+    assert!(open(&url).has("2").await.unwrap_err().is_answered());
+    assert_eq!(open(&url).for_inspection().has("2").await, Ok(true));
+    servers.ask("db.primary.kill()");
+    assert!(!open(&url).has("2").await.unwrap_err().is_answered());
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_table_that_a_snapshot_swells_is_left_and_shrinks_afterwards() {
+    let mut servers = Servers::start(0, false);
+    let database = open(&servers.ask("db.url"));
+    database.tend().await;
+    servers.leave_open("select txid_current()");
+    servers.sql("insert into vela_journal select 0, 'j/' || n, repeat('x', 100000)::bytea from generate_series(1, 400) n");
+    servers.sql("delete from vela_journal");
+    assert!(database.tend().await.table_bytes > Some(40_000_000));
+    assert_unfit(append(&database, "1", &[]).await, "long transaction");
+    servers.sql("select pg_terminate_backend(pid, 60000) from pg_stat_activity where state = 'idle in transaction'");
+    database.tend().await;
+    append(&database, "1", &[]).await.unwrap();
+    assert!(database.tend().await.table_bytes < Some(2_000_000));
+}

@@ -1,0 +1,88 @@
+//! The metadata store.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{sleep, timeout};
+use vela_cluster::contract::violations;
+use vela_cluster::etcd::{Etcd, EtcdError, Op};
+use vela_postgres::Metadata;
+
+use super::locate;
+use super::servers::Servers;
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+async fn put(store: &Metadata, key: &str) -> Result<Option<u64>, EtcdError> {
+    store
+        .commit(&[], &[Op::Put(key.into(), Bytes::new(), None)])
+        .await
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn two_clusters_keep_the_contract_of_a_metadata_store_directly_and_through_a_pooler() {
+    let mut servers = Servers::start(0, false);
+    servers.sql("alter role vela set default_transaction_isolation = serializable");
+    let [direct, pooled] =
+        ["db.url", "db.pool()"].map(|it| Metadata::new(locate(&servers.ask(it)), it));
+    let broken = timeout(LIMIT, async {
+        tokio::join!(violations(&direct), violations(&pooled))
+    })
+    .await;
+    assert_eq!(broken, Ok((Ok(vec![]), Ok(vec![]))));
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_silent_holder_of_the_head_is_ended_and_old_tombstones_go() {
+    let mut servers = Servers::start(0, false);
+    let store = Metadata::new(locate(&servers.ask("db.url")), "c");
+    put(&store, "a").await.unwrap();
+    servers.leave_open("select from vela_head for update");
+    assert_eq!(
+        store.commit(&[], &[Op::Delete("a".into())]).await,
+        Ok(Some(3))
+    );
+    servers.sql("update vela_head set marked = revision, marked_at = now() - interval '2 h'");
+    let mut ignore = |_| {};
+    tokio::select! {
+        error = store.watch(4, &mut ignore) => panic!("{error}"),
+        () = servers.until("select count(*) from vela_keys", "0") => {}
+    }
+    for from in [3, 9] {
+        assert_eq!(store.watch(from, &mut ignore).await, EtcdError::Compacted);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_change_that_no_standby_has_is_not_shown_and_an_outage_ends_no_lease() {
+    let mut servers = Servers::start(1, false);
+    let url = servers.ask("db.url");
+    let [writer, watcher] = [(); 2].map(|()| Metadata::new(locate(&url), "c"));
+    let lease = writer.grant(4).await.unwrap();
+    let (_, revision) = writer.read("").await.unwrap();
+    watcher.read("").await.unwrap();
+    let change = async {
+        sleep(Duration::from_secs(1)).await;
+        servers.ask("db.standbys[0].kill()");
+        let cancel = "select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep' \
+            and pid in (select pid from pg_locks where relation = 'vela_keys'::regclass and mode = 'RowExclusiveLock')";
+        tokio::join!(put(&writer, "a"), servers.until(cancel, "t"))
+            .0
+            .unwrap_err();
+    };
+    let mut refuse = |entries| panic!("{entries:?}");
+    tokio::join!(watcher.watch(revision + 1, &mut refuse), change);
+    assert_eq!(servers.sql("select count(*) from vela_keys"), "1");
+    assert!(!matches!(
+        timeout(Duration::from_secs(2), watcher.read("")).await,
+        Ok(Ok(_))
+    ));
+    servers.ask("db.heal()");
+    timeout(Duration::from_secs(2), watcher.end_overdue_leases())
+        .await
+        .unwrap_err();
+    assert_eq!(writer.renew(lease).await, Ok(true));
+}

@@ -1,0 +1,106 @@
+"""Clusters without etcd. test_cluster_faults.py has their random faults."""
+
+import time
+
+import pytest
+
+from bucket_rig import until
+from cluster_load import Load
+from database_faults import QUICK_RETURN, await_store, promote_after_a_kill
+from harness.cluster import cluster_with_minio, folder_for_a_server
+from harness.etcd import Etcd
+from harness.postgres import PASSWORD, Postgres
+from test_cluster_disasters import Administrator
+
+pytestmark = pytest.mark.restart
+
+FLAGS = ["--shards=4", "--load-balancer-shedding-grace-period-minutes=0", QUICK_RETURN]
+
+
+@pytest.fixture
+def cluster(vela_binary, tmp_path):
+    with (folder_for_a_server() as data, Postgres(data, cheap_logins=True) as database,
+          cluster_with_minio(vela_binary, tmp_path, FLAGS, database=database) as made):
+        yield made
+        print(*(broker.log(40) for broker in made.brokers), sep="\n")
+
+
+def start_again(cluster):
+    for broker in cluster.brokers:
+        broker.kill()
+        broker.command.append(f"--metadata-store-url={cluster.metadata_url}")
+        broker.start()
+    cluster.settle()
+
+
+def test_a_killed_broker_is_taken_over_long_before_its_lease_ends(cluster):
+    cluster.flags = [*FLAGS, "--metadata-store-session-timeout-millis=600s"]
+    leader, other = cluster.start(2).by_age()
+    with Load(cluster, topics=2) as load:
+        await_store(cluster)
+        load.await_progress()
+        leader.kill()
+        load.check()
+    paths = ["why", "configuration/runtime", "internal-configuration"]
+    shown = "".join([*(other.http(f"/admin/v2/brokers/{path}") for path in paths), cluster.run("check"), other.log(1000)])
+    assert "postgres://" in shown and PASSWORD not in shown + cluster.run("config")
+
+
+@pytest.mark.long
+def test_a_fail_over_of_several_leases_fails_no_send_and_ends_no_lease(cluster):
+    ids = cluster.start().ids()
+    with Load(cluster, official=True) as load:
+        administrator = Administrator(load)
+        await_store(cluster)
+        with promote_after_a_kill(cluster.database):
+            time.sleep(20)
+            load.await_progress()
+            assert all(broker.figure("vela_cluster_etcd_failing") for broker in cluster.brokers)
+        changes = len(administrator.expected)
+        until(lambda: len(administrator.expected) > changes + 40, "admin calls go on")
+        load.check(allows_duplicates=False)
+        administrator.check()
+    assert cluster.ids() == ids and not any("lease has ended" in broker.log(1000) for broker in cluster.brokers)
+
+
+@pytest.mark.long
+def test_brokers_stop_when_the_database_has_gone_back_and_a_restore_loses_nothing(cluster):
+    database = cluster.database
+    for server in database.servers:
+        server.configure("synchronous_standby_names", "")
+    with Load(cluster.start(2), topics=2) as load:
+        await_store(cluster)
+        for standby in database.standbys:
+            standby.kill()
+        administrator = Administrator(load)
+        until(lambda: len(administrator.expected) >= 4, "changes are confirmed")
+        load.await_progress()
+        database.primary.kill()
+        database.promote()
+        until(lambda: not cluster.running(), "the brokers have stopped")
+        assert all("`vela restore` and --force" in broker.log() for broker in cluster.brokers)
+        cluster.run("restore", "--force")
+        start_again(cluster)
+        load.check()
+        administrator.check()
+
+
+@pytest.mark.long
+def test_a_restore_moves_the_metadata_to_etcd_and_back_and_commands_work_without_brokers(cluster):
+    with Load(cluster.start(2), topics=2) as load, folder_for_a_server() as data, Etcd(data) as cluster.etcd:
+        administrator = Administrator(load)
+        for database, flags in [(None, []), (cluster.database, ["--force"])]:
+            cluster.database = database
+            load.await_progress()
+            cluster.stop()
+            cluster.run("restore", *flags)
+            with pytest.raises(RuntimeError, match="older than the bucket"):
+                cluster.brokers[0].start()
+            start_again(cluster)
+        load.check()
+        administrator.check()
+    for broker in cluster.brokers:
+        broker.kill()
+    time.sleep(6)
+    cluster.run("repair", "--yes")
+    assert cluster.database.sql("select count(*) from vela_keys where lease is not null") == "0"
