@@ -157,3 +157,11 @@ def test_the_init_container_restores_a_backup(tmp_path):
     shutil.rmtree(tmp_path / "data")
     run(*vela, *restore["args"])
     assert "before the loss" in serve("consume", "kept", "-s", "new", "-p", "earliest", "-n", "1")
+
+
+def test_the_password_of_the_database_is_a_private_file_and_never_in_a_url():
+    manifests = production()
+    assert variables(manifests)["PGPASSFILE"] == "/secrets/database-password/pgpass"
+    assert [each["secret"]["defaultMode"] for each in pod(manifests)["volumes"] if each["name"] == "database-password"] == [0o440]
+    with pytest.raises(AssertionError, match="metadataStoreUrl has a password"):
+        production(configData={"metadataStoreUrl": "postgres://vela:secret@db/vela"})

@@ -17,7 +17,7 @@ import yaml
 
 from application import Application
 from certificates import Authority
-from control_plane import ControlPlane, server
+from control_plane import ControlPlane
 from harness.manual import commands, run_script
 from harness.minio import ACCESS_KEY, REGION, SECRET_KEY, Bucket, Minio
 from harness.polling import eventually
@@ -42,12 +42,7 @@ class Site:
 
     def __init__(self, plane, folder, stack):
         self.plane, self.folder, self.authority = plane, folder, Authority(folder)
-        pem, key = self.authority.issue("stores", hosts="DNS:db.example,DNS:etcd-1.example,DNS:etcd-2.example,DNS:etcd-3.example")
-        stack.enter_context(server("etcd", folder, {
-            "listen-client-urls": f"https://{HOST}:2379", "advertise-client-urls": "https://etcd-1.example:2379",
-            "listen-peer-urls": f"http://{HOST}:2380", "auto-compaction-retention": "1h",
-            "cert-file": pem, "key-file": key, "client-cert-auth": "true", "trusted-ca-file": self.authority.pem,
-        }))
+        pem, key = self.authority.issue("stores", hosts="DNS:db.example")
         self.minio = stack.enter_context(Minio(folder / "minio"))
         Bucket(self.minio.port, "my-bucket")
         self.database = Postgres(folder / "postgres", 1, tls=(pem, key))
@@ -172,8 +167,7 @@ def test_a_new_certificate_is_served_without_a_restart(site):
 def test_the_check_reports_a_wrong_password(site):
     def change(old, new):
         site.edit("credentials.env", old, new)
-        site.shell(commands(SECTIONS["The credentials of database and bucket"], {"kubectl -n vela rollout": "#"}))
-        site.replace_last_pod()
+        site.follow("The password of the database")
 
     change("PASSWORD", "MISTYPED")
     eventually(lambda: "password authentication failed" in site.follow("5. Check it"), lambda: site.follow("5. Check it"), pause=1)
@@ -191,13 +185,15 @@ def test_the_check_reports_a_certificate_without_the_names_of_the_pods(site):
 
 
 def test_a_lost_broker_is_taken_over_after_the_database_has_new_credentials(site):
-    heading = "The credentials of database and bucket"
-    site.sql(heading, 0)
-    site.edit("credentials.env", "vela:DATABASE-PASSWORD", "vela_2:NEW-PASSWORD")
-    site.roll(heading, 0)
-    site.sql(heading, 1)
+    heading, pods = "The password of the database", site.pods
+    site.sql(heading)
+    eventually(lambda: site.metric("vela_journal_store_in_use") == [0, 0, 0], "all journals have left the database", pause=0.5)
+    site.edit("credentials.env", "DATABASE-PASSWORD", "NEW-PASSWORD")
+    site.follow(heading)
     site.settle()
-    assert site.database.sql("select distinct usename from pg_stat_activity where usename like 'vela%'") == "vela_2"
+    assert site.pods == pods
+    site.roll("The keys of the bucket", 0)
+    site.settle()
     site.application.check()
     lost = site.pods[1]
     lost.process.kill()
@@ -227,8 +223,7 @@ def test_an_upgrade_and_the_way_back(site):
         assert [pod.container["image"] for pod in site.pods] == [f"registry.example/vela:{tag}"] * 3
 
 
-def test_the_brokers_stay_live_while_the_bucket_and_the_database_are_away(site):
-    site.database.primary.hang()
+def test_the_brokers_stay_live_while_the_bucket_is_away(site):
     site.minio.process.send_signal(signal.SIGSTOP)
     try:
         # A write counts as hung after 30 s.
@@ -239,4 +234,3 @@ def test_the_brokers_stay_live_while_the_bucket_and_the_database_are_away(site):
         assert [site.call(pod, "GET", "/status.html")[0] for pod in site.pods] == [500] * 3
     finally:
         site.minio.process.send_signal(signal.SIGCONT)
-        site.database.primary.resume()

@@ -1,4 +1,4 @@
-# Three brokers on a bucket, etcd and PostgreSQL, with TLS, tokens, alerts and the board. docs/production.md is its guide.
+# Three brokers on a bucket and PostgreSQL, with TLS, tokens, alerts and the board. docs/production.md is its guide.
 # Change the lines that are marked "yours". values.yaml explains each value.
 images:
   broker:
@@ -9,19 +9,15 @@ broker:
   replicaCount: 3
   configData:
     storageUrl: s3://my-bucket/prod    # yours
-    metadataStoreUrl: etcd:https://etcd-1.example:2379,https://etcd-2.example:2379,https://etcd-3.example:2379    # yours
+    metadataStoreUrl: postgres://vela@db.example/vela    # yours
 
   tlsSecret: vela-tls
   ports: {pulsar: "off", http: "off"}
   cluster:
     tokenKeySecret: vela-token-key
     credentialsSecret: vela-credentials
-    # Named, so that no pod starts without the database's URL.
-    journalUrlSecret: vela-credentials
-    journalUrlSecretKey: VELA_JOURNAL_URL
+    databasePasswordSecret: vela-credentials
     journalAuthoritySecret: vela-tls
-    etcdAuthoritySecret: vela-tls
-    etcdCertificateSecret: vela-tls
 
   # The whole limit is requested: a broker that a busy node starves of CPU loses its lease.
   resources:

@@ -26,7 +26,7 @@ broker:
     # IPv4 and IPv6, whichever the pod has.
     bindAddress: "::"
 
-  # With storageUrl and metadataStoreUrl: etcd:... in configData, the brokers are a cluster and have no volume. This is
+  # With storageUrl and metadataStoreUrl in configData, the brokers are a cluster and have no volume. This is
   # how many there are; 0: three in a cluster. Without those settings there is one.
   replicaCount: 0
   # true: no broker runs, as a cluster's restore requires.
@@ -57,10 +57,12 @@ broker:
     etcdAuthoritySecret: ""
     # Has tls.crt and tls.key, which the brokers show to etcd.
     etcdCertificateSecret: ""
+    # Has pgpass, a password file for PostgreSQL with a line such as *:*:*:vela:PASSWORD. It can change while the brokers run.
+    databasePasswordSecret: ""
     # Has the journalUrl of a PostgreSQL with its password, in the key journalUrlSecretKey. A broker reads it when it starts.
     journalUrlSecret: ""
     journalUrlSecretKey: uri
-    # Has ca.crt, the authority of that database's certificate. The certificate and its host name are then verified.
+    # Has ca.crt, the authority of PostgreSQL's certificate. The certificate and its host name are then verified.
     journalAuthoritySecret: ""
     # How long a restarted broker must be ready before an upgrade stops the next one: longer than DNS keeps its old address.
     # Kubernetes before 1.34 ignores it, so there the first readiness probe waits as long.
@@ -101,7 +103,7 @@ broker:
 
   # All of them ask /status.html, over HTTPS if ports.http is off. If HTTPS then requires a client certificate, they only
   # open a connection. Only liveness fails when storage does, and not for a damaged shard, which a restart does not repair.
-  # In a cluster none checks the bucket or etcd, which all brokers share.
+  # In a cluster none checks the bucket or the metadata store, which all brokers share.
   probe:
     # Until it succeeds, the others wait: a start reads the log behind the newest checkpoint.
     startup:

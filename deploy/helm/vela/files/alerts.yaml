@@ -227,7 +227,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} sees {{ $value }} shards that no broker serves"
-          description: Their topics are stopped. A take-over needs etcd and the bucket; `vela why` gives the cause.
+          description: Their topics are stopped. A take-over needs the metadata store and the bucket; `vela why` gives the cause.
 
       - alert: VelaClusterJournalFailing
         expr: vela_cluster_journal_failing == 1 or vela_cluster_journal_wait_seconds > 10
@@ -291,7 +291,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} cannot use etcd"
+          summary: "{{ $labels.instance }} cannot use the metadata store"
           description: It goes on serving its shards, but metadata cannot be changed and no dead broker is replaced.
 
       # Raise the age if your transactions are meant to last longer, as Flink's do with rare checkpoints.

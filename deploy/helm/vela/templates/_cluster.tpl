@@ -1,7 +1,7 @@
 {{/* "true" if the settings make the brokers a cluster, by the broker's own rule; else empty. */}}
 {{- define "vela.isCluster" -}}
 {{- $settings := .Values.broker.configData | default dict -}}
-{{- if and $settings.storageUrl (hasPrefix "etcd:" (toString $settings.metadataStoreUrl)) }}true{{ end -}}
+{{- if and $settings.storageUrl (regexMatch "^(etcd:|postgres(ql)?://)" (toString $settings.metadataStoreUrl)) }}true{{ end -}}
 {{- end }}
 
 {{- define "vela.replicas" -}}
@@ -10,7 +10,7 @@
 {{- if lt (int $broker.gracePeriod) 30 }}{{ fail "broker.gracePeriod must be at least 30 in a cluster" }}{{ end -}}
 {{- $broker.replicaCount | default 3 -}}
 {{- else if gt (int $broker.replicaCount) 1 -}}
-{{- fail "broker.replicaCount needs a cluster: set storageUrl and metadataStoreUrl: etcd:... in broker.configData" -}}
+{{- fail "broker.replicaCount needs a cluster: set storageUrl and metadataStoreUrl in broker.configData" -}}
 {{- else -}}
 1
 {{- end -}}
@@ -24,7 +24,8 @@
 {{- with .Values.broker.cluster -}}
 {{- $etcd := dict "etcd-authority" .etcdAuthoritySecret "etcd-certificate" .etcdCertificateSecret "etcd-password" .etcdPasswordSecret -}}
 {{- $tokens := dict "token-key" .tokenKeySecret "token-alternate-key" .tokenAlternateKeySecret -}}
-{{- range $folder, $secret := merge (dict "journal-authority" .journalAuthoritySecret) $etcd $tokens -}}
+{{- $database := dict "journal-authority" .journalAuthoritySecret "database-password" .databasePasswordSecret -}}
+{{- range $folder, $secret := merge $database $etcd $tokens -}}
 {{- if $secret }}{{ $_ := set $mounted $folder $secret }}{{ end -}}
 {{- end -}}
 {{- end -}}
@@ -67,21 +68,28 @@
 {{- toJson (set $all "authenticationBootstrap" false) -}}
 {{- end }}
 
-{{/* The variables that lead to the database of the journals. */}}
+{{/* The variables that lead to PostgreSQL. */}}
 {{- define "vela.journalEnv" -}}
 {{- $cluster := .Values.broker.cluster | default dict -}}
 {{- $url := (.Values.broker.configData).journalUrl | default "" | toString -}}
 {{- /* Kubernetes replaces $(NAME), so that is no password yet. */ -}}
-{{- if regexMatch "^postgres(ql)?://([^/?@:]*:[^/@]+@|.*[?&]password=[^&])" (regexReplaceAll "\\$\\(\\w+\\)" $url "") -}}
-{{- fail "broker.configData.journalUrl has a password: put the URL into broker.cluster.journalUrlSecret" -}}
+{{- range $name := list "journalUrl" "metadataStoreUrl" -}}
+{{- $given := get ($.Values.broker.configData | default dict) $name | toString -}}
+{{- if regexMatch "^postgres(ql)?://([^/?@:]*:[^/@]+@|.*[?&]password=[^&])" (regexReplaceAll "\\$\\(\\w+\\)" $given "") -}}
+{{- fail (printf "broker.configData.%s has a password: put that into broker.cluster.databasePasswordSecret" $name) -}}
+{{- end -}}
 {{- end -}}
 {{- with $cluster.journalUrlSecret -}}
 {{- if $url }}{{ fail "set only one of broker.cluster.journalUrlSecret and broker.configData.journalUrl" }}{{ end -}}
 {{- if not (include "vela.isCluster" $) -}}
-{{- fail "broker.cluster.journalUrlSecret needs a cluster: set storageUrl and metadataStoreUrl: etcd:... in broker.configData" -}}
+{{- fail "broker.cluster.journalUrlSecret needs a cluster: set storageUrl and metadataStoreUrl in broker.configData" -}}
 {{- end }}
 - name: VELA_JOURNAL_URL
   valueFrom: {secretKeyRef: {name: {{ quote . }}, key: {{ $cluster.journalUrlSecretKey | default "uri" | quote }}}}
+{{- end }}
+{{- if index (include "vela.secrets" . | fromYaml) "database-password" }}
+- name: PGPASSFILE
+  value: /secrets/database-password/pgpass
 {{- end }}
 {{- if index (include "vela.secrets" . | fromYaml) "journal-authority" }}
 - name: PGSSLROOTCERT

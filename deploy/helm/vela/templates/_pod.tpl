@@ -55,6 +55,11 @@ volumes:
   - name: {{ $folder }}
     secret:
       secretName: {{ $secret | quote }}
+      {{- if eq $folder "database-password" }}
+      # 0440: a password file that everybody can read is ignored.
+      defaultMode: 288
+      items: [{key: pgpass, path: pgpass}]
+      {{- end }}
       {{- if and $isCluster (eq $folder "vela-tls") (not (hasKey $broker.configData "brokerClientTrustCertsFilePath")) }}
       # Without ca.crt the brokers could not call each other. kubelet starts no pod whose Secret lacks an item.
       items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
