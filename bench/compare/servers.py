@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from harness.broker import Broker, BrokerProcess
 from harness.cluster import Cluster
 from harness.minio import Minio
+from harness.postgres import Postgres
 
 from .processes import Server, proc_figure, require, say
 
@@ -94,9 +95,9 @@ def new_minio(parent: Path) -> Iterator[Minio]:
 
 
 @contextmanager
-def new_cluster(vela: Path, minio: Minio, *flags: str, proxies: bool = False) -> Iterator[Cluster]:
+def new_cluster(vela: Path, minio: Minio, *flags: str, proxies: bool = False, database: Postgres | None = None) -> Iterator[Cluster]:
     """A cluster without brokers yet. Shows the ends of their logs if the block fails."""
-    with Cluster(vela, minio.folder, minio.bucket(), flags, proxies=proxies) as cluster:
+    with Cluster(vela, minio.folder, minio.bucket(), flags, proxies=proxies, database=database) as cluster:
         try:
             yield cluster
         except Exception:

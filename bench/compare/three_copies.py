@@ -53,8 +53,8 @@ class Vela:
     def await_database(self) -> None:
         eventually(self.is_in_database, "the journal is in the database", 120, pause=0.1)
 
-    def bare_insert_ms(self) -> float:
-        """The p50 of one prepared insert after the other, by pgbench for a second."""
+    def bare_insert_ms(self) -> tuple[float, float]:
+        """The p50 and the p99 of one prepared insert after the other, by pgbench for a second."""
         folder = self.database.folder
         (folder / "bare.sql").write_text(BARE_INSERT)
         self.database.sql("drop table if exists bare", BARE_TABLE)
@@ -63,7 +63,7 @@ class Vela:
         (log,) = folder.glob("bare-log*")
         microseconds = [int(line.split()[2]) for line in log.read_text().splitlines()]
         log.unlink()
-        return statistics.median(microseconds) / 1000
+        return statistics.median(microseconds) / 1000, statistics.quantiles(microseconds, n=100)[-1] / 1000
 
 
 @contextmanager
@@ -74,14 +74,15 @@ def vela(args: argparse.Namespace, parent: Path, *flags: str) -> Iterator[Vela]:
             folder = stack.enter_context(new_folder(parent))
             folder.chmod(0o755)  # PostgreSQL may run as another user.
             database = stack.enter_context(Postgres(folder / "postgres", cpus=args.server_cpus, settings=dict(args.database_setting)))
+            database.recycle_log()
             os.sync()  # Otherwise its new files are written out during a run.
             minio = stack.enter_context(new_minio(args.bucket_dir))
-            flags = (f"--journal-url={database.url}", *flags, *args.vela_arguments)
-            cluster = stack.enter_context(new_cluster(args.vela, minio, *flags, proxies=True))
+            flags = (*flags, *args.vela_arguments)
+            cluster = stack.enter_context(new_cluster(args.vela, minio, *flags, proxies=True, database=database))
             broker = cluster.start(1).brokers[0]
         broker.proxy.delay = DELAY_SECONDS
         started = Vela(broker, database, {"the broker": lambda: [broker.child.pid], "PostgreSQL": database.pids,
-                                          "etcd": lambda: [cluster.etcd.members[0].process.pid], "MinIO": lambda: [minio.process.pid]})
+                                          "MinIO": lambda: [minio.process.pid]})
         started.await_database()
         yield started
 

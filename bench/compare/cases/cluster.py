@@ -6,12 +6,13 @@
 
 Brokers have one core and default settings. MinIO needs 8 GiB in --bucket-dir.
 
-In the first six rows all processes share two CPUs. The official Python client publishes 50 messages a second to each of six
+In the first seven rows all processes share two CPUs. The official Python client publishes 50 messages a second to each of six
 topics, and a consumer acknowledges them. A pause is the longest time between two receipts of a topic. Afterwards every message
 and every acknowledgement with a receipt must be there, in order.
 
-kill       One of three brokers gets kill -9: the newest, and the leader, --runs times each.
-restart    The same, but the process is started again at once.
+kill       One of three brokers gets kill -9: the newest, and the leader, --runs times each. Each kill has a new cluster.
+postgres   The same without etcd: on PostgreSQL with two standbys, and with 50 ms added to each request of the bucket.
+restart    As kill, but the process is started again at once.
 rolling    Each of three brokers is stopped and started.
 etcd       etcd is paused for 60 s.
 take-over  A broker that has nearly all shards gets kill -9, and a second one takes over: with nothing kept, and with 20 million
@@ -36,11 +37,12 @@ import statistics
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from harness.cluster import Cluster, ClusterBroker
+from harness.cluster import Cluster, ClusterBroker, folder_for_a_server
 from harness.minio import Bucket
+from harness.postgres import Postgres
 
 from ..case import GIB, MB, MIB, Parser, listed, need_official_client
 from ..generator import all_sent, publish_ms
@@ -53,7 +55,7 @@ need_official_client()
 
 from cluster_load import Load  # noqa: E402
 
-ROWS = ["kill", "restart", "rolling", "etcd", "take-over", "restore", "slow", "cpu"]
+ROWS = ["kill", "postgres", "restart", "rolling", "etcd", "take-over", "restore", "slow", "cpu"]
 LEASE_SECONDS = 5
 PARALLEL_PUTS, PUT_BYTES = 8, 8 * MIB
 
@@ -80,9 +82,9 @@ def longest_pause(load: Load, since: float) -> float:
 
 class OfCluster(Loads):
     @contextmanager
-    def cluster(self, *flags: str, cpus: tuple[int, ...] = (BROKER_CPU, LOAD_CPU), proxies: bool = False) -> Iterator[Cluster]:
+    def cluster(self, *flags: str, cpus: tuple[int, ...] = (BROKER_CPU, LOAD_CPU), **stores: Any) -> Iterator[Cluster]:
         """A new cluster without brokers. What is started in the block runs on `cpus`."""
-        with on_cpus(*cpus), new_minio(self.args.bucket_dir) as minio, new_cluster(self.args.vela, minio, *flags, proxies=proxies) as it:
+        with on_cpus(*cpus), new_minio(self.args.bucket_dir) as minio, new_cluster(self.args.vela, minio, *flags, **stores) as it:
             yield it
 
     @contextmanager
@@ -95,28 +97,31 @@ class OfCluster(Loads):
             cluster.settle()
             yield broker
 
-    def pauses_of_kills(self, restarts: bool) -> list[float]:
-        pauses = []
-        with self.cluster() as cluster, Load(cluster.start(), official=True) as load:
-            for age in [-1, 0] * self.args.runs:
-                victim = cluster.by_age()[age]
-                cluster.move(load.topics[0].name, victim)
-                load.await_progress(messages=50)
-                began = time.monotonic()
-                victim.kill()
-                if restarts:
-                    victim.start()
-                pauses.append(longest_pause(load, began))
-                if not restarts:
-                    victim.start()
-                cluster.settle()
+    def pause_of_kill(self, age: int, restarts: bool, has_database: bool) -> float:
+        with (folder_for_a_server() as data, Postgres(data) if has_database else nullcontext() as database,
+              self.cluster(proxies=has_database, database=database) as cluster, Load(cluster.start(), official=True) as load):
+            for broker in cluster.brokers if has_database else ():
+                broker.proxy.delay = DELAY_SECONDS
+            victim = cluster.by_age()[age]
+            load.await_progress(messages=400)
+            began = time.monotonic()
+            victim.kill()
+            if restarts:
+                victim.start()
+            pause = longest_pause(load, began)
             load.check()
-        return pauses
+        return pause
+
+    def pauses_of_kills(self, restarts: bool = False, has_database: bool = False) -> list[float]:
+        return [self.pause_of_kill(age, restarts, has_database) for age in [-1, 0] * self.args.runs]
 
     def kill(self) -> None:
-        pauses = self.pauses_of_kills(restarts=False)
-        self.row("an owner is killed: the longest pause of a producer", f"the lease of {LEASE_SECONDS} s + 2 s",
-                 f"{max(pauses):.2f} s ({listed(pauses)})", max(pauses) <= LEASE_SECONDS + 2)
+        pauses = self.pauses_of_kills()
+        self.row("an owner is killed: the longest pause of a producer", "1 s", f"{max(pauses):.2f} s ({listed(pauses)})", max(pauses) <= 1)
+
+    def postgres(self) -> None:
+        pauses = self.pauses_of_kills(has_database=True)
+        self.row("the same on PostgreSQL, with a bucket of 50 ms", "1 s", f"{max(pauses):.2f} s ({listed(pauses)})", max(pauses) <= 1)
 
     def restart(self) -> None:
         pauses = self.pauses_of_kills(restarts=True)

@@ -1,4 +1,4 @@
-"""Measures what producers notice when the primary of the journal's database fails.
+"""Measures what producers notice when the primary of the cluster's database fails.
 
 kill  All its processes get kill -9.
 hang  They get SIGSTOP, so connections stay open and get no answer.
@@ -7,8 +7,10 @@ The servers are those of `scripts/compare replicated`. The fault comes one secon
 --seconds, to its end. A send's time counts from when it was due. The load does not repeat a send, and its consumer verifies
 every message. Between runs the primary comes back, and the journal returns after one second instead of the default time.
 
-Ends with 1 if a send of any run fails or takes 2 s.
+Ends with 1 if a send of any run fails or takes 2 s, or if the broker restarts.
 """
+
+from harness.cluster import SHARDS
 
 from .. import three_copies
 from ..case import Case
@@ -26,6 +28,7 @@ class Failover(Case):
         args = self.args
         vela.database.heal()
         vela.await_database()
+        starts = vela.broker.call("GET", SHARDS)["brokers"][0]["id"]
         # The window holds all that is due during a pause, as many producers would.
         with Generator(args.bench, "run iot --warmup=0.5", url=vela.broker.url, cpu=LOAD_CPU, rate=args.rate, window=3 * args.rate,
                        duration=args.seconds + 0.5) as load:
@@ -36,6 +39,9 @@ class Failover(Case):
         self.medians.add(ROWS[fault], {LONGEST: publish_ms(report, "max"), FAILED: failed_sends(report)})
         require(report["valid"], f"{failed_sends(report)} sends have failed: {report['faults']}")
         require(not vela.is_in_database(), "the journal has not left the database")
+        vela.database.heal()
+        vela.await_database()
+        require(vela.broker.call("GET", SHARDS)["brokers"][0]["id"] == starts, "the broker has restarted")
 
     def measure(self) -> None:
         with three_copies.vela(self.args, self.args.dir, "--journal-database-retry-seconds=1") as vela:

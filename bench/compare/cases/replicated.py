@@ -3,7 +3,7 @@
     scripts/compare replicated                       Vela on disk and in memory, and Pulsar
     scripts/compare replicated --rows disk memory    without Pulsar
 
-disk           A broker with one core, PostgreSQL with two standbys in --dir, etcd, and MinIO with 50 ms added to each request.
+disk           A broker with one core, PostgreSQL with two standbys and a recycled log in --dir, and MinIO with 50 ms added to each request.
 memory         The same with the database's files in --memory-dir, where no sync waits for a disk.
 pulsar         A broker, three bookies with their files in --dir, and the metadata store, all in one JVM. Needs Maven and Java 21.
 pulsar-memory  The same with its files in --memory-dir. It runs only if named.
@@ -50,10 +50,11 @@ def times_bare(title: str) -> str:
 def beside_bare_insert(vela: three_copies.Vela, load: Callable[[], Figures]) -> Figures:
     """A run in which the journal leaves the database counts too: a user would have met it."""
     vela.await_database()
-    bare, switches = vela.bare_insert_ms(), vela.switches()
+    (bare, tail), switches = vela.bare_insert_ms(), vela.switches()
     run = load()
     multiples = {times_bare(title): run[title] / bare for title in (SYNCHRONOUS_P50, P50, P99) if title in run}
-    return {**run, **multiples, "bare insert p50, ms": bare, "switches of the journal": vela.switches() - switches}
+    return {**run, **multiples, "bare insert p50, ms": bare, "bare insert p99, ms": tail,
+            "switches of the journal": vela.switches() - switches}
 
 
 class Replicated(Case):
