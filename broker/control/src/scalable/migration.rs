@@ -15,6 +15,7 @@ use vela_engine::metadata::scalable::{
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{MANAGED, MAX_MIGRATED, ScalableTopic};
 use vela_log::summary::COMPACTION_CURSOR;
+use vela_metadata::keys::KeySet;
 
 fn topics(name: &TopicName, partitions: Option<u32>) -> Vec<TopicName> {
     partitions.map_or_else(|| vec![name.clone()], |count| partition_names(name, count))
@@ -137,6 +138,13 @@ pub(crate) async fn carry_out(
     control.cores.create_topics(topics.clone(), &[]).await?;
     // A plain topic can go without the lock, and a lookup can then give its name another kind.
     if partitions.is_none() && !control.cores.exists(name).await? {
+        // An earlier attempt may have registered its subscriptions.
+        if control.store.get(record_key(name)).await?.is_none() {
+            control
+                .store
+                .delete_all(vec![KeySet::Below(subscription_key(name, ""))])
+                .await?;
+        }
         return Err(error::concurrent_modification());
     }
     register(control, name, &topics).await?;

@@ -245,6 +245,11 @@ fn admin_calls_among_faults_lose_no_receipt_and_leave_nothing_half_done() {
 }
 
 #[test]
+fn a_migration_that_loses_its_topic_to_a_deletion_leaves_no_subscription() {
+    run(920_000_045, Planted::None);
+}
+
+#[test]
 fn the_planted_faults_of_the_control_plane_are_found() {
     for (planted, signs) in [
         (
