@@ -1,7 +1,7 @@
 """Measures how large the journal's table gets under a long load.
 
 The servers are those of `scripts/compare replicated`. The load is the scenario iot with messages of 1,000 bytes, 4 MB/s by
-default. Every 20 s another producer adds five messages of 4 MiB at once.
+default. About every 20 s another producer adds five messages of 4 MiB at once.
 
 Every second the database is asked for the size of the table, with its index, TOAST and dead rows. That is told
 in seconds of payload. The write-ahead log is not counted. MinIO needs room for all the traffic in --bucket-dir.

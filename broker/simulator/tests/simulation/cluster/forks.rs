@@ -41,22 +41,27 @@ fn a_broker_that_is_cut_off_with_a_former_primary_confirms_for_two_seconds_at_mo
         let run = start(seed);
         let (cluster, store) = (&run.cluster, &run.cluster.servers.store);
         send_for(cluster, 1000 + cluster.servers.below(1000));
-        let (broker, fork) = (busiest(cluster), store.open("a former primary"));
+        let (broker, fork) = (busiest(cluster), store.open("a promoted standby"));
         let (cuts, servers, (sender, rows)) = (
             Rc::clone(&broker.link.cuts),
             Rc::clone(&cluster.servers),
             channel(),
         );
+        let others = Vec::from_iter(cluster.processes().filter(|it| it.name != broker.name));
         cluster.spawn(async move {
             servers.sleep(2000).await;
             fork.objects
                 .replace(servers.store.open(DATABASE).objects.borrow().clone());
-            cuts.fork.replace(Some(Rc::clone(&fork)));
+            for other in others {
+                other.link.cuts.fork.replace(Some(Rc::clone(&fork)));
+            }
             cuts.bucket_until.set(u64::MAX);
             cuts.etcd_until.set(u64::MAX);
             for ms in [0, 2100, 5000] {
                 servers.sleep(ms).await;
-                sender.send(fork.objects.borrow().len()).unwrap();
+                sender
+                    .send(servers.store.open(DATABASE).objects.borrow().len())
+                    .unwrap();
             }
         });
         assert_eq!(try_sending(cluster, MINUTE), None);
