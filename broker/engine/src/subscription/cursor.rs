@@ -26,7 +26,7 @@ impl Subscription {
     #[inline]
     pub(super) fn unreserved(&self, state: &TopicState, at: Position) -> Option<Vec<i64>> {
         let participant = &state.transactions.as_ref()?.participant;
-        participant.unreserved(self.cursor?, at, self.acks(state).ack_set(at))
+        participant.unreserved(self.reserver?, at, self.acks(state).ack_set(at))
     }
 
     /// Whether transactions have reserved all that is left of an entry.

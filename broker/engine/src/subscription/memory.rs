@@ -154,6 +154,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         waiting: _,
         // These are small, and part of the fixed cost.
         role: _,
+        reserver: _,
         read: _,
         hint: _,
         replay_hint: _,

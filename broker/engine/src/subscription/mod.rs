@@ -76,6 +76,8 @@ pub(crate) struct Subscription {
     pub(crate) role: CursorRole,
     /// The durable cursor; `None` = the cursor is `own`.
     pub(crate) cursor: Option<CursorId>,
+    /// The cursor under which transactions reserve its messages. A non-durable subscription gets one on first use.
+    pub(crate) reserver: Option<CursorId>,
     /// The cursor of a non-durable subscription.
     pub(crate) own: AckState,
     /// The properties of a non-durable subscription.
@@ -157,6 +159,7 @@ impl Subscription {
             name: name.to_owned(),
             role,
             cursor,
+            reserver: cursor,
             own: AckState::new(mark_delete),
             own_properties: Vec::new(),
             dispatcher: Dispatcher::default(),
@@ -230,6 +233,7 @@ impl Subscription {
             // A load restores these from the log and the policies.
             name: _,
             cursor: _,
+            reserver: _,
             delayed: _,
             compacted: _,
             view_position: _,

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::transactions::{Change, Participant, Reservation, TxnId};
+use vela_log::transactions::{Change, FIRST_TRANSIENT, Participant, Reservation, TxnId};
 use vela_log::{self as log, CursorId, Position, TopicState};
 use vela_proto::ServerError;
 
@@ -14,6 +14,7 @@ use super::ack::{MAX_WORDS, Released, WIDE_SET};
 use super::memory::{NO_ROOM, Shortage};
 use super::{Log, Subscription};
 use crate::context::Context;
+use crate::keys::{Key, SubscriptionKey};
 use crate::message::{AckedId, Refusal, TransactionalAck};
 use crate::time::Now;
 
@@ -32,10 +33,7 @@ const REPEATED: Refusal = (
     ServerError::TransactionConflict,
     "this transaction has acknowledged the message already: it may have been received twice",
 );
-const NO_CURSOR: Refusal = (
-    ServerError::NotAllowedError,
-    "only a durable subscription takes acknowledgments in a transaction",
-);
+
 const COMPACTED: Refusal = (
     ServerError::NotAllowedError,
     "a consumer with readCompacted cannot acknowledge in a transaction",
@@ -120,11 +118,16 @@ fn left_by_both(a: &[i64], b: &[i64]) -> Vec<i64> {
 /// Reserves the ids of an ACK: all of them, or none.
 pub(crate) fn reserve(
     sub: &mut Subscription,
+    key: SubscriptionKey,
     cx: &Context,
     log: &mut Log<'_>,
     ack: &TransactionalAck,
 ) -> Result<(), Refusal> {
-    let (cursor, txn) = (sub.cursor.ok_or(NO_CURSOR)?, ack.txn);
+    let (cursor, txn) = (
+        *sub.reserver
+            .get_or_insert(FIRST_TRANSIENT + key.slot() as CursorId),
+        ack.txn,
+    );
     // A compaction may take any of its messages into the view, which knows no reservations.
     if sub.reads_compacted() {
         return Err(COMPACTED);
@@ -165,8 +168,9 @@ pub(crate) fn reserve(
         wanted.insert(id.position, reservation);
     }
     for (at, reservation) in wanted {
-        log.commits.change_transactions(
-            log.state,
+        record(
+            sub,
+            log,
             &Change::Reserved {
                 txn,
                 cursor,
@@ -179,6 +183,21 @@ pub(crate) fn reserve(
     }
     sub.unblock(cx, None);
     Ok(())
+}
+
+/// Only a durable subscription has its reservations in the log.
+fn record(sub: &Subscription, log: &mut Log<'_>, change: &Change) {
+    match sub.cursor {
+        Some(_) => log.commits.change_transactions(log.state, change),
+        None => log.state.change_transactions(change),
+    }
+}
+
+/// The reservations of a subscription end with it.
+pub(crate) fn forget(sub: &Subscription, state: &mut TopicState) {
+    if let Some((transactions, cursor)) = state.transactions.as_mut().zip(sub.reserver) {
+        transactions.participant.forget_cursor(cursor);
+    }
 }
 
 /// Both reservations of one transaction as one.
@@ -293,8 +312,9 @@ fn reserve_through(
         }
         _ => {}
     }
-    log.commits.change_transactions(
-        log.state,
+    record(
+        sub,
+        log,
         &Change::ReservedThrough {
             txn,
             cursor,

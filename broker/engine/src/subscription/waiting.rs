@@ -41,7 +41,7 @@ impl Waiting {
 
 /// The unacknowledged entries up to the read position that only transactions have.
 fn reserved(sub: &Subscription, state: &TopicState) -> usize {
-    let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.cursor) else {
+    let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) else {
         return 0;
     };
     let acks = sub.acks(state);

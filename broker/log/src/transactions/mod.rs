@@ -17,7 +17,7 @@ use std::num::NonZeroU64;
 pub use self::change::Change;
 use self::change::{ABORTED_SET, COMMITTED_BLOCK};
 pub use self::coordinator::{Coordinated, Coordinator, OUTCOMES_MAX};
-pub use self::participant::{Joined, Participant, Reservation};
+pub use self::participant::{FIRST_TRANSIENT, Joined, Participant, Reservation};
 use crate::fields::Reader;
 use crate::pieces::Sink;
 use crate::{Malformed, PositionSet};

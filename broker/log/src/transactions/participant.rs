@@ -12,6 +12,9 @@ use crate::{CursorId, Ledgers, Position, PositionSet};
 /// Transactions that a topic remembers as ended by their clients.
 const ENDED_MAX: usize = 64;
 
+/// From this id on, cursors are those of non-durable subscriptions. Their reservations are never stored.
+pub const FIRST_TRANSIENT: CursorId = 0xff00_0000;
+
 /// What one transaction has acknowledged of one entry.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Reservation {
@@ -346,8 +349,11 @@ impl Participant {
     }
 
     /// A cursor is deleted, and its reservations with it.
-    pub(crate) fn forget_cursor(&mut self, cursor: CursorId) {
+    pub fn forget_cursor(&mut self, cursor: CursorId) {
         self.variable_bytes -= self.through.remove(&cursor).map_or(0, set_bytes);
+        if self.reserved_entries(cursor).next().is_none() {
+            return;
+        }
         self.reserved.retain(|(of, _), _| *of != cursor);
         let left = self.reserved.values().flatten().map(|(_, it)| it);
         self.reserved_weight = left.map(|it| Reservation::weight(&it.ack_set)).sum();
@@ -374,20 +380,21 @@ impl Participant {
                 at,
                 reservation: it.clone(),
             };
-            [join]
-                .into_iter()
-                .chain(sent)
-                .chain(self.reserved_by(txn).map(reserve))
+            [join].into_iter().chain(sent).chain(
+                self.reserved_by(txn)
+                    .filter(|it| it.0 < FIRST_TRANSIENT)
+                    .map(reserve),
+            )
         });
-        let through =
-            self.through
-                .iter()
-                .map(|(&cursor, (txn, at, ack_set))| Change::ReservedThrough {
-                    txn: *txn,
-                    cursor,
-                    at: *at,
-                    ack_set: ack_set.clone(),
-                });
+        let through = self
+            .through
+            .range(..FIRST_TRANSIENT)
+            .map(|(&cursor, (txn, at, ack_set))| Change::ReservedThrough {
+                txn: *txn,
+                cursor,
+                at: *at,
+                ack_set: ack_set.clone(),
+            });
         let aborted =
             self.aborted
                 .ranges()

@@ -47,7 +47,7 @@ impl Bookmark {
         list(&mut sub.pending_acks.positions());
         list(&mut sub.replay.iter().copied());
         list(&mut sub.dispatcher.all_aside());
-        if let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.cursor) {
+        if let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) {
             list(&mut transactions.participant.reserved_entries(cursor));
         }
         open.sort();

@@ -24,7 +24,7 @@ use crate::schema::request::SchemaQuery;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::dispatcher::Dispatcher;
 use crate::subscription::joining::Admission;
-use crate::subscription::{ORPHAN_MS, Subscription, properties, roles};
+use crate::subscription::{ORPHAN_MS, Subscription, properties, reservations, roles};
 use crate::timers::TopicTimer;
 
 /// The dispatcher that a subscription gets if this is its first consumer.
@@ -513,6 +513,7 @@ impl Topic {
         if !self.deleted {
             let state = self.state.change(&mut cx.commits.checkpoint);
             sub.leave_view(cx.commits, state);
+            reservations::forget(&sub, state);
             properties::forget(cx.commits, state, &sub.name);
             self.trim(cx.commits, cx.now);
             if sub.is_compaction() {

@@ -242,7 +242,7 @@ pub(crate) fn ack(
         return Some(refusal);
     }
     let (subs, mut log) = topic.subscriptions(cx.commits);
-    let refusal = reservations::reserve(&mut subs[key], cx.engine, &mut log, ack).err();
+    let refusal = reservations::reserve(&mut subs[key], key, cx.engine, &mut log, ack).err();
     recharge(topic, &cx.engine.account);
     topic.mark_dirty(cx.dirty);
     topic.count_unacked(cx, key);
@@ -258,7 +258,7 @@ pub(super) fn finish(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, d
     let subs = topic
         .subs
         .iter(roles::any)
-        .filter_map(|(key, sub)| Some((key, held.remove(&sub.cursor?)?)));
+        .filter_map(|(key, sub)| Some((key, held.remove(&sub.reserver?)?)));
     let held: Vec<_> = subs.collect();
     // Before the end: a crash in between leaves the transaction open, and it is told the outcome again.
     for (key, held) in held.iter().filter(|_| decision == Decision::Committed) {
