@@ -18,6 +18,8 @@ use super::{MINUTE, Run};
 fn start(seed: u64) -> Run {
     println!("VELA_SIM_SEED={seed}");
     let mut config = steady(seed);
+    // With a tiny index, sends would mostly wait for sorts in the bucket.
+    config.shard.extents = 1 << 16;
     (
         config.node.round_ms,
         config.node.held_bytes,
