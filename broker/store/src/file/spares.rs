@@ -246,6 +246,8 @@ impl Spares {
         self.unzeroed
             .take_if(|(path, _)| !self.ready.contains(path));
         let now = Instant::now();
+        self.zeroing
+            .observe(self.shared.submitted(), self.shared.segment_len, now);
         if now < self.zeroing.due(now) {
             return self.unzeroed.is_some();
         }

@@ -14,50 +14,70 @@ const PIECE: u64 = 128 << 10;
 const FREQUENT: Duration = Duration::from_micros(1400);
 /// The shortest and the longest interval between pieces. A log that needs them sooner gets full speed.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(16));
-/// Writes are sparse from this time between them on, if a segment has had so many.
-const SPARSE: (Duration, u64) = (Duration::from_millis(4), 256);
+/// Writes are sparse from this time between them on.
+const SPARSE: Duration = Duration::from_millis(4);
+/// That is judged over so long at least. The last segment may have been filled by quite another load.
+const SAMPLE: Duration = Duration::from_millis(50);
 /// The longest interval between the pieces of such a log.
 const SPARSE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Judges a log by the segment that it filled last.
+/// Judges a log by the segment that it filled last, and by its latest blocks.
 #[derive(Debug, Default)]
 pub(super) struct Zeroing {
     /// The newest segment's first block and size, and when it was opened.
     newest: Option<(u64, u64, Instant)>,
-    /// The interval between pieces, and when the next is due. `None`: full speed.
-    spread: Option<(Duration, Instant)>,
+    /// The log's blocks and their bytes when the current sample began.
+    sample: Option<([u64; 2], Instant)>,
+    /// The interval between pieces for frequent writes, and for sparse ones. Neither: full speed.
+    frequent: Option<Duration>,
+    sparse: Option<Duration>,
+    stepped: Option<Instant>,
 }
 
 impl Zeroing {
     /// Notes that a segment of `len` bytes begins with block `first_seq`.
     pub(super) fn opened(&mut self, first_seq: u64, len: u64, now: Instant) {
         let filled = self.newest.replace((first_seq, len, now));
-        self.spread = filled.and_then(|(seq, len, at)| {
+        self.frequent = filled.and_then(|(seq, len, at)| {
             let took = now.saturating_duration_since(at);
             let each = |count: u64| took.checked_div(u32::try_from(count).ok()?);
             let interval = each(len / PIECE)? * 3 / 4;
-            let blocks = first_seq.saturating_sub(seq);
-            let longest = match each(blocks)? {
-                gap if gap <= FREQUENT => INTERVAL.1,
-                gap if gap >= SPARSE.0 && blocks >= SPARSE.1 => SPARSE_INTERVAL,
-                _ => return None,
-            };
-            (interval >= INTERVAL.0).then_some((interval.min(longest), now))
+            (each(first_seq.saturating_sub(seq))? <= FREQUENT && interval >= INTERVAL.0)
+                .then_some(interval.min(INTERVAL.1))
         });
+    }
+
+    /// Notes that the log has had so many blocks and bytes. The rest of a segment below `whole` bytes leaves no time to spread.
+    pub(super) fn observe(&mut self, [blocks, bytes]: [u64; 2], whole: u64, now: Instant) {
+        let ([blocks_before, bytes_before], since) =
+            *self.sample.get_or_insert(([blocks, bytes], now));
+        let took = now.saturating_duration_since(since);
+        if took < SAMPLE {
+            return;
+        }
+        self.sample = Some(([blocks, bytes], now));
+        let each = |count: u64| took.checked_div(u32::try_from(count).ok()?);
+        let is_sparse = each(blocks - blocks_before) >= Some(SPARSE)
+            && self.newest.is_some_and(|it| it.1 == whole);
+        let of_kib = each((bytes - bytes_before) >> 10).filter(|_| is_sparse);
+        self.sparse = of_kib.map(|it| (it * (PIECE >> 10) as u32 * 3 / 4).min(SPARSE_INTERVAL));
+    }
+
+    fn interval(&self) -> Option<Duration> {
+        self.sparse.or(self.frequent)
     }
 
     /// When to zero next.
     pub(super) fn due(&self, now: Instant) -> Instant {
-        self.spread.map_or(now, |(_, due)| due)
+        self.stepped
+            .zip(self.interval())
+            .map_or(now, |(at, interval)| at + interval)
     }
 
     /// Notes that a step begins, and returns its bytes.
     pub(super) fn step(&mut self, now: Instant) -> u64 {
-        let Some((interval, due)) = &mut self.spread else {
-            return SLICE;
-        };
-        *due = now + *interval;
-        PIECE
+        self.stepped = Some(now);
+        self.interval().map_or(SLICE, |_| PIECE)
     }
 }
 
@@ -65,14 +85,34 @@ impl Zeroing {
 mod tests {
     use super::*;
 
+    const LEN: u64 = 64 << 20;
+
     #[test]
-    fn only_frequent_or_sparse_small_writes_spread_the_zeroing_and_it_ends_in_time() {
-        const LEN: u64 = 64 << 20;
+    fn sparse_writes_spread_the_zeroing_whatever_has_filled_the_last_segment() {
+        for (len, blocks, interval_ms, why) in [
+            (LEN, 125, Some(192), "one of 16 shards"),
+            (LEN, 500, None, "the default tick"),
+            (LEN, 0, None, "idle"),
+            (LEN / 16, 125, None, "a starter"),
+        ] {
+            let (mut zeroing, start) = (Zeroing::default(), Instant::now());
+            zeroing.opened(1, len, start);
+            zeroing.observe([0, 0], LEN, start);
+            zeroing.observe([blocks, 4096 * blocks], LEN, start + Duration::from_secs(1));
+            assert_eq!(
+                zeroing.interval(),
+                interval_ms.map(Duration::from_millis),
+                "{why}"
+            );
+        }
+    }
+
+    #[test]
+    fn frequent_small_writes_spread_the_zeroing_and_it_ends_in_time() {
         for (blocks, filled_ms, zeroed_ms, why) in [
             (16_000, 8192, 6144, "a short tick"),
             (16_000, 20_000, 8192, "the longest interval"),
             (16_000, 32_000, 0, "the default tick"),
-            (16_000, 128_000, 96_000, "one of 16 shards"),
             (2000, 500, 0, "a flood"),
             (0, 0, 0, "an empty segment"),
         ] {
