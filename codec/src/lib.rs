@@ -16,6 +16,7 @@ mod cumulation;
 mod decode;
 pub mod encode;
 pub mod entry;
+pub mod headers;
 pub mod hot;
 pub mod replication;
 mod required;

@@ -14,7 +14,7 @@ AFTER_DOWNLOADS = ("setup", "binary", "downloads")
 
 SIMULATED = "package(vela-simulator) | test(/^client_simulation::/)"
 #: Rust tests without a clock, which no load on the machine can disturb.
-PURE = (f"{SIMULATED} | package(/^vela-(base|bucket|cluster|codec|config|engine|input|log|objects)$/) | "
+PURE = (f"{SIMULATED} | package(/^vela-(base|bucket|cluster|codec|config|engine|input|log|objects|selector)$/) | "
         "package(vela-client) & test(/^core::/)")
 LOOM = "RUSTFLAGS='--cfg loom' tests/runner/nextest -p vela-limiter --locked --cargo-profile ci --target-dir target/loom --lib loom"
 

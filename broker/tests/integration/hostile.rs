@@ -334,6 +334,7 @@ fn the_fuzz_corpus_passes() {
         ("hot_readers", fuzz::hot_readers::run),
         ("jwt", fuzz::jwt::run),
         ("recovery", fuzz::recovery::run),
+        ("selector", fuzz::selector::run),
         ("tables", fuzz::tables::run),
     ];
     let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus");

@@ -18,4 +18,5 @@ pub mod frames;
 pub mod hot_readers;
 pub mod jwt;
 pub mod recovery;
+pub mod selector;
 pub mod tables;

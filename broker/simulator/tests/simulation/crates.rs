@@ -6,7 +6,7 @@ use vela_simulator::repository;
 const LAYERS: &[&[&str]] = &[
     &["proto", "limiter", "input"],
     &["codec", "base", "config"],
-    &["log", "objects", "metadata"],
+    &["log", "objects", "metadata", "selector"],
     &["bucket"],
     &["engine", "cluster"],
     &["driver", "replication", "control"],

@@ -95,6 +95,7 @@ fn engine_codec_limiter_and_log_are_pure() {
     let roots = [
         "broker/base/src",
         "broker/objects/src",
+        "broker/selector/src",
         "broker/bucket/src",
         "broker/cluster/src",
         "broker/control/src",

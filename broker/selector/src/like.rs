@@ -1,0 +1,66 @@
+//! The patterns of `LIKE`.
+
+use crate::Budget;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Piece {
+    Byte(u8),
+    /// `_`
+    Character,
+    /// `%`
+    Anything,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Pattern(Vec<Piece>);
+
+/// The text after its first character. A malformed character has four bytes at most.
+fn advance(text: &[u8]) -> Option<&[u8]> {
+    let continued = text
+        .iter()
+        .skip(1)
+        .take(3)
+        .take_while(|it| *it & 0xc0 == 0x80);
+    text.get(1 + continued.count()..)
+}
+
+impl Pattern {
+    /// `None` if nothing follows an escape character.
+    pub(crate) fn new(text: &str, escape: Option<char>) -> Option<Self> {
+        let (mut pieces, mut rest) = (Vec::new(), text.chars());
+        while let Some(next) = rest.next() {
+            let is_escape = Some(next) == escape;
+            match if is_escape { rest.next()? } else { next } {
+                '%' if !is_escape => pieces.push(Piece::Anything),
+                '_' if !is_escape => pieces.push(Piece::Character),
+                other => pieces.extend(other.encode_utf8(&mut [0; 4]).bytes().map(Piece::Byte)),
+            }
+        }
+        Some(Self(pieces))
+    }
+
+    /// A mismatch returns only to the last `%`, so there is no exponential case.
+    pub(crate) fn matches(&self, mut text: &[u8], budget: &mut Budget) -> Option<bool> {
+        let (mut pieces, mut retry) = (self.0.as_slice(), None);
+        loop {
+            budget.spend(1)?;
+            let rest = match pieces.split_off_first() {
+                None if text.is_empty() => return Some(true),
+                Some(Piece::Anything) if pieces.is_empty() => return Some(true),
+                Some(Piece::Anything) => Some(retry.insert((pieces, text)).1),
+                Some(Piece::Character) => advance(text),
+                Some(Piece::Byte(byte)) => text.strip_prefix(&[*byte]),
+                None => None,
+            };
+            if let Some(rest) = rest {
+                text = rest;
+                continue;
+            }
+            retry = retry.and_then(|(pieces, text)| Some((pieces, advance(text)?)));
+            let Some(again) = retry else {
+                return Some(false);
+            };
+            (pieces, text) = again;
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! The grammar, by recursive descent. A chain of operators is a list, so only nesting makes a tree deep.
+
+use std::iter::Peekable;
+use std::vec::IntoIter;
+
+use crate::SelectorError;
+use crate::lexer::{Token, tokens};
+use crate::like::Pattern;
+use crate::value::{Operator, Relation};
+use crate::variable::Variable;
+
+/// Levels of parentheses, `NOT` and signs. A selector with more is refused.
+const DEPTH_MAX: usize = 32;
+
+const NO_NAME: &str = "expected a name; one with a hyphen stands in backticks";
+
+const RELATIONS: [(&str, Relation); 7] = [
+    ("=", Relation::Equal),
+    ("<>", Relation::Unequal),
+    ("!=", Relation::Unequal),
+    ("<", Relation::Less),
+    ("<=", Relation::AtMost),
+    (">", Relation::Greater),
+    (">=", Relation::AtLeast),
+];
+const SUMS: [(&str, Operator); 2] = [("+", Operator::Add), ("-", Operator::Subtract)];
+const PRODUCTS: [(&str, Operator); 3] = [
+    ("*", Operator::Multiply),
+    ("/", Operator::Divide),
+    ("%", Operator::Remainder),
+];
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Expression {
+    Boolean(bool),
+    Integer(i64),
+    Float(f64),
+    Text(String),
+    Variable(Variable),
+    Arithmetic(Box<Self>, Vec<(Operator, Self)>),
+    Comparison(Relation, Box<[Self; 2]>),
+    /// The subject, and its two bounds.
+    Between(Box<[Self; 3]>),
+    Outside(Box<[Self; 3]>),
+    /// The list is sorted.
+    In(Box<Self>, Vec<String>),
+    Like(Box<Self>, Pattern),
+    IsNull(Box<Self>),
+    Not(Box<Self>),
+    And(Vec<Self>),
+    Or(Vec<Self>),
+}
+
+impl Expression {
+    fn is_number(&self) -> bool {
+        matches!(
+            self,
+            Self::Integer(_) | Self::Float(_) | Self::Arithmetic(..)
+        )
+    }
+
+    fn negated(self, is_negated: bool) -> Self {
+        if is_negated {
+            Self::Not(Box::new(self))
+        } else {
+            self
+        }
+    }
+}
+
+type Parsed<T = Expression> = Result<T, SelectorError>;
+
+pub(crate) fn parse(text: &str) -> Parsed {
+    let mut parser = Parser {
+        text,
+        tokens: tokens(text)?.into_iter().peekable(),
+        depth: 0,
+    };
+    let all = parser.or()?;
+    match parser.tokens.peek() {
+        Some(_) => parser.expected("an operator or the end"),
+        None => parser.condition(0, all),
+    }
+}
+
+struct Parser<'a> {
+    text: &'a str,
+    tokens: Peekable<IntoIter<(usize, Token)>>,
+    depth: usize,
+}
+
+impl Parser<'_> {
+    fn offset(&mut self) -> usize {
+        self.tokens.peek().map_or(self.text.len(), |it| it.0)
+    }
+
+    fn fail<T>(&self, at: usize, problem: impl Into<String>) -> Parsed<T> {
+        Err(SelectorError::new(self.text, at, problem))
+    }
+
+    fn expected<T>(&mut self, what: &str) -> Parsed<T> {
+        let at = self.offset();
+        self.fail(at, format!("expected {what}"))
+    }
+
+    fn takes(&mut self, word: &'static str) -> bool {
+        self.tokens
+            .next_if(|it| it.1 == Token::Word(word))
+            .is_some()
+    }
+
+    fn take(&mut self, word: &'static str) -> Parsed<()> {
+        if self.takes(word) {
+            Ok(())
+        } else {
+            self.expected(word)
+        }
+    }
+
+    fn one_of<T: Copy>(&mut self, words: &[(&'static str, T)]) -> Option<T> {
+        words.iter().find(|it| self.takes(it.0)).map(|it| it.1)
+    }
+
+    fn text(&mut self) -> Parsed<String> {
+        match (self.offset(), self.tokens.next()) {
+            (_, Some((_, Token::Text(text)))) => Ok(text),
+            (at, _) => self.fail(at, "expected text in single quotes"),
+        }
+    }
+
+    fn condition(&self, at: usize, it: Expression) -> Parsed {
+        match it.is_number() || matches!(it, Expression::Text(_)) {
+            true => self.fail(at, "expected a condition"),
+            false => Ok(it),
+        }
+    }
+
+    fn number(&self, at: usize, it: Expression) -> Parsed {
+        match it.is_number() || matches!(it, Expression::Variable(_)) {
+            true => Ok(it),
+            false => self.fail(at, "expected a number"),
+        }
+    }
+
+    /// What a rule parses, and its offset.
+    fn placed(&mut self, rule: fn(&mut Self) -> Parsed) -> Parsed<(usize, Expression)> {
+        Ok((self.offset(), rule(self)?))
+    }
+
+    fn nested(&mut self, rule: fn(&mut Self) -> Parsed) -> Parsed<(usize, Expression)> {
+        if self.depth == DEPTH_MAX {
+            return self.expected(&format!("at most {DEPTH_MAX} levels of nesting"));
+        }
+        self.depth += 1;
+        let inner = self.placed(rule);
+        self.depth -= 1;
+        inner
+    }
+
+    fn junction(
+        &mut self,
+        word: &'static str,
+        part: fn(&mut Self) -> Parsed,
+        join: fn(Vec<Expression>) -> Expression,
+    ) -> Parsed {
+        let (mut parts, (mut at, mut last)) = (Vec::new(), self.placed(part)?);
+        while self.takes(word) {
+            parts.push(self.condition(at, last)?);
+            (at, last) = self.placed(part)?;
+        }
+        if parts.is_empty() {
+            return Ok(last);
+        }
+        parts.push(self.condition(at, last)?);
+        Ok(join(parts))
+    }
+
+    fn or(&mut self) -> Parsed {
+        self.junction(
+            "OR",
+            |it| it.junction("AND", Self::not, Expression::And),
+            Expression::Or,
+        )
+    }
+
+    fn not(&mut self) -> Parsed {
+        if !self.takes("NOT") {
+            return self.predicate();
+        }
+        let (at, inner) = self.nested(Self::not)?;
+        Ok(self.condition(at, inner)?.negated(true))
+    }
+
+    fn predicate(&mut self) -> Parsed {
+        let (at, subject) = self.placed(Self::sum)?;
+        if let Some(relation) = self.one_of(&RELATIONS) {
+            let other = self.sum()?;
+            // `event-type = 'a'` is a subtraction, and would select nothing.
+            if subject.is_number() && matches!(other, Expression::Text(_) | Expression::Boolean(_))
+            {
+                return self.fail(at, NO_NAME);
+            }
+            return Ok(Expression::Comparison(relation, Box::new([subject, other])));
+        }
+        if self.takes("IS") {
+            let is_negated = self.takes("NOT");
+            self.take("NULL")?;
+            return Ok(Expression::IsNull(self.name(at, subject)?).negated(is_negated));
+        }
+        let is_negated = self.takes("NOT");
+        if self.takes("BETWEEN") {
+            let low = self.sum()?;
+            self.take("AND")?;
+            let all = Box::new([subject, low, self.sum()?]);
+            Ok(if is_negated {
+                Expression::Outside(all)
+            } else {
+                Expression::Between(all)
+            })
+        } else if self.takes("IN") {
+            Ok(Expression::In(self.name(at, subject)?, self.list()?).negated(is_negated))
+        } else if self.takes("LIKE") {
+            Ok(Expression::Like(self.name(at, subject)?, self.pattern()?).negated(is_negated))
+        } else if is_negated {
+            self.expected("BETWEEN, IN or LIKE")
+        } else {
+            Ok(subject)
+        }
+    }
+
+    fn name(&self, at: usize, it: Expression) -> Parsed<Box<Expression>> {
+        match it {
+            Expression::Variable(_) => Ok(Box::new(it)),
+            _ => self.fail(at, NO_NAME),
+        }
+    }
+
+    fn list(&mut self) -> Parsed<Vec<String>> {
+        self.take("(")?;
+        let mut list = vec![self.text()?];
+        while self.takes(",") {
+            list.push(self.text()?);
+        }
+        list.sort_unstable();
+        self.take(")").map(|()| list)
+    }
+
+    fn pattern(&mut self) -> Parsed<Pattern> {
+        let (at, pattern) = (self.offset(), self.text()?);
+        let mut escape = None;
+        if self.takes("ESCAPE") {
+            let at = self.offset();
+            escape = Some(
+                self.text()?
+                    .parse()
+                    .or_else(|_| self.fail(at, "expected one character"))?,
+            );
+        }
+        Pattern::new(&pattern, escape).map_or_else(
+            || self.fail(at, "the pattern ends with its escape character"),
+            Ok,
+        )
+    }
+
+    fn chain(
+        &mut self,
+        operators: &[(&'static str, Operator)],
+        operand: fn(&mut Self) -> Parsed,
+    ) -> Parsed {
+        let ((at, first), mut others) = (self.placed(operand)?, Vec::new());
+        while let Some(operator) = self.one_of(operators) {
+            let (at, next) = self.placed(operand)?;
+            others.push((operator, self.number(at, next)?));
+        }
+        if others.is_empty() {
+            return Ok(first);
+        }
+        others.shrink_to_fit();
+        Ok(Expression::Arithmetic(
+            Box::new(self.number(at, first)?),
+            others,
+        ))
+    }
+
+    fn sum(&mut self) -> Parsed {
+        self.chain(&SUMS, |it| it.chain(&PRODUCTS, Self::signed))
+    }
+
+    fn signed(&mut self) -> Parsed {
+        let Some(sign) = self.one_of(&SUMS) else {
+            return self.operand();
+        };
+        let lowest = Token::Integer(i64::MIN.unsigned_abs());
+        if sign == Operator::Subtract && self.tokens.next_if(|it| it.1 == lowest).is_some() {
+            return Ok(Expression::Integer(i64::MIN));
+        }
+        let (at, inner) = self.nested(Self::signed)?;
+        Ok(Expression::Arithmetic(
+            Box::new(Expression::Integer(0)),
+            vec![(sign, self.number(at, inner)?)],
+        ))
+    }
+
+    fn operand(&mut self) -> Parsed {
+        let at = self.offset();
+        match self.tokens.next().map(|it| it.1) {
+            Some(Token::Name(name)) => Ok(Expression::Variable(Variable::named(name))),
+            Some(Token::Text(text)) => Ok(Expression::Text(text)),
+            Some(Token::Float(number)) => Ok(Expression::Float(number)),
+            Some(Token::Integer(number)) => i64::try_from(number)
+                .map(Expression::Integer)
+                .or_else(|_| self.fail(at, "this number is too large")),
+            Some(Token::Word(word @ ("TRUE" | "FALSE"))) => Ok(Expression::Boolean(word == "TRUE")),
+            Some(Token::Word("NULL")) => self.fail(at, "write IS NULL or IS NOT NULL"),
+            Some(Token::Word("(")) => {
+                let (_, inner) = self.nested(Self::or)?;
+                self.take(")").map(|()| inner)
+            }
+            Some(Token::Word(_)) | None => self.fail(at, "expected a name or a value"),
+        }
+    }
+}

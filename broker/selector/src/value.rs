@@ -1,0 +1,127 @@
+//! Values, and what operators make of them.
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::str::FromStr;
+
+/// `None` is SQL's *unknown*.
+pub(crate) type Truth = Option<bool>;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Relation {
+    Equal,
+    Unequal,
+    Less,
+    AtMost,
+    Greater,
+    AtLeast,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Operator {
+    Add,
+    Subtract,
+    Multiply,
+    Divide,
+    Remainder,
+}
+
+#[derive(Debug)]
+pub(crate) enum Value<'a> {
+    Null,
+    Boolean(bool),
+    Integer(i64),
+    Float(f64),
+    Text(Cow<'a, [u8]>),
+    /// Text that is read as a number or a boolean where it meets one.
+    Untyped(&'a [u8]),
+}
+
+pub(crate) fn parse<T: FromStr>(text: &[u8]) -> Option<T> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+impl Value<'_> {
+    pub(crate) fn text(&self) -> Option<&[u8]> {
+        match self {
+            Self::Text(text) => Some(text),
+            Self::Untyped(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn truth(&self) -> Truth {
+        match self {
+            Self::Boolean(truth) => Some(*truth),
+            Self::Untyped(text) if text.eq_ignore_ascii_case(b"true") => Some(true),
+            Self::Untyped(text) if text.eq_ignore_ascii_case(b"false") => Some(false),
+            _ => None,
+        }
+    }
+
+    fn integer(&self) -> Option<i64> {
+        match self {
+            Self::Integer(number) => Some(*number),
+            Self::Untyped(text) => parse(text),
+            _ => None,
+        }
+    }
+
+    fn float(&self) -> Option<f64> {
+        match self {
+            Self::Integer(number) => Some(*number as f64),
+            Self::Float(number) => Some(*number),
+            Self::Untyped(text) => parse(text).filter(|it: &f64| it.is_finite()),
+            _ => None,
+        }
+    }
+
+    fn order(&self, other: &Self) -> Option<Ordering> {
+        let as_text = || Some(self.text()?.cmp(other.text()?));
+        let as_number = || match self.integer().zip(other.integer()) {
+            Some((a, b)) => Some(a.cmp(&b)),
+            None => self.float()?.partial_cmp(&other.float()?),
+        };
+        as_number()
+            .or_else(as_text)
+            .or_else(|| Some(self.truth()?.cmp(&other.truth()?)))
+    }
+
+    /// No relation holds between values of unlike types.
+    pub(crate) fn is(&self, relation: Relation, other: &Self) -> Truth {
+        let order = match (self, other) {
+            (Self::Null, _) | (_, Self::Null) => return None,
+            (_, Self::Text(text)) => self.text().map(|it| it.cmp(text)),
+            _ => self.order(other),
+        };
+        Some(order.is_some_and(match relation {
+            Relation::Equal => Ordering::is_eq,
+            Relation::Unequal => Ordering::is_ne,
+            Relation::Less => Ordering::is_lt,
+            Relation::AtMost => Ordering::is_le,
+            Relation::Greater => Ordering::is_gt,
+            Relation::AtLeast => Ordering::is_ge,
+        }))
+    }
+
+    /// Java's arithmetic of `long` and `double`. `None` if an operand is no number, or an integer is divided by 0.
+    pub(crate) fn apply(&self, operator: Operator, other: &Self) -> Option<Self> {
+        if let Some((a, b)) = self.integer().zip(other.integer()) {
+            return Some(Self::Integer(match operator {
+                Operator::Add => a.wrapping_add(b),
+                Operator::Subtract => a.wrapping_sub(b),
+                Operator::Multiply => a.wrapping_mul(b),
+                Operator::Divide => a.checked_div(b)?,
+                Operator::Remainder => a.checked_rem(b)?,
+            }));
+        }
+        let (a, b) = (self.float()?, other.float()?);
+        Some(Self::Float(match operator {
+            Operator::Add => a + b,
+            Operator::Subtract => a - b,
+            Operator::Multiply => a * b,
+            Operator::Divide => a / b,
+            Operator::Remainder => a % b,
+        }))
+    }
+}

@@ -1,0 +1,114 @@
+//! The names in a selector. Headers and types are where the client pulsar-jms puts them.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use vela_codec::headers::Headers;
+
+use crate::Budget;
+use crate::value::{Value, parse};
+
+/// The property with this suffix has another one's type. The spelling is that client's.
+const TYPE_SUFFIX: &[u8] = b"_jsmtype";
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Variable {
+    Property(Box<str>),
+    Key,
+    EventTime,
+    Sequence,
+    Priority,
+    Expiration,
+    DeliveryMode,
+    CorrelationId,
+}
+
+/// The value of a property, and the name of its type.
+#[derive(Default)]
+pub(crate) struct Property<'a> {
+    pub(crate) value: Option<&'a [u8]>,
+    kind: Option<&'a [u8]>,
+}
+
+impl<'a> Property<'a> {
+    /// Of equal names the last counts, as in the clients. `None` if the budget has run out.
+    pub(crate) fn find(message: &Headers<'a>, name: &str, budget: &mut Budget) -> Option<Self> {
+        budget.spend(message.properties.len() * (1 + name.len() / 64) / 2)?;
+        let mut found = Self::default();
+        for (key, value) in &message.properties {
+            if *key == name.as_bytes() {
+                found.value = Some(value);
+            } else if key.strip_suffix(TYPE_SUFFIX) == Some(name.as_bytes()) {
+                found.kind = Some(value);
+            }
+        }
+        budget
+            .spend(found.value.map_or(0, <[u8]>::len) / 8)
+            .map(|()| found)
+    }
+
+    fn typed(&self, is_strict: bool) -> Option<Value<'a>> {
+        let text = self.value?;
+        Some(match self.kind {
+            Some(b"boolean") => Value::Boolean(text.eq_ignore_ascii_case(b"true")),
+            Some(b"byte" | b"short" | b"int" | b"long") => Value::Integer(parse(text)?),
+            Some(b"float" | b"double") => Value::Float(parse(text)?),
+            None if !is_strict => Value::Untyped(text),
+            _ => Value::Text(text.into()),
+        })
+    }
+
+    fn integer_or(&self, default: i64) -> Option<Value<'a>> {
+        Some(Value::Integer(
+            self.value.and_then(parse).unwrap_or(default),
+        ))
+    }
+}
+
+impl Variable {
+    pub(crate) fn named(name: String) -> Self {
+        match name.as_str() {
+            "JMSXGroupID" => Self::Key,
+            "JMSTimestamp" => Self::EventTime,
+            "JMSXGroupSeq" => Self::Sequence,
+            "JMSPriority" => Self::Priority,
+            "JMSExpiration" => Self::Expiration,
+            "JMSDeliveryMode" => Self::DeliveryMode,
+            "JMSCorrelationID" => Self::CorrelationId,
+            "JMSMessageID" => Self::Property("JMSMessageId".into()),
+            _ => Self::Property(name.into()),
+        }
+    }
+
+    /// `None` if the budget has run out.
+    pub(crate) fn read<'a>(
+        &self,
+        message: &Headers<'a>,
+        is_strict: bool,
+        budget: &mut Budget,
+    ) -> Option<Value<'a>> {
+        let mut find = |name| Property::find(message, name, budget);
+        let value = match self {
+            Self::Property(name) => find(name)?.typed(is_strict),
+            Self::Key => {
+                budget.spend(message.key.map_or(0, <[u8]>::len) / 8)?;
+                Property {
+                    value: message.key,
+                    kind: None,
+                }
+                .typed(is_strict)
+            }
+            Self::EventTime => Some(Value::Integer(message.event_time.cast_signed())),
+            Self::Sequence => find("JMSXGroupSeq")?.integer_or(message.sequence_id.cast_signed()),
+            Self::Priority => find("JMSPriority")?.integer_or(4),
+            Self::Expiration => find("JMSExpiration")?.integer_or(0),
+            Self::DeliveryMode => Some(Value::Text(match find("JMSDeliveryMode")?.value {
+                Some(b"1") => b"NON_PERSISTENT".into(),
+                _ => b"PERSISTENT".into(),
+            })),
+            Self::CorrelationId => find("JMSCorrelationID")?
+                .value
+                .map(|it| Value::Text(STANDARD.decode(it).map_or(it.into(), Into::into))),
+        };
+        Some(value.unwrap_or(Value::Null))
+    }
+}

@@ -1,0 +1,131 @@
+//! What a filter sees of the messages in an entry, read in place; and the entry that has only some of them.
+
+use bytes::{BufMut, BytesMut};
+use prost::encoding::encode_varint;
+
+use crate::batch::split_message;
+use crate::entry::{self, Entry};
+use crate::wire::{LEN, NESTING, Reader, VARINT, key};
+
+/// Properties of a message that are read. One with more counts as unreadable.
+const PROPERTIES_MAX: usize = 4096;
+
+/// The properties and headers of one message. Reading the next one reuses the memory.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Headers<'a> {
+    /// Names and values in their order. Neither need be UTF-8.
+    pub properties: Vec<(&'a [u8], &'a [u8])>,
+    /// The partition key.
+    pub key: Option<&'a [u8]>,
+    /// Milliseconds since 1970, or 0.
+    pub event_time: u64,
+    /// The producer's number for the message, or 0.
+    pub sequence_id: u64,
+}
+
+/// The keys of the fields in one kind of metadata.
+struct Layout {
+    properties: u32,
+    key: u32,
+    event_time: u32,
+    sequence_id: u32,
+}
+
+const ENTRY: Layout = Layout {
+    properties: key(4, LEN),
+    key: key(6, LEN),
+    event_time: key(12, VARINT),
+    sequence_id: key(2, VARINT),
+};
+const BATCHED: Layout = Layout {
+    properties: key(1, LEN),
+    key: key(2, LEN),
+    event_time: key(5, VARINT),
+    sequence_id: key(8, VARINT),
+};
+
+impl<'a> Headers<'a> {
+    /// Reads an entry that is no batch. `None` if it is unreadable.
+    pub fn read_entry(&mut self, entry: &Entry<'a>) -> Option<()> {
+        self.read(&ENTRY, entry.metadata?)
+    }
+
+    /// Reads the first message of an uncompressed batch, and returns the others. `None` if it is unreadable.
+    pub fn read_batched(&mut self, batch: &'a [u8]) -> Option<&'a [u8]> {
+        let (metadata, rest) = split_message(batch)?;
+        self.read(&BATCHED, metadata).map(|()| rest)
+    }
+
+    fn read(&mut self, layout: &Layout, metadata: &'a [u8]) -> Option<()> {
+        self.properties.clear();
+        (self.key, self.event_time, self.sequence_id) = (None, 0, 0);
+        let mut reader = Reader::new(metadata);
+        while let Some(field) = reader.key().ok()? {
+            if field == layout.properties {
+                let pair = read_pair(reader.bytes().ok()?)?;
+                (self.properties.len() < PROPERTIES_MAX).then(|| self.properties.push(pair))?;
+            } else if field == layout.key {
+                self.key = Some(reader.bytes().ok()?);
+            } else if field == layout.event_time {
+                self.event_time = reader.varint().ok()?;
+            } else if field == layout.sequence_id {
+                self.sequence_id = reader.varint().ok()?;
+            } else {
+                reader.skip(field, NESTING).ok()?;
+            }
+        }
+        Some(())
+    }
+}
+
+fn read_pair(pair: &[u8]) -> Option<(&[u8], &[u8])> {
+    const NAME: u32 = key(1, LEN);
+    const VALUE: u32 = key(2, LEN);
+    let (mut reader, mut name, mut value) = (Reader::new(pair), None, None);
+    while let Some(field) = reader.key().ok()? {
+        match field {
+            NAME => name = Some(reader.bytes().ok()?),
+            VALUE => value = Some(reader.bytes().ok()?),
+            other => reader.skip(other, NESTING).ok()?,
+        }
+    }
+    name.zip(value)
+}
+
+/// An uncompressed entry with those messages of a stored one for which `keeps` yields true. `batch` is its
+/// [unpacked](Entry::unpack_batch) payload. `None` if either is unreadable.
+#[must_use]
+pub fn excerpt(
+    stored: &[u8],
+    mut batch: &[u8],
+    keeps: impl Iterator<Item = bool>,
+) -> Option<BytesMut> {
+    const COMPRESSION: u32 = key(8, VARINT);
+    const SIZE: u32 = key(9, VARINT);
+    const COUNT: u32 = key(11, VARINT);
+    let (mut payload, mut count) = (Vec::new(), 0);
+    for keeps in keeps {
+        let (_, rest) = split_message(batch)?;
+        let message = batch.split_off(..batch.len() - rest.len())?;
+        if keeps {
+            payload.put_slice(message);
+            count += 1;
+        }
+    }
+    let mut rest = Entry::parse(stored).ok()?.metadata?;
+    let (mut reader, mut metadata) = (Reader::new(rest), Vec::with_capacity(rest.len() + 8));
+    while let Some(field) = reader.key().ok()? {
+        reader.skip(field, NESTING).ok()?;
+        let encoded = rest.split_off(..rest.len() - reader.rest().len())?;
+        if !matches!(field, COMPRESSION | SIZE | COUNT) {
+            metadata.put_slice(encoded);
+        }
+    }
+    for number in [SIZE.into(), payload.len() as u64, COUNT.into(), count] {
+        encode_varint(number, &mut metadata);
+    }
+    let mut out = BytesMut::from(stored.get(..entry::broker_metadata_len(stored))?);
+    entry::write_encoded(&metadata, &payload, &mut out);
+    Some(out)
+}
