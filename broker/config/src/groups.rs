@@ -120,7 +120,7 @@ pub static GROUPS: &[Group] = &[
         "Subscriptions and consumers",
         "allowAutoSubscriptionCreation subscriptionTypesEnabled maxSubscriptions* maxConsumer* \
          maxSameAddressConsumers* maxUnacked* acknowledgment* dispatcher* preciseDispatcher* activeConsumer* \
-         subscriptionKeyShared* keyShared* delayedDelivery* isDelayedDelivery* countLostDeliveries enableBrokerSide* \
+         subscriptionKeyShared* keyShared* delayedDelivery* isDelayedDelivery* countLostDeliveries entryFilterNames enableBrokerSide* \
          enableBrokerTopicListWatcher subscriptionPattern* subscriptionBacklogScan*",
     ),
     Group::new(

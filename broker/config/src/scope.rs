@@ -37,7 +37,7 @@ const CLUSTER_WIDE: &str = "\
     brokerEntryMetadataInterceptors exposingBrokerEntryMetadataToClientEnabled \
     subscription* maxSubscriptionsPerTopic maxConsumer* maxUnackedMessagesPerConsumer maxUnackedMessagesPerSubscription* \
     acknowledgmentAtBatchIndexLevelEnabled dispatcherMaxRoundRobinBatchSize preciseDispatcherFlowControl activeConsumer* \
-    keyShared* delayedDelivery* isDelayedDeliveryDeliverAtTimeStrict ttlFromDeliveryTime countLostDeliveries enableBroker* \
+    keyShared* delayedDelivery* isDelayedDeliveryDeliverAtTimeStrict ttlFromDeliveryTime countLostDeliveries entryFilterNames enableBroker* \
     replicationStartAt createTopicToRemote* enableReplicatedSubscriptions replicatedSubscriptions* clusterMigration* \
     transactionCoordinatorEnabled maxActiveTransactionsPerCoordinator \
     schemaCompatibilityStrategy isAllowAutoUpdateSchemaEnabled isSchemaValidationEnforced \

@@ -14,7 +14,6 @@ const FEATURES: &[&str] = &[
     "clientLibraryVersionCheckEnabled",
     "enablePackagesManagement",
     "enableShadowTopics",
-    "entryFilterNames",
     "exposeCustomTopicMetricLabelsEnabled",
     "functionsWorkerEnabled",
     "haProxyProtocolEnabled",

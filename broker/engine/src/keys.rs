@@ -78,6 +78,8 @@ slot_keys! {
     GroupKey;
     /// A connection in the pool of output. It stays for as long as it has consumers on the core.
     OutletKey;
+    /// The consumers of a subscription that have equal filters.
+    FilterKey;
 }
 
 generational_keys! {

@@ -70,11 +70,14 @@ async fn analyze(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiRe
         Answer::Backlog(found) => found,
         other => return Err(target.error(other)),
     };
-    // There are no entry filters, so everything is accepted.
+    // Markers count as accepted, and so does all that a broker without selectors has scanned.
+    let (entries, messages) = (found.filtered_entries, found.filtered_messages);
     let mut all = json!({
         "entries": found.entries, "messages": found.messages, "markerMessages": found.markers,
-        "filterAcceptedEntries": found.entries, "filterRejectedEntries": 0, "filterRescheduledEntries": 0,
-        "filterAcceptedMessages": found.messages, "filterRejectedMessages": 0, "filterRescheduledMessages": 0,
+        "filterAcceptedEntries": found.entries - entries.rejected - entries.rescheduled,
+        "filterRejectedEntries": entries.rejected, "filterRescheduledEntries": entries.rescheduled,
+        "filterAcceptedMessages": found.messages - messages.rejected - messages.rescheduled,
+        "filterRejectedMessages": messages.rejected, "filterRescheduledMessages": messages.rescheduled,
         "aborted": found.aborted,
     });
     if let Some(((first, last), all)) = found.range.zip(all.as_object_mut()) {

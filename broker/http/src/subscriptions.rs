@@ -131,7 +131,7 @@ async fn create(
             "Create subscription on non-persistent topic can only be done through client",
         ));
     }
-    let properties = checked_properties(properties)?;
+    let properties = checked_properties(&api, properties)?;
     let (topic, name) = (target.name.clone(), target.part("subscription").to_owned());
     let call = NewSubscription {
         topic,
@@ -236,7 +236,7 @@ async fn properties(api: ApiState, target: TopicTarget) -> ApiResult {
 }
 
 async fn set_properties(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
-    let properties = checked_properties(body.json()?)?;
+    let properties = checked_properties(&api, body.json()?)?;
     let request = || SubscriptionRequest::SetProperties(properties.clone());
     change_subscription(&api, &target, request).await
 }
@@ -259,8 +259,19 @@ async fn set_replicated(api: ApiState, target: TopicTarget, body: RequestBody) -
     change_subscription(&api, &target, || SubscriptionRequest::SetReplicated(on)).await
 }
 
-fn checked_properties(object: Given<'_>) -> Result<Vec<(String, String)>, ApiError> {
+fn checked_properties(
+    api: &ApiState,
+    object: Given<'_>,
+) -> Result<Vec<(String, String)>, ApiError> {
     let properties: Vec<_> = body::string_map(object)?.into_iter().collect();
+    let enabled = api
+        .settings()
+        .entry_filter_names
+        .0
+        .iter()
+        .any(|it| it == "jms");
+    vela_selector::Filter::read(&properties, enabled)
+        .map_err(|it| response::invalid(&format!("In jms.selector {it}")))?;
     let size = |(key, value): &(String, String)| key.len() + value.len();
     let size: usize = properties.iter().map(size).sum();
     if size > PROPERTIES_MAX {

@@ -18,7 +18,7 @@ const PAGE = 50;
 const PREVIEW = 300;
 /** Partitions that a menu lists. Beyond that the number is typed. */
 const MENU_PARTITIONS = 256;
-const FILTERS = ["key", "property", "text", "from", "to", "partition", "subscription", "order", "raw"];
+const FILTERS = ["key", "property", "selector", "text", "from", "to", "partition", "subscription", "order", "raw"];
 
 export function messages(topic, parameters, redraw) {
   const filter = Object.fromEntries(FILTERS.map((name) => [name, parameters[name] || undefined]));
@@ -128,6 +128,7 @@ function form(topic, filter, subscriptions, isFiltered, isBinary) {
   return h("form.card.filters.search", { onsubmit, "data-key": address(filter), "aria-label": "Filters" },
     text("Key", "key", { placeholder: "any" }),
     text("Property", "property", { placeholder: "name=value" }),
+    text("Selector", "selector", { placeholder: "region = 'eu' AND total > 10" }),
     text("Payload contains", "text", { placeholder: "any text" }),
     menu("Among", "subscription", [["", "All messages"],
       ...subscriptions.map((name) => [name, `Backlog of ${name}`])], filter.subscription),

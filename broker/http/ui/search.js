@@ -23,11 +23,11 @@ async function post(path, body, signal) {
 }
 
 /** The body of a search. A filter `name=value` asks for that value of the property, and `name` for any. */
-function searchBody({ key, property, text, from, to, order }) {
+function searchBody({ key, property, selector, text, from, to, order }) {
   const [, name, propertyValue] = /^([^=]+)(?:=(.*))?$/s.exec(property ?? "") ?? [];
   // An address has times in UTC, so that it means the same to everybody.
   const [start, end] = [from, to].map((each) => (each ? Math.max(0, Date.parse(each)) : undefined));
-  return { key, property: name, propertyValue, text, from: start, to: end, order };
+  return { key, property: name, propertyValue, selector, text, from: start, to: end, order };
 }
 
 export class Search {

@@ -76,6 +76,14 @@ pub(super) fn reactor(wanted: Uring) -> Result<Kind, StartError> {
 /// Checks the settings that name Java classes.
 pub(super) fn settings(settings: &vela_config::Settings) -> Result<(), StartError> {
     vela_config::Interceptors::warn_of_unknown(settings);
+    for name in settings
+        .entry_filter_names
+        .0
+        .iter()
+        .filter(|it| *it != "jms")
+    {
+        tracing::warn!("entryFilterNames: {name} is ignored; Vela has only jms");
+    }
     authorization(settings)
 }
 

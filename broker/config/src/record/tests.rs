@@ -56,7 +56,7 @@ const UNGUARDED: &str = "\
     authenticationRefreshCheckSeconds strictAuthMethod proxyRoles tokenAllowedClockSkewSeconds tokenAlternateSecretKey \
     tokenAlternatePublicKey openIDKeySetUrl openIDRequireIssuersUseHttps openIDAcceptedTimeLeewaySeconds \
     authorizationProvider httpAllowedOrigins retentionCheckIntervalInSeconds messageExpiryCheckIntervalInMinutes \
-    subscriptionExpiryCheckIntervalInMinutes policyGraceMinutes countLostDeliveries \
+    subscriptionExpiryCheckIntervalInMinutes policyGraceMinutes countLostDeliveries entryFilterNames \
     brokerDeleteInactivePartitionedTopicMetadataEnabled backlogQuotaCheckIntervalInSeconds \
     allowAclChangesOnNonExistentTopics";
 

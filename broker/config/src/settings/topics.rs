@@ -230,6 +230,10 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     count_lost_deliveries: bool = false,
     "countLostDeliveries", dynamic;
 
+    /// With `jms`, the selectors of subscriptions and consumers decide which messages they get. Other names are ignored with a warning.
+    entry_filter_names: CommaList = CommaList::default(),
+    "entryFilterNames";
+
     /// What the broker stores with each entry: org.apache.pulsar.common.intercept.AppendBrokerTimestampMetadataInterceptor adds its own time, org.apache.pulsar.common.intercept.AppendIndexMetadataInterceptor a running message number. Other names are ignored with a warning.
     broker_entry_metadata_interceptors: CommaList = CommaList::default(),
     "brokerEntryMetadataInterceptors";

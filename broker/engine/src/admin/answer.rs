@@ -142,6 +142,26 @@ pub struct ShardInventory {
     pub damage: Option<String>,
 }
 
+/// The verdicts of selectors, in messages or in entries.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FilterCounts {
+    /// Selected by a consumer.
+    pub accepted: u64,
+    /// Acknowledged without a delivery.
+    pub rejected: u64,
+    /// Kept for another consumer.
+    pub rescheduled: u64,
+}
+
+impl std::ops::AddAssign for FilterCounts {
+    fn add_assign(&mut self, other: Self) {
+        self.accepted += other.accepted;
+        self.rejected += other.rejected;
+        self.rescheduled += other.rescheduled;
+    }
+}
+
 /// The result of a backlog scan.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -152,6 +172,10 @@ pub struct BacklogAnalysis {
     pub messages: u64,
     /// The scanned entries that are markers.
     pub markers: u64,
+    /// What selectors make of the messages.
+    pub filtered_messages: FilterCounts,
+    /// The same for entries, each by its best message.
+    pub filtered_entries: FilterCounts,
     /// The first and the last of the entries.
     pub range: Option<(Position, Position)>,
     /// The scan reached a limit before the end of the backlog.
@@ -315,6 +339,8 @@ pub struct SubscriptionStats {
     pub delayed: u64,
     /// Memory for tracking them, bytes.
     pub delayed_memory: u64,
+    /// Messages that selectors have judged.
+    pub filtered: FilterCounts,
     /// Entries that wait to be delivered again.
     pub in_replay: u64,
     /// Messages delivered and not acknowledged.

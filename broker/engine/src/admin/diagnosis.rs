@@ -277,7 +277,7 @@ pub enum Cause {
     BacklogQuota(String),
     /// The topic is terminated.
     Terminated,
-    /// Jobs are lost or stuck, and a setting would prevent it.
+    /// Jobs are lost, are stuck, or reach the wrong consumer.
     Job(JobCause),
     /// The topic takes no more messages, and sends its producers to another cluster when its replicators have caught up.
     Migrating,
@@ -437,6 +437,12 @@ pub enum JobCause {
     LostDeliveries(Position, u32),
     /// Delayed messages were discarded for an age that they had reached by waiting.
     ExpiredEarly,
+    /// A subscription or a consumer has a selector without effect.
+    SelectorIgnored,
+    /// So many entries were delivered because selectors could not be applied to them.
+    Unfiltered(u64),
+    /// So many entries wait for a consumer that selects them.
+    Unselected(u64),
 }
 
 /// An open transaction that others wait for.

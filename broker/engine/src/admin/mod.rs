@@ -19,8 +19,9 @@ pub mod web_login;
 mod wire;
 
 pub use self::answer::{
-    Answer, BacklogAnalysis, ConsumerStats, CursorStats, InternalStats, LedgerStats, OffloadStatus,
-    ProducerStats, ReplicatorStats, SessionInfo, ShardInventory, SubscriptionStats, TopicStats,
+    Answer, BacklogAnalysis, ConsumerStats, CursorStats, FilterCounts, InternalStats, LedgerStats,
+    OffloadStatus, ProducerStats, ReplicatorStats, SessionInfo, ShardInventory, SubscriptionStats,
+    TopicStats,
 };
 pub use self::compaction::{CompactionStats, CompactionStatus};
 pub use self::definition::{DefiningLookup, Definition};

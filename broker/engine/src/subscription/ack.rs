@@ -4,6 +4,7 @@ use vela_proto::ServerError;
 
 use super::content::stored_batch_size;
 use super::pending_acks::Recall;
+use super::selection::excerpts::Mapping;
 use super::{Log, Subscription, memory, recall};
 use crate::context::Context;
 use crate::keys::ConsumerKey;
@@ -34,10 +35,11 @@ pub(crate) const MAX_WORDS: usize = 1024;
 /// Ids of an ACK that are collected for the log at a time, so that a long ACK is not copied whole.
 const APPENDED_IDS: usize = 8192;
 
-/// Whether an ack set covers only part of a batch while batch index acknowledgment is off.
-fn is_partial(cx: &Context, ack_set: &[i64]) -> bool {
+/// Whether an ack set covers only part of a batch while batch index acknowledgment is off. Selectors need it on.
+fn is_partial(sub: &Subscription, cx: &Context, ack_set: &[i64]) -> bool {
     !cx.settings.acknowledgment_at_batch_index_level_enabled
         && ack_set.iter().any(|word| *word != 0)
+        && sub.selection.is_none()
 }
 
 /// Whether two ids are of whole entries, and the second follows the first.
@@ -78,6 +80,11 @@ impl Subscription {
         }
         let before = self.mark_delete(log.state);
         let mut done = Acknowledged::default();
+        let mut unmapped = None;
+        if self.selection.is_some() {
+            unmapped = Mapping::new(self, cx, log, consumer).plain(ids);
+            done.unblocks = self.memory.holds_due();
+        }
         let deferring = log
             .view
             .and_then(|view| self.defer_acks(log, view, ids, cumulative));
@@ -88,7 +95,8 @@ impl Subscription {
             // The Go client lists ids in no order. The order has no effect on the outcome.
             ids.sort_unstable_by_key(|id| id.position);
             for ids in ids.chunks(APPENDED_IDS) {
-                self.ack_individually(cx, log, consumer, ids, now, &mut done);
+                let messages = self.ack_individually(cx, log, ids, &mut done);
+                self.consumers[consumer].acked.add(messages, now.ms);
             }
         } else if let [id] = ids.as_slice()
             && !self.dispatcher.tracks_pending()
@@ -106,14 +114,37 @@ impl Subscription {
             done.refusal = done.refusal.or(deferring).or(settling);
             done.unblocks |= self.lags();
         }
-        self.memory.note(ids.len().max(1));
+        if unmapped.is_some() {
+            done.refusal = unmapped;
+        }
+        done.trims = self.end_ack(log, before, ids.len(), now);
+        done
+    }
+
+    /// Acknowledges what selectors have rejected.
+    pub(crate) fn ack_rejected(
+        &mut self,
+        cx: &Context,
+        log: &mut Log<'_>,
+        ids: &[AckedId],
+        now: Now,
+    ) -> Acknowledged {
+        let (before, mut done) = (self.mark_delete(log.state), Acknowledged::default());
+        self.ack_individually(cx, log, ids, &mut done);
+        done.trims = self.end_ack(log, before, ids.len(), now);
+        done
+    }
+
+    /// Follows the mark-delete position, which was `before`. True if it has left its ledger.
+    #[inline]
+    fn end_ack(&mut self, log: &Log<'_>, before: Position, ids: usize, now: Now) -> bool {
+        self.memory.note(ids.max(1));
         let after = self.mark_delete(log.state);
         self.read = self.read.max(self.view_position.unwrap_or(after));
         if after > before {
             self.advanced.note(now.ms);
         }
-        done.trims = before.ledger != after.ledger;
-        done
+        before.ledger != after.ledger
     }
 
     fn ack_cumulative(&mut self, cx: &Context, log: &mut Log<'_>, id: &AckedId) -> Option<Refusal> {
@@ -121,7 +152,7 @@ impl Subscription {
             return Some(BEYOND);
         }
         let wide = self.is_too_wide(log, id).then_some(WIDE_SET);
-        let id = if wide.is_some() || is_partial(cx, &id.ack_set) {
+        let id = if wide.is_some() || is_partial(self, cx, &id.ack_set) {
             // If batch index acknowledgment is off or the set is refused, only the entries before the batch are
             // acknowledged.
             let position = log.state.ledgers.prev(id.position);
@@ -181,16 +212,14 @@ impl Subscription {
                     }))
     }
 
-    /// Acknowledges ids that are in order, and adds the outcome to `done`.
+    /// Acknowledges ids that are in order, and adds the outcome to `done`. Returns the number of messages.
     fn ack_individually(
         &mut self,
         cx: &Context,
         log: &mut Log<'_>,
-        consumer: ConsumerKey,
         ids: &[AckedId],
-        now: Now,
         done: &mut Acknowledged,
-    ) {
+    ) -> u64 {
         let before = self.mark_delete(log.state);
         let (mut released, mut changed) = (Released::default(), Vec::new());
         for run in ids.chunk_by(continues) {
@@ -209,9 +238,7 @@ impl Subscription {
                 }
             }
         }
-        self.consumers[consumer]
-            .acked
-            .add(released.messages, now.ms);
+
         self.append_acks(log, before, changed);
         released.holders.sort_unstable();
         released.holders.dedup();
@@ -219,6 +246,7 @@ impl Subscription {
             released.unblocks |= self.unblock(cx, Some(holder));
         }
         done.unblocks |= released.unblocks;
+        released.messages
     }
 
     /// Acknowledges consecutive whole entries. False, and nothing changes, unless each is a confirmed entry that was not
@@ -252,7 +280,7 @@ impl Subscription {
         if id.position > log.confirmed {
             return Err(BEYOND);
         }
-        if is_partial(cx, &id.ack_set) {
+        if is_partial(self, cx, &id.ack_set) {
             return Ok(None);
         }
         let id = log::AckedId {
@@ -408,6 +436,9 @@ impl Subscription {
         open: Option<&[i64]>,
         released: &mut Released,
     ) {
+        if self.selection.is_some() && self.release_excerpt(position, whole, open, released) {
+            return;
+        }
         if !self.dispatcher.tracks_pending() {
             released.messages += u64::from(whole);
             return;
@@ -427,6 +458,37 @@ impl Subscription {
             None if whole => self.release_unheld(position, released),
             None => {}
         }
+    }
+
+    /// [`Self::release`] of a part of an entry whose holder has an excerpt; false in any other case. When the holder is done, the
+    /// rest is dispatched again.
+    #[inline(never)]
+    fn release_excerpt(
+        &mut self,
+        at: Position,
+        whole: bool,
+        open: Option<&[i64]>,
+        released: &mut Released,
+    ) -> bool {
+        let Some(selection) = &mut self.selection else {
+            return false;
+        };
+        if whole {
+            selection.release(at);
+        }
+        let left = open.and_then(|open| selection.held(at, open));
+        let Some((held, messages)) = left.and_then(|left| self.pending_acks.shrink(at, left))
+        else {
+            return false;
+        };
+        released.add(held.owner, messages);
+        if held.open == 0 {
+            selection.release(at);
+            self.dispatcher.released(held.owner, held.slot);
+            self.put_back(at, held.slot);
+            released.unblocks = true;
+        }
+        true
     }
 
     /// [`Self::release`] of the whole entries from `first` to `last` of one ledger.
@@ -452,6 +514,9 @@ impl Subscription {
     /// An acknowledged entry that no consumer holds may wait for its delivery.
     fn release_unheld(&mut self, position: Position, released: &mut Released) {
         self.replay.remove(&position);
+        self.selection
+            .iter_mut()
+            .for_each(|it| it.unqueue(position));
         released.unblocks |= self.delayed.take(position);
         released.messages += 1;
         released.unblocks |= self.dispatcher.forget(position);

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
 use super::permits::{Account, Permits};
-use crate::keys::{ConsumerKey, OutletKey, Table};
+use crate::keys::{ConsumerKey, FilterKey, OutletKey, Table};
 use crate::message::{ClientRef, OpenConsumer, Refusal};
 use crate::meter::{EntryMeter, Meter, Times};
 use vela_base::invariant::subtract;
@@ -38,6 +38,10 @@ pub(crate) struct Consumer {
     /// The consumer reads the compacted view of the topic.
     pub(crate) read_compacted: bool,
     pub(crate) connected_ms: u64,
+    /// Its group in the subscription's selection, if there is one.
+    pub(super) group: FilterKey,
+    /// When it was last picked by its selector, in picks.
+    picked: u64,
     account: Account,
     /// SUBSCRIBE was answered, so deliveries arrive after that response.
     opened: bool,
@@ -89,6 +93,8 @@ impl Consumer {
             any_schema: open.any_schema,
             read_compacted: open.read_compacted,
             connected_ms: wall_ms,
+            group: FilterKey::default(),
+            picked: 0,
             account: Account::default(),
             opened: false,
             blocked: false,
@@ -191,6 +197,7 @@ pub(crate) struct Consumers {
     /// The priority and arrival of the consumer whose turn it is, and the entries left in that turn.
     turn: (i32, u64),
     turn_left: u32,
+    picks: u64,
     /// The consumers that were sent something since the last [`Consumers::settle`].
     served: Vec<ConsumerKey>,
     /// The consumers that became ready since the last [`Consumers::settle`].
@@ -438,6 +445,26 @@ impl Consumers {
             self.turn_left = turn_size.max(1);
         }
         self.turn_left -= 1;
+        Some(index)
+    }
+
+    /// Of the best level that selects an entry, the consumer that has waited longest. It is linear in the ready ones.
+    pub(super) fn pick_among(
+        &mut self,
+        selects: impl Fn(&Consumer) -> bool,
+    ) -> Option<ConsumerKey> {
+        let mut ready = self
+            .ready
+            .iter()
+            .copied()
+            .filter(|it| selects(&self[it.2]))
+            .peekable();
+        let best = ready.peek()?.0;
+        let (.., index) = ready
+            .take_while(|it| it.0 == best)
+            .min_by_key(|it| self[it.2].picked)?;
+        self.picks += 1;
+        self.consumers[index].picked = self.picks;
         Some(index)
     }
 

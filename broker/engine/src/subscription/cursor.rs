@@ -4,7 +4,7 @@
 
 use super::delayed::bookmark;
 use super::{Log, Subscription, properties, roles};
-use crate::commit::CommitLog;
+
 use crate::context::Context;
 use crate::message::{ClientRef, OpenConsumer};
 use crate::time::Now;
@@ -40,19 +40,6 @@ impl Subscription {
             return self.own_properties.clone();
         };
         properties::replaced(state, &self.name).unwrap_or_else(|| cursor.properties.clone())
-    }
-
-    /// Replaces the subscription's properties. False if the subscription is not durable.
-    pub(crate) fn set_properties(
-        &self,
-        commits: &mut CommitLog,
-        state: &mut TopicState,
-        new: &[(String, String)],
-    ) -> bool {
-        if self.cursor.is_some() {
-            properties::replace(commits, state, &self.name, new);
-        }
-        self.cursor.is_some()
     }
 
     /// Acknowledges the log up to and including `to`.

@@ -9,7 +9,9 @@ use super::Subscription;
 use super::consumers::Consumer;
 use super::unacked::CoreUnacked;
 use super::waiting::Waiting;
-use crate::admin::diagnosis::{Cause, ReplicatorCause, STOPPED_MS, Severity, Usage, Wait};
+use crate::admin::diagnosis::{
+    Cause, JobCause, ReplicatorCause, STOPPED_MS, Severity, Usage, Wait,
+};
 use crate::admin::replication::ReplicatorState;
 use crate::admin::{RateLevel, Throttled};
 use crate::context::Context;
@@ -32,6 +34,8 @@ pub(crate) struct Backlog {
     entries: u64,
     /// Those of them that wait for their time.
     delayed: u64,
+    /// Those that no connected consumer selects.
+    unselected: u64,
     /// A message would be dispatched now if a consumer could take it.
     pub(crate) deliverable: bool,
     /// The damaged entry that dispatch cannot pass.
@@ -69,13 +73,18 @@ impl Subscription {
     pub(crate) fn survey(&self, state: &TopicState, confirmed: Position, now: Now) -> Backlog {
         let acks = self.acks(state);
         let next = acks.next_unacked(&state.ledgers, self.read);
-        let Waiting { delayed, queued } = Waiting::of(self, state);
+        let Waiting {
+            delayed,
+            queued,
+            unselected,
+        } = Waiting::of(self, state);
         let entries = acks.backlog(&state.ledgers, confirmed);
         let drops = self.dropped.last_wall_ms(now) + DROPPED_MS > now.wall_ms;
         Backlog {
             entries,
             delayed,
-            deliverable: queued > 0 || drops || next.is_some_and(|next| next <= confirmed),
+            unselected,
+            deliverable: queued > unselected || drops || next.is_some_and(|next| next <= confirmed),
             unreadable: self.unreadable.filter(|at| !acks.is_acked(*at)),
             paused: next
                 .is_some_and(|next| next <= confirmed && next > self.memory.reads_through())
@@ -135,8 +144,17 @@ impl Subscription {
             };
             return Some(Wait::since(cause, since, now));
         }
-        if backlog.deliverable {
-            return None;
+        (!backlog.deliverable).then(|| self.idle_wait(backlog, since, now))?
+    }
+
+    /// Why a backlog has nothing to deliver.
+    fn idle_wait(&self, backlog: Backlog, since: u64, now: Now) -> Option<Wait> {
+        if backlog.unselected > 0 {
+            return Some(Wait::new(
+                Cause::Job(JobCause::Unselected(backlog.unselected)),
+                Severity::Waiting,
+                0,
+            ));
         }
         if let Some(until_ms) = self.delayed.next_time().filter(|_| backlog.delayed > 0) {
             let entries = backlog.delayed;
@@ -199,8 +217,19 @@ impl Subscription {
         backlog.paused.then_some((cause, usage))
     }
 
+    /// What goes wrong with single messages.
+    pub(crate) fn job_waits(
+        &self,
+        cx: &Context,
+        state: &TopicState,
+    ) -> impl Iterator<Item = Wait> + use<> {
+        self.poison_wait(state)
+            .into_iter()
+            .chain(super::selection::wait(self, cx, state))
+    }
+
     /// The entry that consumers reject most often, if they keep rejecting it.
-    pub(crate) fn poison_wait(&self, state: &TopicState) -> Option<Wait> {
+    fn poison_wait(&self, state: &TopicState) -> Option<Wait> {
         if let lost @ Some(_) = super::losses::wait(self, state) {
             return lost;
         }

@@ -5,6 +5,7 @@
 //! P ([`super::permits`]).
 
 mod order;
+mod reading;
 
 use bytes::Bytes;
 use vela_codec::entry::Entry;
@@ -17,14 +18,14 @@ use super::permits::Permits;
 use super::unacked::CoreUnacked;
 use super::{Log, Subscription};
 use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
-use crate::compaction::{Unread, ViewEntry};
+use crate::compaction::ViewEntry;
 use crate::context::{Context, POLL_WORK, VISIT_WORK};
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::lapses::Lapse;
 use crate::message::{Delivery, ToSession};
 use crate::time::Now;
 use vela_log::shard::probable_len;
-use vela_log::{AckedId, Position, Read, given_up};
+use vela_log::{AckedId, Position};
 
 /// Entries that one subscription dispatches before others have their turn.
 pub(super) const TURN_ENTRIES: usize = 4096;
@@ -46,6 +47,8 @@ enum Source {
     Replay,
     /// A delayed entry is due.
     Due,
+    /// No ready consumer had selected the entry.
+    Queued,
     /// The entry was never read.
     New,
     /// The entry is of the compacted view and was never read.
@@ -74,14 +77,15 @@ enum Inspected {
 }
 
 /// An entry that goes to a consumer.
-struct Chosen {
-    data: Bytes,
-    /// Messages in the entry.
-    count: u32,
-    batch: bool,
+pub(crate) struct Chosen {
+    pub(crate) data: Bytes,
+    /// Messages in the stored entry, and in `data`.
+    pub(crate) count: u32,
+    pub(crate) sent_count: u32,
+    pub(crate) batch: bool,
     /// What the delivery costs.
-    permits: Permits,
-    ack_set: Vec<i64>,
+    pub(crate) permits: Permits,
+    pub(crate) ack_set: Vec<i64>,
 }
 
 impl Subscription {
@@ -164,7 +168,10 @@ impl DispatchPass<'_, '_> {
             sub.dispatcher
                 .begin_pass(&sub.consumers, mark_delete, &cx.settings);
         }
-        let more = self.hand_out(cx, now);
+        let more = match self.sub.selection {
+            None => self.hand_out::<false>(cx, now),
+            Some(_) => self.hand_out_selected(cx, now),
+        };
         cx.output
             .end_pass(self.key, if more { usize::MAX } else { self.kept });
         self.sub.dispatcher.end_pass();
@@ -174,18 +181,25 @@ impl DispatchPass<'_, '_> {
         more
     }
 
+    #[inline(never)]
+    fn hand_out_selected(&mut self, cx: &mut Context, now: Now) -> bool {
+        self.hand_out::<true>(cx, now)
+    }
+
     /// Dispatches entries while a consumer can take one. True if only the turn is over.
-    fn hand_out(&mut self, cx: &mut Context, now: Now) -> bool {
+    ///
+    /// The loop is compiled twice, so that selectors cost other subscriptions nothing.
+    fn hand_out<const SELECTS: bool>(&mut self, cx: &mut Context, now: Now) -> bool {
         for done in 1..=TURN_ENTRIES {
             if !self.sub.dispatcher.is_ready(&self.sub.consumers)
                 || (done % STRIDE == 0 && !self.may_catch_up())
             {
                 return false;
             }
-            if done % PASS_ENTRIES == 0 && cx.work >= POLL_WORK {
+            if (done % PASS_ENTRIES == 0 || (SELECTS && done > 1)) && cx.work >= POLL_WORK {
                 return true;
             }
-            let Some((position, source)) = self.next() else {
+            let Some((position, source)) = self.next::<SELECTS>() else {
                 return false;
             };
             if !self.sub.within_budget() {
@@ -200,13 +214,22 @@ impl DispatchPass<'_, '_> {
                 Inspected::Waits => return false,
             };
             let sub = &mut *self.sub;
-            match sub
-                .dispatcher
-                .choose(&mut sub.consumers, &candidate, &cx.settings)
-            {
+            let (dispatcher, consumers) = (&mut sub.dispatcher, &mut sub.consumers);
+            let choice = match sub.selection.as_mut().filter(|_| SELECTS) {
+                Some(it) => it.choose(cx, dispatcher, consumers, &candidate, &mut chosen),
+                None => Some(dispatcher.choose(consumers, &candidate, &cx.settings)),
+            };
+            let Some(choice) = choice else {
+                self.pass_unselected(position, source);
+                continue;
+            };
+            match choice {
                 Choice::Send(consumer) if !self.admit(cx, consumer, &mut chosen.data) => {}
                 Choice::Send(consumer) => {
                     self.taken(position, source);
+                    if SELECTS && let Some(selection) = &mut self.sub.selection {
+                        selection.sent(position, &self.sub.consumers[consumer], chosen.permits);
+                    }
                     if self.sub.dispatcher.sent(&candidate, consumer) {
                         let who = format_args!("{} of {}", self.sub.name, self.log.state.name);
                         cx.counters.lapses.report(Lapse::ChunkedMessages, who, now);
@@ -276,6 +299,7 @@ impl DispatchPass<'_, '_> {
     }
 
     /// Reads an entry and decides whether it, or a part of it, is to be delivered now.
+    #[inline(always)]
     fn inspect(
         &mut self,
         cx: &mut Context,
@@ -334,6 +358,7 @@ impl DispatchPass<'_, '_> {
         let chosen = Chosen {
             data,
             count: content.count,
+            sent_count: content.count,
             batch: content.batch,
             permits,
             ack_set,
@@ -352,7 +377,7 @@ impl DispatchPass<'_, '_> {
             Source::New => delayed.holds_back(rule, key.0, now_ms),
             // An abort also gives back entries that were acknowledged by their ids before their time.
             Source::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
-            Source::Replay | Source::Aside | Source::Compacted => return false,
+            Source::Replay | Source::Aside | Source::Queued | Source::Compacted => return false,
             Source::Due => false,
         };
         match is_early {
@@ -398,70 +423,22 @@ impl DispatchPass<'_, '_> {
         Inspected::Passed
     }
 
+    fn pass_unselected(&mut self, position: Position, source: Source) {
+        self.taken(position, source);
+        if let Some(selection) = &mut self.sub.selection {
+            selection.passed(position, &self.sub.dispatcher, &self.sub.consumers);
+        }
+    }
+
     /// An entry that is not delivered counts as acknowledged.
     fn hide(&mut self, position: Position, source: Source) -> Inspected {
         self.hidden.push(position);
         self.pass(position, source)
     }
 
-    /// Reads an entry. `None`: it must be read from disk first, or is damaged. `Some(None)`: it has been trimmed.
-    fn read(&mut self, position: Position, source: Source) -> Option<Option<Bytes>> {
-        let hint = match source {
-            Source::New => &mut self.sub.hint,
-            Source::Aside | Source::Replay | Source::Due => {
-                match self.sub.delayed.copy_of(position) {
-                    Some(copy) if self.log.state.ledgers.contains(position) => {
-                        return Some(Some(copy));
-                    }
-                    _ => &mut self.sub.replay_hint,
-                }
-            }
-            Source::Compacted => {
-                return Some(self.compacted.as_ref().map(|entry| entry.data.clone()));
-            }
-        };
-        let state = &*self.log.state;
-        match self
-            .log
-            .commits
-            .log
-            .read_entry(&state.ledgers, state.id, position, hint)
-        {
-            Read::Entry(data) => Some(Some(data)),
-            Read::Gone => Some(None),
-            Read::Miss => self.await_read(position),
-            Read::Corrupt if given_up::contains(state, position) => Some(Some(Bytes::new())),
-            Read::Corrupt => self.wait(Unread::Damaged(position)),
-        }
-    }
-
-    /// Topics that share a block should read it together, so each keeps only the memory for its own entries in it.
-    #[cold]
-    fn await_read<T>(&mut self, position: Position) -> Option<T> {
-        let (nothing, ledgers) = (self.wait(Unread::Miss), &self.log.state.ledgers);
-        if let Some(place) = ledgers.locate(position) {
-            let each = probable_len(ledgers, position) + ENTRY_COST;
-            self.kept = each * (place.end - place.first) as usize;
-        }
-        nothing
-    }
-
-    /// Stops delivery at an entry that is not in memory or is damaged. The topic is polled again after the next read.
-    #[cold]
-    fn wait<T>(&mut self, why: Unread) -> Option<T> {
-        self.log.commits.readers.insert(self.key.0);
-        if matches!(why, Unread::Miss) {
-            self.kept = usize::MAX;
-        }
-        delayed::read_ahead(self.log, self.sub);
-        if let Unread::Damaged(position) = why {
-            self.sub.stop_at(self.log.state, position);
-        }
-        None
-    }
-
     /// Admits an entry to the pending acks, charges its permits, and posts it. False if it is not admitted, which costs
     /// nothing.
+    #[inline(always)]
     fn send(
         &mut self,
         cx: &mut Context,
@@ -512,7 +489,7 @@ impl DispatchPass<'_, '_> {
         if candidate.chunk.is_some() {
             sub.consumers[index].sent_chunks.add(1, now.ms);
         }
-        sub.deliver(cx, index, permits, count, delivery, now);
+        sub.deliver(cx, index, permits, chosen.sent_count, delivery, now);
         if tracks {
             let limit = sub.max_unacked_per_consumer(cx);
             if (limit > 0 && unacked >= limit)

@@ -143,6 +143,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         memory,
         compacted,
         losses,
+        selection,
         // These are charged as acknowledgments.
         cursor: _,
         own: _,
@@ -154,6 +155,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         waiting: _,
         // These are small, and part of the fixed cost.
         role: _,
+        has_ignored_selector: _,
         reserver: _,
         read: _,
         hint: _,
@@ -180,7 +182,9 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         whole_message: _,
         replicator: _,
     } = sub;
+    let (selected, selectors) = selection.as_ref().map_or((0, 0), |it| it.bytes());
     let in_flight = pending_acks.bytes()
+        + selected
         + dispatcher.bytes()
         + uncounted.bytes()
         + replay.len() * POSITION_BYTES;
@@ -188,6 +192,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
     let waiting = delayed.charged_bytes()
         + memory.leftovers.free_some() * POSITION_BYTES
         + dispatcher.kept_bytes()
+        + selectors
         + losses.as_ref().map_or(0, |it| it.bytes())
         + compacted.as_ref().map_or(0, |it| it.bytes());
     (in_flight, waiting)
@@ -200,7 +205,11 @@ pub(crate) fn measure(
     account: &Account,
     topic: &TopicName,
 ) -> bool {
-    let cursor = sub.acks(state).bytes();
+    let acks = sub.acks(state);
+    let (cursor, passed) = (acks.bytes(), acks.mark_delete());
+    sub.selection
+        .iter_mut()
+        .for_each(|it| it.remove_through(passed));
     let (in_flight, waiting) = delivery_bytes(sub);
     let mut through = Position::LATEST;
     if sub.memory.charges.is_some() || cursor + in_flight + waiting >= CHARGED_BYTES {

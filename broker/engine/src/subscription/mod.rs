@@ -24,6 +24,7 @@ pub(crate) mod redeliveries;
 pub(crate) mod replicator;
 pub(crate) mod reservations;
 pub(crate) mod roles;
+pub(crate) mod selection;
 pub(crate) mod single;
 pub(crate) mod skip;
 pub(crate) mod sticky;
@@ -144,6 +145,10 @@ pub(crate) struct Subscription {
     pub(crate) whole_message: Position,
     /// What consumers held when their connections were lost.
     pub(crate) losses: Option<Box<losses::Losses>>,
+    /// Set from the first selector on.
+    pub(crate) selection: Option<Box<selection::Selection>>,
+    /// A selector without effect has been logged.
+    has_ignored_selector: bool,
     /// Set if the subscription is read for another cluster.
     pub(crate) replicator: Option<Box<Replicator>>,
 }
@@ -185,6 +190,8 @@ impl Subscription {
             awaits_acks: false,
             whole_message: Position::EARLIEST,
             losses: None,
+            selection: None,
+            has_ignored_selector: false,
             reset_for: None,
             waiting: Vec::new(),
             dropped: Meter::default(),
@@ -260,6 +267,8 @@ impl Subscription {
             awaits_acks: _,
             whole_message: _,
             losses: _,
+            selection: _,
+            has_ignored_selector: _,
             counted: _,
         } = self;
         !roles::stored(*role) || *resetting || *awaits_mark || !waiting.is_empty()
@@ -272,6 +281,9 @@ impl Subscription {
         leftovers.take(&mut self.replay);
         self.delayed.clear(leftovers);
         self.dispatcher.rewind(leftovers);
+        self.selection
+            .iter_mut()
+            .for_each(|it| it.rewind(leftovers));
         self.uncounted = Uncounted::default();
         self.pending_acks.clear();
         self.whole_message = Position::EARLIEST;
@@ -312,6 +324,10 @@ impl Subscription {
             || self.replay.contains(&position)
             || self.dispatcher.is_aside(position)
             || self.delayed.is_due(position)
+            || self
+                .selection
+                .as_ref()
+                .is_some_and(|it| it.is_queued(position))
     }
 
     /// Messages and bytes delivered since the topic was loaded, to its present consumers and to those that left.
@@ -333,6 +349,9 @@ impl Subscription {
         self.sent_to_departed.0 += gone.sent.total();
         self.sent_to_departed.1 += gone.sent_bytes.total();
         self.replay.extend(self.dispatcher.left(index));
+        if let Some(selection) = &mut self.selection {
+            selection.leave(&gone, &mut self.memory.leftovers);
+        }
         recall::begin(self, index, Recall::Left);
         Some(gone)
     }
@@ -401,6 +420,7 @@ impl Subscription {
             reads && next.is_some_and(|next| next <= confirmed.min(self.memory.reads_through()))
         };
         let due = !self.blocked && !self.memory.holds_due() && self.delayed.due() > 0;
+        let due = due || (!self.blocked && selection::next(self, state).is_some());
         let due = due && !self.stopped && self.dispatcher.reads_on();
         !self.replay.is_empty() || due || self.dispatcher.has_aside(&self.consumers) || new()
     }
@@ -427,6 +447,12 @@ impl Subscription {
             .find(|at| self.pending_acks.get(**at).is_some())
         {
             return Err(format!("{held} is held and to be replayed"));
+        }
+        let mut queued = self.selection.iter().flat_map(|it| it.queued());
+        if let Some(twice) =
+            queued.find(|at| self.pending_acks.get(*at).is_some() || self.replay.contains(at))
+        {
+            return Err(format!("{twice} waits for a selector and is out"));
         }
         if let Some(keys) = self.dispatcher.keys() {
             keys.audit(self.pending_acks.held())?;

@@ -30,7 +30,7 @@ pub(crate) fn replaced_bytes(state: &TopicState, subscription: &str) -> u64 {
     stored.map_or(0, |(key, value)| crate::cost::pair(key, value.len()))
 }
 
-pub(super) fn replace(
+pub(crate) fn replace(
     commits: &mut CommitLog,
     state: &mut TopicState,
     subscription: &str,

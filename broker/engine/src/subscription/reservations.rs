@@ -15,7 +15,7 @@ use super::memory::{NO_ROOM, Shortage};
 use super::{Log, Subscription};
 use crate::context::Context;
 use crate::keys::{Key, SubscriptionKey};
-use crate::message::{AckedId, Refusal, TransactionalAck};
+use crate::message::{AckedId, Refusal, SubType, TransactionalAck};
 use crate::time::Now;
 
 /// Reservations of a topic; one of a batch counts for each 64 messages. Ending a transaction takes one turn.
@@ -179,7 +179,12 @@ pub(crate) fn reserve(
             },
         );
         let left = sub.unreserved(log.state, at).unwrap_or_default();
+        let was_held = sub.pending_acks.get(at).is_some();
         sub.release(at, left.is_empty(), Some(&left), &mut Released::default());
+        if was_held {
+            // The rest of an excerpt's entry waits for the end: its next holder could acknowledge what an abort gives back.
+            sub.replay.remove(&at);
+        }
     }
     sub.unblock(cx, None);
     Ok(())
@@ -357,6 +362,20 @@ pub(crate) fn commit(
     sub.unblock(cx, None);
 }
 
+/// Has the entries dispatched again of which a committed transaction has taken only an excerpt.
+pub(crate) fn pass_on(sub: &mut Subscription, state: &TopicState, held: &Held) {
+    if sub.selection.is_none() || sub.sub_type() != SubType::Shared {
+        return;
+    }
+    for at in held.positions() {
+        let is_left =
+            at <= sub.read && !sub.acks(state).is_acked(at) && sub.unreserved(state, at).is_none();
+        if is_left && !sub.is_in_flight(at) {
+            sub.replay.insert(at);
+        }
+    }
+}
+
 /// Has the messages of an aborted transaction delivered again. `state` no longer has its reservations.
 pub(crate) fn give_back(sub: &mut Subscription, cx: &Context, state: &TopicState, held: &Held) {
     let is_due = |at: &Position| {
@@ -377,6 +396,7 @@ pub(crate) fn give_back(sub: &mut Subscription, cx: &Context, state: &TopicState
             sub.put_back(*at, pending.slot);
         } else if !sub.dispatcher.is_aside(*at) {
             sub.delayed.take(*at);
+            sub.selection.iter_mut().for_each(|it| it.unqueue(*at));
             sub.replay.insert(*at);
         }
         sub.uncounted.push(*at, reservation.redeliveries);

@@ -15,6 +15,8 @@ pub(crate) struct Waiting {
     pub(crate) delayed: u64,
     /// Entries that wait for a consumer: redeliveries, due ones, and those that the dispatcher has put aside.
     pub(crate) queued: u64,
+    /// Those of them that wait because no connected consumer selects them.
+    pub(crate) unselected: u64,
 }
 
 impl Waiting {
@@ -25,7 +27,12 @@ impl Waiting {
             return Waiting::default();
         };
         let replay = sub.replay.len() - sub.replay.range(..first).count();
-        let queued = replay + sub.delayed.due_from(first) + sub.dispatcher.aside_from(first);
+        let (selected, is_wanted) = sub
+            .selection
+            .as_ref()
+            .map_or((0, false), |it| it.backlog(first.before()));
+        let queued =
+            replay + selected + sub.delayed.due_from(first) + sub.dispatcher.aside_from(first);
         let mut delayed = 0;
         if !sub.delayed.is_empty() {
             let others = queued + sub.pending_acks.entries_from(first) + reserved(sub, state);
@@ -35,6 +42,7 @@ impl Waiting {
         Waiting {
             delayed,
             queued: queued as u64,
+            unselected: if is_wanted { 0 } else { selected as u64 },
         }
     }
 }

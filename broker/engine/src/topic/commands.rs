@@ -111,7 +111,7 @@ impl Topic {
                 ack,
                 request_id,
             } => {
-                let error = transactions::participant::ack(self, cx, sub, &ack);
+                let error = transactions::participant::ack(self, cx, sub, consumer, *ack);
                 self.respond_to_ack(cx, client, request_id, error);
             }
             ToTopic::Flow { client, permits } => {
@@ -134,7 +134,7 @@ impl Topic {
                 client,
                 request_id,
                 target,
-            } => cursor::seek(self, cx, request(client, request_id), target),
+            } => cursor::seek(self, cx, request(client, request_id), consumer, target),
             ToTopic::LastMessageId { client, request_id } => {
                 reads::last_message_id(self, cx, request(client, request_id))
             }

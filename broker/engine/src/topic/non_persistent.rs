@@ -20,8 +20,8 @@ use crate::keys::{ConsumerKey, ProducerKey};
 use crate::message::{Delivery, Publish, Receipt, ToSession};
 use crate::metadata::Rate;
 use crate::output::COPY_LIMIT;
-use crate::settings::Settings;
 use crate::subscription::content::{Content, Hashed, content};
+use crate::subscription::dispatch::Chosen;
 use crate::subscription::dispatcher::{Candidate, Choice};
 use crate::subscription::permits::Permits;
 use crate::subscription::replicator::dispatch::{Verdict, judge};
@@ -103,10 +103,7 @@ fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
         Content::Messages(messages) => messages,
         Content::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID, false),
     };
-    let (count, key_hash) = (messages.count, messages.key_hash);
-    let Some(permits) = Permits::finalize(count, &[]) else {
-        return;
-    };
+    let key_hash = messages.key_hash;
     let candidate = Candidate {
         position: ID,
         chunk: messages.chunk,
@@ -118,52 +115,89 @@ fn dispatch(topic: &mut Topic, cx: &mut Context, frame: &Frame, now: Now) {
         if !sub.dispatcher.wants(key_hash) || sub.replicates_to().is_some_and(stays) {
             continue;
         }
-        let chosen = choose(sub, &candidate, &cx.settings);
-        let chosen = chosen.filter(|consumer| sub.can_read(cx, *consumer, messages.batch));
-        let admitted = chosen.and_then(|index| {
-            let mut data = data.get_or_insert_with(|| entry_of(cx, frame)).clone();
-            let consumer = &sub.consumers[index];
-            let bytes = prepare(consumer, &mut data);
-            (cx.output.admit_at_once(consumer.outlet, bytes)).then_some((index, data))
-        });
-        let Some((consumer, data)) = admitted else {
-            sub.dropped.add(u64::from(count), now.ms);
-            cx.counters.messages_dropped += u64::from(count);
-            continue;
-        };
-        sub.dispatcher.sent(&candidate, consumer);
-        let mut permits = permits;
-        if let Some(replicator) = &mut sub.replicator {
-            replicator.count(count, data.len(), now);
-            permits = Permits::of_bytes(&data);
+        let mut open = Some(Vec::new());
+        while let Some(ack_set) = open
+            && let Some(permits) = Permits::finalize(messages.count, &ack_set)
+        {
+            let data = data.get_or_insert_with(|| entry_of(cx, frame)).clone();
+            let (count, batch) = (messages.count, messages.batch);
+            let chosen = Chosen {
+                data,
+                count,
+                sent_count: count,
+                batch,
+                permits,
+                ack_set,
+            };
+            open = deliver(sub, cx, &candidate, chosen, partition, now);
         }
-        let delivery = Delivery {
-            position: ID,
-            partition,
-            redelivery_count: 0,
-            ack_set: Vec::new(),
-            epoch: None,
-            permits: permits.get(),
-            data,
-        };
-        sub.deliver(cx, consumer, permits, permits.get(), delivery, now);
-        end_pass(sub);
     }
+}
+
+/// Delivers or drops an entry. Returns the ack set of what a selector has left for other consumers.
+fn deliver(
+    sub: &mut Subscription,
+    cx: &mut Context,
+    candidate: &Candidate,
+    mut chosen: Chosen,
+    partition: i32,
+    now: Now,
+) -> Option<Vec<i64>> {
+    let open = chosen.permits.get();
+    let readable =
+        choose(sub, cx, candidate, &mut chosen).filter(|it| sub.can_read(cx, *it, chosen.batch));
+    let admitted = readable.filter(|index| {
+        let consumer = &sub.consumers[*index];
+        cx.output
+            .admit_at_once(consumer.outlet, prepare(consumer, &mut chosen.data))
+    });
+    let Some(consumer) = admitted else {
+        let missed = sub.selection.as_mut().map_or(open, |it| it.missed(open));
+        if missed > 0 {
+            sub.dropped.add(missed.into(), now.ms);
+            cx.counters.messages_dropped += u64::from(missed);
+        }
+        return None;
+    };
+    sub.dispatcher.sent(candidate, consumer);
+    let (mut permits, mut count) = (chosen.permits, chosen.sent_count);
+    if let Some(replicator) = &mut sub.replicator {
+        replicator.count(count, chosen.data.len(), now);
+        permits = Permits::of_bytes(&chosen.data);
+        count = permits.get();
+    }
+    let delivery = Delivery {
+        position: ID,
+        partition,
+        redelivery_count: 0,
+        ack_set: chosen.ack_set,
+        epoch: None,
+        permits: permits.get(),
+        data: chosen.data,
+    };
+    sub.deliver(cx, consumer, permits, count, delivery, now);
+    end_pass(sub);
+    sub.selection
+        .as_mut()?
+        .sent_once(&sub.consumers[consumer], permits)
 }
 
 /// The dispatcher's choice, if that consumer can take the entry now.
 fn choose(
     sub: &mut Subscription,
+    cx: &mut Context,
     candidate: &Candidate,
-    settings: &Settings,
+    chosen: &mut Chosen,
 ) -> Option<ConsumerKey> {
-    if !sub.dispatcher.is_ready(&sub.consumers) {
-        return None;
-    }
-    match sub
-        .dispatcher
-        .choose(&mut sub.consumers, candidate, settings)
-    {
+    let (dispatcher, consumers) = (&mut sub.dispatcher, &mut sub.consumers);
+    let choice = match &mut sub.selection {
+        Some(selection) => selection.choose(cx, dispatcher, consumers, candidate, chosen)?,
+        None if dispatcher.is_ready(consumers) => {
+            dispatcher.choose(consumers, candidate, &cx.settings)
+        }
+        None => return None,
+    };
+    match choice {
         Choice::Send(consumer) => Some(consumer),
         Choice::Aside => {
             sub.dispatcher.forget(candidate.position);

@@ -6,6 +6,9 @@ pub(super) fn reason(cause: JobCause) -> &'static str {
     match cause {
         JobCause::LostDeliveries(..) => "lost-deliveries",
         JobCause::ExpiredEarly => "expired-early",
+        JobCause::SelectorIgnored => "selector-ignored",
+        JobCause::Unfiltered(_) => "unfiltered",
+        JobCause::Unselected(_) => "unselected",
     }
 }
 
@@ -16,6 +19,13 @@ pub(super) fn cause(cause: JobCause) -> String {
         ),
         JobCause::ExpiredEarly => {
             "delayed messages were discarded because their wait counts as their age".into()
+        }
+        JobCause::SelectorIgnored => "a selector is ignored, so consumers get any message".into(),
+        JobCause::Unfiltered(count) => format!(
+            "selectors could not be applied to {count} of its entries, which were delivered whole"
+        ),
+        JobCause::Unselected(count) => {
+            format!("no connected consumer selects {count} of its entries")
         }
     }
 }
@@ -28,5 +38,12 @@ pub(super) fn remedy(cause: JobCause) -> &'static str {
         JobCause::ExpiredEarly => {
             "with `--ttl-from-delivery-time` their age counts from their delivery time"
         }
+        JobCause::SelectorIgnored => {
+            "it needs the setting `entryFilterNames=jms`, and the property `jms.filtering=true`"
+        }
+        JobCause::Unfiltered(_) => {
+            "send encrypted messages without batching, and others in smaller batches"
+        }
+        JobCause::Unselected(_) => "start a consumer that selects them, or skip them",
     }
 }

@@ -495,14 +495,12 @@ impl StatsView {
             stats.delayed_memory.into(),
         );
         put("subscriptionProperties", texts(&stats.properties));
-        for name in [
-            "filterProcessedMsgCount",
-            "filterAcceptedMsgCount",
-            "filterRejectedMsgCount",
-            "filterRescheduledMsgCount",
-        ] {
-            put(name, 0.into());
-        }
+        let filtered = stats.filtered;
+        let processed = filtered.accepted + filtered.rejected + filtered.rescheduled;
+        put("filterProcessedMsgCount", processed.into());
+        put("filterAcceptedMsgCount", filtered.accepted.into());
+        put("filterRejectedMsgCount", filtered.rejected.into());
+        put("filterRescheduledMsgCount", filtered.rescheduled.into());
         policies::throttle(&stats.throttle, &mut put);
         if !self.persistent {
             put("msgDropRate", stats.drop_rate.into());

@@ -105,6 +105,7 @@ fn add(sum: &mut SubscriptionStats, each: &SubscriptionStats) {
     }
     sum.delayed += each.delayed;
     sum.delayed_memory += each.delayed_memory;
+    sum.filtered += each.filtered;
     sum.in_replay += each.in_replay;
     sum.unacked += each.unacked;
     sum.blocked |= each.blocked;

@@ -103,13 +103,13 @@ pub(super) fn auto_creation(_: &RuleSubject<'_>, value: &Value) -> Verdict {
     )))
 }
 
-/// Vela has no entry filters, so every name is unknown. An empty list is refused too.
+/// No filter is chosen by a policy, so every name is unknown. An empty list is refused too.
 pub(super) fn entry_filters(_: &RuleSubject<'_>, value: &Value) -> Verdict {
     let names = value["entryFilterNames"].as_str().unwrap_or_default();
     let first = names.split(',').map(str::trim).find(|it| !it.is_empty());
     Err(Invalid(match first {
         Some(name) => format!(
-            "Entry filter '{name}' not found: this broker has no entry filters, remove the policy"
+            "Entry filter '{name}' not found: remove the policy; the setting entryFilterNames=jms turns selectors on for all topics"
         ),
         None => "entryFilterNames names no entry filter: remove the policy instead".to_owned(),
     }))

@@ -325,7 +325,7 @@ policies! {
         .setting(|_| false.into());
     /// Plugins that filter entries.
     ENTRY_FILTERS = policy(Record(&[("entryFilterNames", Text, None)])).rule(rules::entry_filters)
-        .inert("there are no entry filters, so consumers get every message")
+        .inert("only the setting entryFilterNames chooses entry filters")
         .namespace(named("entryFilters")).topic(named("entryFilters"))
         .setting(|_| json!({ "entryFilterNames": "" }));
     /// The older form of [`DISPATCH_RATE`].

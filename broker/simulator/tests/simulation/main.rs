@@ -87,6 +87,7 @@ mod round_robin;
 mod runs;
 mod schemas;
 mod segments;
+mod selectors;
 mod shape;
 mod shards;
 mod sim;

@@ -13,6 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use vela_simulator::rng::{Rng, seeds};
 
 use self::producers::Producer;
+pub(crate) use self::producers::coordinate;
 use self::promises::Model;
 use self::site::Site;
 

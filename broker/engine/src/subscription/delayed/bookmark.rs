@@ -47,9 +47,11 @@ impl Bookmark {
         list(&mut sub.pending_acks.positions());
         list(&mut sub.replay.iter().copied());
         list(&mut sub.dispatcher.all_aside());
+        list(&mut sub.selection.iter().flat_map(|it| it.queued()));
         if let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) {
             list(&mut transactions.participant.reserved_entries(cursor));
         }
+        open.extend(sub.selection.iter().flat_map(|it| it.rejected()));
         open.sort();
         open.dedup();
         let read = open.get(OPEN_MAX).map_or(sub.read, |at| at.before());

@@ -4,17 +4,31 @@ use vela_log::Position;
 
 use super::{DispatchPass, Source};
 use crate::compaction::View;
+use crate::subscription::selection;
 
 impl DispatchPass<'_, '_> {
-    /// The next entry to dispatch. First entries that were put aside and can be delivered now; then redelivered and due
+    /// The next entry to dispatch. First entries that were put aside and can be delivered now; then redelivered, due and queued
     /// entries, in log order; then new entries.
     #[inline]
-    pub(super) fn next(&mut self) -> Option<(Position, Source)> {
+    pub(super) fn next<const SELECTS: bool>(&mut self) -> Option<(Position, Source)> {
         if let Some(position) = self.aside() {
             return Some((position, Source::Aside));
         }
         let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.dispatcher.reads_on();
         let due = if unblocks { self.due() } else { None };
+        let queued = if SELECTS && unblocks {
+            self.queued()
+        } else {
+            None
+        };
+        if let Some(queued) = queued
+            && due
+                .iter()
+                .chain(self.sub.replay.first())
+                .all(|it| queued < *it)
+        {
+            return Some((queued, Source::Queued));
+        }
         while let Some(position) = self.sub.replay.first().copied() {
             if due.is_some_and(|due| due < position) {
                 break;
@@ -26,6 +40,9 @@ impl DispatchPass<'_, '_> {
         }
         if let Some(due) = due {
             return Some((due, Source::Due));
+        }
+        if let Some(queued) = queued {
+            return Some((queued, Source::Queued));
         }
         if !unblocks || self.sub.delayed.holds_new() {
             return None;
@@ -79,6 +96,16 @@ impl DispatchPass<'_, '_> {
         None
     }
 
+    fn queued(&mut self) -> Option<Position> {
+        loop {
+            let position = selection::next(self.sub, self.log.state)?;
+            if !self.sub.acks(self.log.state).is_acked(position) {
+                return Some(position);
+            }
+            self.taken(position, Source::Queued);
+        }
+    }
+
     /// The first entry that was put aside and can be delivered now.
     fn aside(&mut self) -> Option<Position> {
         loop {
@@ -99,6 +126,11 @@ impl DispatchPass<'_, '_> {
             Source::Replay => {
                 self.sub.replay.remove(&position);
             }
+            Source::Queued => self
+                .sub
+                .selection
+                .iter_mut()
+                .for_each(|it| it.unqueue(position)),
             Source::Due => _ = self.sub.delayed.take(position),
             Source::New | Source::Compacted => self.sub.read = position,
         }

@@ -482,7 +482,7 @@ impl<'a> Diagnosis<'a> {
             }
             if filter.consumer.is_some() {
                 waits.extend(common.iter().chain(&open).cloned());
-                waits.extend(sub.poison_wait(&topic.state));
+                waits.extend(sub.job_waits(self.cx, &topic.state));
             }
             self.report(waits, filter.consumer.is_some(), || Subject {
                 consumer: Some(consumer.name.clone()),
@@ -495,7 +495,7 @@ impl<'a> Diagnosis<'a> {
                 common
                     .into_iter()
                     .chain(open)
-                    .chain(sub.poison_wait(&topic.state))
+                    .chain(sub.job_waits(self.cx, &topic.state))
                     .collect(),
                 !consumer_held && !is_topic_held && !filter.is_empty(),
                 named,

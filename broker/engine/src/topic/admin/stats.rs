@@ -67,6 +67,11 @@ pub(super) fn of_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSta
             ack_ranges: acks.ranges().len() as u64,
             delayed: waiting.delayed,
             in_replay: waiting.queued,
+            filtered: sub
+                .selection
+                .as_ref()
+                .map(|it| it.counts())
+                .unwrap_or_default(),
             delayed_memory: sub.delayed.memory() as u64,
             durable: sub.cursor.is_some(),
             replicated: replicated_subscriptions::is_replicated(&topic.state, sub),

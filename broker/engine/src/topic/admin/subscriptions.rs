@@ -9,6 +9,7 @@ use crate::keys::SubscriptionKey;
 use crate::subscription::content::stored_messages;
 use crate::subscription::{Subscription, roles};
 use crate::topic::consume::cursor::{self, Disconnect};
+use crate::topic::consume::selectors;
 use crate::topic::footprint::Size;
 use crate::topic::reads::{self, AdminRead, AfterSearch, AgeSearch, BacklogScan, LookAhead, Skip};
 use crate::topic::replication::cursors;
@@ -184,16 +185,14 @@ fn set_properties(
     key: SubscriptionKey,
     properties: &[(String, String)],
 ) {
-    let before = Size::of(topic, &topic.subs[key]);
-    let (subs, log) = topic.subscriptions(cx.commits);
-    if !subs[key].set_properties(log.commits, log.state, properties) {
+    if topic.subs[key].cursor.is_none() {
         let text = "a non-durable subscription has no properties";
         return cx.engine.answer(responder, Answer::NotAllowed(text.into()));
     }
-    topic
-        .footprint
-        .replace(before, Size::of(topic, &topic.subs[key]));
-    topic.answer_after_commit(cx, responder, Answer::Done);
+    match selectors::set_properties(topic, cx, key, properties) {
+        Ok(()) => topic.answer_after_commit(cx, responder, Answer::Done),
+        Err(text) => cx.engine.answer(responder, Answer::Conflict(text)),
+    }
 }
 
 fn busy(name: &str) -> Answer {

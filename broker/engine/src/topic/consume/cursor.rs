@@ -4,7 +4,7 @@ use vela_log::Position;
 use vela_proto::ServerError;
 
 use crate::admin::CursorTarget;
-use crate::keys::SubscriptionKey;
+use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::SeekTarget;
 use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::{Subscription, roles};
@@ -28,8 +28,16 @@ pub(crate) fn seek(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     request: ConsumerRequest,
-    target: SeekTarget,
+    consumer: ConsumerKey,
+    mut target: SeekTarget,
 ) {
+    let sub = &topic.subs[request.sub];
+    // The set may be about an excerpt. The client skips the earlier messages of that by itself.
+    if let (Some(selection), SeekTarget::Position(_, ack_set)) = (&sub.selection, &mut target)
+        && selection.cuts_for(&sub.consumers[consumer])
+    {
+        ack_set.clear();
+    }
     if !topic.is_persistent() {
         return topic.respond_after_commit(cx, request.done());
     }

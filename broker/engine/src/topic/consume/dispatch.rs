@@ -11,6 +11,7 @@ use crate::output_pool::Recipient;
 use crate::subscription::content::stored_batch_size;
 use crate::subscription::delayed::{self, Rule};
 use crate::subscription::{Log, Subscription, memory, recall, redeliveries, roles};
+use crate::time::Now;
 use crate::timers::{Timer, Timers, TopicTimer};
 use crate::topic::compaction::view_of;
 use crate::topic::produce::terminate;
@@ -43,6 +44,23 @@ fn set_delay_timer(
     if let Some(at) = at {
         timers.set(at, timer);
         limits.delayed_subscriptions += 1;
+    }
+}
+
+/// Has the delayed messages of a subscription looked at in time, or when memory is short.
+#[inline]
+fn plan_delayed(
+    sub: &mut Subscription,
+    key: (TopicKey, SubscriptionKey),
+    rule: &Rule,
+    now: Now,
+    timers: &mut Timers,
+    limits: &mut CoreLimits,
+) {
+    let deadline = sub.delayed.deadline(rule, now);
+    set_delay_timer(sub, key, deadline, timers, limits);
+    if sub.delayed.could_give_way(rule) {
+        limits.dispensable.insert(key);
     }
 }
 
@@ -79,7 +97,7 @@ impl Topic {
             return all.for_each(non_persistent::end_pass);
         }
         let (rule, now) = (self.delay_rule(cx), cx.now);
-        let (mut again, mut trims, mut releases) = (false, false, false);
+        let [mut again, mut trims, mut releases, mut selects] = [false; 4];
         let readable = self.readable();
         let state = self.state.change(&mut cx.commits.checkpoint);
         for (key, sub) in self.subs.iter_mut(roles::any) {
@@ -110,17 +128,17 @@ impl Topic {
             if let Some(throttle) = &mut sub.throttle {
                 again |= cx.limits.dispatch.end_pass(throttle, key, now);
             }
-            let deadline = sub.delayed.deadline(&rule, now);
-            set_delay_timer(sub, key, deadline, cx.timers, cx.limits);
-            if sub.delayed.could_give_way(&rule) {
-                cx.limits.dispensable.insert(key);
-            }
+            plan_delayed(sub, key, &rule, now, cx.timers, cx.limits);
             if sub.memory.is_stale() {
                 again |= memory::measure(sub, state, &cx.engine.account, &self.name);
                 set_memory_timer(sub, key, cx.timers, now.ms);
             }
             again |= done.again;
             trims |= done.trims;
+            selects |= sub.selection.is_some();
+        }
+        if selects {
+            super::selectors::acknowledge_rejected(self, cx);
         }
         if trims {
             self.trim(cx.commits, now);

@@ -3,6 +3,7 @@
 pub(super) mod cursor;
 mod dispatch;
 pub(super) mod failover;
+pub(super) mod selectors;
 pub(super) mod stats;
 
 use vela_base::invariant::{broken, subtract};
@@ -24,6 +25,7 @@ use crate::schema::request::SchemaQuery;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::dispatcher::Dispatcher;
 use crate::subscription::joining::Admission;
+use crate::subscription::selection::admission::Filters;
 use crate::subscription::{ORPHAN_MS, Subscription, properties, reservations, roles};
 use crate::timers::TopicTimer;
 
@@ -40,6 +42,17 @@ pub(crate) fn new_dispatcher(cx: &Context, open: &OpenConsumer) -> Result<Dispat
         );
         (ServerError::ConsumerAssignError, text)
     })
+}
+
+/// What a consumer brings to its subscription.
+fn parts_of(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    open: &OpenConsumer,
+) -> Result<(Dispatcher, Filters), OpenError> {
+    let dispatcher = new_dispatcher(cx.engine, open)?;
+    selectors::adopt(topic, cx, open)?;
+    Ok((dispatcher, selectors::admit(topic, cx, open)?))
 }
 
 /// Reports to its session a consumer that was closed without CLOSE_CONSUMER.
@@ -71,8 +84,8 @@ impl Topic {
             true => reading::admit(self, cx, &mut open),
             false => self.check_consumer_policies(cx, &open),
         };
-        let dispatcher = match checked.and_then(|()| new_dispatcher(cx.engine, &open)) {
-            Ok(dispatcher) => dispatcher,
+        let parts = match checked.and_then(|()| parts_of(self, cx, &open)) {
+            Ok(parts) => parts,
             Err(error) => return refuse(cx, open, error),
         };
         if let Some(query) = self.schema_query(&mut open) {
@@ -110,8 +123,8 @@ impl Topic {
         };
         let persistent = self.is_persistent();
         let sub = &mut self.subs[key];
-        match sub.admission(client, &open, &dispatcher, !persistent) {
-            Admission::Granted => self.join(cx, client, key, &open, dispatcher),
+        match sub.admission(client, &open, &parts.0, !persistent) {
+            Admission::Granted => self.join(cx, client, key, &open, parts),
             Admission::Refused(error, text) => refuse(cx, open, (error, text)),
             Admission::Unless(holder, error, text) => {
                 let (opening, error) = (Opening::Consumer(open), (error, text));
@@ -132,13 +145,14 @@ impl Topic {
         client: ClientRef,
         key: SubscriptionKey,
         open: &OpenConsumer,
-        dispatcher: Dispatcher,
+        (dispatcher, filters): (Dispatcher, Filters),
     ) {
         let persistent = self.is_persistent();
         let sub = &mut self.subs[key];
         // A cursor that other consumers use is not rolled back.
         let rolls_back = open.rollback_seconds > 0 && sub.consumers.is_empty() && persistent;
         let consumer = sub.join(client, open, dispatcher, cx.engine, cx.now);
+        filters.apply(sub, consumer, &self.state, &cx.engine.settings);
         if sub.consumers.len() == 1 {
             bookmark::resume(sub, &self.state);
         }
@@ -148,6 +162,9 @@ impl Topic {
         cx.clients
             .insert(client, self.key, Role::Consumer(key, consumer));
         cx.clients.pumps += usize::from(open.is_pump);
+        if self.subs[key].selection.is_some() {
+            self.charge_subscription(cx, key);
+        }
         self.configure_subscription(cx, key);
         failover::elect(self, cx, key, Some(client));
         terminate::consumer_joined(self, key);

@@ -1,10 +1,13 @@
 //! Counting the messages in a subscription's backlog, entry by entry.
 
 use vela_log::{Position, Read, ReadHint};
+use vela_selector::Filter;
 
 use crate::admin::{Answer, BacklogAnalysis};
+use crate::context::POLL_WORK;
 use crate::keys::SubscriptionKey;
 use crate::subscription::content::{Content, Hashed, NoMessage, content};
+use crate::subscription::selection::Selection;
 use crate::topic::{Topic, TopicContext};
 
 /// Entries that a scan reads before other topics have their turn.
@@ -40,14 +43,22 @@ impl BacklogScan {
 
     /// `None` = it waits for a block, or has marked the topic to continue in the next round.
     pub(crate) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
-        let Some(sub) = topic.subs.find(self.subscription) else {
+        let Some(sub) = topic.subs.find_mut(self.subscription) else {
             return Some(Answer::NoSubscription);
         };
-        let (acks, ledgers) = (sub.acks(&topic.state), &topic.state.ledgers);
-        let found = &mut self.found;
+        // A subscription has its selection only from its first consumer on.
+        let mut idle = match Filter::read(
+            &sub.properties(&topic.state),
+            cx.engine.settings.selectors_enabled,
+        ) {
+            Ok(filter) => Selection::new(filter),
+            Err(error) => return Some(Answer::Conflict(error.to_string())),
+        };
+        let (found, work_end) = (&mut self.found, cx.engine.work + POLL_WORK);
         for _ in 0..SCAN_PER_ROUND {
-            let next = acks
-                .next_unacked(ledgers, self.after)
+            let next = sub
+                .acks(&topic.state)
+                .next_unacked(&topic.state.ledgers, self.after)
                 .filter(|at| *at <= topic.confirmed);
             let Some(at) =
                 next.filter(|_| found.entries < self.entries_max && cx.now.ms < self.deadline_ms)
@@ -63,12 +74,28 @@ impl BacklogScan {
                 }
             };
             match content(&data, Hashed::Nothing) {
-                Content::Messages(messages) => found.messages += u64::from(messages.count),
+                Content::Messages(messages) => {
+                    let each = sub
+                        .selection
+                        .as_deref_mut()
+                        .unwrap_or(&mut idle)
+                        .preview(cx.engine, &data, &messages);
+                    found.messages += u64::from(messages.count);
+                    found.filtered_messages += each;
+                    *match (each.accepted, each.rescheduled) {
+                        (0, 0) => &mut found.filtered_entries.rejected,
+                        (0, _) => &mut found.filtered_entries.rescheduled,
+                        _ => &mut found.filtered_entries.accepted,
+                    } += 1;
+                }
                 Content::Hidden(why) => found.markers += u64::from(why == NoMessage::Marker),
             }
             found.entries += 1;
             found.range = Some((found.range.map_or(at, |(first, _)| first), at));
             self.after = at;
+            if cx.engine.work >= work_end {
+                break;
+            }
         }
         topic.mark_dirty(cx.dirty);
         None

@@ -13,8 +13,9 @@ use crate::admin::Answer;
 use crate::admin::transactions::{
     JoinedTransaction, TopicTransactions, TransactionAnswer, TransactionRequest, coordinator_topic,
 };
-use crate::keys::{ProducerKey, SubscriptionKey};
+use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey};
 use crate::message::{NamedTransaction, Refusal, TransactionalAck};
+use crate::subscription::selection::excerpts::Mapping;
 use crate::subscription::{reservations, roles};
 use crate::timers::TopicTimer;
 use crate::topic::ledgers::NOT_INDEXED;
@@ -227,7 +228,8 @@ pub(crate) fn ack(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
-    ack: &TransactionalAck,
+    consumer: ConsumerKey,
+    mut ack: TransactionalAck,
 ) -> Option<Refusal> {
     cx.engine.counters.acks += ack.ids.len() as u64;
     if !is_open(topic, ack.txn) {
@@ -236,13 +238,19 @@ pub(crate) fn ack(
     if is_foreign(topic, ack.txn, ack.role.as_deref()) {
         return Some(FOREIGN);
     }
+    let (subs, mut log) = topic.subscriptions(cx.commits);
+    if let Err(refusal) =
+        Mapping::new(&mut subs[key], cx.engine, &mut log, consumer).transactional(&mut ack.ids)
+    {
+        return Some(refusal);
+    }
     let sets = ack.ids.iter().map(|(id, _)| size_of_val(&*id.ack_set));
     let bytes = ack.ids.len() * Participant::RESERVATION_BYTES + sets.sum::<usize>();
     if let Err(refusal) = admit(topic, cx, bytes) {
         return Some(refusal);
     }
     let (subs, mut log) = topic.subscriptions(cx.commits);
-    let refusal = reservations::reserve(&mut subs[key], key, cx.engine, &mut log, ack).err();
+    let refusal = reservations::reserve(&mut subs[key], key, cx.engine, &mut log, &ack).err();
     recharge(topic, &cx.engine.account);
     topic.mark_dirty(cx.dirty);
     topic.count_unacked(cx, key);
@@ -271,7 +279,9 @@ pub(super) fn finish(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, d
     }
     change(topic, cx, &Change::Ended { txn, decision });
     for (key, held) in &held {
-        if decision != Decision::Committed {
+        if decision == Decision::Committed {
+            reservations::pass_on(&mut topic.subs[*key], &topic.state, held);
+        } else {
             reservations::give_back(&mut topic.subs[*key], cx.engine, &topic.state, held);
         }
         topic.count_unacked(cx, *key);

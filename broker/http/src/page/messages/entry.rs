@@ -12,11 +12,13 @@ use std::borrow::Cow;
 use vela_codec::batch::BatchReader;
 use vela_codec::compress::decompress;
 use vela_codec::entry::Entry;
+use vela_codec::headers::Headers;
 use vela_codec::weight::decode_abridged;
 use vela_engine::name::TopicName;
 use vela_engine::schema::read_version;
 use vela_log::Position;
 use vela_proto::{CompressionType, MessageMetadata, SingleMessageMetadata};
+use vela_selector::{Budget, Selector};
 
 /// Largest payload that is decompressed. A larger one is listed as it is stored.
 const UNPACKED_MAX: usize = 16 << 20;
@@ -92,6 +94,7 @@ impl<'a> Unpacked<'a> {
             partition_key: entry.partition_key.clone(),
             partition_key_b64_encoded: entry.partition_key_b64_encoded,
             event_time: entry.event_time,
+            sequence_id: Some(entry.sequence_id),
             null_value: entry.null_value,
             ..SingleMessageMetadata::default()
         };
@@ -122,8 +125,15 @@ impl<'a> Unpacked<'a> {
         let all = batch.chain(self.batch().is_none().then(|| self.whole()));
         let in_time = self.time_ms.is_none_or(|time| query.includes_time(time));
         let only = query.id.and_then(|(_, index)| index);
+        let mut budget = Budget::default();
         all.enumerate().filter(move |(index, message)| {
-            in_time && only.is_none_or(|only| only == *index) && message.matches(query)
+            in_time
+                && only.is_none_or(|only| only == *index)
+                && message.matches(query)
+                && query
+                    .selector
+                    .as_ref()
+                    .is_none_or(|it| message.is_selected(it, &mut budget))
         })
     }
 
@@ -189,6 +199,19 @@ impl Message<'_> {
         query.key.as_ref().is_none_or(|key| self.has_key(key))
             && query.property.as_ref().is_none_or(has_property)
             && query.text.as_ref().is_none_or(has_text)
+    }
+
+    /// As in dispatch, a message is selected if its entry takes too many steps.
+    fn is_selected(&self, selector: &Selector, budget: &mut Budget) -> bool {
+        let (own, mut headers) = (&self.metadata, Headers::default());
+        headers.properties.extend(
+            own.properties
+                .iter()
+                .map(|it| (it.key.as_bytes(), it.value.as_bytes())),
+        );
+        headers.key = own.partition_key.as_deref().map(str::as_bytes);
+        (headers.event_time, headers.sequence_id) = (own.event_time(), own.sequence_id());
+        selector.matches(&headers, budget).unwrap_or(true)
     }
 
     /// A key that was given as bytes is stored in base64. It matches in either form.

@@ -4,6 +4,7 @@ use crate::given::Given;
 use crate::response::{self, ApiError};
 use serde_json::{Value, json};
 use vela_log::Position;
+use vela_selector::Selector;
 
 /// Bytes of each payload that a list has. The rest is cut off.
 const PREVIEW_BYTES: usize = 4 << 10;
@@ -52,6 +53,7 @@ pub(super) struct Query {
     pub(super) key: Option<String>,
     /// The name of a property, and its value if that matters.
     pub(super) property: Option<(String, Option<String>)>,
+    pub(super) selector: Option<Selector>,
     /// Occurs in the payload, as UTF-8.
     pub(super) text: Option<String>,
     /// Publish times in milliseconds since the Unix epoch: the first that matches, and the first that does not.
@@ -98,6 +100,8 @@ impl Query {
         Ok(Self {
             key: text("key")?,
             property: text("property")?.map(|name| (name, value)),
+            selector: Selector::parse(&text("selector")?.unwrap_or_default())
+                .map_err(|it| response::invalid(&format!("The search cannot begin: {it}")))?,
             text: text("text")?,
             from_ms: time("from")?,
             to_ms: time("to")?,

@@ -354,7 +354,7 @@ impl Check<'_> {
                 replicated = false, durable = name != READER;
             rates: drop_rate rate_out throughput_out redeliver_rate ack_rate chunk_rate expire_rate expired_lately;
             below: delayed delayed_memory in_replay blocked consumers throttle;
-            others: kind allow_out_of_order key_shared_mode properties messages_out bytes_out expired
+            others: kind filtered allow_out_of_order key_shared_mode properties messages_out bytes_out expired
                 last_expired_ms last_consumed_ms last_acked_ms last_flow_ms last_advanced_ms
         }
         assert_eq!(consumers.len(), own().count(), "{when}");

@@ -76,6 +76,7 @@ impl Run {
         let (plan, mut visits) = (self.site.plan, Vec::new());
         for log in self.site.logs() {
             let subscribe = CommandSubscribe {
+                subscription_properties: crate::selectors::selecting("noise IS NULL"),
                 sub_type: if plan.delays || self.rng.one_in(2) {
                     SubType::KeyShared
                 } else {

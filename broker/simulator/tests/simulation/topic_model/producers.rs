@@ -36,7 +36,7 @@ pub(super) fn ask(client: &mut Client, world: &mut World, command: &BaseCommand)
 }
 
 /// Runs a command of a transaction on a connection of its own.
-pub(super) fn coordinate(world: &mut World, command: &BaseCommand) -> BaseCommand {
+pub(crate) fn coordinate(world: &mut World, command: &BaseCommand) -> BaseCommand {
     let mut client = Client::connect(world, 0);
     let answer = ask(&mut client, world, command);
     assert_eq!(txn::error(&answer), None, "{answer:?}");
@@ -142,6 +142,9 @@ impl Producer {
                 sequence_id,
                 publish_time: it.published_ms,
                 partition_key: Some(it.key.to_string()),
+                properties: Vec::from_iter(
+                    it.is_noise.then(|| crate::selectors::pair("noise", "")),
+                ),
                 deliver_at_time: it.due_ms.map(u64::cast_signed),
                 schema_version: it.schema.as_ref().map(|it| self.versions[it].clone()),
                 uuid: is_chunk.then(|| id.to_string()),
@@ -226,6 +229,7 @@ impl Run {
         }
         let delay = rng.pick(&[500, 5000, DELAY_MAX_MS]).unwrap();
         it.due_ms = (plan.delays && rng.one_in(2)).then(|| it.sent_ms + rng.below(delay));
+        it.is_noise = plan.selects && it.bytes <= 100 && rng.one_in(3);
         it.schema = plan.has_schemas.then(|| schema(rng.below(3) as usize));
         it
     }

@@ -11,6 +11,8 @@ pub(super) struct Message {
     pub(super) key: u16,
     /// It has no value, and deletes its key.
     pub(super) deletes: bool,
+    /// The workers' selector rejects it.
+    pub(super) is_noise: bool,
     /// By the region's clock, and by the producer's.
     pub(super) sent_ms: u64,
     pub(super) published_ms: u64,
@@ -184,6 +186,10 @@ impl Model {
         // One that comes again may have had its turn before a delayed one was due.
         self.check_order(got, |id| is_plain(id) && !state.delivered.contains(&id));
         for &id in got {
+            assert!(
+                !self.messages[id].is_noise,
+                "a rejected message comes: {id}"
+            );
             assert!(is_due(id), "a message comes early: {id}");
             assert!(
                 !state.acknowledged.here.contains(&id),
@@ -193,7 +199,7 @@ impl Model {
         if self.evicting != Some(region) {
             for id in state.stored.here.difference(&self.consumed) {
                 assert!(
-                    got.contains(id) || !is_due(*id),
+                    got.contains(id) || !is_due(*id) || self.messages[*id].is_noise,
                     "a message has left the backlog unread: {id} in {region}"
                 );
             }

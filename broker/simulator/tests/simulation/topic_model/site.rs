@@ -34,6 +34,7 @@ pub(super) struct Plan {
     pub(super) has_schemas: bool,
     pub(super) has_transactions: bool,
     pub(super) has_skew: bool,
+    pub(super) selects: bool,
 }
 
 pub(super) struct Site {
@@ -72,6 +73,7 @@ impl Site {
             has_schemas: rng.one_in(2),
             has_transactions: rng.one_in(2),
             has_skew: rng.one_in(2),
+            selects: rng.one_in(2),
         };
         println!("{plan:?}");
         let mut config = crate::merging::config();
@@ -79,6 +81,7 @@ impl Site {
         config.shard.extents = rng.range(20, 200) as usize;
         let settings = &mut config.settings;
         settings.keep_alive_interval_seconds = 0;
+        settings.selectors_enabled = plan.selects;
         settings.delayed_delivery_max_entries_in_memory = rng.pick(&[1, 3, 1000]).unwrap();
         settings.is_delayed_delivery_deliver_at_time_strict = true;
         settings.managed_ledger_max_entries_per_ledger = rng.pick(&[20, 1000]).unwrap();

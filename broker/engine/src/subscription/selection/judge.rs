@@ -1,0 +1,172 @@
+//! Applies the filters of a subscription and its consumers to the messages of one entry.
+
+use std::borrow::Cow;
+
+use vela_codec::entry::Entry;
+use vela_codec::headers::Headers;
+use vela_selector::{Budget, Filter};
+
+use super::mask::Mask;
+use crate::keys::{FilterKey, Table};
+use crate::settings::Settings;
+use crate::subscription::ack::MAX_WORDS;
+
+/// Steps of selectors that count as the work of dispatching one entry.
+const STEPS_OF_AN_ENTRY: usize = 32;
+
+/// The consumers with equal filters.
+#[derive(Default)]
+struct Group {
+    filter: Filter,
+    consumers: usize,
+    matches: Mask,
+}
+
+/// The filters, and their verdicts on the last entry.
+#[derive(Default)]
+pub(super) struct Judge {
+    own: Filter,
+    groups: Table<FilterKey, Group>,
+    /// The messages that a group matches, or that stay for a later consumer.
+    kept: Mask,
+}
+
+impl Judge {
+    pub(super) fn set_own(&mut self, own: Filter) {
+        self.own = own;
+    }
+
+    pub(super) fn own(&self) -> &Filter {
+        &self.own
+    }
+
+    pub(super) fn find(&self, filter: &Filter) -> Option<FilterKey> {
+        self.groups
+            .iter()
+            .find(|it| it.1.filter == *filter)
+            .map(|it| it.0)
+    }
+
+    pub(super) fn groups(&self) -> usize {
+        self.groups.len()
+    }
+
+    /// Adds a consumer, and returns its group.
+    pub(super) fn join(&mut self, filter: Filter) -> FilterKey {
+        let group = self.find(&filter).unwrap_or_else(|| {
+            self.groups.insert(Group {
+                filter,
+                ..Group::default()
+            })
+        });
+        self.groups[group].consumers += 1;
+        group
+    }
+
+    /// Removes a consumer. True if it was the last of its group.
+    pub(super) fn leave(&mut self, group: FilterKey) -> bool {
+        self.groups[group].consumers -= 1;
+        self.groups[group].consumers == 0 && self.groups.remove(group).is_some()
+    }
+
+    /// Whether a group gets excerpts of batches.
+    pub(super) fn cuts(&self, group: FilterKey) -> bool {
+        let filter = &self.groups[group].filter;
+        !filter.is_jms() && (filter.selects() || self.own.selects())
+    }
+
+    pub(super) fn selects(&self) -> bool {
+        self.own.selects() || self.groups.iter().any(|it| it.1.filter.selects())
+    }
+
+    pub(super) fn matches(&self, group: FilterKey) -> &Mask {
+        &self.groups[group].matches
+    }
+
+    pub(super) fn kept(&self) -> &Mask {
+        &self.kept
+    }
+
+    /// The number of `open` messages that some group matches.
+    pub(super) fn wanted(&self, open: &Mask) -> u32 {
+        let of_word = |(index, open): (usize, &i64)| {
+            let words = self
+                .groups
+                .iter()
+                .filter_map(|it| it.1.matches.words().get(index));
+            (words.fold(0, |all, it| all | it) & open).count_ones()
+        };
+        open.words().iter().enumerate().map(of_word).sum()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let groups = self
+            .groups
+            .iter()
+            .map(|it| it.1.filter.bytes() + 8 * MAX_WORDS);
+        self.own.bytes() + groups.sum::<usize>() + self.groups.len() * size_of::<Group>()
+    }
+
+    /// Judges an entry for all groups, or `only` one, and adds to the turn's `work`. Returns the unpacked batch, which is
+    /// empty for a single message. `None` if the entry cannot be opened, or takes too many steps.
+    pub(super) fn examine<'a>(
+        &mut self,
+        data: &'a [u8],
+        batch: Option<u32>,
+        only: Option<FilterKey>,
+        settings: &Settings,
+        work: &mut usize,
+    ) -> Option<Cow<'a, [u8]>> {
+        let entry = Entry::parse(data).ok()?;
+        let size = Some(batch.unwrap_or(1)).filter(|it| *it as usize <= 64 * MAX_WORDS)?;
+        self.kept.clear(size);
+        self.groups
+            .iter_mut()
+            .for_each(|it| it.1.matches.clear(size));
+        // An excerpt is not compressed, and has to fit into a frame.
+        let room = (settings.max_message_size as usize).saturating_sub(entry.metadata?.len());
+        let payload = match batch {
+            Some(_) => entry.unpack_batch(room)?.0,
+            None => Cow::default(),
+        };
+        let (mut message, mut budget, mut rest) =
+            (Headers::default(), Budget::default(), &*payload);
+        let is_judged = (0..size).try_for_each(|index| {
+            match batch {
+                Some(_) => rest = message.read_batched(rest)?,
+                None => message.read_entry(&entry)?,
+            }
+            self.judge(&message, index, only, &mut budget)
+        });
+        *work += (budget.used() + self.groups.len()) / STEPS_OF_AN_ENTRY + (payload.len() >> 10);
+        is_judged.map(|()| payload)
+    }
+
+    fn judge(
+        &mut self,
+        message: &Headers<'_>,
+        index: u32,
+        only: Option<FilterKey>,
+        budget: &mut Budget,
+    ) -> Option<()> {
+        if !self.own.matches(message, budget)? {
+            return Some(());
+        }
+        let mut is_kept = self.groups.is_empty();
+        for (_, group) in self
+            .groups
+            .iter_mut()
+            .filter(|it| only.is_none_or(|only| it.0 == only))
+        {
+            let matches = group.filter.matches(message, budget)?;
+            if matches {
+                group.matches.insert(index);
+            }
+            is_kept |= matches || !group.filter.drops();
+        }
+        if is_kept {
+            self.kept.insert(index);
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,121 @@
+//! Sets of the messages in one entry, laid out as ack sets.
+
+#[derive(Clone, Default, Debug)]
+pub(super) struct Mask {
+    words: Vec<i64>,
+    /// The messages in the entry. No bit beyond them is set.
+    size: u32,
+}
+
+fn has(words: &[i64], index: u32) -> bool {
+    words
+        .get(index as usize / 64)
+        .is_some_and(|word| word >> (index % 64) & 1 == 1)
+}
+
+impl Mask {
+    /// Makes it the empty set of an entry with so many messages.
+    pub(super) fn clear(&mut self, size: u32) {
+        self.words.clear();
+        self.words.resize(size.div_ceil(64) as usize, 0);
+        self.size = size;
+    }
+
+    /// Makes it the messages that the ack set of a delivery leaves open: all, if that is empty.
+    pub(super) fn open(&mut self, size: u32, ack_set: &[i64]) {
+        self.clear(size);
+        (0..size)
+            .filter(|it| ack_set.is_empty() || has(ack_set, *it))
+            .for_each(|it| self.insert(it));
+    }
+
+    pub(super) fn insert(&mut self, index: u32) {
+        if let Some(word) = self.words.get_mut(index as usize / 64) {
+            *word |= 1 << (index % 64);
+        }
+    }
+
+    pub(super) fn size(&self) -> u32 {
+        self.size
+    }
+
+    pub(super) fn words(&self) -> &[i64] {
+        &self.words
+    }
+
+    pub(super) fn len(&self) -> u32 {
+        self.common(&self.words)
+    }
+
+    pub(super) fn is_all(&self) -> bool {
+        self.len() == self.size
+    }
+
+    /// The number of its messages that the other set has too.
+    pub(super) fn common(&self, other: &[i64]) -> u32 {
+        self.words
+            .iter()
+            .zip(other)
+            .map(|(a, b)| (a & b).count_ones())
+            .sum()
+    }
+
+    pub(super) fn without(&self, other: &Mask) -> Vec<i64> {
+        self.words
+            .iter()
+            .zip(&other.words)
+            .map(|(a, b)| a & !b)
+            .collect()
+    }
+
+    pub(super) fn bits(&self) -> impl Iterator<Item = bool> {
+        (0..self.size).map(|it| has(&self.words, it))
+    }
+
+    fn of(size: u32, bits: impl Iterator<Item = bool>) -> Self {
+        let mut mask = Mask::default();
+        mask.clear(size);
+        (0..)
+            .zip(bits)
+            .filter(|it| it.1)
+            .for_each(|it| mask.insert(it.0));
+        mask
+    }
+
+    /// The ack set with which an excerpt of these messages is delivered.
+    pub(super) fn narrow(&self, open: &Mask) -> Vec<i64> {
+        let set = Mask::of(
+            self.len(),
+            self.bits()
+                .zip(open.bits())
+                .filter(|it| it.0)
+                .map(|it| it.1),
+        );
+        if set.is_all() { Vec::new() } else { set.words }
+    }
+
+    /// What an acknowledgment of that excerpt leaves open of the entry.
+    pub(super) fn widen(&self, ack_set: &[i64]) -> Vec<i64> {
+        let mut left = (0..).map(|it| has(ack_set, it));
+        Mask::of(
+            self.size,
+            self.bits()
+                .map(|is_own| !is_own || left.next() == Some(true)),
+        )
+        .words
+    }
+
+    /// The ack set that acknowledges those of these messages that are not `kept`.
+    pub(super) fn rejecting(&self, kept: &Mask) -> Vec<i64> {
+        if self.is_all() && kept.len() == 0 {
+            return Vec::new();
+        }
+        Mask::of(
+            self.size,
+            self.bits()
+                .zip(kept.bits())
+                .map(|(is_own, is_kept)| !is_own || is_kept),
+        )
+        .words
+    }
+}

@@ -1,0 +1,114 @@
+//! A topic's part in selectors: it admits them, and acknowledges what they reject.
+
+use vela_base::invariant::invariant;
+use vela_proto::ServerError;
+use vela_selector::Filter;
+
+use crate::cost;
+use crate::keys::SubscriptionKey;
+use crate::message::OpenConsumer;
+use crate::subscription::selection::admission::{self, Filters};
+use crate::subscription::{properties, roles};
+use crate::topic::clients::OpenError;
+use crate::topic::footprint::Size;
+use crate::topic::replicated_subscriptions::{Consumption, is_replicated};
+use crate::topic::{Topic, TopicContext};
+
+pub(super) fn admit(
+    topic: &Topic,
+    cx: &TopicContext<'_>,
+    open: &OpenConsumer,
+) -> Result<Filters, OpenError> {
+    let sub = topic
+        .sub_names
+        .get(&open.subscription)
+        .map(|key| &topic.subs[*key]);
+    let filters = Filters::check(sub, &topic.state, open, &cx.engine.settings).map_err(|why| {
+        (
+            ServerError::NotAllowedError,
+            format!(
+                "Subscription '{}' of {}: {why}",
+                open.subscription, open.topic
+            ),
+        )
+    })?;
+    if filters.bytes() > 0 {
+        Size::properties(filters.bytes() as u64)
+            .admit(&cx.engine.account, &topic.name)
+            .map_err(cost::refusal)?;
+    }
+    Ok(filters)
+}
+
+/// Another region creates a replicated subscription without its properties. It takes those of its first consumer that names a selector.
+pub(super) fn adopt(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    open: &OpenConsumer,
+) -> Result<(), OpenError> {
+    if Filter::read(&open.properties, cx.engine.settings.selectors_enabled)
+        .is_ok_and(|it| it.selects())
+        && let Some(&key) = topic.sub_names.get(&open.subscription)
+        && is_replicated(&topic.state, &topic.subs[key])
+        && topic.subs[key].properties(&topic.state).is_empty()
+        && properties::replaced_bytes(&topic.state, &open.subscription) == 0
+    {
+        Size::properties(cost::pairs(&open.properties))
+            .admit(&cx.engine.account, &topic.name)
+            .map_err(cost::refusal)?;
+        set_properties(topic, cx, key, &open.properties)
+            .map_err(|why| (ServerError::NotAllowedError, why))?;
+    }
+    Ok(())
+}
+
+/// Replaces the properties of a durable subscription, and with them its selector.
+pub(crate) fn set_properties(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    new: &[(String, String)],
+) -> Result<(), String> {
+    let before = Size::of(topic, &topic.subs[key]);
+    let (subs, log) = topic.subscriptions(cx.commits);
+    admission::change(&mut subs[key], log.state, new, &cx.engine.settings)?;
+    properties::replace(log.commits, log.state, &subs[key].name, new);
+    topic
+        .footprint
+        .replace(before, Size::of(topic, &topic.subs[key]));
+    topic.charge_subscription(cx, key);
+    topic.mark_dirty(cx.dirty);
+    Ok(())
+}
+
+/// The selector acts for the consumers, so other regions learn of this as of an ACK.
+#[inline(never)]
+pub(super) fn acknowledge_rejected(topic: &mut Topic, cx: &mut TopicContext<'_>) {
+    for key in topic.subs.keys(roles::visible) {
+        let ids = topic.subs[key]
+            .selection
+            .as_mut()
+            .map(|it| it.take_rejected());
+        let Some(ids) = ids.filter(|it| !it.is_empty()) else {
+            continue;
+        };
+        let consumption = Consumption::begin(topic, cx, key, false);
+        let (subs, mut log) = topic.subscriptions(cx.commits);
+        let done = subs[key].ack_rejected(cx.engine, &mut log, &ids, cx.now);
+        invariant!(
+            done.refusal.is_none(),
+            "rejected messages are not acknowledged: {:?}",
+            done.refusal
+        );
+        topic.count_unacked(cx, key);
+        if let Some(it) = consumption {
+            it.end(topic, cx, ids.iter().map(|id| id.position));
+        }
+        if done.trims {
+            topic.trim(cx.commits, cx.now);
+        }
+        if done.unblocks || topic.has_ended {
+            topic.mark_dirty(cx.dirty);
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Selectors: each consumer gets exactly its messages, and no other message is lost.
+
+mod runs;
+
+use std::ops::Range;
+
+use vela_codec::batch::{BatchReader, BatchWriter};
+use vela_engine::admin::{SubscriptionRequest, TopicRequest};
+use vela_proto::command_subscribe::SubType;
+use vela_proto::{CommandSubscribe, KeyValue, MessageMetadata, ServerError, SingleMessageMetadata};
+use vela_simulator::World;
+use vela_simulator::client::{Client, Got, say};
+
+const TOPIC: &str = "persistent://public/default/selected";
+
+pub(crate) fn pair(key: &str, value: impl ToString) -> KeyValue {
+    KeyValue {
+        key: key.into(),
+        value: value.to_string(),
+    }
+}
+
+pub(crate) fn selecting(selector: &str) -> Vec<KeyValue> {
+    vec![pair("jms.filtering", true), pair("jms.selector", selector)]
+}
+
+fn world() -> World {
+    World::with_settings(|it| (it.selectors_enabled, it.keep_alive_interval_seconds) = (true, 0))
+}
+
+/// One entry. Each message has its number as its payload, and as the property `n`.
+fn entry(numbers: Range<u32>) -> (MessageMetadata, Vec<u8>) {
+    let mut metadata = MessageMetadata {
+        partition_key: Some(numbers.start.to_string()),
+        ..Default::default()
+    };
+    if numbers.len() == 1 {
+        metadata.properties.push(pair("n", numbers.start));
+        return (metadata, numbers.start.to_string().into());
+    }
+    metadata.num_messages_in_batch = Some(numbers.len() as i32);
+    let mut batch = BatchWriter::new(usize::MAX, usize::MAX);
+    for n in numbers {
+        let own = SingleMessageMetadata {
+            properties: vec![pair("n", n)],
+            ..Default::default()
+        };
+        batch.push(own, n.to_string().as_bytes()).unwrap();
+    }
+    (metadata, batch.finish().into())
+}
+
+fn publish(
+    world: &mut World,
+    topic: &str,
+    entries: impl IntoIterator<Item = (MessageMetadata, Vec<u8>)>,
+) {
+    let mut producer = Client::producing(world, 0, topic);
+    for (metadata, payload) in entries {
+        producer.send_metadata(world, metadata, &payload);
+        producer.receipt(world);
+    }
+    world.cut(producer.peer);
+}
+
+/// The batch indexes and numbers of the messages that a client hands out. They are what the delivery costs.
+fn numbers(got: &Got) -> Vec<(usize, u32)> {
+    let payloads = match got.batch {
+        Some(count) => {
+            Vec::from_iter(BatchReader::new(&got.payload, count).map(|it| it.unwrap().payload))
+        }
+        None => vec![&got.payload[..]],
+    };
+    let is_open = |index: usize| {
+        got.ack_set.is_empty()
+            || got
+                .ack_set
+                .get(index / 64)
+                .is_some_and(|it| it >> (index % 64) & 1 == 1)
+    };
+    let all = payloads
+        .iter()
+        .map(|it| str::from_utf8(it).unwrap().parse().unwrap());
+    let open = Vec::from_iter(all.enumerate().filter(|it| is_open(it.0)));
+    assert_eq!(got.permits, Some(open.len() as u32));
+    open
+}
+
+fn subscribe(topic: &str, selector: &str) -> CommandSubscribe {
+    CommandSubscribe {
+        metadata: selecting(selector),
+        ..say::subscribe(topic, "s", true, 1, 1)
+    }
+}
+
+fn join(world: &mut World, subscribe: CommandSubscribe) -> Client {
+    let mut client = Client::connect(world, 0);
+    client.subscribe_with(world, subscribe);
+    client.flow(world, 1, 100_000);
+    world.run_until_idle();
+    client
+}
+
+fn received(world: &mut World, client: &mut Client) -> Vec<u32> {
+    world.pass(100, 1);
+    Vec::from_iter(
+        client
+            .messages(world)
+            .iter()
+            .flat_map(numbers)
+            .map(|it| it.1),
+    )
+}
+
+#[test]
+fn waiting_messages_are_judged_once_for_each_new_selector_and_never_at_rest() {
+    let world = &mut world();
+    let mut first = join(world, subscribe(TOPIC, "n = 0"));
+    publish(world, TOPIC, (0..500).map(|n| entry(n..n + 1)));
+    world.pass(60_000, 1000);
+    let judged = |world: &mut World| world.stats(TOPIC).subscriptions["s"].filtered.rescheduled;
+    assert_eq!((received(world, &mut first), judged(world)), (vec![0], 499));
+    let mut second = join(world, subscribe(TOPIC, "n = 499"));
+    assert_eq!(received(world, &mut second), [499]);
+    join(world, subscribe(TOPIC, "n = 499"));
+    first.say(world, &say::redeliver(1, Vec::new(), None));
+    assert_eq!(
+        (received(world, &mut first), judged(world)),
+        (vec![0], 499 + 498)
+    );
+}
+
+#[test]
+fn a_batch_that_cannot_be_opened_is_delivered() {
+    let world = &mut world();
+    let mut client = join(
+        world,
+        CommandSubscribe {
+            subscription_properties: selecting("FALSE"),
+            ..subscribe(TOPIC, "")
+        },
+    );
+    let mut entries = [(); 5].map(|()| entry(0..3));
+    entries[1].0.encryption_keys.push(Default::default());
+    entries[2].0.compression = Some(vela_proto::CompressionType::Zstd as i32);
+    entries[3].0.num_messages_in_batch = Some(4);
+    entries[4].0.num_messages_in_batch = Some(70_000);
+    publish(world, TOPIC, entries);
+    assert_eq!(
+        Vec::from_iter(client.messages(world).iter().map(|it| it.entry)),
+        [1, 2, 3, 4]
+    );
+    assert_eq!(world.stats(TOPIC).subscriptions["s"].backlog, 4);
+}
+
+#[test]
+fn a_jms_consumer_gets_a_mixed_batch_whole() {
+    let world = &mut world();
+    let mut command = subscribe(TOPIC, "n = '1'");
+    command.metadata.push(pair("jms.destination.type", "queue"));
+    let mut client = join(world, command);
+    publish(world, TOPIC, [entry(0..3), entry(3..6)]);
+    assert_eq!(received(world, &mut client), [0, 1, 2]);
+}
+
+#[test]
+fn a_non_persistent_batch_is_divided_between_its_consumers() {
+    let (world, topic) = (&mut world(), &format!("non-{TOPIC}"));
+    let mut clients = ["n < 2", "n BETWEEN 1 AND 3"].map(|it| join(world, subscribe(topic, it)));
+    publish(world, topic, [entry(0..6), entry(6..7)]);
+    assert_eq!(
+        clients.each_mut().map(|it| received(world, it)),
+        [[0, 1], [2, 3]]
+    );
+}
+
+#[test]
+fn a_new_selector_of_the_subscription_applies_to_what_waits() {
+    let world = &mut world();
+    join(world, subscribe(TOPIC, "FALSE"));
+    publish(world, TOPIC, [entry(0..3), entry(3..6)]);
+    let properties = selecting("n > 3").into_iter().map(|it| (it.key, it.value));
+    let request = SubscriptionRequest::SetProperties(properties.collect());
+    world.expect_done(
+        TOPIC,
+        TopicRequest::Subscription {
+            name: "s".into(),
+            request,
+        },
+    );
+    assert_eq!(world.stats(TOPIC).subscriptions["s"].backlog, 1);
+    let mut client = join(world, subscribe(TOPIC, ""));
+    assert_eq!(received(world, &mut client), [4, 5]);
+}
+
+#[test]
+fn a_selector_that_cannot_be_served_is_refused() {
+    let world = &mut world();
+    let assert_refused = |world: &mut World, command, why| {
+        let mut client = Client::connect(world, 0);
+        client.send_subscribe(world, command);
+        let (code, text) = client.error(world, 1);
+        assert!(
+            code == ServerError::NotAllowedError && text.contains(why),
+            "{text}"
+        );
+    };
+    let of_type = |it: SubType| CommandSubscribe {
+        sub_type: it as i32,
+        ..subscribe(TOPIC, "n < 0")
+    };
+    assert_refused(world, subscribe(TOPIC, "n = = 1"), "character 5");
+    assert_refused(
+        world,
+        CommandSubscribe {
+            subscription_properties: selecting("n ="),
+            ..subscribe(TOPIC, "")
+        },
+        "character 4",
+    );
+    assert_refused(world, of_type(SubType::KeyShared), "order");
+    assert_refused(
+        world,
+        CommandSubscribe {
+            read_compacted: Some(true),
+            ..of_type(SubType::Exclusive)
+        },
+        "readCompacted",
+    );
+    assert!(world.stats(TOPIC).subscriptions.is_empty());
+    (0..257).for_each(|n| _ = join(world, subscribe(TOPIC, &format!("n = {}", n % 256))));
+    assert_refused(world, of_type(SubType::Shared), "256");
+}
