@@ -45,6 +45,12 @@ def subscribe(topic: str, number: int = 1, **fields: object) -> bytes:
     return command_frame("SUBSCRIBE", topic=topic, consumer_id=number, request_id=number, **fields)
 
 
+def selecting(selector: str, action: str) -> list[dict[str, str]]:
+    """The metadata of a consumer that has the other messages dropped, or kept."""
+    pairs = {"jms.filtering": "true", "jms.selector": selector, "jms.selector.reject.action": action}
+    return [{"key": key, "value": value} for key, value in pairs.items()]
+
+
 def flow(permits: int, number: int = 1) -> bytes:
     return command_frame("FLOW", consumer_id=number, messagePermits=permits)
 

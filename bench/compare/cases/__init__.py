@@ -19,6 +19,7 @@ CASES = {
     "scrape": "a scrape of 100,000 topics, and publish latency beside it",
     "overload": "memory and latency under floods and abuse",
     "idle-topics": "a million topics in 512 MiB: the start, idle CPU, a first publish, a scrape",
+    "selectors": "the CPU time of selectors, beside delivering everything, and at rest",
     "holes": "30 million holes in acknowledgments in 128 MiB",
     "limited-backlog": "a backlog of 100 million messages in 128 MiB",
     "scheduled": "100 million scheduled messages in 256 MiB: lateness, CPU time beside Pulsar, reads",

@@ -14,6 +14,7 @@ from harness.broker import BrokerProcess
 from rawpulsar import wire
 from rawpulsar.frames import base_command, entry_bytes, frame
 
+from ..pipeline import selecting
 from ..processes import Unable, require
 from .draw import WEEK, Application
 from .link import CHUNK, Arrivals, Link, Pace, acknowledgment, permits
@@ -205,8 +206,9 @@ class Clients:
 
     async def _attach(self, broker: BrokerProcess, topics: list[Topic], names: list[str], is_durable: bool) -> Link | None:
         kind = self.application.subscription_type if is_durable else "Exclusive"
+        metadata = selecting("JMSTimestamp > 0", self.application.selector) if self.application.selector else []
         options = [wire.encode("CommandSubscribe", {"subscription": name, "subType": kind, "durable": is_durable,
-                                                    "initialPosition": "Earliest"}) for name in names]
+                                                    "initialPosition": "Earliest", "metadata": metadata}) for name in names]
         wanted = [(topic, more) for topic in topics for more in options]
         link, refused = await self._open(broker, {number: opening("SUBSCRIBE", topic, number, more)
                                                   for number, (topic, more) in enumerate(wanted)})
@@ -291,7 +293,7 @@ class Clients:
             for number, positions in arrivals.items():
                 producer = producers[number]
                 producer.unconfirmed -= len(positions)
-                if self.application.delay_seconds != WEEK:
+                if self.application.delay_seconds != WEEK and not self.application.selector:
                     producer.topic.owed.update(positions)
                 elif not producer.unconfirmed:
                     producer.topic.owed.add(positions[-1])
@@ -303,10 +305,10 @@ class Clients:
 
     @functools.cached_property
     def _entries(self) -> tuple[bytes, bytes]:
-        """A producer's last entry, which has no delay, and its others."""
+        """A producer's last entry, which has no delay and is selected, and its others."""
         it = self.application
         payload, due = os.urandom(it.size), int((time.time() + it.delay_seconds) * 1000) if it.delay_seconds else None
-        return entry_bytes(payload, "none"), entry_bytes(payload, "none", deliver_at_time=due)
+        return entry_bytes(payload, "none", event_time=1), entry_bytes(payload, "none", deliver_at_time=due)
 
     def _frames(self, counts: dict[bytes, int]) -> Iterator[bytes]:
         """So many SENDs of each producer, by turns."""

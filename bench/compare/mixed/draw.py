@@ -43,6 +43,8 @@ class Application:
     #: Subscriptions whose consumers are away, and readers that give permits and never read their socket.
     absent: int = 0
     idle_readers: int = 0
+    #: Its subscriptions' consumers select only the last message of each producer, and "drop" or "keep" the others.
+    selector: str = ""
     permits: int = 1000
     #: Its consumers begin when all is published.
     catches_up: bool = False
@@ -198,6 +200,13 @@ def with_features(random: Random, it: Application, features: list[str], factor: 
     return with_consumers(random, it, used, factor) if it.subscriptions else it
 
 
+def with_selector(random: Random, it: Application) -> Application:
+    if not it.subscriptions or it.subscription_type == "Key_Shared" or it.readers or it.absent or random.random() < 0.5:
+        return it
+    # What is kept would fill a quota for good, and outgrow a retention.
+    return replace(it, selector="drop" if it.holding_quota or it.retention_mib else random.choice(["drop", "keep"]))
+
+
 def draw(seed: int) -> Installation:
     random = Random(seed)
     limit, factor = random.choice(list(LIMITS.items()))
@@ -210,5 +219,9 @@ def draw(seed: int) -> Installation:
     if "cluster" in features:
         applications = [replace(each, size=min(each.size, MOST_CLUSTER_BYTES * factor // each.entries)) for each in applications]
     brokers, cores = 1 + ("cluster" in features), 1 + ("cores" in features)
-    return Installation(seed, limit, frozenset(features), brokers, cores, brokers * random.choice([cores, 4]),
-                        2 if "sorting" in features else 30, tuple(with_features(random, each, features, factor) for each in applications))
+    shards = brokers * random.choice([cores, 4])
+    applications = [with_features(random, each, features, factor) for each in applications]
+    if random.random() < 0.5:
+        features.append("selectors")
+        applications = [with_selector(random, each) for each in applications]
+    return Installation(seed, limit, frozenset(features), brokers, cores, shards, 2 if "sorting" in features else 30, tuple(applications))

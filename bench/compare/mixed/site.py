@@ -50,6 +50,8 @@ class Site:
     def start(self) -> None:
         it = self._installation
         flags = [*FLAGS, f"--shards={it.shards}", f"--segment-cleaning-interval-seconds={it.sorting_seconds}", *self._args.vela_arguments]
+        if "selectors" in it.features:
+            flags.append("--entry-filter-names=jms")
         if "tls" in it.features:
             authority = Authority(self._folder)
             flags += authority.broker_arguments()
