@@ -1,9 +1,10 @@
 //! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`,
 //! `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela relocate`, `vela migrate`, `vela upgrade`,
-//! `vela allow-settings`.
+//! `vela allow-settings`, and the commands of [`manage`].
 
 mod allow_settings;
 mod backup;
+pub mod manage;
 mod relocate;
 pub mod repair;
 mod restore;
@@ -76,6 +77,16 @@ fn setting_flags() -> Vec<Arg> {
     std::iter::once(conf).chain(flags).collect()
 }
 
+/// Plain `vela` accepts all settings, but its help shows only the common ones.
+fn common_only(flag: &Arg) -> Arg {
+    let is_rare = flag.is_hide_short_help_set() && flag.get_long() != Some("storage-url");
+    let heading = GROUPS.first().map_or("", |it| it.title);
+    flag.clone()
+        .hide(is_rare)
+        .hide_short_help(false)
+        .help_heading(heading)
+}
+
 /// A command that works on the data directory accepts all settings, but its help shows only the relevant ones.
 fn showing(flags: &'static [&'static str]) -> impl FnOnce(Command) -> Command {
     move |command| {
@@ -100,11 +111,8 @@ pub fn command() -> Command {
     Command::new("vela")
         .version(env!("BUILD_OF_VELA"))
         .about("A message broker that speaks the Apache Pulsar binary protocol")
-        .after_help(
-            "`vela --help` lists all settings by subject, and `vela config` shows their values.",
-        )
-        .after_long_help("`vela config` shows the value of each setting, and where it comes from.")
-        .args(&settings)
+        .after_help("`vela broker --help` lists all settings by subject, and `vela config` shows their values.")
+        .args(settings.iter().map(common_only))
         .subcommand(Command::new("broker").about("Run the broker (what plain `vela` does)"))
         .subcommand(
             Command::new("reshard")
@@ -133,6 +141,7 @@ pub fn command() -> Command {
         .subcommand(restore::command())
         .subcommand(allow_settings::command())
         .mut_subcommands(|command| command.args(&settings))
+        .mut_subcommand("config", showing(&["json"]))
         .mut_subcommand("relocate", showing(&["storage-url", "from", "salvage"]))
         .mut_subcommand("reshard", showing(&["shards", "segment-size-mb", "storage-url"]))
         .mut_subcommand("migrate", showing(&["storage-url", "metadata-store-url", "journal-url", "cluster-name", "shards"]))
@@ -143,6 +152,7 @@ pub fn command() -> Command {
         // Settings mean nothing to the subcommands below.
         .subcommand(upgrade::command())
         .subcommand(why::command())
+        .subcommands(manage::commands())
         .subcommand(vela_security::authentication::cli::command())
 }
 
@@ -287,11 +297,18 @@ mod tests {
     }
 
     #[test]
-    fn the_short_help_has_the_common_settings_and_the_long_one_all_by_subject() {
-        let short = command().render_help().to_string();
+    fn the_help_has_the_common_settings_and_that_of_the_broker_all_by_subject() {
+        let short = command()
+            .try_get_matches_from(["vela", "--help"])
+            .unwrap_err()
+            .to_string();
         assert!(short.contains("--data-dir") && !short.contains("--tls-ciphers"));
-        assert!(short.lines().count() < 60, "{short}");
-        let long = command().render_long_help().to_string();
+        assert!(short.lines().count() < 70, "{short}");
+        let long = command()
+            .find_subcommand_mut("broker")
+            .unwrap()
+            .render_long_help()
+            .to_string();
         let mut rest = long.as_str();
         for group in GROUPS.iter().filter(|group| !group.settings().is_empty()) {
             let flags = group.settings().into_iter();

@@ -23,6 +23,9 @@ fn main() -> ExitCode {
         eprintln!("vela tokens: it takes no settings of the broker");
         return ExitCode::from(2);
     }
+    if let Some(code) = cli::manage::run(&matches) {
+        return code;
+    }
     match matches.subcommand_matches("why") {
         Some(_) if matches.args_present() => {
             eprintln!("vela why: it takes no settings; name the broker with --admin-url");

@@ -17,7 +17,7 @@ class Debian(unittest.TestCase):
 
     def test_every_file_that_the_package_names_is_there(self) -> None:
         table = tomllib.loads((ROOT / "broker/Cargo.toml").read_text())["package"]["metadata"]["deb"]
-        for name in ("vela", "THIRD-PARTY-NOTICES"):  # deploy/debian/build puts them there
+        for name in ("vela", "vela-client", "THIRD-PARTY-NOTICES"):  # deploy/debian/build puts them there
             (self.made / name).touch()
         for source, _, _ in table["assets"]:
             with self.subTest(source=source):
@@ -29,7 +29,7 @@ class Debian(unittest.TestCase):
     def test_the_manual_and_the_completions_know_every_setting(self) -> None:
         self.assertEqual(list(self.made.glob("*help*")), [])
         run("bash", "-n", self.made / "vela.bash")
-        texts = [(self.made / name).read_text().replace("\\-", "-") for name in ("vela.1", "vela.bash", "_vela")]
+        texts = [(self.made / name).read_text().replace("\\-", "-") for name in ("vela-broker.1", "vela.bash", "_vela")]
         for setting in settings().values():
             for text in texts:
                 self.assertIn(setting["flag"], text)

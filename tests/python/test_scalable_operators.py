@@ -94,10 +94,11 @@ def test_producers_that_the_broker_names_on_each_segment_are_counted_once(new, r
 
 
 @pytest.mark.embedded("needs the name of the manual")
-def test_the_commands_of_the_manual_leave_the_segments_that_it_names(make_broker, tmp_path):
+def test_the_commands_of_the_manual_leave_the_segments_that_it_names(make_broker, vela_binary, tmp_path):
     broker = make_broker().start()
     page = (Path(__file__).parents[2] / "docs/scalable-topics.md").read_text()
-    stats = json.loads(run_script(commands(page, {"http://127.0.0.1:8080": broker.admin}), tmp_path, os.environ))
+    script = commands(page, {"vela api": f"{vela_binary.absolute()} api --admin-url {broker.admin}"})
+    stats = json.loads(run_script(script, tmp_path, os.environ))
     assert [number for number, it in stats["layout"]["segments"].items() if it["state"] == "ACTIVE"] == ["2", "4"]
     assert stats["subscriptions"]["billing"]["type"] == "STREAM"
 

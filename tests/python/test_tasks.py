@@ -25,7 +25,7 @@ class Operator:
         self.folder, self.variables = folder, variables
         addresses = {"pulsar://127.0.0.1:6650": broker.url, "http://127.0.0.1:8080": broker.admin}
         self.sections = {part.split("\n")[0]: commands(part, addresses) for part in PAGE.split("\n## ")[1:]}
-        self.setup = self.sections.pop("Set up the shell")
+        self.setup = self.sections.pop("Set up the shell").replace("vela status\n", "")
         assert broker.url in self.setup and broker.admin in self.setup
 
     def run(self, script):
@@ -35,7 +35,7 @@ class Operator:
         return self.run(self.sections.pop(title))
 
     def get(self, path):
-        return json.loads(self.run(f"admin GET {path}"))
+        return json.loads(self.run(f"vela api GET {path}"))
 
     def backlog(self):
         return self.get("persistent/shop/orders/paid/stats")["subscriptions"]["billing"]["msgBacklog"]
@@ -60,7 +60,8 @@ def operator(make_broker, vela_binary, tmp_path):
 
 
 def test_each_everyday_task_does_what_the_page_says(operator):
-    assert "persistent://shop/orders/clicks-partition-2" in operator.follow("Create topics")
+    assert operator.follow("Create topics").split() == ["persistent://shop/orders/clicks", "persistent://shop/orders/paid"]
+    assert operator.get("persistent/shop/orders/clicks/partitions")["partitions"] == 3
     operator.follow("Keep messages, and let a role in")
     assert operator.get("namespaces/shop/orders/retention")["retentionTimeInMinutes"] == 1440
     assert sorted(operator.get("namespaces/shop/orders/permissions")["billing"]) == ["consume", "produce"]
@@ -68,7 +69,7 @@ def test_each_everyday_task_does_what_the_page_says(operator):
     output = operator.follow("Publish and read")
     assert (output.count("first"), output.count("third")) == (2, 1)
     output = operator.follow("Find out why a subscription waits")
-    assert "no consumer" in output.lower() and '"billing": 2' in output and output.endswith("second"), output
+    assert "no consumer" in output.lower() and re.search(r"billing +Exclusive +0 +2 ", output) and output.endswith("second"), output
     operator.follow("Skip messages")
     assert operator.backlog() == 1
     operator.follow("Deliver the last hour again")

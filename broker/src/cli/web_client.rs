@@ -3,6 +3,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -10,13 +11,22 @@ use std::time::Duration;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::sign::CertifiedKey;
-use ureq::http::{HeaderValue, Response, StatusCode, Uri, header};
+use ureq::Agent;
+use ureq::http::{HeaderValue, Request, StatusCode, Uri, header};
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
-use ureq::{Agent, Body, RequestBuilder};
 use vela_security::tls::pem;
 
 /// Longer than the broker waits for a core, so that its own explanation arrives first.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The longest answer, which has room for the names of millions of topics.
+const ANSWER_BYTES: u64 = 1 << 30;
+
+/// Text as a segment of a path, or as a value in a query.
+pub(super) fn encoded(text: &str) -> impl Display {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+    utf8_percent_encode(text, RESERVED)
+}
 
 // Not `Debug`: it holds secrets.
 #[derive(Args)]
@@ -59,14 +69,22 @@ impl WebClient {
         path: &str,
         query: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Value, String> {
-        let request = self.agent()?.get(format!("{}{path}", self.admin_url));
-        self.send(request.query_pairs(query), |it| it.call())
+        let query = Vec::from_iter(query.map(|(name, value)| format!("{name}={}", encoded(value))));
+        self.json(
+            "GET",
+            format!("{path}?{}", query.join("&")).trim_end_matches('?'),
+            "",
+        )
     }
 
     /// The same for a POST without a body.
     pub(super) fn post(&self, path: &str) -> Result<Value, String> {
-        let request = self.agent()?.post(format!("{}{path}", self.admin_url));
-        self.send(request, |it| it.send(&[][..]))
+        self.json("POST", path, "")
+    }
+
+    /// The same for any method. The body is JSON, or empty.
+    pub(super) fn json(&self, method: &str, path: &str, body: &str) -> Result<Value, String> {
+        Ok(serde_json::from_slice(&self.send(method, path, body)?).unwrap_or_default())
     }
 
     pub(super) fn url(&self) -> &str {
@@ -81,28 +99,45 @@ impl WebClient {
             .tls_config(self.tls()?)
             .timeout_global(Some(TIMEOUT))
             .http_status_as_error(false)
-            .accept("application/json");
+            .accept("application/json, */*");
         Ok(config.build().new_agent())
     }
 
-    fn send<B>(
-        &self,
-        mut request: RequestBuilder<B>,
-        call: impl FnOnce(RequestBuilder<B>) -> Result<Response<Body>, ureq::Error>,
-    ) -> Result<Value, String> {
+    /// The body of a successful response.
+    pub(super) fn send(&self, method: &str, path: &str, body: &str) -> Result<Vec<u8>, String> {
         let url = &self.admin_url;
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{url}{path}"));
         let authorization = self.authorization()?;
         let has_credentials = authorization.is_some() || self.tls_certificate_file.is_some();
         if let Some(authorization) = authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
         let failed = |error| format!("no answer from {url}: {error}");
-        let mut response = call(request).map_err(failed)?;
-        let body = response.body_mut().read_to_vec().map_err(failed)?;
+        let agent = self.agent()?;
+        let sent = match method {
+            "GET" | "DELETE" if body.is_empty() => request.body(()).map(|it| agent.run(it)),
+            _ => request
+                .header(header::CONTENT_TYPE, "application/json")
+                .body(body)
+                .map(|it| agent.run(it)),
+        };
+        let mut response = sent
+            .map_err(|error| format!("cannot request {path}: {error}"))?
+            .map_err(failed)?;
+        let body = response
+            .body_mut()
+            .with_config()
+            .limit(ANSWER_BYTES)
+            .read_to_vec()
+            .map_err(failed)?;
+        if response.status().is_success() {
+            return Ok(body);
+        }
         let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
         let reason = answer.get("reason").and_then(Value::as_str);
         match (response.status(), reason) {
-            (StatusCode::OK, _) => Ok(answer),
             (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), reason) => {
                 let advice =
                     "sign in as a super user with --token, --basic-auth or --tls-certificate-file";

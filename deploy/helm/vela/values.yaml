@@ -16,7 +16,7 @@ images:
 broker:
   component: broker
 
-  # Settings by Pulsar's names, as `vela --help` lists them in its own spelling, such as
+  # Settings by Pulsar's names, as `vela broker --help` lists them in its own spelling, such as
   #   maxMessageSize: 10M
   #   brokerDeduplicationEnabled: true
   configData:

@@ -1,0 +1,145 @@
+//! The everyday commands, which call the admin API of a running broker.
+
+mod grants;
+mod names;
+mod output;
+mod policies;
+mod status;
+mod subscriptions;
+mod tenants;
+mod topics;
+
+use std::io::{ErrorKind, Write};
+use std::process::ExitCode;
+
+use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
+use serde_json::Value;
+
+use self::output::Output;
+use super::web_client::WebClient;
+use super::why::printable;
+
+type Outcome<T = Output> = Result<T, String>;
+
+#[derive(Subcommand)]
+enum Manage {
+    /// Show the state of a running broker or cluster
+    Status,
+    /// Manage tenants
+    #[command(subcommand)]
+    Tenants(tenants::Tenants),
+    /// Manage namespaces
+    #[command(subcommand)]
+    Namespaces(tenants::Namespaces),
+    /// Manage topics
+    #[command(subcommand)]
+    Topics(topics::Topics),
+    /// Manage subscriptions
+    #[command(subcommand)]
+    Subscriptions(subscriptions::Subscriptions),
+    /// Manage what roles may do in a namespace or with a topic
+    #[command(subcommand)]
+    Grants(grants::Grants),
+    /// Manage the policies of a namespace or a topic, such as retention and rates
+    #[command(subcommand)]
+    Policies(policies::Policies),
+    /// Call any route of the admin API, and print its answer
+    Api {
+        #[arg(value_parser = ["GET", "PUT", "POST", "DELETE"], ignore_case = true)]
+        method: String,
+        /// Below /admin/v2, unless it begins with a slash
+        path: String,
+        /// The body, as JSON
+        #[arg(short, long, allow_hyphen_values = true)]
+        data: Option<String>,
+    },
+}
+
+// Its paths are below `/admin/v2`.
+#[derive(Args)]
+struct Admin {
+    /// Print JSON instead of a table
+    #[arg(long)]
+    json: bool,
+    #[command(flatten, next_help_heading = "Connection")]
+    connection: WebClient,
+}
+
+impl Admin {
+    fn get(&self, path: &str) -> Outcome<Value> {
+        self.connection
+            .json("GET", &format!("/admin/v2/{path}"), "")
+    }
+
+    fn names(&self, path: &str) -> Outcome<Vec<String>> {
+        serde_json::from_value(self.get(path)?).map_err(|error| {
+            format!(
+                "{} has not answered with a list: {error}",
+                self.connection.url()
+            )
+        })
+    }
+
+    fn change(&self, method: &str, path: &str, body: Option<Value>) -> Outcome {
+        let body = body.map(|it| it.to_string()).unwrap_or_default();
+        self.connection
+            .send(method, &format!("/admin/v2/{path}"), &body)
+            .map(|_| Output::Raw(Vec::new()))
+    }
+}
+
+/// The flags of the connection may stand before and after the action.
+pub(super) fn commands() -> Vec<Command> {
+    let common = Admin::augment_args(Command::new("")).mut_args(|it| it.global(true));
+    let all = Manage::augment_subcommands(Command::new(""));
+    all.get_subcommands()
+        .map(|it| it.clone().display_order(0).args(common.get_arguments()))
+        .collect()
+}
+
+/// Runs the subcommand, if it is one of these.
+#[must_use]
+pub fn run(matches: &ArgMatches) -> Option<ExitCode> {
+    let (name, inner) = matches
+        .subcommand()
+        .filter(|it| Manage::has_subcommand(it.0))?;
+    if matches.args_present() {
+        eprintln!("vela {name}: it takes no settings; name the broker with --admin-url");
+        return Some(ExitCode::from(2));
+    }
+    let admin = &Admin::from_arg_matches(inner).unwrap_or_else(|error| error.exit());
+    let outcome = match Manage::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
+        Manage::Status => status::run(admin),
+        Manage::Tenants(it) => it.run(admin),
+        Manage::Namespaces(it) => it.run(admin),
+        Manage::Topics(it) => it.run(admin),
+        Manage::Subscriptions(it) => it.run(admin),
+        Manage::Grants(it) => it.run(admin),
+        Manage::Policies(it) => it.run(admin),
+        Manage::Api { method, path, data } => {
+            let path = if path.starts_with('/') {
+                path
+            } else {
+                format!("/admin/v2/{path}")
+            };
+            admin
+                .connection
+                .send(&method.to_uppercase(), &path, &data.unwrap_or_default())
+                .map(Output::Raw)
+        }
+    };
+    let mut out = std::io::stdout();
+    let printed = outcome.and_then(|it| {
+        match out
+            .write_all(&it.render(admin.json))
+            .and_then(|()| out.flush())
+        {
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.to_string()),
+            _ => Ok(ExitCode::SUCCESS),
+        }
+    });
+    Some(printed.unwrap_or_else(|error| {
+        eprintln!("vela {name}: {}", printable(&error));
+        ExitCode::FAILURE
+    }))
+}

@@ -1,0 +1,117 @@
+//! The names that users type. Each displays as its part of a path, so that no name can mean another route.
+
+use std::fmt::{self, Display, Formatter};
+use std::str::FromStr;
+
+use vela_engine::name::TopicName;
+use vela_metadata::policy::PolicyLevel;
+
+use crate::cli::web_client::encoded;
+
+/// A tenant, a subscription or a role.
+#[derive(Clone)]
+pub(super) struct Name(pub(super) String);
+
+impl FromStr for Name {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            // A proxy would take these out of the path.
+            "" | "." | ".." => Err("a name must not be empty, `.` or `..`".into()),
+            _ => Ok(Self(text.into())),
+        }
+    }
+}
+
+impl Display for Name {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        encoded(&self.0).fmt(f)
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Namespace(Name, Name);
+
+impl FromStr for Namespace {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (tenant, name) = text
+            .split_once('/')
+            .filter(|it| !it.1.contains('/'))
+            .ok_or("write a namespace as TENANT/NAME")?;
+        Ok(Self(tenant.parse()?, name.parse()?))
+    }
+}
+
+impl Display for Namespace {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.0, self.1)
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Topic(String);
+
+impl FromStr for Topic {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        const FORMS: &str = "write a topic as NAME, TENANT/NAMESPACE/NAME, persistent://... or non-persistent://...; a scalable one needs `vela api`";
+        let name = TopicName::parse(text).map_err(|_| FORMS)?;
+        let (domain, path) = name
+            .as_str()
+            .split_once("://")
+            .filter(|it| it.0.ends_with("persistent"))
+            .ok_or(FORMS)?;
+        path.splitn(3, '/')
+            .try_fold(domain.to_owned(), |all, it| {
+                Ok(format!("{all}/{}", it.parse::<Name>()?))
+            })
+            .map(Self)
+    }
+}
+
+impl Display for Topic {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// A namespace or a topic.
+#[derive(Clone)]
+pub(super) struct Target {
+    pub(super) level: PolicyLevel,
+    path: String,
+}
+
+impl FromStr for Target {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Ok(match text.matches('/').count() {
+            1 => Self {
+                level: PolicyLevel::Namespace,
+                path: format!("namespaces/{}", text.parse::<Namespace>()?),
+            },
+            _ => Self {
+                level: PolicyLevel::Topic,
+                path: text.parse::<Topic>()?.0,
+            },
+        })
+    }
+}
+
+impl Display for Target {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.path)
+    }
+}
+
+pub(super) fn pair(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text
+        .split_once('=')
+        .ok_or_else(|| format!("write NAME=VALUE in place of `{text}`"))?;
+    Ok((name.into(), value.into()))
+}

@@ -1,0 +1,75 @@
+//! `vela status`: the figures of the page's overview.
+
+use serde_json::Value;
+
+use super::output::cell;
+use super::{Admin, Outcome, Output};
+
+pub(super) fn run(admin: &Admin) -> Outcome {
+    let all = admin.get("broker-stats/overview?sort=backlogMessages")?;
+    all.get("broker")
+        .ok_or("the answer is no overview: the server is not Vela, or an older version")?;
+    let (text, number) = (
+        |it| cell(all.pointer(it)),
+        |it| all.pointer(it).and_then(Value::as_f64).unwrap_or(0.0),
+    );
+    let mib = |it| format!("{:.0} MiB", number(it) / 1_048_576.0);
+    let brokers = all
+        .pointer("/broker/cluster/brokers")
+        .and_then(Value::as_array);
+    let mut lines = vec![
+        (
+            "version",
+            format!(
+                "{}, storage format {}",
+                text("/broker/vitals/version"),
+                text("/storageFormat/format")
+            ),
+        ),
+        match brokers {
+            Some(brokers) => (
+                "brokers",
+                Vec::from_iter(brokers.iter().map(|it| cell(it.get("name")))).join(", "),
+            ),
+            None => ("disk", format!("{} left", mib("/broker/disk/room"))),
+        },
+        (
+            "memory",
+            format!(
+                "{} of {} on this broker",
+                mib("/broker/account/used"),
+                mib("/broker/account/limit")
+            ),
+        ),
+        (
+            "topics",
+            format!(
+                "{}, which store {}",
+                text("/totals/topics"),
+                mib("/totals/storageSize")
+            ),
+        ),
+        ("producers", text("/totals/producers")),
+        ("consumers", text("/totals/consumers")),
+        (
+            "messages/s",
+            format!(
+                "{} in, {} out",
+                text("/totals/msgRateIn"),
+                text("/totals/msgRateOut")
+            ),
+        ),
+        ("backlog", format!("{} entries", text("/totals/msgBacklog"))),
+    ];
+    if all.pointer("/broker/why/findings/0").is_some() {
+        lines.push((
+            "findings",
+            format!("{}; `vela why` explains them", text("/broker/why/counts")),
+        ));
+    }
+    let lines = lines
+        .into_iter()
+        .map(|(title, text)| vec![title.into(), text])
+        .collect();
+    Ok(Output::Table(all, lines))
+}
