@@ -34,6 +34,7 @@ def test_a_tenant_is_made_changed_and_deleted(vela):
     assert re.search("grants +-", vela("namespaces show shop/n"))
     assert "namespaces" in vela("tenants delete shop", 1)
     vela("namespaces delete shop/n")
+    assert "no settings" in vela("--web-port 1 tenants delete shop", 2)
     vela("tenants delete shop")
     assert "shop" not in vela("tenants --json list")
 
@@ -58,7 +59,7 @@ def test_names_stay_names(vela, partitions):
 @pytest.mark.parametrize("target", ["public/default", "t"])
 def test_policies_are_set_by_members_and_mistakes_are_refused(vela, target):
     vela("topics create t")
-    before = vela(f"policies list {target} --json")
+    before = vela(f"policies list {target}")
     values = {"retention": "retentionSizeInMB=-1 retentionTimeInMinutes=5", "messageTTL": "60", "compactionThreshold": "9",
               "backlogQuota.message_age": "limitTime=7 policy=producer_exception"}
     for name, value in values.items():
@@ -71,4 +72,4 @@ def test_policies_are_set_by_members_and_mistakes_are_refused(vela, target):
         assert hint in vela(f"policies set {target} {mistake}", 1)
     for name in values:
         vela(f"policies delete {target} {name}")
-    assert vela(f"policies list {target} --json") == before
+    assert vela(f"policies list {target}") == before

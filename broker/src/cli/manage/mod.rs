@@ -12,8 +12,9 @@ mod topics;
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
-use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use serde_json::Value;
+use vela_config::DEFINITIONS;
 
 use self::output::Output;
 use super::web_client::WebClient;
@@ -88,12 +89,26 @@ impl Admin {
     }
 }
 
+fn explained(argument: Arg) -> Arg {
+    match argument.get_id().as_str() {
+        "topic" => argument.help("NAME in public/default, TENANT/NAMESPACE/NAME, or a full name"),
+        "namespace" => argument.help("TENANT/NAMESPACE"),
+        "target" => argument.help("TENANT/NAMESPACE, or a topic"),
+        _ => argument,
+    }
+}
+
 /// The flags of the connection may stand before and after the action.
 pub(super) fn commands() -> Vec<Command> {
     let common = Admin::augment_args(Command::new("")).mut_args(|it| it.global(true));
     let all = Manage::augment_subcommands(Command::new(""));
     all.get_subcommands()
-        .map(|it| it.clone().display_order(0).args(common.get_arguments()))
+        .map(|it| {
+            it.clone()
+                .display_order(0)
+                .mut_subcommands(|action| action.mut_args(explained))
+                .args(common.get_arguments())
+        })
         .collect()
 }
 
@@ -103,7 +118,7 @@ pub fn run(matches: &ArgMatches) -> Option<ExitCode> {
     let (name, inner) = matches
         .subcommand()
         .filter(|it| Manage::has_subcommand(it.0))?;
-    if matches.args_present() {
+    if matches.contains_id("conf") || DEFINITIONS.iter().any(|it| matches.contains_id(it.name)) {
         eprintln!("vela {name}: it takes no settings; name the broker with --admin-url");
         return Some(ExitCode::from(2));
     }

@@ -12,7 +12,6 @@ use super::{Admin, Outcome, Output};
 
 #[derive(Args)]
 pub(super) struct Named {
-    /// TENANT/NAMESPACE, or a topic
     target: Target,
     /// As `vela policies list` names it
     policy: String,

@@ -8,6 +8,7 @@ use super::names::{Name, Topic, pair};
 use super::output::Fields;
 use super::topics::stats;
 use super::{Admin, Outcome, Output};
+use crate::cli::web_client::encoded;
 
 const FIELDS: Fields = &[
     ("type", "/type"),
@@ -26,8 +27,13 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
+    /// As in Pulsar, a subscription's name is encoded twice.
     fn path(&self, rest: &str) -> String {
-        format!("{}/subscription/{}{rest}", self.topic, self.subscription)
+        format!(
+            "{}/subscription/{}{rest}",
+            self.topic,
+            encoded(&self.subscription.to_string())
+        )
     }
 }
 
