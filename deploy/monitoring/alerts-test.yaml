@@ -242,9 +242,12 @@ tests:
       - {series: 'vela_cluster_brokers{job="short", instance="b"}', values: "3x35 2x6 3x20"}
       - {series: 'pulsar_subscription_blocked_on_unacked_messages{job="lasting", topic="t", subscription="s"}', values: "1x60"}
       - {series: 'pulsar_subscription_blocked_on_unacked_messages{job="short", topic="t", subscription="s"}', values: "0x35 1x6 0x20"}
+      - {series: 'vela_findings{job="lasting", reason="no-permits", state="stopped"}', values: "1x60"}
+      - {series: 'vela_findings{job="short", reason="no-consumer", state="waiting"}', values: "1x60"}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="VelaClusterBrokersMissing", job="lasting"}', value: 1}
+          - {labels: '{alertname="VelaClientsStopped", job="lasting"}', value: 1}
           - {labels: '{alertname="VelaSubscriptionBlocked", job="lasting"}', value: 1}

@@ -15,7 +15,7 @@ use crate::name::split_stored;
 use crate::watch::{Tally, is_system_topic};
 
 /// Entries from which the backlog of an idle topic is ranked by its size.
-const NOTABLE_BACKLOG: u64 = 1000;
+pub(crate) const NOTABLE_BACKLOG: u64 = 1000;
 
 type Sums<T = u64> = [T; 8];
 

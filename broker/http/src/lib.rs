@@ -340,6 +340,7 @@ fn start_with(
                 tokio::spawn(cluster::group_rates::share(api.clone()));
                 tokio::spawn(diagnosis::events::watch(api.clone()));
                 tokio::spawn(diagnosis::forget_old(api.clone()));
+                tokio::spawn(diagnosis::tally::renew(api.clone()));
                 let served: JoinSet<()> = served.into_iter().collect();
                 served.join_all().await;
             });

@@ -45,6 +45,8 @@ pub(super) enum Waiter {
     Check(Check, Due),
     /// Its replicators, which go to work when it is loaded.
     Replicators,
+    /// Lists and metrics, for its large backlog.
+    Featured,
 }
 
 /// Those that wait, by the topic that is being loaded.
@@ -227,7 +229,7 @@ fn admit(account: &Account, record: &IdleTopic, waiter: &Waiter) -> Result<(), O
         } => false,
         Waiter::Opening { .. } if is_light => fits(account, bytes),
         Waiter::Opening { .. } => account.needed() <= account.full_mark() + account.headroom() / 4,
-        Waiter::Request(_) | Waiter::Check(..) | Waiter::Replicators => {
+        Waiter::Request(_) | Waiter::Check(..) | Waiter::Replicators | Waiter::Featured => {
             is_light || fits(account, bytes)
         }
     };
@@ -291,7 +293,7 @@ fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Wai
             let (responder, name, request) = *request;
             shard.topic_request(cx, responder, &name, request);
         }
-        Waiter::Replicators => {}
+        Waiter::Replicators | Waiter::Featured => {}
         Waiter::Check(check, due) => {
             if let Some(key) = shard.topics.logged().get(&id).copied() {
                 if due == Due::Perhaps {
@@ -328,7 +330,7 @@ fn refuse(shard: &mut Shard, cx: &mut ShardContext<'_>, waiter: Waiter, why: &st
             cx.engine.answer(responder, answer(text(&name)));
         }
         // The next pass finds the topic again.
-        Waiter::Check(..) | Waiter::Replicators => {}
+        Waiter::Check(..) | Waiter::Replicators | Waiter::Featured => {}
     }
 }
 

@@ -8,6 +8,7 @@ mod damage;
 pub(crate) mod definitions;
 mod deletion;
 mod directory;
+mod featured;
 mod idle;
 mod lifecycle;
 mod loading;

@@ -12,6 +12,7 @@ use vela_log::TopicState;
 use vela_log::idle::large::{LARGE_BYTES, LOAD_COPIES, bitmap_bytes};
 use vela_log::idle::weight::{TOPIC_BYTES, loaded_bytes};
 
+use super::featured::{self, Featured};
 use super::idle::STEP_LOADS;
 use super::{Shard, ShardContext};
 use crate::context::Context;
@@ -49,6 +50,9 @@ pub(super) struct Unused {
     large: BTreeSet<(u64, TopicKey)>,
     /// When the queue is looked at next.
     pub(super) review_at: Option<u64>,
+    pub(super) featured: Featured,
+    /// When idle topics are next compared with the featured ones.
+    featured_at: u64,
 }
 
 impl Unused {
@@ -152,6 +156,10 @@ fn review(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
         note_use(shard, key, now);
     }
     let is_able = !shard.is_draining() && !shard.commits.is_stuck();
+    if is_able && now >= shard.unused.featured_at {
+        shard.unused.featured_at = now + UNUSED_MS;
+        featured::load(shard, cx);
+    }
     while is_able && let Some(key) = shard.unused.due(cx.engine, now) {
         if *budget == 0 {
             (shard.unused.review_at, shard.unused.is_behind) = (Some(now), true);
@@ -180,6 +188,11 @@ fn review(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
 /// Unloads a topic, or gives it a later place in the queue.
 fn unload(shard: &mut Shard, cx: &mut ShardContext<'_>, key: TopicKey, budget: &mut usize) {
     let now = cx.now;
+    if shard.unused.featured.keeps(&shard.topics[key], cx.engine) {
+        return shard
+            .unused
+            .place(&mut shard.topics[key], Some(now.ms + UNUSED_MS));
+    }
     let (topics, mut context) = shard.split(cx);
     let topic = &mut topics[key];
     topic.ensure_policies(&mut context);

@@ -268,6 +268,7 @@ pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> 
         (
             severity(text(it, "state").as_deref()),
             indirect,
+            super::by_magnitude(it.get("entries").and_then(Value::as_u64)),
             text(it, "topic"),
         )
     });

@@ -15,6 +15,7 @@ mod scalable;
 mod sentences;
 pub(crate) mod settings;
 mod survey;
+pub(crate) mod tally;
 mod transactions;
 mod vitals;
 
@@ -32,6 +33,7 @@ use crate::{ApiResult, ApiState, Sample, wall_ms};
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -59,6 +61,7 @@ pub(super) struct Diagnostics {
     /// The snapshots of all brokers, joined. Peers wait only for the other lock.
     joined: Mutex<Option<Arc<Snapshot>>>,
     samples: backlogs::Samples,
+    pub(crate) tally: tally::Tally,
     history: Mutex<events::History>,
     /// The settings on which the brokers disagree. Only the leader knows them.
     pub(crate) differences: Mutex<Vec<Difference>>,
@@ -72,6 +75,7 @@ impl Default for Diagnostics {
             joined: Mutex::default(),
             samples: backlogs::Samples::default(),
             history: Mutex::default(),
+            tally: tally::Tally::default(),
             differences: Mutex::default(),
         }
     }
@@ -247,6 +251,11 @@ fn filter(params: &Params) -> Result<Filter, ApiError> {
     Ok(filter)
 }
 
+/// Puts larger backlogs first. Those of about one size stay in the order of their names, so that a list holds still.
+fn by_magnitude(entries: Option<u64>) -> Reverse<u32> {
+    Reverse(entries.and_then(u64::checked_ilog10).unwrap_or(0))
+}
+
 /// The most serious findings of a diagnosis.
 #[derive(Debug, Default)]
 struct Diagnosis {
@@ -328,6 +337,7 @@ impl Diagnosis {
                 (
                     wait.severity,
                     indirect,
+                    by_magnitude(sentences::backlog(&wait.cause)),
                     subject.topic.as_ref().map(TopicName::shared),
                 )
             });

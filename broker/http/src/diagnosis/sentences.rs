@@ -56,6 +56,7 @@ pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
         "address": subject.connection.as_ref().map(|(_, address)| address),
         "state": state,
         "reason": reason(&wait.cause),
+        "entries": backlog(&wait.cause),
         "since": (wait.since_ms > 0).then(|| time(wait.since_ms)),
         "durationMs": (wait.since_ms > 0).then(|| now_ms.saturating_sub(wait.since_ms)),
         "value": wait.usage.map(|usage| usage.value),
@@ -269,6 +270,14 @@ fn group_rate(name: Option<&str>, rate: &str) -> String {
 fn subscription_memory(bytes: u64, used: &str) -> String {
     let held = amount(bytes, Unit::Bytes);
     format!("it takes {held} to track unacknowledged messages, and memory is full{used}")
+}
+
+/// The backlog that a finding is about.
+pub(super) fn backlog(cause: &Cause) -> Option<u64> {
+    match cause {
+        Cause::NoConsumer(entries) | Cause::AwaitingAcks(entries) => Some(*entries),
+        _ => None,
+    }
 }
 
 fn awaiting_acks(count: u64) -> String {

@@ -97,6 +97,7 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
             bucket::record_backup_off(since, api.settings().backup_interval_seconds);
         }
         account::record(&api.account);
+        api.diagnostics.tally.record();
         storage::record(sample);
         storage::record_format(match &cluster {
             Some((Ok(status), _)) => status.format,

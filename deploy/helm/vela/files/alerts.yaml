@@ -294,7 +294,16 @@ groups:
           summary: "{{ $labels.instance }} cannot use the metadata store"
           description: It goes on serving its shards, but metadata cannot be changed and no dead broker is replaced.
 
-      # Raise the age if your transactions are meant to last longer, as Flink's do with rare checkpoints.
+      # A refused client is no stall, and a blocked subscription has an alert of its own.
+      - alert: VelaClientsStopped
+        expr: sum by (job, reason) (vela_findings{state="stopped", reason!~"unauthorized|subscription-unacked"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Clients have been stopped for 15 minutes: {{ $labels.reason }}"
+          description: Run `vela why`, which names them and the remedy.
+
       - alert: VelaSubscriptionBlocked
         expr: max by (job, namespace, topic, subscription) (pulsar_subscription_blocked_on_unacked_messages) > 0
         for: 15m
@@ -304,6 +313,7 @@ groups:
           summary: "{{ $labels.subscription }} of {{ $labels.topic }} gets no more messages"
           description: It has too many unacknowledged messages. Run `vela why`, and see why its consumers do not acknowledge.
 
+      # Raise the age if your transactions are meant to last longer, as Flink's do with rare checkpoints.
       - alert: VelaTransactionOpenLong
         expr: max by (job, instance) (vela_txn_oldest_active_seconds) > 900
         for: 1m

@@ -1,0 +1,71 @@
+//! The findings about clients and topics, as a metric. A diagnosis visits all topics, so no scrape waits for one.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::response::IntoResponse;
+use metrics::{describe_gauge, gauge};
+use tokio::sync::watch;
+use vela_engine::admin::diagnosis::{Cause, Filter, Severity};
+
+use super::{collect_held, scan_findings, sentences};
+use crate::ApiState;
+use crate::response::ApiError;
+
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// By reason and state.
+type Counts = BTreeMap<(&'static str, Severity), u32>;
+
+#[derive(Default)]
+pub(crate) struct Tally {
+    counts: watch::Sender<Counts>,
+    was_scraped: AtomicBool,
+}
+
+impl Tally {
+    pub(crate) fn record(&self) {
+        self.was_scraped.store(true, Ordering::Relaxed);
+        describe_gauge!(
+            "vela_findings",
+            "Findings of vela why about producers, consumers, subscriptions and topics"
+        );
+        // One series is always there, so that a query can tell "none" from "no data".
+        let mut counts = self.counts.borrow().clone();
+        counts
+            .entry((sentences::reason(&Cause::NoPermits(0)), Severity::Stopped))
+            .or_default();
+        for ((reason, severity), count) in counts {
+            gauge!("vela_findings", "reason" => reason, "state" => sentences::state(severity))
+                .set(count);
+        }
+    }
+}
+
+async fn count(api: &ApiState) -> Result<Counts, ApiError> {
+    let (query, mut counts) = (collect_held(api, Filter::default()).await?, Counts::new());
+    scan_findings(&api.cores, &query, |it| {
+        *counts
+            .entry((sentences::reason(&it.wait.cause), it.wait.severity))
+            .or_default() += 1
+    })
+    .await?;
+    Ok(counts)
+}
+
+/// Renews the counts for as long as somebody scrapes them.
+pub(crate) async fn renew(api: ApiState) {
+    let tally = &api.diagnostics.tally;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        if tally.was_scraped.swap(false, Ordering::Relaxed) {
+            match count(&api).await {
+                Ok(counts) => _ = tally.counts.send_replace(counts),
+                Err(error) => {
+                    tracing::debug!(status = %error.into_response().status(), "vela_findings keeps its values")
+                }
+            }
+        }
+    }
+}
