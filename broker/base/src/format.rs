@@ -37,6 +37,8 @@ pub enum Feature {
     RegionState,
     /// What a segment passes on to its children.
     SegmentHeritage,
+    /// The keys of packages, and the topics with their files.
+    Packages,
 }
 
 impl Feature {
@@ -51,7 +53,7 @@ impl Feature {
             Self::Replication => 6,
             Self::ScalableTopics => 9,
             Self::FormatCopies => 10,
-            Self::SchemaKeys | Self::RegionState | Self::SegmentHeritage => 11,
+            Self::SchemaKeys | Self::RegionState | Self::SegmentHeritage | Self::Packages => 11,
         })
     }
 }

@@ -78,7 +78,7 @@ impl Definition {
     #[must_use]
     pub fn get(&self, settings: &Settings) -> String {
         match (self.get)(settings) {
-            url if self.name.ends_with("Url") => crate::hide_passwords(&url),
+            url if self.field.ends_with("_url") => crate::hide_passwords(&url),
             value => value,
         }
     }

@@ -127,6 +127,10 @@ pub static GROUPS: &[Group] = &[
         "Transactions",
         "transactionCoordinator* maxActiveTransactions*",
     ),
+    Group::new(
+        "Functions and packages",
+        "functionWorker* enablePackagesManagement packages*",
+    ),
     Group::new("Schemas", "schema* isAllowAutoUpdateSchema* isSchema*"),
     Group::new(
         "Rate limits",

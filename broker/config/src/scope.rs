@@ -18,11 +18,11 @@ const LOCAL: &str = "\
     compactionKeyMemoryMB ioUring ioMemoryKb fault* \
     logFormat logLevel expose* splitTopicAndPartition* metricsServletTimeoutMs loadBalancerOverride* \
     storageUrl offload* managedLedgerOffload* s3ManagedLedgerOffload* gcsManagedLedgerOffload* \
-    metadataStore* journal* replicationEnabled brokerClient* etcd* settingsRevision";
+    metadataStore* journal* replicationEnabled brokerClient* etcd* settingsRevision functionWorkerWebServiceURL";
 
 /// Settings that say who may do what, and how topics behave. Those must not change when a shard moves.
 const CLUSTER_WIDE: &str = "\
-    clusterName loadBalancerEnabled loadBalancerSheddingGracePeriodMinutes backup* \
+    clusterName loadBalancerEnabled loadBalancerSheddingGracePeriodMinutes backup* enablePackagesManagement packages* \
     httpMaxRequest* httpAllowedOrigins webSocketServiceEnabled webSocketMaxTextFrameSize \
     tlsRequireTrustedClientCertOnConnect authenticationEnabled authenticationProviders authenticationRefreshCheckSeconds \
     anonymousUserRole authenticateMetricsEndpoint authenticateOriginalAuthData strictAuthMethod proxyRoles token* \

@@ -12,7 +12,6 @@ const FEATURES: &[&str] = &[
     "brokerEntryPayloadProcessors",
     "brokerInterceptors",
     "clientLibraryVersionCheckEnabled",
-    "enablePackagesManagement",
     "enableShadowTopics",
     "exposeCustomTopicMetricLabelsEnabled",
     "functionsWorkerEnabled",

@@ -1,7 +1,7 @@
 //! The work that a broker does without being asked.
 
 use crate::geo::{self, Unconfirmed};
-use crate::{Control, engine_calls, inactive_partitioned, intents, migration, scalable};
+use crate::{Control, engine_calls, inactive_partitioned, intents, migration, packages, scalable};
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 
@@ -38,13 +38,14 @@ impl Failures {
 /// leader would need. They are tasks of their own, so that a cluster that is away delays no split.
 pub fn start(control: &Control) {
     engine_calls::serve_cores(control);
-    let jobs: [BoxFuture<'static, ()>; 6] = [
+    let jobs: [BoxFuture<'static, ()>; 7] = [
         Box::pin(intents::watch(control.clone())),
         Box::pin(scalable::controller::watch(control.clone())),
         Box::pin(inactive_partitioned::watch(control.clone())),
         Box::pin(geo::watch(control.clone())),
         Box::pin(geo::incarnations::watch(control.clone())),
         Box::pin(migration::task::watch(control.clone())),
+        Box::pin(packages::pending::watch(control.clone())),
     ];
     jobs.into_iter().for_each(|job| control.host.spawn(job));
 }

@@ -22,6 +22,7 @@ pub mod jobs;
 pub mod migration;
 pub mod names;
 pub mod namespaces;
+pub mod packages;
 mod partition_steps;
 pub mod partitioned;
 pub mod permissions;

@@ -82,6 +82,8 @@ pub struct InvalidName {
 }
 
 const PARTITION: &str = "-partition-";
+/// The local name of the topic with the file of a package is this, and 32 hexadecimal digits.
+const PACKAGE: &str = "__vela_package_";
 /// What the name of a segment begins with.
 pub const SEGMENT_SCHEME: &str = "segment://";
 
@@ -143,6 +145,34 @@ impl TopicName {
             partition,
             segment: None,
         })
+    }
+
+    /// Parses a name that a client has sent.
+    ///
+    /// # Errors
+    /// Those of [`Self::parse`], and for the topic of a package.
+    pub fn parse_public(text: &str) -> Result<TopicName, InvalidName> {
+        let name = Self::parse(text)?;
+        match name.is_package() {
+            true => Err(InvalidName {
+                name: name.local().to_owned(),
+                reason: "it is reserved for the file of a package",
+            }),
+            false => Ok(name),
+        }
+    }
+
+    /// The topic for the file of a package of `tenant/namespace`.
+    ///
+    /// # Errors
+    /// The namespace's name is invalid.
+    pub fn of_package(namespace: &str, id: u128) -> Result<TopicName, InvalidName> {
+        Self::parse(&format!("persistent://{namespace}/{PACKAGE}{id:032x}"))
+    }
+
+    /// Whether it holds the file of a package. No client can name such a topic, and no policy removes its entries.
+    pub fn is_package(&self) -> bool {
+        is_package_topic(self.local())
     }
 
     fn parse_segment(rest: &str) -> Option<TopicName> {
@@ -320,6 +350,12 @@ pub(crate) fn base_of(name: &str) -> &str {
     split_partition(name).map_or(name, |(base, _)| base)
 }
 
+/// [`TopicName::is_package`] for a local name.
+pub fn is_package_topic(local: &str) -> bool {
+    let id = local.strip_prefix(PACKAGE);
+    id.is_some_and(|id| id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit()))
+}
+
 /// Whether a local name is that of a system topic. Lists leave those out.
 pub fn is_system_topic(local: &str) -> bool {
     let local = base_of(local);
@@ -332,6 +368,7 @@ pub fn is_system_topic(local: &str) -> bool {
             | "transaction_coordinator_assign"
     ) || local.starts_with("__transaction_log_")
         || local.ends_with("__transaction_pending_ack")
+        || is_package_topic(local)
 }
 
 impl fmt::Display for TopicName {

@@ -21,6 +21,8 @@ pub enum KeyOwner {
     Tenant,
     /// A namespace.
     Namespace,
+    /// A namespace, which has many such keys.
+    BelowNamespace,
     /// A topic of either domain.
     Topic,
     /// A persistent or scalable topic, whose path the key has.
@@ -112,6 +114,10 @@ tables! {
     Drained = "scalable-drained/", BelowPath, Cores, Copied;
     /// `TENANT/NAMESPACE/TOPIC`: the layout of a scalable topic.
     Scalable = "scalable/", Path, Cores, Copied;
+    /// `TENANT/NAMESPACE/TYPE/NAME/VERSION`: the metadata of a package, and the topic with its file.
+    Package = "package/", BelowNamespace, Listed, Copied;
+    /// The same name: such a topic while it is filled or deleted.
+    PendingPackage = "package-pending/", BelowNamespace, Listed, Copied;
     /// `SCOPE/`: an admin call that has begun and not ended.
     Intent = "intent/", Call, Cores, Copied;
     /// `BROKER-CORE-NUMBER`: a member of a V5 group in a cluster, for as long as it is connected.
@@ -195,7 +201,11 @@ pub fn charged_tenant(key: &str) -> Option<&str> {
     let mut parts = name.split('/');
     match table.owner() {
         KeyOwner::Broker | KeyOwner::Cluster | KeyOwner::BelowCluster | KeyOwner::Tenant => None,
-        KeyOwner::Call | KeyOwner::Namespace | KeyOwner::Path | KeyOwner::BelowPath => parts.next(),
+        KeyOwner::Call
+        | KeyOwner::Namespace
+        | KeyOwner::BelowNamespace
+        | KeyOwner::Path
+        | KeyOwner::BelowPath => parts.next(),
         KeyOwner::Topic => parts.nth(1),
     }
 }
@@ -225,12 +235,14 @@ pub fn of_topic(topic: &str) -> Vec<KeySet> {
     })
 }
 
-/// The keys of a table that belong to the topics of `tenant/namespace`.
+/// The keys of a table that belong to the topics and packages of `tenant/namespace`.
 pub fn in_namespace(table: Table, namespace: &str) -> Vec<KeySet> {
     let of_domain = |domain| KeySet::Below(table.below(format_args!("{domain}/{namespace}")));
     match table.owner() {
         KeyOwner::Topic => DOMAINS.map(of_domain).into(),
-        KeyOwner::Path | KeyOwner::BelowPath => vec![KeySet::Below(table.below(namespace))],
+        KeyOwner::BelowNamespace | KeyOwner::Path | KeyOwner::BelowPath => {
+            vec![KeySet::Below(table.below(namespace))]
+        }
         _ => Vec::new(),
     }
 }

@@ -10,6 +10,8 @@ mod bucket;
 #[macro_use]
 mod cluster;
 #[macro_use]
+mod functions;
+#[macro_use]
 mod machine;
 #[macro_use]
 mod network;
@@ -101,6 +103,7 @@ settings! {[
     cluster
     replication
     scalable
+    functions
 ]}
 
 /// By the definitions, which hide secrets.

@@ -323,6 +323,14 @@ pub enum TopicRequest {
     Inherit(Box<Heritage>),
     /// Has its replicators connect, and its replicated subscriptions announced again.
     CompareTargets,
+    /// Appends a part of a package's file, unless the topic has it already.
+    StorePart {
+        /// The number of parts before it, which becomes its sequence id.
+        number: u64,
+        /// Its bytes.
+        #[serde(with = "wire::bytes")]
+        data: bytes::Bytes,
+    },
     /// About a transaction.
     Transaction(transactions::TransactionRequest),
     /// About one of its subscriptions.
@@ -373,6 +381,7 @@ impl TopicRequest {
             | Self::Unreadable(_)
             | Self::Heritage(_)
             | Self::Inherit(_)
+            | Self::StorePart { .. }
             | Self::CompareTargets => true,
             Self::Subscription { request, .. } => request.only_reads(),
         }

@@ -157,6 +157,9 @@ impl Authorizer {
             Need::Produce => produces(),
             Need::Consume | Need::ConsumeAll => consumes(),
             Need::ProduceAndConsume => produces() && consumes(),
+            Need::Packages => {
+                namespace.is_some_and(|it| it.packages.contains(role, self.wildcards))
+            }
             Need::TenantAdmin | Need::SuperUser => false,
         };
         if !granted {

@@ -17,6 +17,8 @@ pub enum Need {
     ConsumeAll,
     /// The permissions `produce` and `consume`, and the use of the subscription.
     ProduceAndConsume,
+    /// The permission `packages` on the namespace.
+    Packages,
     /// Membership in the tenant's `adminRoles`.
     TenantAdmin,
     /// Membership in `superUserRoles`.
@@ -33,6 +35,7 @@ impl Need {
             Need::Produce => "produce",
             Need::Consume | Need::ConsumeAll => "consume",
             Need::ProduceAndConsume => "produce and consume",
+            Need::Packages => "packages",
             Need::TenantAdmin => "tenant admin",
             Need::SuperUser => "super user",
         }
@@ -75,6 +78,8 @@ operations! {
     SubmitTopicPermissions  Login             401 "submit permissions of several topics";
     // The topics are in the query: a session checks `UseSubscription` for each.
     OpenMultiTopicSocket    Login             401 "open a WebSocket on several topics";
+    // The worker checks the permissions.
+    CallFunctionsWorker     Login             401 "call the functions worker";
 
     ListTopics              ProduceOrConsume  403 "list topics and bundles";
     Lookup                  ProduceOrConsume  401 "look the topic up";
@@ -90,6 +95,7 @@ operations! {
     UseSubscription         Consume           401 "use the subscription";
     UseAllSubscriptions     ConsumeAll        401 "change all subscriptions";
     ClearNamespace          ConsumeAll        403 "clear or delete subscriptions of all topics";
+    ManagePackages          Packages          401 "read and change packages";
 
     ReadTenant              TenantAdmin       401 "read the tenant";
     ManageNamespaces        TenantAdmin       401 "list, create and delete namespaces";

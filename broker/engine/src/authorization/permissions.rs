@@ -67,6 +67,7 @@ impl Grants {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct Namespace {
     pub(super) grants: Grants,
+    pub(super) packages: Holders,
     /// Subscriptions that are reserved for some roles. No set is empty.
     pub(super) reserved: BTreeMap<String, BTreeSet<String>>,
     /// `subscriptionAuthMode` is `Prefix`.
@@ -79,6 +80,7 @@ impl Namespace {
         let mode = document.get("subscription_auth_mode");
         Self {
             grants: Grants::read(part(NAMESPACE_AUTH)),
+            packages: Holders::read(part(NAMESPACE_AUTH), "packages"),
             reserved: fields(part(SUBSCRIPTION_ROLES))
                 .map(|(name, roles)| (name.clone(), texts(Some(roles))))
                 .filter(|(_, roles)| !roles.is_empty())

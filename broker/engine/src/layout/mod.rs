@@ -28,8 +28,8 @@ const SEGMENT_BYTES: usize = 64;
 /// The response for the client: the name is invalid.
 pub(super) fn ordinary(text: &str) -> Result<TopicName, (ServerError, String)> {
     let parsed = match text.strip_prefix("topic://") {
-        Some(path) => TopicName::parse(&format!("persistent://{path}")),
-        None => TopicName::parse(text),
+        Some(path) => TopicName::parse_public(&format!("persistent://{path}")),
+        None => TopicName::parse_public(text),
     };
     parsed.map_err(|error| (ServerError::InvalidTopicName, error.to_string()))
 }

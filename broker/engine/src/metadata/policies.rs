@@ -8,7 +8,7 @@ use vela_config::Strategy;
 use vela_metadata::Document;
 use vela_metadata::cluster_list::ClusterList;
 use vela_metadata::policy::{AppliedPolicies, DispatchRate, PolicyLevel, PolicySet, Rate};
-use vela_metadata::policy::{namespace, topic};
+use vela_metadata::policy::{Retention, namespace, topic};
 
 use super::migration::{self, Migration};
 use super::replication::Replication;
@@ -97,10 +97,17 @@ impl Metadata {
     pub fn policies(&self, topic: &TopicName, broker: &AppliedPolicies) -> AppliedPolicies {
         let namespace = self.namespace(topic.namespace());
         let namespace = namespace.map(|it| self.without_suspended(it));
-        broker.with(
+        let mut applied = broker.with(
             namespace.as_deref(),
             self.topic_policy(topic).map(|it| &it.set),
-        )
+        );
+        // The other policies that remove entries act through subscriptions, and such a topic has none.
+        if topic.is_package() {
+            applied.retention = Retention::new(-1, -1);
+            applied.inactive.delete = false;
+            applied.compaction_threshold = 0;
+        }
+        applied
     }
 
     /// The policies for the schemas of an id, which are those of its persistent topic.

@@ -28,8 +28,8 @@ const MAX_PROPERTIES: usize = 64 << 10;
 impl Session {
     /// The checks that PRODUCER and SUBSCRIBE share. Returns the topic and whether it may be created.
     fn check_topic(&self, cx: &Context, text: &str) -> Result<(TopicName, bool), Failure> {
-        let name =
-            TopicName::parse(text).map_err(|e| (ServerError::InvalidTopicName, e.to_string()))?;
+        let name = TopicName::parse_public(text)
+            .map_err(|e| (ServerError::InvalidTopicName, e.to_string()))?;
         if !cx.metadata.has_namespace(name.namespace()) {
             let text = format!(
                 "Namespace {} of topic {name} is not served here; create it or look the topic up again",

@@ -34,7 +34,7 @@ pub(super) fn partitioned_metadata(
     request: &proto::CommandPartitionedTopicMetadata,
 ) {
     let lookup = Lookup::Partitions(request.request_id);
-    let name = TopicName::parse(&request.topic)
+    let name = TopicName::parse_public(&request.topic)
         .map_err(|e| (ServerError::InvalidTopicName, e.to_string()));
     let name = match name.and_then(|name| check_namespace(cx, &name).map(|()| name)) {
         Ok(name) => name,

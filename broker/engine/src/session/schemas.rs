@@ -61,7 +61,7 @@ pub(super) fn get_or_create(
     request: &proto::CommandGetOrCreateSchema,
 ) {
     let request_id = request.request_id;
-    let topic = TopicName::parse(&request.topic)
+    let topic = TopicName::parse_public(&request.topic)
         .map_err(|error| (ServerError::InvalidTopicName, error.to_string()));
     let schema = Schema::from_wire(&request.schema)
         .map_err(|error| (ServerError::IncompatibleSchema, error.to_string()));

@@ -13,7 +13,7 @@ use super::loading::{self, Waiter};
 use super::unloading::UNIT_BYTES;
 use super::{Shard, ShardContext};
 use crate::context::Context;
-use crate::name::{TopicName, split_stored};
+use crate::name::{TopicName, is_package_topic, split_stored};
 use crate::timers::{Check, Timer};
 use crate::topic::lifetime;
 use crate::topic::lifetime::idle::{Due, Idle, Rules};
@@ -186,7 +186,9 @@ struct LastRules<'a>(Option<&'a str>, Option<Rules>);
 impl<'a> LastRules<'a> {
     /// `None` for an impossible name: such a topic is kept as it is.
     fn of(&mut self, cx: &Context, name: &'a str, work: &mut usize) -> Option<&Rules> {
-        let shared = (!cx.metadata.has_policy_of(name)).then(|| split_stored(name).0);
+        let (namespace, local) = split_stored(name);
+        let has_own = cx.metadata.has_policy_of(name) || is_package_topic(local);
+        let shared = (!has_own).then_some(namespace);
         if shared.is_none() || shared != self.0 {
             *work += 2 * RECORDS_PER_UNIT;
             *self = LastRules(shared, Some(Rules::of(cx, &TopicName::parse(name).ok()?)));

@@ -13,8 +13,7 @@ use vela_log::Position;
 use super::consume::cursor;
 use super::ledgers::roll_policy;
 use super::lifetime::{offload, retention};
-use super::produce::heritage;
-use super::produce::terminate;
+use super::produce::{heritage, package, terminate};
 use super::reads::{self, AdminRead, AfterSearch, PendingRead, unreadable};
 use super::replication::target;
 use super::{Topic, TopicContext, compaction, segment, transactions};
@@ -52,6 +51,7 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
         TopicRequest::ClearBacklog
         | TopicRequest::Compact
         | TopicRequest::Inherit(_)
+        | TopicRequest::StorePart { .. }
         | TopicRequest::Offload(_)
         | TopicRequest::Unreadable(_)
         | TopicRequest::ExpireAll { .. } => (true, true),
@@ -115,6 +115,9 @@ pub(crate) fn handle(
         TopicRequest::Usage => Answer::Usage(segment::usage(topic, cx)),
         TopicRequest::Heritage(from) => return heritage::report(topic, cx, responder, from),
         TopicRequest::Inherit(it) => return heritage::inherit(topic, cx, responder, *it),
+        TopicRequest::StorePart { number, data } => {
+            return package::store_part(topic, cx, responder, number, &data);
+        }
         TopicRequest::CompareTargets => return target::compare(topic, cx, responder),
         TopicRequest::Subscriptions => Answer::Names(subscriptions::names(topic)),
         TopicRequest::Properties => Answer::Properties(properties::of(&topic.state)),
@@ -126,10 +129,7 @@ pub(crate) fn handle(
             offload::request(topic, cx.commits, cx.engine, cx.now, before)
         }
         TopicRequest::OffloadStatus => Answer::Offload(offload::status(topic, &cx.commits.offload)),
-        TopicRequest::Compact => {
-            let answer = compaction::start(topic, cx);
-            return topic.answer_after_commit(cx, responder, answer);
-        }
+        TopicRequest::Compact => return compact(topic, cx, responder),
         TopicRequest::Transaction(request) => {
             return transactions::handle(topic, cx, responder, request);
         }
@@ -195,6 +195,11 @@ fn entry_at(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder, 
         return cx.engine.answer(responder, Answer::Failed(text));
     }
     read_entry(topic, cx, responder, exists.then_some(at));
+}
+
+fn compact(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
+    let answer = compaction::start(topic, cx);
+    topic.answer_after_commit(cx, responder, answer);
 }
 
 /// Success is reported once the switch to the new view is committed; anything else even if the log is stuck.

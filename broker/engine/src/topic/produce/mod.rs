@@ -9,6 +9,7 @@ pub(super) mod heritage;
 pub(super) mod inactive;
 pub(super) mod marks;
 mod overlap;
+pub(super) mod package;
 mod publish;
 pub(super) mod rate;
 mod replicator;

@@ -320,7 +320,7 @@ impl Topic {
         }
     }
 
-    /// Stores a marker of this broker's own in the current ledger.
+    /// Stores an entry of this broker's own in the current ledger: a marker, or a part of a package.
     #[cold]
     pub(crate) fn append_marker(
         &mut self,

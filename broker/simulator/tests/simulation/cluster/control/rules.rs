@@ -20,7 +20,7 @@ fn owner_of(key: &str) -> Option<String> {
         KeyOwner::Namespace if name == "public/default" => return None,
         KeyOwner::Namespace => Table::Tenant.key(parts[0]),
         KeyOwner::Topic => Table::Namespace.key(parts[1..3].join("/")),
-        KeyOwner::Path => Table::Namespace.key(parts[..2].join("/")),
+        KeyOwner::BelowNamespace | KeyOwner::Path => Table::Namespace.key(parts[..2].join("/")),
         KeyOwner::BelowPath => Table::Scalable.key(parts[..3].join("/")),
     })
 }

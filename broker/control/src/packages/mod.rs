@@ -1,0 +1,194 @@
+//! Packages: files with a type, a name and a version, such as the code of a function.
+//!
+//! The file of a version is a topic of its own, and a key of [`Table::Package`] names that topic once it is complete.
+//! While the topic is filled or deleted, a key of [`Table::PendingPackage`] names it, so that a crash leaves nothing that
+//! cannot be found. Both keys change only under the lock of changes.
+
+mod download;
+pub(crate) mod pending;
+mod upload;
+
+pub use self::download::Download;
+pub use self::upload::{PART_BYTES, Upload};
+
+use crate::intents::{Scope, Turn};
+use crate::store::StoreClient;
+use crate::{Control, ErrorKind, Result, error};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::name::TopicName;
+use vela_metadata::Table;
+
+/// Attempts to store or read one part while its shard is not available. Then the transfer fails.
+const ATTEMPTS: usize = 3;
+const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
+
+/// One version of a package.
+#[derive(Clone)]
+pub struct PackageName {
+    /// `function`, `source` or `sink`.
+    pub kind: String,
+    /// `tenant/namespace`.
+    pub namespace: String,
+    /// The name, without a slash.
+    pub name: String,
+    /// The version, without a slash.
+    pub version: String,
+}
+
+impl PackageName {
+    /// The name of its keys.
+    fn path(&self) -> String {
+        let Self {
+            kind,
+            namespace,
+            name,
+            version,
+        } = self;
+        format!("{namespace}/{kind}/{name}/{version}")
+    }
+}
+
+impl fmt::Display for PackageName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            kind,
+            namespace,
+            name,
+            version,
+        } = self;
+        write!(f, "{kind}://{namespace}/{name}@{version}")
+    }
+}
+
+/// What the client says about a version, with Pulsar's fields. The broker only stores it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PackageMetadata {
+    /// What it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
+    /// Whom to ask.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub contact: Option<String>,
+    /// Milliseconds since the Unix epoch, or 0.
+    pub create_time: i64,
+    /// Likewise.
+    pub modification_time: i64,
+    /// Any other texts, by name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub properties: Option<BTreeMap<String, String>>,
+}
+
+/// The value of a key of [`Table::Package`].
+#[derive(Serialize, Deserialize)]
+struct StoredPackage {
+    topic: TopicName,
+    bytes: u64,
+    parts: u64,
+    metadata: PackageMetadata,
+}
+
+/// The value of a key of [`Table::PendingPackage`], and the first fields of a [`StoredPackage`].
+#[derive(PartialEq, Serialize, Deserialize)]
+struct PackageFile {
+    topic: TopicName,
+    /// During an upload, the most that the file may get; 0 during a deletion.
+    bytes: u64,
+}
+
+fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T> {
+    serde_json::from_slice(value)
+        .map_err(|error| error::internal(&format!("The key {key:?} cannot be read: {error}")))
+}
+
+async fn get<T: DeserializeOwned>(control: &Control, key: String) -> Result<Option<T>> {
+    let found = control.store.get(key.clone()).await?;
+    found.map(|it| decode(&key, &it.value)).transpose()
+}
+
+async fn put(store: &StoreClient, key: String, value: &impl Serialize) -> Result<()> {
+    let value = serde_json::to_vec(value).map_err(|error| error::internal(&error.to_string()))?;
+    match store.put(key, value, None).await? {
+        true => Ok(()),
+        false => Err(error::concurrent_modification()),
+    }
+}
+
+async fn stored(control: &Control, name: &PackageName) -> Result<StoredPackage> {
+    let found = get(control, Table::Package.key(name.path())).await?;
+    found.ok_or_else(|| error::not_found(&format!("Package '{name}' does not exist")))
+}
+
+/// The lock of changes, if the namespace of the package exists.
+async fn turn(control: &Control, name: &PackageName) -> Result<Turn> {
+    let turn = Turn::take(control, Scope::named(&name.namespace)).await?;
+    control.store.policies_of(&name.namespace).await?;
+    Ok(turn)
+}
+
+/// Repeats a request about a part, so that a long transfer outlasts the take-over of its shard.
+async fn ask_patiently(
+    control: &Control,
+    topic: &TopicName,
+    request: TopicRequest,
+) -> Result<Answer> {
+    for _ in 1..ATTEMPTS {
+        match control.cores.ask(topic, request.clone()).await {
+            Ok(Answer::Crowded(_)) => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::Unavailable | ErrorKind::OutcomeUnknown
+                ) => {}
+            outcome => return outcome,
+        }
+        control.sleep(ATTEMPT_PAUSE).await;
+    }
+    control.cores.ask(topic, request).await
+}
+
+/// The names of the packages of one kind in `tenant/namespace`; with a `name`, the versions of that package.
+pub async fn list(
+    control: &Control,
+    kind: &str,
+    namespace: &str,
+    name: Option<&str>,
+) -> Result<BTreeSet<String>> {
+    let parent = Vec::from_iter([namespace, kind].into_iter().chain(name)).join("/");
+    let below = control.store.names(&Table::Package.below(parent)).await?;
+    let firsts = below.iter().filter_map(|rest| rest.split('/').next());
+    Ok(firsts.map(str::to_owned).collect())
+}
+
+/// The metadata of a version.
+pub async fn metadata(control: &Control, name: &PackageName) -> Result<PackageMetadata> {
+    Ok(stored(control, name).await?.metadata)
+}
+
+/// Replaces the metadata of a version.
+pub async fn set_metadata(
+    control: &Control,
+    name: &PackageName,
+    metadata: PackageMetadata,
+) -> Result<()> {
+    let _turn = turn(control, name).await?;
+    let package = StoredPackage {
+        metadata,
+        ..stored(control, name).await?
+    };
+    put(&control.store, Table::Package.key(name.path()), &package).await
+}
+
+/// Deletes a version.
+pub async fn delete(control: &Control, name: &PackageName) -> Result<()> {
+    let _turn = turn(control, name).await?;
+    let (path, topic) = (name.path(), stored(control, name).await?.topic);
+    pending::mark_for_deletion(control, &path, &topic).await?;
+    control.store.delete(Table::Package.key(&path)).await?;
+    pending::settle(control, &path, &topic).await
+}

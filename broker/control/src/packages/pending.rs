@@ -1,0 +1,111 @@
+//! Removes what interrupted uploads and deletions have left.
+
+use super::{PackageFile, decode, get, put};
+use crate::deletion::delete_topics;
+use crate::{Control, Result, error};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::name::TopicName;
+use vela_log::Position;
+use vela_metadata::Table;
+
+/// The time between two scans, as a multiple of `httpServerIdleTimeout`. An upload that stores no part in it is ended.
+const SCAN_TIMEOUTS: u64 = 4;
+
+/// The bytes that the topics of pending files had at a scan.
+type Sizes = BTreeMap<TopicName, u64>;
+
+/// The topic that a version's key in one of the two tables names.
+pub(super) async fn topic_in(
+    control: &Control,
+    table: Table,
+    path: &str,
+) -> Result<Option<TopicName>> {
+    let file = get::<PackageFile>(control, table.key(path)).await?;
+    Ok(file.map(|it| it.topic))
+}
+
+/// Deletes a topic unless it is the file of the version, and then the key that has it as pending. The caller has the lock.
+pub(super) async fn settle(control: &Control, path: &str, topic: &TopicName) -> Result<()> {
+    let key = Table::PendingPackage.key(path);
+    let pending = get::<PackageFile>(control, key.clone())
+        .await?
+        .filter(|it| it.topic == *topic);
+    if topic_in(control, Table::Package, path).await?.as_ref() != Some(topic) {
+        // The lock fences only writes of metadata. After this one the upload cannot finish, however late the deletion comes.
+        if pending.as_ref().is_some_and(|it| it.bytes > 0) {
+            mark_for_deletion(control, path, topic).await?;
+        }
+        delete_topics(control, std::slice::from_ref(topic)).await?;
+    }
+    if pending.is_some() {
+        control.store.delete(key).await?;
+    }
+    Ok(())
+}
+
+/// Makes a topic pending without a reservation. A deletion frees memory, so this is not refused for lack of it.
+pub(super) async fn mark_for_deletion(
+    control: &Control,
+    path: &str,
+    topic: &TopicName,
+) -> Result<()> {
+    let file = PackageFile {
+        topic: topic.clone(),
+        bytes: 0,
+    };
+    put(
+        &control.store.admitted(),
+        Table::PendingPackage.key(path),
+        &file,
+    )
+    .await
+}
+
+/// Scans periodically for as long as the server runs.
+pub(crate) async fn watch(control: Control) {
+    let mut sizes = Sizes::new();
+    loop {
+        let idle_ms = control.settings().http_server_idle_timeout;
+        control
+            .sleep(Duration::from_millis(idle_ms.saturating_mul(SCAN_TIMEOUTS)))
+            .await;
+        let before = std::mem::take(&mut sizes);
+        if control.is_leader()
+            && let Err(error) = scan(&control, &before, &mut sizes).await
+        {
+            tracing::warn!(%error, "unfinished packages wait for the next scan");
+        }
+    }
+}
+
+async fn scan(control: &Control, before: &Sizes, sizes: &mut Sizes) -> Result<()> {
+    let table = Table::PendingPackage;
+    for (key, stored) in control.store.list(table.all().into()).await? {
+        let package = table.name(&key).unwrap_or_default();
+        let check = async {
+            let PackageFile { topic, .. } = decode(&key, &stored.value)?;
+            let request = TopicRequest::BacklogSize(Position::EARLIEST);
+            let size = match control.cores.ask(&topic, request).await? {
+                Answer::Size(bytes) => bytes,
+                Answer::NoTopic => 0,
+                other => return Err(error::of_answer(&topic, "", other)),
+            };
+            if before.get(&topic) == Some(&size) {
+                let _changing = control.lock().await?;
+                settle(control, package, &topic).await?;
+                tracing::info!(
+                    package,
+                    "removed the rest of an unfinished upload or deletion"
+                );
+            }
+            sizes.insert(topic, size);
+            Ok(())
+        };
+        if let Err(error) = check.await {
+            tracing::warn!(package, %error, "an unfinished package waits for the next scan");
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,156 @@
+//! Stores a version part by part, within the limits of size.
+
+use super::pending::{settle, topic_in};
+use super::{PackageFile, PackageMetadata, PackageName, StoredPackage};
+use super::{ask_patiently, decode, get, put, turn};
+use crate::{Control, ControlError, Refusal, Result, error};
+use vela_base::format::Feature;
+use vela_engine::admin::{Answer, TopicRequest};
+use vela_engine::name::TopicName;
+use vela_metadata::Table;
+
+/// Bytes of a file in one entry, unless `maxMessageSize` is less. A transfer waits for one part at a time.
+pub const PART_BYTES: u64 = 512 << 10;
+/// What a smaller version counts as, so that the quota bounds the number of keys and topics too.
+const COUNTED_MIN: u64 = 1 << 20;
+
+/// A version that is being stored. Nobody sees it before [`Self::finish`].
+pub struct Upload {
+    control: Control,
+    name: PackageName,
+    file: PackageFile,
+    bytes: u64,
+    parts: u64,
+}
+
+impl Upload {
+    /// Reserves `most` bytes, or as many as the limits allow. An unfinished upload of the same version ends. `id` must be
+    /// random.
+    ///
+    /// # Errors
+    /// If the version exists, the tenant's quota is used up, or the stored data has an earlier format.
+    pub async fn begin(control: &Control, name: PackageName, id: u128, most: u64) -> Result<Self> {
+        if let Err(too_old) = control.format().require(Feature::Packages) {
+            return Err(error::precondition(&format!("A package {too_old}")));
+        }
+        let topic = TopicName::of_package(&name.namespace, id)
+            .map_err(|error| error::precondition(&error.to_string()))?;
+        let (_turn, path) = (turn(control, &name).await?, name.path());
+        if topic_in(control, Table::Package, &path).await?.is_some() {
+            return Err(error::conflict(&format!("Package '{name}' already exists")));
+        }
+        if let Some(earlier) = topic_in(control, Table::PendingPackage, &path).await? {
+            settle(control, &path, &earlier).await?;
+        }
+        let room = room_of(control, topic.tenant()).await?;
+        if room < COUNTED_MIN {
+            return Err(beyond_quota(control, topic.tenant()));
+        }
+        let bytes = most
+            .clamp(1, room)
+            .min(control.settings().packages_max_size_mb << 20);
+        let file = PackageFile { topic, bytes };
+        put(&control.store, Table::PendingPackage.key(&path), &file).await?;
+        control
+            .cores
+            .create_topics(vec![file.topic.clone()], &[])
+            .await?;
+        Ok(Self {
+            control: control.clone(),
+            name,
+            file,
+            bytes: 0,
+            parts: 0,
+        })
+    }
+
+    /// The most bytes that [`Self::append`] takes.
+    pub fn part_bytes(&self) -> usize {
+        PART_BYTES.min(self.control.settings().max_message_size) as usize
+    }
+
+    /// Refuses a file of this size if it is beyond a limit.
+    pub fn check_size(&self, bytes: u64) -> Result<()> {
+        let most = self.control.settings().packages_max_size_mb;
+        if bytes > most << 20 {
+            let text = format!("A package may have {most} MiB: packagesMaxSizeMB");
+            return Err(Refusal::TooLarge.with(&text));
+        }
+        match bytes > self.file.bytes {
+            true => Err(beyond_quota(&self.control, self.file.topic.tenant())),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns when the next part is committed.
+    pub async fn append(&mut self, data: bytes::Bytes) -> Result<()> {
+        let (number, bytes) = (self.parts, self.bytes + data.len() as u64);
+        self.check_size(bytes)?;
+        let request = TopicRequest::StorePart { number, data };
+        match ask_patiently(&self.control, &self.file.topic, request).await? {
+            Answer::Done => (self.parts, self.bytes) = (number + 1, bytes),
+            Answer::NoTopic => return Err(self.ended()),
+            other => return Err(error::of_answer(&self.file.topic, "", other)),
+        }
+        Ok(())
+    }
+
+    /// Makes the parts a version.
+    pub async fn finish(&self, metadata: PackageMetadata) -> Result<()> {
+        let (control, topic, path) = (&self.control, &self.file.topic, self.name.path());
+        let _turn = turn(control, &self.name).await?;
+        let pending = get(control, Table::PendingPackage.key(&path)).await?;
+        if pending.as_ref() != Some(&self.file) {
+            return Err(self.ended());
+        }
+        let package = StoredPackage {
+            topic: topic.clone(),
+            bytes: self.bytes,
+            parts: self.parts,
+            metadata,
+        };
+        put(&control.store, Table::Package.key(&path), &package).await?;
+        control
+            .store
+            .delete(Table::PendingPackage.key(&path))
+            .await?;
+        Ok(())
+    }
+
+    /// Removes the parts, unless they have become a version. If that fails, the leader does it later.
+    pub async fn abandon(self) {
+        let removal = async {
+            let _changing = self.control.lock().await?;
+            settle(&self.control, &self.name.path(), &self.file.topic).await
+        };
+        if let Err(error) = removal.await {
+            tracing::warn!(package = %self.name, %error, "the parts of a failed upload are removed later");
+        }
+    }
+
+    fn ended(&self) -> ControlError {
+        error::conflict(&format!(
+            "The upload of '{}' was ended: it was too slow, another one has begun, or its namespace was deleted",
+            self.name
+        ))
+    }
+}
+
+/// The bytes of its quota that a tenant has neither used nor reserved.
+async fn room_of(control: &Control, tenant: &str) -> Result<u64> {
+    let mut room = control.settings().packages_quota_per_tenant_mb << 20;
+    for table in [Table::Package, Table::PendingPackage] {
+        for (key, stored) in control.store.list(table.below(tenant)).await? {
+            let PackageFile { bytes, .. } = decode(&key, &stored.value)?;
+            room = room.saturating_sub(bytes.max(COUNTED_MIN));
+        }
+    }
+    Ok(room)
+}
+
+fn beyond_quota(control: &Control, tenant: &str) -> ControlError {
+    let quota = control.settings().packages_quota_per_tenant_mb;
+    Refusal::TooLarge.with(&format!(
+        "The packages of tenant {tenant} may have {quota} MiB: delete old versions, or raise packagesQuotaPerTenantMB"
+    ))
+}
