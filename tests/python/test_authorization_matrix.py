@@ -19,7 +19,7 @@ ALLOWED = {
     "produce or consume": ["producer", "consumer", "admin", "super"],
     **dict.fromkeys(("produce", "own producer"), ["producer", "admin", "super"]),
     **dict.fromkeys(("consume", "own consumer"), ["consumer", "admin", "super"]),
-    "tenant admin": ["admin", "super"],
+    **dict.fromkeys(("packages", "tenant admin"), ["admin", "super"]),
     "super user": ["super"],
 }
 # The only routes that are open to roles without a permission.

@@ -73,7 +73,8 @@ VARIANTS = {
 
 @pytest.fixture
 def secured(make_broker, tmp_path):
-    with secured_broker(make_broker, tmp_path) as broker:
+    # The recorded Pulsar had packages off.
+    with secured_broker(make_broker, tmp_path, "--enable-packages-management=false") as broker:
         yield broker
 
 

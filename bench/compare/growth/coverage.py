@@ -104,6 +104,7 @@ KEEP_NOTHING = {
             subscription/{subscription}/position/{position} ledger/{ledger}/entry/{entry} replication
             subscription/{subscription}/scheduled"""),
         *under("GET scalable/", "{tenant}/{namespace} NAME/permissions NAME/stats NAME/subscriptions-overview NAME/segments/{id}/stats"),
+        *under("GET /admin/v3/packages/{type}/{tenant}/", "{namespace} {namespace}/{package} {namespace}/{package}/{version}/metadata"),
         *under("GET schemas/NAME/", "schema schema/{version} schemas metadata"),
         *under("GET /admin/v3/transactions/", """
             coordinators coordinatorStats coordinatorInternalStats/{coordinatorId} transactionMetadata/{mostSigBits}/{leastSigBits}

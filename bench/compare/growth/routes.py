@@ -6,6 +6,7 @@ import time
 import raw_websocket
 from rawpulsar import wire
 from rawpulsar.connection import Frame
+from stored_packages import form
 
 from ..pipeline import Refused, flow, producer, send, subscribe
 from .commands import avro, backlog_consumer
@@ -16,6 +17,7 @@ ROWS = Rows()
 #: Below the largest body and the largest document of metadata.
 LARGE = 500_000
 RIGHTS = ["produce", "consume"]
+PACKAGE = "/admin/v3/packages/{type}/{tenant}/{namespace}/{package}/{version}"
 
 
 def properties(step: int, size: int = LARGE) -> dict[str, str]:
@@ -110,6 +112,20 @@ def unread_answers(tenant: Tenant, step: int) -> None:
 @ROWS.add(400, "POST schemas/NAME/schema")
 def uploaded_schemas(tenant: Tenant, step: int) -> None:
     tenant.call("POST schemas/NAME/schema", {"type": "AVRO", "schema": avro(step, LARGE), "properties": {}}, topic=step)
+
+
+@ROWS.add(1000, f"POST {PACKAGE}", f"PUT {PACKAGE}/metadata")
+def packages(tenant: Tenant, step: int) -> None:
+    name = long_name(step, size=255)
+    tenant.call(f"POST {PACKAGE}", form(file=bytes(200_000)), type="sink", package=name, version=name)
+    tenant.call(f"PUT {PACKAGE}/metadata", {"properties": properties(0, 8000)}, type="sink", package=name, version=name)
+
+
+@ROWS.add(20, f"GET {PACKAGE}", is_stored=False)
+def unread_packages(tenant: Tenant, step: int) -> None:
+    if step == 0:
+        tenant.call(f"POST {PACKAGE}", form(file=bytes(20_000_000)), type="sink", package="p", version=1)
+    tenant.leave_unread(f"GET {PACKAGE}", type="sink", package="p", version=1)
 
 
 @ROWS.add(400, "PUT tenants/{tenant}", "POST tenants/{tenant}")

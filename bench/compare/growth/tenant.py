@@ -13,6 +13,7 @@ from harness.broker import Broker
 from rawpulsar import wire
 from rawpulsar.connection import Frame
 from rawpulsar.frames import command_frame
+from stored_packages import FORM
 from tokens import SecretKey, bearer
 
 from ..pipeline import TYPE_AT, Pipeline, Refused
@@ -76,13 +77,14 @@ class Tenant:
         return path.format_map({"domain": "persistent", "tenant": self.name, "namespace": "n", "topic": "t", **parts})
 
     def call(self, route: str, body: object = None, /, role: str = "", **parts: Any) -> Any:
-        """The JSON answer. `parts` are the parameters of the path. What is to be deleted may be missing."""
+        """The JSON answer. `parts` are the parameters of the path. A body of bytes is a form. What is to be deleted may be missing."""
         if not self._web:
             self._web = self._new_web(120)
         headers = {"Content-Type": "application/json", **bearer(self._tokens[role or self.name])}
         path = self._path(route, {"role": parts.get("grantee"), **parts})
+        sent = body if isinstance(body, bytes | None) else json.dumps(body).encode()
         try:
-            self._web.request(route.split()[0], path, None if body is None else json.dumps(body).encode(), headers)
+            self._web.request(route.split()[0], path, sent, headers | FORM if isinstance(body, bytes) else headers)
             answer = self._web.getresponse()
             text = answer.read(ANSWER_BYTES).decode()
             if not answer.isclosed():
@@ -94,11 +96,11 @@ class Tenant:
             raise answered(answer.status, text, route)
         return json.loads(text) if text.startswith(("{", "[")) else text
 
-    def leave_unread(self, route: str) -> None:
+    def leave_unread(self, route: str, **parts: object) -> None:
         """Asks on a new connection, and reads only the head of the answer."""
         web = self._new_web(self.patience)
         self._connections.callback(web.close)
-        web.request("GET", self._path(route, {}), headers=bearer(self._tokens[self.name]))
+        web.request("GET", self._path(route, parts), headers=bearer(self._tokens[self.name]))
         answer = self._connections.enter_context(web.getresponse())
         if answer.status != 200:
             raise answered(answer.status, answer.read().decode(), route)

@@ -12,8 +12,11 @@ use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
+use futures_util::{Stream, stream};
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::future::poll_fn;
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +37,51 @@ const TEXT_FACTOR: u64 = 2;
 const STORED_FACTOR: u64 = 8;
 
 /// An extension of a request: what is left of its body.
-#[derive(Clone)]
-struct Unread(Arc<Mutex<Body>>);
+#[derive(Clone, Default)]
+pub(super) struct Unread(Arc<Mutex<Body>>);
+
+/// Only the handler of a streamed route finds a body.
+impl<S: Sync> FromRequestParts<S> for Unread {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(parts.extensions.remove().unwrap_or_default())
+    }
+}
+
+impl Unread {
+    /// The number of bytes, if the client has declared it.
+    pub(super) async fn length(&self) -> Option<u64> {
+        self.0.lock().await.size_hint().exact()
+    }
+
+    /// The bytes as they arrive.
+    pub(super) fn pieces(self, api: &ApiState) -> impl Stream<Item = io::Result<Bytes>> + use<> {
+        let idle = Duration::from_millis(api.settings().http_server_idle_timeout);
+        stream::try_unfold(self, move |body| async move {
+            let piece = next_piece(&mut *body.0.lock().await, idle).await?;
+            Ok(piece.map(|piece| (piece, body)))
+        })
+    }
+}
+
+/// The next bytes of a body of any size. After an error nothing is left of it.
+pub(super) async fn next_piece(body: &mut Body, idle: Duration) -> io::Result<Option<Bytes>> {
+    let error = match timeout(idle, poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx))).await {
+        Ok(None) => return Ok(None),
+        Ok(Some(Ok(frame))) => return Ok(Some(frame.into_data().unwrap_or_default())),
+        Ok(Some(Err(error))) => io::Error::other(error),
+        Err(_) => {
+            let text = format!(
+                "the body paused for {} ms: httpServerIdleTimeout",
+                idle.as_millis()
+            );
+            io::Error::new(io::ErrorKind::TimedOut, text)
+        }
+    };
+    *body = Body::empty();
+    Err(error)
+}
 
 /// Middleware around all routes. It takes the body out of the request, so that only [`admit`] can read it, and discards
 /// what that has left: a client that is still writing does not read a response.
@@ -96,7 +142,7 @@ async fn owner_of(parts: &mut Parts, operation: Operation) -> Owner {
 
 /// Runs around every handler, after authorization.
 pub(super) async fn admit(
-    State((api, operation)): State<(ApiState, Operation)>,
+    State((api, operation, is_streamed)): State<(ApiState, Operation, bool)>,
     request: Request,
     next: Next,
 ) -> ApiResult {
@@ -106,6 +152,9 @@ pub(super) async fn admit(
     let (mut parts, _) = request.into_parts();
     let owner = owner_of(&mut parts, operation).await;
     parts.extensions.insert(owner);
+    if is_streamed {
+        return Ok(run_streamed(&api, parts, next).await);
+    }
     let mut _lease = None;
     if let Some(Unread(body)) = parts.extensions.remove() {
         let factor = match operation {
@@ -124,6 +173,16 @@ pub(super) async fn admit(
             .run(Request::from_parts(parts.clone(), Body::empty()))
     };
     charged(&api.answers, owner, is_repeatable, respond).await
+}
+
+/// Leaves the body to the handler. The client is authorized, so only time limits what is discarded for it to see a refusal.
+async fn run_streamed(api: &ApiState, parts: Parts, next: Next) -> Response {
+    let Unread(body) = parts.extensions.get().cloned().unwrap_or_default();
+    let response = next.run(Request::from_parts(parts, Body::empty())).await;
+    let idle = Duration::from_millis(api.settings().http_server_idle_timeout);
+    let rest = std::mem::take(&mut *body.lock().await);
+    discard(rest, u64::MAX, idle).await;
+    response
 }
 
 /// Reads a whole body. It waits for `factor` times its length, but is charged less if it has few values.
@@ -218,16 +277,23 @@ pub(super) async fn charged<F: Future<Output = Response>>(
     let (head, body) = response.into_parts();
     let bytes = axum::body::to_bytes(body, usize::MAX).await;
     let bytes = bytes.map_err(|error| response::internal(&error.to_string()))?;
-    let body = Bytes::from_owner(Leased {
+    Ok(Response::from_parts(
+        head,
+        leased(bytes, lease.into()).into(),
+    ))
+}
+
+/// Bytes that hold a lease until they are written.
+pub(super) fn leased(bytes: Bytes, lease: Arc<Lease>) -> Bytes {
+    Bytes::from_owner(Leased {
         bytes,
         _lease: lease,
-    });
-    Ok(Response::from_parts(head, body.into()))
+    })
 }
 
 struct Leased {
     bytes: Bytes,
-    _lease: Lease,
+    _lease: Arc<Lease>,
 }
 
 impl AsRef<[u8]> for Leased {

@@ -1,7 +1,7 @@
 //! What Pulsar's web framework does around its resources: path normalization, OPTIONS, and error pages.
 
 use crate::response::{JSON, PageMessage, reason};
-use crate::{ApiState, gateway, path_encoding, pulsar_paths};
+use crate::{ApiState, functions_worker, gateway, path_encoding, pulsar_paths};
 use axum::Extension;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
@@ -17,6 +17,15 @@ struct Unrouted;
 pub(super) async fn unrouted(api: ApiState, uri: Uri) -> Response {
     if let Some(refusal) = gateway::misspelled_path(&api, uri.path()) {
         return refusal;
+    }
+    if functions_worker::serves(uri.path())
+        && api.settings().function_worker_web_service_url.is_none()
+    {
+        let text = format!(
+            "{} is not served by this broker: start a functions worker, and set functionWorkerWebServiceURL",
+            uri.path()
+        );
+        return reason(StatusCode::NOT_IMPLEMENTED, &text);
     }
     (StatusCode::NOT_FOUND, Extension(Unrouted)).into_response()
 }

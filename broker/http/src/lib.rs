@@ -23,6 +23,7 @@ mod configuration;
 mod cross_site;
 mod diagnosis;
 mod framework;
+mod functions_worker;
 mod gateway;
 mod given;
 mod header_case;
@@ -38,6 +39,7 @@ mod metrics;
 mod migration;
 mod namespaces;
 mod offload;
+mod packages;
 mod page;
 mod params;
 mod partitioned;
@@ -233,6 +235,10 @@ struct ApiState {
     bodies: MemoryPool,
     /// Responses, and what they are written from.
     answers: MemoryPool,
+    transfers: packages::Transfers,
+    /// Calls of the functions worker. It calls back while they wait, so they share no pool with other requests.
+    worker_calls: Pool,
+    worker_memory: MemoryPool,
     /// Attached to responses whose header names must have Pulsar's case.
     header_case: Arc<Extensions>,
 }
@@ -249,6 +255,9 @@ impl ApiState {
         Self {
             bodies: MemoryPool::new(&control.account),
             answers: host.answers.clone(),
+            transfers: packages::Transfers::new(&control.account),
+            worker_calls: Pool::new(functions_worker::CALLS),
+            worker_memory: MemoryPool::new(&control.account),
             metrics: Arc::new(Metrics::new(&control.cluster)),
             gateway: Arc::clone(&host.gateway),
             peers: host.peers.clone(),
@@ -385,6 +394,7 @@ fn resources(is_cluster: bool) -> Routes {
         .merge(gateway::routes())
         .merge(transactions::routes())
         .merge(scalable::routes())
+        .merge(packages::routes())
         .merge(schemas::routes());
     for domain in ["persistent", "non-persistent"] {
         let base = format!("/admin/v2/{domain}/{{tenant}}/{{namespace}}");
@@ -405,8 +415,9 @@ fn resources(is_cluster: bool) -> Routes {
 }
 
 fn router(api: ApiState) -> Router {
-    let resources = resources(api.peers.is_some()).into_router(&api);
-    let resources = resources
+    let resources = resources(api.peers.is_some())
+        .merge(functions_worker::routes(&api.settings()))
+        .into_router(&api)
         .fallback(framework::unrouted)
         .with_state(api.clone());
     // The layers wrap an outer router, because paths must be normalized before they are matched.

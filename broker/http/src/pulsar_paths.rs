@@ -37,12 +37,6 @@ pub(super) fn knows(method: &Method, path: &str) -> bool {
         method.as_str()
     };
     let path: Vec<&str> = path.split('/').collect();
-    // Sources, sinks, functions and packages have too many paths to list.
-    if let ["", "admin", "v3", kind, ..] = path[..]
-        && matches!(kind, "functions" | "sources" | "sinks" | "packages")
-    {
-        return true;
-    }
     PATHS
         .iter()
         .any(|known| known.methods.contains(&method) && known.matches(&path))

@@ -45,6 +45,7 @@ struct MethodRoute {
     operation: Operation,
     /// Whether it is an admin call that changes something: any method but GET, unless the route says otherwise.
     is_change: bool,
+    is_streamed: bool,
     handler: MethodRouter<ApiState>,
 }
 
@@ -68,7 +69,7 @@ macro_rules! methods {
             ) -> Self {
                 let handler = axum::routing::$name(BoxedHandler::new(handler));
                 let is_change = $method != "GET" && operation != Operation::Produce;
-                self.0.push(MethodRoute { method: $method, operation, is_change, handler });
+                self.0.push(MethodRoute { method: $method, operation, is_change, is_streamed: false, handler });
                 self
             }
         }
@@ -81,6 +82,12 @@ impl Methods {
     /// Declares that these methods change nothing, and take a body only to ask a question.
     pub(super) fn read_only(mut self) -> Self {
         self.0.iter_mut().for_each(|route| route.is_change = false);
+        self
+    }
+
+    /// Declares that these methods read an [`admission::Unread`] body piece by piece, and charge what they keep of it.
+    pub(super) fn streamed(mut self) -> Self {
+        self.0.iter_mut().for_each(|route| route.is_streamed = true);
         self
     }
 }
@@ -125,8 +132,9 @@ impl Routes {
         let own = Self::new().route(LIST, get(Operation::ManageBroker, show));
         for (path, methods) in self.merge(own).paths {
             let guarded = methods.0.into_iter().map(|route| {
+                let state = (api.clone(), route.operation, route.is_streamed);
+                let admit = from_fn_with_state(state, admission::admit);
                 let state = (api.clone(), route.operation);
-                let admit = from_fn_with_state(state.clone(), admission::admit);
                 let guard = from_fn_with_state(state, authorization::guard);
                 if !route.is_change {
                     return route.handler.route_layer((guard, admit));

@@ -65,7 +65,8 @@ async fn load(
     let part = |name: &str| path.get(name).map(String::as_str).unwrap_or_default();
     let namespace = format!("{}/{}", part("tenant"), part("namespace"));
     let full = format!("persistent://{namespace}/{}", part("topic"));
-    let name = TopicName::parse(&full).map_err(|_| response::failed("Topic name is not valid"))?;
+    let name =
+        TopicName::parse_public(&full).map_err(|_| response::failed("Topic name is not valid"))?;
     let (record, stored) = read_record(store, SchemaId::of(&name)).await?;
     Ok(TopicSchemas {
         namespace,

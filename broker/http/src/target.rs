@@ -120,7 +120,7 @@ impl TopicTarget {
         } = namespace;
         let local = path.get("topic").map(String::as_str).unwrap_or_default();
         let full = format!("{domain}://{namespace}/{local}");
-        let name = TopicName::parse(&full)
+        let name = TopicName::parse_public(&full)
             .ok()
             .filter(|_| !local.contains('/'))
             .ok_or_else(|| response::failed("Topic name is not valid"))?;

@@ -3,6 +3,7 @@
 use crate::{ApiResult, ApiState, answer};
 use serde_json::Value;
 use vela_control::topic_list::{TopicList, is_system};
+use vela_engine::name::is_package_topic;
 
 /// 200 with a JSON array of the names.
 pub(super) async fn respond(
@@ -15,6 +16,7 @@ pub(super) async fn respond(
         out.open_array();
         while let Some(mut names) = list.next().await? {
             names.retain(|name| with_system_topics || !is_system(name));
+            names.retain(|name| !name.rsplit('/').next().is_some_and(is_package_topic));
             for name in names {
                 out.write(Value::String(name)).await;
             }

@@ -38,7 +38,7 @@ const PROOF: &str = "x-vela-peer-proof";
 /// Bytes of a random number, and of a signature.
 const SIZE: usize = 32;
 
-pub(super) type Fault = Box<dyn Error + Send + Sync>;
+pub(crate) type Fault = Box<dyn Error + Send + Sync>;
 type Nonce = [u8; SIZE];
 
 #[derive(Clone, Copy)]
@@ -122,13 +122,18 @@ pub(super) async fn connect(
     upgrade(cluster, peer, stream).await
 }
 
+/// The authorities that the broker trusts as a client, without a certificate of its own.
+pub(crate) fn trusted(settings: &Settings) -> TlsOptions {
+    let own = settings.broker_client_trust_certs_file_path.as_ref();
+    match own.or(settings.tls_trust_certs_file_path.as_ref()) {
+        Some(path) => TlsOptions::new().trust_certs_file(path),
+        None => TlsOptions::new(),
+    }
+}
+
 /// The files are read for each connection, so renewed ones are used.
 fn tls_options(settings: &Settings) -> TlsOptions {
-    let mut options = TlsOptions::new();
-    let trusted = settings.broker_client_trust_certs_file_path.as_ref();
-    if let Some(path) = trusted.or(settings.tls_trust_certs_file_path.as_ref()) {
-        options = options.trust_certs_file(path);
-    }
+    let mut options = trusted(settings);
     if settings.tls_require_trusted_client_cert_on_connect
         && let Some(certificate) = &settings.tls_certificate_file_path
         && let Some(key) = &settings.tls_key_file_path

@@ -73,7 +73,8 @@ const HTTP_LAYERS: [&str; 9] = [
     "clusters compaction configuration gateway partitioned permissions policies publish_rates scheduled schemas \
      skip_by_id subscriptions tenants topics upgrade",
     "cluster::placement diagnosis metrics scalable shards stats transactions",
-    "backlog brokers bundles lookup message_index messages migration namespaces offload page ui unreadable unused_features",
+    "backlog brokers bundles functions_worker lookup message_index messages migration namespaces offload packages page ui \
+     unreadable unused_features",
     "cluster::calls cluster::group_rates cluster::settings framework host",
 ];
 

@@ -1,0 +1,268 @@
+//! Passes the admin calls for functions, sources and sinks to `functionWorkerWebServiceURL`.
+//!
+//! The worker authorizes them, so a call has the credentials of its caller and never the broker's. Each call has a
+//! connection of its own, and both bodies are streamed. A redirect to another worker goes back to the client.
+
+use crate::admission::{Unread, next_piece};
+use crate::cluster::handshake::{Fault, trusted};
+use crate::response::{self, ApiError};
+use crate::routes::Operation::CallFunctionsWorker as Call;
+use crate::routes::{Routes, get};
+use crate::{ApiResult, ApiState, params};
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
+use axum::response::IntoResponse;
+use futures_util::{StreamExt, stream};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use vela_config::Settings;
+use vela_net::Dialer;
+
+/// The worker's resources below `/admin`. `pulsar-admin` calls the singular ones.
+const RESOURCES: [&str; 8] = [
+    "v2/functions",
+    "v2/worker",
+    "v2/worker-stats",
+    "v3/functions",
+    "v3/source",
+    "v3/sources",
+    "v3/sink",
+    "v3/sinks",
+];
+const REQUEST_HEADERS: [&str; 6] = [
+    "accept",
+    "authorization",
+    "content-type",
+    "user-agent",
+    "x-original-principal",
+    "x-pulsar-auth-method-name",
+];
+const RESPONSE_HEADERS: [&str; 6] = [
+    "allow",
+    "content-disposition",
+    "content-length",
+    "content-type",
+    "location",
+    "www-authenticate",
+];
+/// Marks a forwarded call, so that a URL that leads back to a broker makes no loop.
+const VIA: HeaderValue = HeaderValue::from_static("1.1 vela-functions");
+
+/// Calls at the worker at once, each with a socket. Further ones wait for `httpServerIdleTimeout`, and then get 503.
+pub(super) const CALLS: u64 = 32;
+/// Bytes that a connection to the worker buffers in each direction.
+const BUFFER_BYTES: usize = 32 << 10;
+/// What a call is charged for those buffers, the pieces on their way, and TLS.
+const CALL_BYTES: u64 = 256 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Seconds for sending a call and getting its status. Then it gets 504.
+const ANSWER_SECONDS: u64 = 600;
+
+/// Whether a path is one of the worker's.
+pub(super) fn serves(path: &str) -> bool {
+    let rest = |resource| path.strip_prefix("/admin/")?.strip_prefix(resource);
+    RESOURCES
+        .into_iter()
+        .filter_map(rest)
+        .any(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// None without the setting.
+pub(super) fn routes(settings: &Settings) -> Routes {
+    if settings.function_worker_web_service_url.is_none() {
+        return Routes::new();
+    }
+    // Earlier versions ignored the setting, so a wrong value does not end the start.
+    if let Err(error) = Worker::of(settings) {
+        tracing::error!("calls for functions will fail: {error}");
+    }
+    RESOURCES.iter().fold(Routes::new(), |routes, resource| {
+        let methods = get(Call, forward)
+            .put(Call, forward)
+            .post(Call, forward)
+            .delete(Call, forward);
+        routes.route(&format!("/admin/{resource}/{{*rest}}"), methods.streamed())
+    })
+}
+
+struct Worker {
+    authority: Authority,
+    has_tls: bool,
+}
+
+impl Worker {
+    fn of(settings: &Settings) -> Result<Self, &'static str> {
+        let parse = |text: &str| {
+            let url = text.parse::<Uri>().ok().filter(|url| url.path() == "/")?;
+            let scheme = url
+                .scheme_str()
+                .filter(|it| matches!(*it, "http" | "https"))?;
+            let authority = url.authority().filter(|it| !it.as_str().contains('@'))?;
+            let has_port = authority.as_str() != authority.host();
+            (has_port == authority.port().is_some()).then(|| Self {
+                authority: authority.clone(),
+                has_tls: scheme == "https",
+            })
+        };
+        let worker = settings
+            .function_worker_web_service_url
+            .as_deref()
+            .and_then(parse);
+        worker.ok_or("functionWorkerWebServiceURL must be http://HOST:PORT or https://HOST:PORT")
+    }
+
+    async fn connect(&self, settings: &Settings) -> Result<Connection, Fault> {
+        let host = self.authority.host().trim_matches(['[', ']']);
+        let port = self
+            .authority
+            .port_u16()
+            .unwrap_or(if self.has_tls { 443 } else { 80 });
+        let socket = Dialer::new(host, port).connect().await?;
+        if !self.has_tls {
+            return Connection::over(socket).await;
+        }
+        let tls = trusted(settings).connector()?;
+        Connection::over(tls.connect(socket, host).await?).await
+    }
+
+    fn failure(&self, status: StatusCode, error: &dyn std::error::Error) -> ApiError {
+        let cause = std::iter::successors(Some(error), |it| (*it).source())
+            .last()
+            .unwrap_or(error);
+        let text = format!(
+            "The call of the functions worker at {} has failed: {cause}",
+            self.authority
+        );
+        response::reason(status, &text).into()
+    }
+}
+
+/// Dropping it closes the socket.
+struct Connection {
+    sender: SendRequest<Body>,
+    /// Its error also fails the call or the response's body, which report it.
+    _task: JoinSet<hyper::Result<()>>,
+}
+
+impl Connection {
+    async fn over(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> Result<Self, Fault> {
+        let (sender, task) = http1::Builder::new()
+            .max_buf_size(BUFFER_BYTES)
+            .handshake(TokioIo::new(stream))
+            .await?;
+        Ok(Self {
+            sender,
+            _task: JoinSet::from_iter([task]),
+        })
+    }
+}
+
+fn only(headers: &HeaderMap, names: &[&str]) -> HeaderMap {
+    let wanted = headers
+        .iter()
+        .filter(|(name, _)| names.contains(&name.as_str()));
+    wanted
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
+}
+
+fn check(call: &Parts) -> Result<(), ApiError> {
+    if call.headers.get_all(header::VIA).iter().any(|it| it == VIA) {
+        let text = "functionWorkerWebServiceURL leads to a broker, not to a functions worker";
+        return Err(response::reason(StatusCode::LOOP_DETECTED, text).into());
+    }
+    // The worker would resolve such a path to one outside its admin API.
+    match params::decode(call.uri.path())
+        .split(['/', ';'])
+        .any(|it| it == "..")
+    {
+        true => Err(response::invalid("The name .. cannot be part of a path")),
+        false => Ok(()),
+    }
+}
+
+/// The request to the worker. Its body stalls once `answered` ends: if it ended, a part would look like the whole.
+async fn request(
+    api: &ApiState,
+    worker: &Worker,
+    call: Parts,
+    body: Unread,
+    answered: oneshot::Receiver<()>,
+) -> Result<Request<Body>, Fault> {
+    let length = body.length().await;
+    let pieces = stream::unfold(
+        (body.pieces(api).boxed(), answered),
+        |(mut pieces, mut answered)| async {
+            tokio::select! {
+                biased;
+                _ = &mut answered => {}
+                piece = pieces.next() => return Some((piece?, (pieces, answered))),
+            }
+            drop(pieces);
+            std::future::pending().await
+        },
+    );
+    let mut request = Request::builder()
+        .method(call.method)
+        .uri(call.uri.path_and_query().map_or("/", |it| it.as_str()))
+        .header(header::HOST, worker.authority.as_str())
+        .header(header::VIA, VIA)
+        .body(if length == Some(0) {
+            Body::empty()
+        } else {
+            Body::from_stream(pieces)
+        })?;
+    let headers = request.headers_mut();
+    headers.extend(only(&call.headers, &REQUEST_HEADERS));
+    headers.extend(length.map(|bytes| (header::CONTENT_LENGTH, bytes.into())));
+    Ok(request)
+}
+
+async fn forward(api: ApiState, body: Unread, call: Parts) -> ApiResult {
+    check(&call)?;
+    let settings = api.settings();
+    let idle = Duration::from_millis(settings.http_server_idle_timeout);
+    let worker =
+        Worker::of(&settings).map_err(|text| response::reason(StatusCode::BAD_GATEWAY, text))?;
+    let busy = |_| response::unavailable("Too many calls wait for the functions worker; try again");
+    let place = timeout(idle, api.worker_calls.take(api.owner()))
+        .await
+        .map_err(busy)?;
+    let lease = api.worker_memory.reserve(api.owner(), CALL_BYTES).await?;
+
+    let (_unanswered, answered) = oneshot::channel();
+    let exchange = async {
+        let mut connection = timeout(CONNECT_TIMEOUT, worker.connect(&settings)).await??;
+        let request = request(&api, &worker, call, body, answered).await?;
+        let answer = connection.sender.send_request(request).await?;
+        Ok::<_, Fault>((answer.into_parts(), connection))
+    };
+    let ((head, body), connection) = timeout(Duration::from_secs(ANSWER_SECONDS), exchange)
+        .await
+        .map_err(|late| worker.failure(StatusCode::GATEWAY_TIMEOUT, &late))?
+        .map_err(|error| worker.failure(StatusCode::BAD_GATEWAY, &*error))?;
+
+    let held = (connection, place, lease);
+    let pieces = stream::try_unfold(
+        (Body::new(body), held),
+        move |(mut body, held)| async move {
+            let report =
+                |error: &_| tracing::warn!(%error, "an answer of the functions worker broke off");
+            let piece = next_piece(&mut body, idle).await.inspect_err(report);
+            piece.map(|piece| Some((piece?, (body, held))))
+        },
+    );
+    // The answer may be a user's file, and has the origin of the web page.
+    let sandbox = [(header::CONTENT_SECURITY_POLICY, "sandbox")];
+    let headers = only(&head.headers, &RESPONSE_HEADERS);
+    Ok((head.status, headers, sandbox, Body::from_stream(pieces)).into_response())
+}
