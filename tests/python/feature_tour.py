@@ -6,6 +6,7 @@ from harness.regions import Region, new_name
 from rawpulsar import frames
 from scalable_topic import ScalableTopic
 from stored_jobs import attach, reject_one
+from stored_packages import Packages
 from stored_schemas import store_schemas
 from transacting import COORDINATORS, begin
 
@@ -15,6 +16,7 @@ def tour(region: Region, remote: Region) -> None:
     for visit in use_cursors, use_producers, use_compaction, use_transactions, use_partitions, use_scalable_topics:
         visit(region, new_topic(region, keeps_all=False))
     store_schemas(region.broker, new_name())
+    use_packages(region)
     use_replication(region, remote)
     use_administration(region, remote)
 
@@ -87,6 +89,12 @@ def use_scalable_topics(region: Region, topic: str) -> None:
     brief.do("POST", "/migrate?force=true")
     brief.do("DELETE", "/subscriptions/s")
     brief.do("DELETE", "?force=true")
+
+
+def use_packages(region: Region) -> None:
+    """The last release has no such route, and its format has no packages."""
+    status, text = Packages(region.broker).try_upload(f"{new_name()}/1", b"file")
+    assert status in (204, 501) or b"vela upgrade" in text, (status, text)
 
 
 def use_replication(region: Region, remote: Region) -> None:

@@ -19,6 +19,7 @@ from harness.polling import eventually
 from rawpulsar import RawConnection
 from stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
 from stored_jobs import reject, store_jobs
+from stored_packages import store_packages
 from stored_scalable import store_scalable
 from stored_schemas import store_schemas
 from stored_topics import UNLOADING, catalogs, store
@@ -75,6 +76,7 @@ def write(binary: Path, target: Path) -> None:
         left |= fill(broker.start(), "third") | transact(broker, "logged") | reject(broker, "logged")
         store_scalable(broker)
         store_schemas(broker)
+        store_packages(broker)
         for kind in ("seg", "sorted"):
             eventually(lambda kind=kind: any(folder.glob(f"data/lane-*/*.{kind}.offloaded")), f"a .{kind} file is offloaded")
         filled = time.monotonic()

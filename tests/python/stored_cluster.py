@@ -19,6 +19,7 @@ from harness.minio import Bucket
 from harness.polling import eventually
 from stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
 from stored_jobs import reject, store_jobs
+from stored_packages import store_packages
 from stored_regions import store_regions
 from stored_scalable import store_scalable
 from stored_schemas import store_schemas
@@ -98,6 +99,7 @@ def write(binary: Path, target: Path) -> None:
         left |= fill(broker.start(), "fourth") | load_again(broker, stored) | reject(broker, "logged")
         store_scalable(broker)
         store_schemas(broker)
+        store_packages(broker)
         store_regions(broker)
         broker.call("PUT", "/admin/v2/namespaces/public/last")
         broker.kill()

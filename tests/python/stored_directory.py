@@ -17,6 +17,7 @@ from harness.broker import BrokerProcess
 from harness.polling import eventually
 from sorting import tables
 from stored_jobs import reject, store_jobs
+from stored_packages import store_packages
 from stored_scalable import store_scalable
 from stored_schemas import store_schemas
 from stored_topics import UNLOADING, catalogs, load_again, riddle, store
@@ -173,6 +174,7 @@ def write(binary: Path, target: Path) -> None:
         left |= fill(broker, "second") | load_again(broker, stored) | reject(broker, "logged")
         store_scalable(broker)
         store_schemas(broker)
+        store_packages(broker)
         broker.kill()
         target.mkdir(parents=True, exist_ok=True)
         with tarfile.open(target / "data.tar.gz", "w:gz") as archive:

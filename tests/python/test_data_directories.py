@@ -15,6 +15,7 @@ from sorting import tables
 from stored_directory import CLEANING, FILLING, NAMESPACE, call, connect, first_entry
 from stored_jobs import JOBS_TOPIC, REJECTED, REJECTIONS, WAITING_JOBS
 from stored_large import SETS, assert_ack_sets
+from stored_packages import assert_packages
 from stored_scalable import assert_scalable
 from stored_schemas import assert_schemas
 from stored_topics import catalogs
@@ -62,6 +63,7 @@ def assert_whole(broker, stored):
     assert broker.http(f"{NAMESPACE}/maxConsumersPerTopic") == "77"
     if number(stored) >= 11:
         assert_schemas(broker)
+        assert_packages(broker)
     client.close()
     broker.stop()
 
