@@ -243,6 +243,12 @@ LONG = {
         Step("ecosystem", "Flink, Spring and the Rust crate `pulsar`", f"tests/ecosystem/run {REPORT}", needs="ecosystem",
              only_here=("tests/ecosystem/test_ecosystem.py",)),
     ],
+    "functions": [
+        Step("functions", "Pulsar's functions worker on a cluster, with kills of a broker and of workers; needs root",
+             f"tests/functions/run {REPORT}", Kind.TIMED, "functions", only_here=("tests/functions/",)),
+        Step("large-packages", "a package of 200 MiB through brokers with 128 MiB, and through a restore",
+             pytest("-raP -m long tests/python/test_{bucket,cluster}_packages.py"), Kind.TIMED, "cluster"),
+    ],
     "api": [
         Step("semver", "cargo-semver-checks on the stable crates, against each release since 0.2.0", "tests/released/semver",
              Kind.COMPILES, "semver", AFTER_SETUP),

@@ -1,0 +1,3 @@
+name: vela
+description: The functions worker without ZooKeeper and BookKeeper
+handlerClass: vela.functions.VelaWorkerService
