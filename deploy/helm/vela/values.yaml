@@ -4,11 +4,20 @@
 # configData has an advertisedAddress, in which $(POD_NAME) and $(POD_IP) are replaced.
 clusterDomain: cluster.local
 
+components:
+  # Apache Pulsar's functions worker, for functions and connectors: docs/functions.md.
+  functions: false
+
 images:
   broker:
     # Where you have pushed the image: see deploy/container/Dockerfile.
     repository: vela
     # The chart's appVersion if empty.
+    tag: ""
+    pullPolicy: IfNotPresent
+  functions:
+    # See deploy/functions/Dockerfile.
+    repository: vela-functions
     tag: ""
     pullPolicy: IfNotPresent
   imagePullSecrets: []
@@ -201,3 +210,32 @@ broker:
   # field of that name.
   podSpec: {}
   containerSpec: {}
+
+# Only with components.functions.
+functions:
+  replicaCount: 1
+  # A Secret with the key token: that of a super user. Without it, configData must say whether authenticationEnabled is true or false.
+  tokenSecret: ""
+  # A Secret with the brokers' secret.key, which verifies the tokens of callers. Empty: broker.cluster.tokenKeySecret.
+  tokenKeySecret: ""
+  # Settings of Pulsar's functions_worker.yml. Each replaces the chart's setting of that name.
+  configData: {}
+  # For the worker and all its functions. The heap gets half of the memory.
+  resources:
+    requests:
+      cpu: 500m
+      memory: 2Gi
+    limits:
+      memory: 2Gi
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    seccompProfile:
+      type: RuntimeDefault
+  extraEnvs: []
+  # Archives in /worker/connectors are built-in connectors.
+  extraVolumes: []
+  extraVolumeMounts: []
+  # Any other field of the pod, such as nodeSelector.
+  podSpec: {}

@@ -28,13 +28,16 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{ .Release.Namespace }}/{{ .Release.Name }}
 {{- end }}
 
-{{/* configData over the settings that follow from tlsSecret, as a JSON object of strings. */}}
+{{/* configData over the settings that follow from tlsSecret and components, as a JSON object of strings. */}}
 {{- define "vela.settings" -}}
 {{- $all := dict -}}
 {{- if .Values.broker.tlsSecret -}}
 {{- $all = dict "brokerServicePortTls" "6651" "webServicePortTls" "8443" -}}
 {{- $all = merge $all (dict "tlsCertificateFilePath" "/secrets/vela-tls/tls.crt" "tlsKeyFilePath" "/secrets/vela-tls/tls.key") -}}
 {{- if include "vela.isCluster" . }}{{ $_ := set $all "brokerClientTrustCertsFilePath" "/secrets/vela-tls/ca.crt" }}{{ end -}}
+{{- end -}}
+{{- if (.Values.components).functions -}}
+{{- $_ := set $all "functionWorkerWebServiceURL" (printf "http://%s.%s:6750" (include "vela.functionsName" .) .Release.Namespace) -}}
 {{- end -}}
 {{- range $name, $value := .Values.broker.configData -}}
 {{- $_ := set $all $name (kindIs "string" $value | ternary $value (toJson $value)) -}}
