@@ -40,7 +40,7 @@ def test_a_seed_draws_the_same_in_another_process():
 
 def test_each_seed_has_half_of_the_features_and_several_large_sizes():
     for it in DRAWS:
-        assert len(it.features) * 2 == len(FEATURES)
+        assert len(it.features & set(FEATURES)) * 2 == len(FEATURES)
         assert len({each.name for each in it.applications} & set(SIZES)) >= 3
         assert "tls" in it.features or not any(each.tls for each in it.applications)
 

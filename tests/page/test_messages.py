@@ -86,7 +86,7 @@ def test_find_a_message_by_key_property_text_and_time(page, broker, raw, look):
     expect_orders([118, 116, 114, 112, 110], Key="", Payload_contains="A-11")
     expect_orders([40, 7], Property="", Payload_contains="", Selector="retry > 0 OR JMSXGroupID LIKE '%-0' AND JMSXGroupSeq = 40")
     link(page, "Clear filters").click()
-    expect(page.get_by_label("Property")).to_be_empty()
+    expect(page.get_by_label("Selector", exact=True)).to_be_empty()
     # The browser's clock is two hours ahead of UTC.
     expect_orders(range(61, 71), Published_from="2030-05-17T14:01:01", Published_before="2030-05-17T14:01:11", Order="oldest")
     expect(column(page, "Published").first).to_have_text("2030-05-17 14:01:01.000")
