@@ -110,6 +110,17 @@ impl Lane {
     }
 }
 
+fn start_heartbeats() {
+    for ms in HEARTBEATS_MS {
+        let beat = async move {
+            loop {
+                sleep(Duration::from_millis(ms)).await;
+            }
+        };
+        drop(glommio::spawn_local(beat).detach());
+    }
+}
+
 fn serve_on(
     executor: &LocalExecutor,
     window: ReadWindow,
@@ -118,14 +129,7 @@ fn serve_on(
 ) {
     // Publishes may wait for a sort, and consumers for a read. Nothing waits for a merge.
     let [reads, ranges, sorts, merges] = executor.run(async {
-        for ms in HEARTBEATS_MS {
-            let beat = async move {
-                loop {
-                    sleep(Duration::from_millis(ms)).await;
-                }
-            };
-            drop(glommio::spawn_local(beat).detach());
-        }
+        start_heartbeats();
         [
             Lane::new("reads", 1000, READS_MAX),
             Lane::new("ranges", 1000, READS_MAX),
@@ -133,7 +137,10 @@ fn serve_on(
             Lane::new("merges", 500, 1),
         ]
     });
-    let worker = Rc::new(Worker::new(DirectIo { window }));
+    let worker = Rc::new(Worker::new(DirectIo {
+        window,
+        of_consumers: vec![reads.queue, ranges.queue],
+    }));
     let running = Rc::new(Cell::new(0_usize));
     let spawn = |task: Task| {
         let lane = match task.kind() {
@@ -184,6 +191,8 @@ fn serve_on(
 #[derive(Default)]
 struct DirectIo {
     window: ReadWindow,
+    /// The task queues that read for consumers.
+    of_consumers: Vec<glommio::TaskQueueHandle>,
 }
 
 /// glommio's own conversion loses the error's number.
@@ -271,10 +280,16 @@ impl FileIo for DirectIo {
         // Whole pages: glommio may have taken the alignment from another device.
         let mut skip = (offset % PAGE as u64) as usize;
         let (start, all) = (offset - skip as u64, padded(skip + len));
+        let is_for_consumer = self
+            .of_consumers
+            .contains(&glommio::executor().current_task_queue());
         let read = |at: usize| {
             let bytes = PIECE.min(all - at);
-            self.window
-                .run(bytes, file.read_at_aligned(start + at as u64, bytes))
+            self.window.run(
+                bytes,
+                is_for_consumer,
+                file.read_at_aligned(start + at as u64, bytes),
+            )
         };
         let mut pieces = stream::iter((0..all).step_by(PIECE)).map(read).buffered(8);
         let mut data = Vec::with_capacity(len);

@@ -21,6 +21,9 @@ const BYTES_PER_US: usize = 1000;
 /// The window stays narrow for so long after a publish.
 const QUIET: Duration = Duration::from_secs(1);
 
+/// The longest rest after a read, so that one stall of the disk is not doubled.
+const REST_MAX: Duration = Duration::from_millis(10);
+
 /// The messages that all cores have taken.
 #[derive(Clone, Default)]
 pub(super) struct PublishCount(Arc<AtomicU64>);
@@ -71,8 +74,19 @@ impl ReadWindow {
         (latency_us * BYTES_PER_US).clamp(2 * PIECE, WINDOW_MAX)
     }
 
-    /// Makes a read of at most a [`PIECE`] when its turn has come.
-    pub(super) async fn run<T>(&self, bytes: usize, read: impl Future<Output = T>) -> T {
+    /// A backlog that saturates the disk delays receipts however narrow the window is. So beside publishes, a long read
+    /// keeps its place for as long again.
+    fn rest(&self, bytes: usize, took: Duration, now: Instant) -> Option<Duration> {
+        (bytes >= 2 * REQUEST_MIN && self.bytes(now) < WINDOW_MAX).then_some(took.min(REST_MAX))
+    }
+
+    /// Makes a read of at most a [`PIECE`] when its turn has come. Jobs have a rate of their own, and need no rest.
+    pub(super) async fn run<T>(
+        &self,
+        bytes: usize,
+        is_for_consumer: bool,
+        read: impl Future<Output = T>,
+    ) -> T {
         let share = bytes.clamp(REQUEST_MIN, PIECE) * WINDOW_MAX / self.bytes(Instant::now());
         // The semaphore is never closed.
         let _place = self.permits.acquire_many(share as u32).await;
@@ -80,6 +94,9 @@ impl ReadWindow {
         let (output, took) = (read.await, began.elapsed());
         self.quickest
             .update(|it| Some(it.map_or(took, |it| it.min(took))));
+        if is_for_consumer && let Some(rest) = self.rest(bytes, took, began + took) {
+            glommio::timer::sleep(rest).await;
+        }
         output
     }
 }
@@ -90,6 +107,17 @@ mod tests {
     use futures_util::future::{join_all, pending};
 
     use super::*;
+
+    #[test]
+    fn only_long_reads_beside_publishes_rest() {
+        let (window, now) = (ReadWindow::default(), Instant::now());
+        assert_eq!(window.rest(PIECE, QUIET, now), None);
+        window.published.add(1);
+        assert_eq!(
+            [REQUEST_MIN, PIECE].map(|it| window.rest(it, QUIET, now)),
+            [None, Some(REST_MAX)]
+        );
+    }
 
     #[test]
     fn the_window_is_wide_while_nobody_publishes() {
@@ -115,7 +143,7 @@ mod tests {
                 begun.update(|count| count + 1);
                 pending::<()>().await;
             };
-            join_all((0..20).map(|_| window.run(bytes, read()))).now_or_never();
+            join_all((0..20).map(|_| window.run(bytes, false, read()))).now_or_never();
             assert_eq!(begun.get(), wanted);
         }
     }
