@@ -197,6 +197,10 @@ class Replay:
             # Which partition a client begins with is its own choice.
             stats = json.loads(self.broker.http("/admin/v2/persistent/op/ns1/pt/partitioned-stats"))["partitions"]
             self.partition = next(int(name[-1]) for name, each in stats.items() if each["msgInCounter"])
+        if call["n"] == 861:
+            # After several unloads in a row the client may not be back yet.
+            self.clients.do("close nc")
+            self.clients.do("consumer nc non-persistent://op/ns1/np1 ns Shared")
         if call["n"] == 503:
             self.now = int(time.time() * 1000) + 1
         return failed

@@ -144,23 +144,7 @@ pub(crate) fn reserve(
             _ => Ok(()),
         };
     }
-    let reserved = log
-        .state
-        .transactions
-        .as_ref()
-        .map_or(0, |it| it.participant.reserved_weight());
-    let weights = ack
-        .ids
-        .iter()
-        .map(|(id, _)| Reservation::weight(&id.ack_set));
-    if reserved + weights.sum::<usize>() > RESERVED_MAX {
-        return Err(TOO_MANY);
-    }
-    let mut ids = ack.ids.iter().map(|(id, _)| id);
-    let shortage = Shortage::of(sub, log.state, &cx.account, ids.clone());
-    if shortage.is_some_and(|it| !ids.all(|id| it.takes(id))) {
-        return Err(NO_ROOM);
-    }
+    check_room(sub, cx, log, ack)?;
     let mut wanted = BTreeMap::<Position, Reservation>::new();
     for (id, claimed_size) in &ack.ids {
         let earlier = wanted.get(&id.position);
@@ -187,6 +171,32 @@ pub(crate) fn reserve(
         }
     }
     sub.unblock(cx, None);
+    Ok(())
+}
+
+fn check_room(
+    sub: &Subscription,
+    cx: &Context,
+    log: &Log<'_>,
+    ack: &TransactionalAck,
+) -> Result<(), Refusal> {
+    let reserved = log
+        .state
+        .transactions
+        .as_ref()
+        .map_or(0, |it| it.participant.reserved_weight());
+    let weights = ack
+        .ids
+        .iter()
+        .map(|(id, _)| Reservation::weight(&id.ack_set));
+    if reserved + weights.sum::<usize>() > RESERVED_MAX {
+        return Err(TOO_MANY);
+    }
+    let mut ids = ack.ids.iter().map(|(id, _)| id);
+    let shortage = Shortage::of(sub, log.state, &cx.account, ids.clone());
+    if shortage.is_some_and(|it| !ids.all(|id| it.takes(id))) {
+        return Err(NO_ROOM);
+    }
     Ok(())
 }
 

@@ -315,6 +315,8 @@ impl Run {
             ),
             // Applications cancel a delayed message by its id.
             11..13 => say::ack(number, vec![id(any)], false, None),
+            // The log has no reservations of a reader either.
+            13..18 if consumer.subscription == READER => return None,
             13..15 => txn::ack(self.txn?, number, id(any)),
             15..18 => txn::ack(self.txn?, number, part?),
             18..21 => {
