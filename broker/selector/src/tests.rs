@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const PROPERTIES: &str = "region=us region=eu n=90 m=100 x=1.5 on=True i=7 i_jsmtype=int s=7 s_jsmtype=string \
+const PROPERTIES: &str = "region=us region=eu n=90 m=100 x=1.5 y=1.50 on=True i=7 i_jsmtype=int s=7 s_jsmtype=string \
     bad=z bad_jsmtype=long a-b=it's word=_größe JMSCorrelationID=YWJj JMSMessageId=ID:1 JMSConnectionID=c";
 
 fn message(properties: &str) -> Headers<'_> {
@@ -29,7 +29,7 @@ fn conditions_are_true_false_or_unknown() {
         i > -9223372036854775808; i BETWEEN 7 AND 7; i NOT BETWEEN none AND 6; `a-b` = 'it''s'; none IS NULL; bad IS NULL
         word LIKE '\_gr__e' ESCAPE '\'; none = 1 OR on; TRUE OR TRUE AND FALSE; NOT i = 8; region < 'f'
         JMSXGroupID = 'k'; JMSTimestamp = 5; JMSXGroupSeq = 6; JMSPriority = 4; JMSDeliveryMode = 'PERSISTENT'
-        JMSCorrelationID = 'abc'; JMSMessageID = 'ID:1'; JMSExpiration = 0";
+        JMSCorrelationID = 'abc'; JMSMessageID = 'ID:1'; JMSExpiration = 0; x <> y";
     let false_ones = "region = 'EU'; s = 7; s <> 7; i = '7'; n = '090'; region > 1; none = 1 AND FALSE; i IS NULL
         region NOT BETWEEN 1 AND 2; region NOT IN ('eu'); region NOT LIKE 'e%'";
     let unknown_ones =

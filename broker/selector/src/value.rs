@@ -92,6 +92,12 @@ impl Value<'_> {
         let order = match (self, other) {
             (Self::Null, _) | (_, Self::Null) => return None,
             (_, Self::Text(text)) => self.text().map(|it| it.cmp(text)),
+            // Long identifiers and versions look like numbers.
+            (Self::Untyped(a), Self::Untyped(b))
+                if matches!(relation, Relation::Equal | Relation::Unequal) =>
+            {
+                Some(a.cmp(b))
+            }
             _ => self.order(other),
         };
         Some(order.is_some_and(match relation {

@@ -231,3 +231,37 @@ fn a_selector_that_cannot_be_served_is_refused() {
     (0..257).for_each(|n| _ = join(world, subscribe(TOPIC, &format!("n = {}", n % 256))));
     assert_refused(world, of_type(SubType::Shared), "256");
 }
+
+#[test]
+fn a_seek_into_an_excerpt_skips_only_the_consumers_own_messages() {
+    let world = &mut world();
+    let mut even = join(world, subscribe(TOPIC, "n % 2 = 0"));
+    publish(world, TOPIC, [entry(0..6)]);
+    let mut id = even.messages(world)[0].id();
+    id.ack_set = vec![0b100];
+    even.say(world, &say::seek_id(1, 9, id));
+    world.run_until_idle();
+    let mut all = join(world, subscribe(TOPIC, ""));
+    assert_eq!(received(world, &mut all), [1, 3, 4, 5]);
+}
+
+#[test]
+fn a_second_consumer_gives_a_replicated_subscription_no_selector() {
+    for kind in [SubType::Exclusive, SubType::Failover] {
+        let world = &mut world();
+        let plain = CommandSubscribe {
+            sub_type: kind as i32,
+            replicate_subscription_state: Some(true),
+            ..subscribe(TOPIC, "")
+        };
+        let mut first = join(world, plain.clone());
+        let second = CommandSubscribe {
+            subscription_properties: selecting("n = 1"),
+            ..plain
+        };
+        Client::connect(world, 0).say(world, &say::subscribe_command(second));
+        world.run_until_idle();
+        publish(world, TOPIC, [entry(0..3)]);
+        assert_eq!(received(world, &mut first), [0, 1, 2]);
+    }
+}

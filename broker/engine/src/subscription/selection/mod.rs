@@ -24,6 +24,7 @@ use self::queue::Queue;
 use super::Subscription;
 use super::consumers::{Consumer, Consumers};
 use super::content::Messages;
+use super::content::{Content, Hashed, content};
 use super::dispatch::Chosen;
 use super::dispatcher::{Candidate, Choice, Dispatcher};
 use super::leftovers::Leftovers;
@@ -84,6 +85,35 @@ impl Selection {
     /// Whether the batch indexes that a consumer knows may be those of excerpts.
     pub(crate) fn cuts_for(&self, consumer: &Consumer) -> bool {
         self.judge.cuts(consumer.group)
+    }
+
+    /// Maps an ack set of a consumer's excerpt to the stored entry.
+    pub(crate) fn widen(
+        &mut self,
+        cx: &mut Context,
+        consumer: &Consumer,
+        data: &[u8],
+        ack_set: &[i64],
+    ) -> Vec<i64> {
+        let Content::Messages(it) = content(data, Hashed::Nothing) else {
+            return Vec::new();
+        };
+        let is_cut = it.batch
+            && self
+                .judge
+                .examine(
+                    data,
+                    Some(it.count),
+                    Some(consumer.group),
+                    &cx.settings,
+                    &mut cx.work,
+                )
+                .is_some();
+        if is_cut {
+            self.judge.matches(consumer.group).widen(ack_set)
+        } else {
+            ack_set.to_vec()
+        }
     }
 
     /// Chooses a consumer, and reduces the entry to what that one gets. `None` if no ready consumer selects any of it.

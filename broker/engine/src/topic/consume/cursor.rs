@@ -29,15 +29,38 @@ pub(crate) fn seek(
     cx: &mut TopicContext<'_>,
     request: ConsumerRequest,
     consumer: ConsumerKey,
-    mut target: SeekTarget,
+    target: SeekTarget,
 ) {
     let sub = &topic.subs[request.sub];
-    // The set may be about an excerpt. The client skips the earlier messages of that by itself.
-    if let (Some(selection), SeekTarget::Position(_, ack_set)) = (&sub.selection, &mut target)
-        && selection.cuts_for(&sub.consumers[consumer])
-    {
-        ack_set.clear();
+    let gets_excerpts = sub
+        .selection
+        .as_ref()
+        .is_some_and(|it| it.cuts_for(&sub.consumers[consumer]));
+    match target {
+        SeekTarget::Position(at, ack_set)
+            if gets_excerpts
+                && (1..=MAX_WORDS).contains(&ack_set.len())
+                && topic.is_persistent()
+                && at <= topic.confirmed
+                && !reads::is_full_for_clients(topic) =>
+        {
+            reads::push(
+                topic,
+                cx,
+                reads::PendingRead::SeekInExcerpt(request, at, ack_set),
+            );
+        }
+        target => seek_stored(topic, cx, request, target),
     }
+}
+
+/// The same with an ack set that is about the stored entry.
+pub(crate) fn seek_stored(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    request: ConsumerRequest,
+    target: SeekTarget,
+) {
     if !topic.is_persistent() {
         return topic.respond_after_commit(cx, request.done());
     }

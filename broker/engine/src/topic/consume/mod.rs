@@ -46,12 +46,12 @@ pub(crate) fn new_dispatcher(cx: &Context, open: &OpenConsumer) -> Result<Dispat
 
 /// What a consumer brings to its subscription.
 fn parts_of(
-    topic: &mut Topic,
-    cx: &mut TopicContext<'_>,
+    topic: &Topic,
+    cx: &TopicContext<'_>,
     open: &OpenConsumer,
 ) -> Result<(Dispatcher, Filters), OpenError> {
     let dispatcher = new_dispatcher(cx.engine, open)?;
-    selectors::adopt(topic, cx, open)?;
+
     Ok((dispatcher, selectors::admit(topic, cx, open)?))
 }
 
@@ -124,7 +124,10 @@ impl Topic {
         let persistent = self.is_persistent();
         let sub = &mut self.subs[key];
         match sub.admission(client, &open, &parts.0, !persistent) {
-            Admission::Granted => self.join(cx, client, key, &open, parts),
+            Admission::Granted => match selectors::adopt(self, cx, key, &open, parts.1) {
+                Ok(filters) => self.join(cx, client, key, &open, (parts.0, filters)),
+                Err(error) => refuse(cx, open, error),
+            },
             Admission::Refused(error, text) => refuse(cx, open, (error, text)),
             Admission::Unless(holder, error, text) => {
                 let (opening, error) = (Opening::Consumer(open), (error, text));

@@ -40,15 +40,19 @@ pub(super) fn admit(
     Ok(filters)
 }
 
-/// Another region creates a replicated subscription without its properties. It takes those of its first consumer that names a selector.
+/// Another region creates a replicated subscription without its properties. It takes those of an admitted consumer that names a
+/// selector, unless others would lose messages by that.
 pub(super) fn adopt(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
     open: &OpenConsumer,
-) -> Result<(), OpenError> {
+    filters: Filters,
+) -> Result<Filters, OpenError> {
     if Filter::read(&open.properties, cx.engine.settings.selectors_enabled)
         .is_ok_and(|it| it.selects())
-        && let Some(&key) = topic.sub_names.get(&open.subscription)
+        && !open.read_compacted
+        && topic.subs[key].consumers.is_empty()
         && is_replicated(&topic.state, &topic.subs[key])
         && topic.subs[key].properties(&topic.state).is_empty()
         && properties::replaced_bytes(&topic.state, &open.subscription) == 0
@@ -58,8 +62,9 @@ pub(super) fn adopt(
             .map_err(cost::refusal)?;
         set_properties(topic, cx, key, &open.properties)
             .map_err(|why| (ServerError::NotAllowedError, why))?;
+        return admit(topic, cx, open);
     }
-    Ok(())
+    Ok(filters)
 }
 
 /// Replaces the properties of a durable subscription, and with them its selector.

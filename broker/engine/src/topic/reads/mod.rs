@@ -7,6 +7,7 @@ mod backlog;
 mod by_age;
 mod by_time;
 pub(super) mod cut_chunks;
+mod excerpt_seek;
 mod last_message;
 mod look_ahead;
 mod skip;
@@ -47,6 +48,8 @@ const CORRUPT: &str = "the stored entry cannot be read; the broker's own log say
 pub(super) enum PendingRead {
     /// GET_LAST_MESSAGE_ID, and whether the compacted view counts. A move may close the consumer meanwhile.
     LastMessageId(ConsumerRequest, bool),
+    /// SEEK with an ack set that a selector has narrowed.
+    SeekInExcerpt(ConsumerRequest, Position, Vec<i64>),
     /// A search for the first entry of a publish time.
     FindTime(TimeSearch, AfterSearch),
     /// A request of the admin API.
@@ -113,6 +116,7 @@ impl PendingRead {
     fn is_from_client(&self) -> bool {
         match self {
             Self::LastMessageId(..)
+            | Self::SeekInExcerpt(..)
             | Self::FindTime(_, AfterSearch::Seek(_) | AfterSearch::Rollback(_)) => true,
             Self::FindTime(_, AfterSearch::MessageId(_) | AfterSearch::Reset(..))
             | Self::Admin(..)
@@ -126,7 +130,10 @@ impl PendingRead {
     /// Whether a client or the admin API waits for it.
     pub(super) fn is_request(&self) -> bool {
         match self {
-            Self::LastMessageId(..) | Self::FindTime(..) | Self::Admin(..) => true,
+            Self::LastMessageId(..)
+            | Self::SeekInExcerpt(..)
+            | Self::FindTime(..)
+            | Self::Admin(..) => true,
             Self::Ttl(..) | Self::Quota(_) | Self::Updates | Self::CutChunks(..) => false,
         }
     }
@@ -219,6 +226,9 @@ fn poll_one(
         }
         PendingRead::LastMessageId(request, compacted) => {
             last_message::answer_client(topic, cx, request, compacted)
+        }
+        PendingRead::SeekInExcerpt(request, at, ref ack_set) => {
+            excerpt_seek::poll(topic, cx, request, at, ack_set)
         }
         PendingRead::Ttl(ref mut search, _) => expiry::poll(topic, cx, search),
         PendingRead::Quota(ref mut search) => quota::poll(topic, cx, search),
@@ -367,7 +377,9 @@ pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: Cancelle
     };
     for read in std::mem::take(&mut topic.reads) {
         match read {
-            PendingRead::LastMessageId(request, _) => request.fail(cx.engine, error, text),
+            PendingRead::LastMessageId(request, _) | PendingRead::SeekInExcerpt(request, ..) => {
+                request.fail(cx.engine, error, text)
+            }
             PendingRead::FindTime(
                 _,
                 then @ (AfterSearch::Seek(request) | AfterSearch::Rollback(request)),

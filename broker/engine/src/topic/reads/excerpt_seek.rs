@@ -1,0 +1,41 @@
+//! A SEEK into a batch of which the consumer has only seen its matches. Its ack set counts those, so the entry is read
+//! to map it. The client skips the earlier ones without acknowledging them.
+
+use vela_log::{Position, Read};
+use vela_proto::ServerError;
+
+use super::Progress;
+use crate::message::SeekTarget;
+use crate::topic::clients::Role;
+use crate::topic::commands::ConsumerRequest;
+use crate::topic::consume::cursor;
+use crate::topic::{Topic, TopicContext};
+
+pub(super) fn poll(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    request: ConsumerRequest,
+    at: Position,
+    ack_set: &[i64],
+) -> Progress {
+    let Some(Role::Consumer(key, consumer)) = cx.clients.get(request.client).map(|it| it.role)
+    else {
+        request.fail(
+            cx.engine,
+            ServerError::ConsumerNotFound,
+            "The consumer was closed during its seek",
+        );
+        return Progress::Done;
+    };
+    let read = topic.read(cx.commits, at);
+    let sub = &mut topic.subs[key];
+    let ack_set = match (read, &mut sub.selection) {
+        (Read::Miss, _) => return Progress::Waiting,
+        (Read::Entry(data), Some(it)) => {
+            it.widen(cx.engine, &sub.consumers[consumer], &data, ack_set)
+        }
+        _ => Vec::new(),
+    };
+    cursor::seek_stored(topic, cx, request, SeekTarget::Position(at, ack_set));
+    Progress::Done
+}
