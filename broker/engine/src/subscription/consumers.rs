@@ -425,6 +425,7 @@ impl Consumers {
 
     /// The consumer for the next entry: round robin in turns of `turn_size` entries, within the best priority level
     /// that has a ready consumer.
+    #[inline(always)]
     pub(crate) fn pick(&mut self, turn_size: u32) -> Option<ConsumerKey> {
         let (best, _, _) = *self.ready.first()?;
         let (level, at) = self.turn;

@@ -188,7 +188,8 @@ impl DispatchPass<'_, '_> {
 
     /// Dispatches entries while a consumer can take one. True if only the turn is over.
     ///
-    /// The loop is compiled twice, so that selectors cost other subscriptions nothing.
+    /// The loop is compiled twice, so that selectors cost other subscriptions nothing. With two callers, the compiler
+    /// would not inline its steps by itself.
     fn hand_out<const SELECTS: bool>(&mut self, cx: &mut Context, now: Now) -> bool {
         for done in 1..=TURN_ENTRIES {
             if !self.sub.dispatcher.is_ready(&self.sub.consumers)
@@ -273,7 +274,7 @@ impl DispatchPass<'_, '_> {
     }
 
     /// Counts an entry in the pool of output. False if the consumer has to wait.
-    #[inline]
+    #[inline(always)]
     fn admit(&mut self, cx: &mut Context, index: ConsumerKey, data: &mut Bytes) -> bool {
         let (consumer, who) = (&self.sub.consumers[index], (self.key.0, self.key.1, index));
         let is_admitted = cx
@@ -388,7 +389,7 @@ impl DispatchPass<'_, '_> {
     }
 
     /// The messages of an entry that are left, if it is acknowledged or compacted in part.
-    #[inline]
+    #[inline(always)]
     fn ack_set(&self, position: Position, source: Source) -> Option<&[i64]> {
         match source {
             Source::Compacted => self.compacted.as_ref().map(|entry| entry.kept.as_slice()),
@@ -523,6 +524,7 @@ impl Subscription {
 
     /// Charges the permits of an entry of `count` messages, and posts it. It is [prepared](prepare), and counted in the pool
     /// of output.
+    #[inline(always)]
     pub(crate) fn deliver(
         &mut self,
         cx: &mut Context,

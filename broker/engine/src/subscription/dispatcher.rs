@@ -252,6 +252,7 @@ impl Dispatcher {
     }
 
     /// Chooses the consumer for an entry. The dispatcher keeps an entry that it puts aside.
+    #[inline(always)]
     pub(crate) fn choose(
         &mut self,
         consumers: &mut Consumers,
@@ -280,6 +281,7 @@ impl Dispatcher {
     }
 
     /// An entry goes to the consumer that was chosen. True if the consumer of a chunked message was forgotten for it.
+    #[inline(always)]
     pub(crate) fn sent(&mut self, candidate: &Candidate, index: ConsumerKey) -> bool {
         match (self, candidate.chunk) {
             (Dispatcher::Shared(chunks), Some(chunk)) => chunks.sent(chunk, index),
@@ -293,6 +295,7 @@ impl Dispatcher {
     }
 
     /// Records that a consumer holds an entry. False if that would break the order of its key.
+    #[inline(always)]
     pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &Candidate) -> bool {
         match self {
             Dispatcher::KeyShared(keys) => keys.admit(index, candidate),
@@ -336,6 +339,7 @@ impl Dispatcher {
     }
 
     /// The first entry that was put aside and can be delivered now.
+    #[inline(always)]
     pub(crate) fn aside(&mut self, consumers: &Consumers) -> Option<Position> {
         match self {
             Dispatcher::Single { .. } => None,

@@ -116,7 +116,7 @@ pub(crate) fn note(
 }
 
 /// A consumer gets an entry. True if it must get no more for now.
-#[inline]
+#[inline(always)]
 pub(super) fn tries_suspect(
     sub: &mut Subscription,
     consumer: ConsumerKey,

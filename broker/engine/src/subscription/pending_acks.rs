@@ -157,6 +157,7 @@ pub(crate) struct PendingAcks {
 impl PendingAcks {
     /// Assigns an entry to a consumer, and returns the unacknowledged messages that the consumer has then. `None`, and
     /// nothing changes, if the entry is pending already.
+    #[inline(always)]
     pub(crate) fn admit(
         &mut self,
         position: Position,

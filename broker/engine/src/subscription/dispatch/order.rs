@@ -9,7 +9,7 @@ use crate::subscription::selection;
 impl DispatchPass<'_, '_> {
     /// The next entry to dispatch. First entries that were put aside and can be delivered now; then redelivered, due and queued
     /// entries, in log order; then new entries.
-    #[inline]
+    #[inline(always)]
     pub(super) fn next<const SELECTS: bool>(&mut self) -> Option<(Position, Source)> {
         if let Some(position) = self.aside() {
             return Some((position, Source::Aside));
@@ -59,6 +59,7 @@ impl DispatchPass<'_, '_> {
     }
 
     /// The next entry that was never read. The cursor is consulted once for each run.
+    #[inline(always)]
     fn next_new(&mut self) -> Option<Position> {
         let read = self.sub.read;
         let within = |end: Position| read.ledger == end.ledger && read.entry < end.entry;
@@ -86,6 +87,7 @@ impl DispatchPass<'_, '_> {
         Some((position, Source::Compacted))
     }
 
+    #[inline(always)]
     fn due(&mut self) -> Option<Position> {
         while let Some(position) = self.sub.delayed.first_due() {
             if !self.sub.acks(self.log.state).is_acked(position) {
@@ -107,6 +109,7 @@ impl DispatchPass<'_, '_> {
     }
 
     /// The first entry that was put aside and can be delivered now.
+    #[inline(always)]
     fn aside(&mut self) -> Option<Position> {
         loop {
             let position = self.sub.dispatcher.aside(&self.sub.consumers)?;
@@ -117,7 +120,7 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn taken(&mut self, position: Position, source: Source) {
         match source {
             Source::Aside => {

@@ -10,7 +10,7 @@ use crate::subscription::delayed;
 
 impl DispatchPass<'_, '_> {
     /// Reads an entry. `None`: it must be read from disk first, or is damaged. `Some(None)`: it has been trimmed.
-    #[inline]
+    #[inline(always)]
     pub(super) fn read(&mut self, position: Position, source: Source) -> Option<Option<Bytes>> {
         let hint = match source {
             Source::New => &mut self.sub.hint,
