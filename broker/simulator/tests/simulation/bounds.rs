@@ -36,7 +36,10 @@ fn rows(page: &str) -> Vec<Row<'_>> {
             (what != "what is bounded").then(|| Row {
                 what,
                 bound,
-                set_by: set_by.trim_matches('`'),
+                set_by: set_by
+                    .trim_start_matches("fixed <!-- ")
+                    .trim_end_matches(" -->")
+                    .trim_matches('`'),
             })
         })
         .collect()
