@@ -316,6 +316,23 @@ def test_a_client_cannot_use_the_routes_of_brokers(three, make_broker):
     assert peer_statuses(lambda *request: plain_status(embedded, *request)) == {404}
 
 
+def test_a_broker_that_its_peers_cannot_call_is_not_ready(vela_binary, tmp_path, minio):
+    def is_ready(broker):
+        return Secured(broker, None).call("nobody", "GET", "/status.html?probe=readiness")[0] == 200
+
+    (tmp_path / "other").mkdir()
+    old, new, trusted, both = Authority(tmp_path), Authority(tmp_path / "other"), tmp_path / "trusted.pem", tmp_path / "both.pem"
+    trusted.write_text(Path(old.pem).read_text())
+    both.write_text(Path(old.pem).read_text() + Path(new.pem).read_text())
+    with Cluster(vela_binary, tmp_path, minio.bucket(), FLAGS) as cluster:
+        first = cluster.add(*old.broker_arguments(), f"--broker-client-trust-certs-file-path={trusted}").start()
+        second = cluster.add(*new.broker_arguments(), f"--broker-client-trust-certs-file-path={both}").start()
+        eventually(lambda: is_ready(second) or "must be for that name" in first.log(1000))
+        assert is_ready(first) and not is_ready(second)
+        trusted.write_text(both.read_text())
+        eventually(lambda: is_ready(second))
+
+
 def test_brokers_use_tls_and_keep_the_role_of_a_websocket(vela_binary, tmp_path, minio):
     key, authority = SecretKey(tmp_path), Authority(tmp_path)
     flags = [

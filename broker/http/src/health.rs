@@ -149,6 +149,17 @@ pub(super) async fn status(api: ApiState, params: Params) -> Response {
     if file.is_some_and(|file| !Path::new(file).exists()) {
         return response::bare(StatusCode::NOT_FOUND);
     }
+    if let Some(peers) = api
+        .peers
+        .as_ref()
+        .filter(|_| params.get("probe") == Some("readiness"))
+        && !peers.call_back.has_come(peers).await
+    {
+        return response::reason(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "No other broker can call this one; see `vela why`",
+        );
+    }
     let scope = match params.get("probe") {
         Some("startup" | "readiness") => CheckScope::None,
         Some("liveness") => CheckScope::Restartable,

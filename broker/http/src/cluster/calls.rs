@@ -3,7 +3,7 @@
 use super::peers::{
     CALLS, CONNECTION_WINDOW, MESSAGE_MAX, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW, TUNNELS,
 };
-use super::{group_rates, placement, settings, tunnel};
+use super::{call_back, group_rates, placement, settings, tunnel};
 use crate::cluster::peers::{FENCED_SHARD, INVENTORY, SHARD, TALLIES};
 use crate::gateway::NAME_LOCK;
 use crate::response::{self, ApiError};
@@ -29,6 +29,8 @@ async fn dispatch(api: &ApiState, name: &str, body: &[u8]) -> ApiResult {
     match name {
         SHARD | FENCED_SHARD => answer_of_shard(api, shard_call(name, body)?).await,
         INVENTORY => write(forward::own_inventory(&api.cores, read(body)?).await?),
+        call_back::CALL_BACK => write(call_back::answer(api.peers.as_deref(), read(body)?).await),
+        call_back::PING => write(()),
         placement::BUNDLES => write(placement::own_bundles(api).await?),
         placement::CORES => write(placement::own_cores(api)),
         settings::PROFILE => write(settings::own_profile(api)),

@@ -2,6 +2,7 @@
 //!
 //! Any broker answers any request. What only the owner of a shard knows is asked of it, and nobody is redirected.
 
+pub(crate) mod call_back;
 pub(crate) mod calls;
 
 pub(crate) mod group_rates;

@@ -64,6 +64,7 @@ pub(crate) type PeerStream = (TokioIo<Upgraded>, OwnedSemaphorePermit);
 /// The other brokers of the cluster.
 pub(crate) struct Peers {
     pub(crate) cluster: Cluster,
+    pub(crate) call_back: super::call_back::CallBack,
     broker: Arc<dyn Broker>,
     links: Mutex<BTreeMap<BrokerId, Arc<Link>>>,
     /// Answers on their way to peers and from peers. In one pool, two brokers could wait for each other to read.
@@ -127,6 +128,7 @@ impl Peers {
             incoming: MemoryPool::new(&broker.account()),
             broker,
             links: Mutex::default(),
+            call_back: Default::default(),
         }
     }
 
