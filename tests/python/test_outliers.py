@@ -27,6 +27,9 @@ def test_the_largest_backlog_is_in_every_view_after_a_restart(make_broker):
 
     eventually(lambda: page("search=invoices")["rows"], "the topic is loaded")
     assert page("")["idle"] > 0
+    loaded, idle = page("search=Device-44"), page("group=idle&search=Device-44")["names"]
+    assert len(idle) == min(100, 111 - loaded["matching"]) and not {row["name"] for row in loaded["rows"]} & set(idle)
+    assert len(page("group=idle&search=device")["names"]) == 100
     for query in ("sort=backlogMessages", "group=subscription&sort=backlogMessages"):
         assert page(query)["rows"][0]["name"].endswith("invoices")
     assert json.loads(broker.http("/admin/v2/brokers/why"))["findings"][0]["entries"] == 1000

@@ -42,20 +42,20 @@ export const lagColumn = (rows) => (rows.some((row) => row.replicators) ? [LAG] 
 
 export const topicTable = (rows) => table([TOPIC_NAME, ...FIGURES, ...lagColumn(rows)], rows);
 
-/** Idle topics are only counted. A search for a full name offers to open it. */
-export function idleNote(idle, search = "") {
-  const named = /^(?:persistent:\/\/)?([^/]+\/[^/]+\/[^/]+)$/.exec(search.trim());
-  return h("p.note", null, `Not listed: ${plural(idle, "idle topic")}. `,
-    named ? ["Open ", topicLink(`persistent://${named[1]}`)] : "To open one, search for tenant/namespace/topic.");
+/** Idle topics have no figures. A search finds their names. */
+export function idleNote(idle, found) {
+  return h("p.note", null, `Not listed: ${plural(idle, "idle topic")}. `, !found ? "The search finds them."
+    : found.length ? ["Among them: ", found.map((name, index) => [index > 0 && ", ", topicLink(name)])] : "None of them matches.");
 }
 
 export function noTopics(namespace) {
   const onclick = () => createTopic(namespace);
-  return empty("No topics yet. Connect a client, or ", h("button", { onclick }, "create one"));
+  return empty("No topics yet. Connect a client", h("span.change", null, ", or ", h("button", { onclick }, "create one")));
 }
 
 export function topics({ tenant, search = "", sort = "name", offset = 0 }) {
   const address = (changes) => href("topics", { tenant, search, sort, ...changes });
+  let idleNames;
   return {
     title: "Topics",
     async load(signal) {
@@ -63,14 +63,15 @@ export function topics({ tenant, search = "", sort = "name", offset = 0 }) {
         list(tenant, { search: search.trim(), sort, offset }, signal),
         tenant && list(tenant, { group: "namespace", sort: "topics" }, signal),
       ]);
+      if (search.trim() && data.idle) idleNames ??= (await list(tenant, { group: "idle", search: search.trim() }, signal)).names;
       return { ...data, namespace: namespaces?.rows?.[0]?.name };
     },
     draw: (data) => [
       heading("Topics",
         [search && `${count(data.matching)} of `, plural(data.totals.topics, "topic"),
           tenant && ` of tenant ${tenant}`],
-        h("button.primary", { onclick: () => createTopic(data.namespace) }, "Create topic")),
-      data.idle > 0 && idleNote(data.idle, search),
+        h("button.change.primary", { onclick: () => createTopic(data.namespace) }, "Create topic")),
+      data.idle > 0 && idleNote(data.idle, idleNames),
       (data.matching > 0 || !data.idle) && h("div.card", null,
         data.matching ? pagedTable([TOPIC_NAME, ...FIGURES, ...lagColumn([data.totals])], data, sort, address)
           : search ? empty(`No topic has “${search}” in its name.`) : noTopics(data.namespace)),

@@ -5,6 +5,7 @@ mod backlogs;
 mod bucket;
 mod cluster;
 pub(crate) mod events;
+mod idle_names;
 mod jobs;
 mod journal;
 mod keepers;

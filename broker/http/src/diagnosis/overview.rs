@@ -252,6 +252,11 @@ async fn list(
             );
             Ok(page)
         }
+        Some("idle") => {
+            let names =
+                super::idle_names::search(api, &idle, &snapshot.topics, &selection.search).await?;
+            Ok(Map::from_iter([("names".to_owned(), json!(names))]))
+        }
         Some("namespace") => {
             let names = api.store.names(&Table::Namespace.key(prefix)).await?;
             let names = names
@@ -289,7 +294,7 @@ async fn list(
             Ok(page)
         }
         Some(_) => Err(response::failed(
-            "group must be tenant, namespace or subscription, or be left out",
+            "group must be tenant, namespace, subscription or idle, or be left out",
         )),
     }
 }

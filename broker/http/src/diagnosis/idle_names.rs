@@ -1,0 +1,39 @@
+//! The search among idle topics, which have no rows. It walks all their names, so the page asks once for each search.
+
+use std::collections::BTreeSet;
+
+use vela_control::topic_list::{TopicList, is_system};
+use vela_engine::name::TopicName;
+
+use super::rows::Row;
+use crate::ApiState;
+use crate::response::ApiError;
+
+const FOUND_MAX: usize = 100;
+
+/// The first names that contain `lowercase`, in the namespaces of `idle`. `listed` is sorted, and is left out.
+pub(super) async fn search(
+    api: &ApiState,
+    idle: &[&Row],
+    listed: &[Row],
+    lowercase: &str,
+) -> Result<BTreeSet<String>, ApiError> {
+    let is_listed = |name: &str| listed.binary_search_by(|it| (*it.name).cmp(name)).is_ok();
+    let namespaces = BTreeSet::from_iter(idle.iter().map(|it| it.namespace()));
+    let mut found = BTreeSet::new();
+    for namespace in namespaces {
+        let mut list = TopicList::new(api, namespace, &["persistent"]);
+        while let Some(mut names) = list.next().await? {
+            names.retain(|it| {
+                it.to_lowercase().contains(lowercase) && !is_system(it) && !is_listed(it)
+            });
+            names.retain(|it| TopicName::parse_public(it).is_ok_and(|it| !is_listed(it.base())));
+            names.truncate(FOUND_MAX - found.len());
+            found.extend(names);
+            if found.len() == FOUND_MAX {
+                return Ok(found);
+            }
+        }
+    }
+    Ok(found)
+}
