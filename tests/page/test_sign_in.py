@@ -24,7 +24,7 @@ def arguments(tmp_path, key):
     (tmp_path / "users").write_bytes(b"admin:" + openssl("passwd", "-apr1", PASSWORD))
     return [
         *key.arguments, "--authentication-providers", "token,basic", "--basic-auth-conf", str(tmp_path / "users"),
-        "--authorization-enabled", "--super-user-roles", "admin",
+        "--authorization-enabled", "--super-user-roles", "admin", "--read-only-roles", "viewer",
     ]
 
 
@@ -133,6 +133,17 @@ def test_the_admin_of_tenants_sees_those_and_no_other(page, key, tenants, look):
         status, text = tenants.call("owner", "GET", f"/admin/v2/tenants/shop/{path}")
         assert status == 200 and "rival" not in str(text), (path, text)
     assert "secrets" in str(tenants.call("admin", "GET", "/admin/v2/brokers/why?topic=shop/eu/orders")[1])
+
+
+def test_a_read_only_role_sees_all_tenants_and_no_action(page, key, tenants):
+    sign_in(page, key.token("viewer"))
+    link(page, "Tenants").click()
+    expect(link(page, "shop-rival")).to_be_visible()
+    expect(page.get_by_role("main").get_by_role("button")).to_have_count(0)
+    page.goto("/#/topic?name=shop/eu/orders")
+    expect(page.get_by_role("main").get_by_role("button")).to_have_text(["Peek"])
+    button(page, "Peek archive").click()
+    expect(column(page, "Value")).to_have_text(["an order"])
 
 
 def test_any_other_role_opens_its_own_topics(page, key, tenants, look):

@@ -1,12 +1,13 @@
 """Every route that the broker lists and every command of the protocol, with every kind of credentials and role."""
 
 import re
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from rawpulsar.frames import command_frame, entry_bytes, send_frame
-from secured import COMMANDS, TOPIC, answer, secured_broker
+from secured import COMMANDS, TOPIC, TOPICS, answer, secured_broker
 
 pytestmark = pytest.mark.vela_only
 
@@ -35,6 +36,7 @@ OPEN = {
     "/admin/v2/namespaces/grantPermissionsOnTopics": "login",
     "/admin/v2/namespaces/revokePermissionsOnTopics": "login",
 }
+QUESTIONS = ("/searchMessages", "/replayPlan", "/analyzeBacklog", "/backlogSize", "/compatibility", "/version")
 # What shows that a command of a producer or consumer was carried out.
 EFFECT = {
     "SEND": "SEND_RECEIPT", "FLOW": "MESSAGE", "ACK": "ACK_RESPONSE", "REDELIVER_UNACKNOWLEDGED_MESSAGES": "MESSAGE",
@@ -66,15 +68,35 @@ def test_every_route(make_broker, tmp_path):
             assert "stranger" not in let_in or OPEN.get(route["path"]) == route["needs"], route
 
 
+def test_a_read_only_role_sees_everything_and_changes_nothing(make_broker, tmp_path):
+    names = {"tenant": "sec", "namespace": "ns", "domain": "persistent"}
+    with secured_broker(make_broker, tmp_path, "--read-only-roles=viewer", "--allow-auto-topic-creation-type=partitioned") as broker:
+        def state():
+            return [broker.do("GET", f"{TOPICS}{path}") for path in ("", "/partitioned", "/t/subscriptions")]
+
+        before = state()
+        for route, topic in product(broker.do("GET", "/admin/v2/brokers/routes"), ("t", "new")):
+            path = route["path"].replace("{topic}", topic)
+            path = re.sub(r"\{(\w+)\}", lambda name: names.get(name[1], "1"), path)
+            looks = route["method"] == "GET" or route["path"].endswith(QUESTIONS)
+            acts = re.search(r"^/ws/|/packages/|/position/|backlog-quota-check", path)
+            is_let_in = broker.call("viewer", route["method"], path)[0] not in (401, 403)
+            assert is_let_in == ((looks and not acts) or route["path"] in OPEN), route
+        assert broker.call("viewer", "GET", f"{TOPICS}/new/partitions?%63heckAllowAutoCreation=TRUE")[0] == 401
+        for command in ("PRODUCER", "SUBSCRIBE", "PARTITIONED_METADATA"):
+            with broker.connect("viewer") as connection:
+                assert not is_carried_out(connection, command, "viewer")
+        assert state() == before
+
+
 def test_every_change_is_logged_once_with_role_and_address(make_broker, tmp_path):
     names = {"tenant": "sec", "namespace": "ns", "domain": "persistent"}
-    questions = ("/searchMessages", "/replayPlan", "/analyzeBacklog", "/backlogSize", "/compatibility", "/version")
     with secured_broker(make_broker, tmp_path) as broker:
         changes = []
         for route in broker.do("GET", "/admin/v2/brokers/routes"):
             path = re.sub(r"\{(\w+)\}", lambda name: names.get(name[1], "1"), route["path"]) + "?mark=%0A"
             broker.call("super", route["method"], path)
-            if route["method"] != "GET" and path.startswith("/admin/") and not route["path"].endswith(questions):
+            if route["method"] != "GET" and path.startswith("/admin/") and not route["path"].endswith(QUESTIONS):
                 changes.append((route["method"], path))
         line = r'admin call by="super" peer=127\.0\.0\.1:\d+ method=(\w+) path="(.*mark=%0A)"'
         assert len(changes) > 200

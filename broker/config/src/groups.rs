@@ -93,7 +93,7 @@ pub static GROUPS: &[Group] = &[
     Group::new("OpenID Connect", "openID*"),
     Group::new(
         "Authorization",
-        "authorization* allowAcl* superUserRoles httpAllowedOrigins",
+        "authorization* allowAcl* superUserRoles readOnlyRoles httpAllowedOrigins",
     ),
     Group::new(
         "Topics",

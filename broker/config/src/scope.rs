@@ -27,7 +27,7 @@ const CLUSTER_WIDE: &str = "\
     tlsRequireTrustedClientCertOnConnect authenticationEnabled authenticationProviders authenticationRefreshCheckSeconds \
     anonymousUserRole authenticateMetricsEndpoint authenticateOriginalAuthData strictAuthMethod proxyRoles token* \
     openIDAllowed* openIDRoleClaim openIDKeySetUrl openIDRequireIssuersUseHttps openIDAcceptedTimeLeewaySeconds \
-    authorization* allowAcl* superUserRoles \
+    authorization* allowAcl* superUserRoles readOnlyRoles \
     allowAuto* defaultNum* maxNumPartitionsPerPartitionedTopic maxTopicsPerNamespace enablePersistentTopics \
     enableNonPersistentTopics forceDelete* managedLedgerMax* scalableTopic* \
     defaultRetention* retentionCheckIntervalInSeconds ttlDurationDefaultInSeconds messageExpiryCheckIntervalInMinutes \

@@ -1,5 +1,6 @@
 //! Authorization of HTTP requests. Permissions are read from the metadata store for each request, so none is stale.
 
+use crate::params::Params;
 use crate::response::{self, ApiError};
 use crate::target::{self, is_coordinator};
 use crate::{ApiResult, ApiState};
@@ -15,7 +16,7 @@ use vela_metadata::Table;
 
 /// Runs before every handler: authorizes the route's operation on the resource that the path names.
 pub(super) async fn guard(
-    State((api, operation)): State<(ApiState, Operation)>,
+    State((api, operation, only_looks)): State<(ApiState, Operation, bool)>,
     request: Request,
     next: Next,
 ) -> ApiResult {
@@ -23,6 +24,13 @@ pub(super) async fn guard(
         return Ok(next.run(request).await);
     }
     let (mut parts, body) = request.into_parts();
+    if only_looks && may_look(&api, parts.extensions.get()) {
+        // This turns a question for the number of partitions into their creation.
+        let params = Params::from_request_parts(&mut parts, &api).await;
+        if params.is_ok_and(|it| !it.flag("checkAllowAutoCreation")) {
+            return Ok(next.run(Request::from_parts(parts, body)).await);
+        }
+    }
     // The handlers' own extractor, so that both read the same names.
     let Path(path) = Path::<HashMap<String, String>>::from_request_parts(&mut parts, &api)
         .await
@@ -49,6 +57,24 @@ pub(super) async fn guard(
     };
     authorize(&api, parts.extensions.get(), operation, resource).await?;
     Ok(next.run(Request::from_parts(parts, body)).await)
+}
+
+/// Whether the principal may see everything. Behind a proxy, both roles need that right.
+pub(super) fn may_look(api: &ApiState, principal: Option<&Principal>) -> bool {
+    let settings = api.settings();
+    let roles = || {
+        settings
+            .read_only_roles
+            .0
+            .iter()
+            .chain(&settings.super_user_roles.0)
+    };
+    principal.is_some_and(|it| {
+        it.original
+            .iter()
+            .chain([&it.role])
+            .all(|role| roles().any(|it| **it == **role))
+    })
 }
 
 /// Refuses with 401 or 403 what the principal may not do.

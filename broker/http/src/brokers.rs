@@ -29,7 +29,10 @@ pub(super) fn routes() -> Routes {
             "/internal-configuration",
             get(ManageBroker, internal_configuration),
         )
-        .route("/backlog-quota-check", get(ManageBroker, check_quotas))
+        .route(
+            "/backlog-quota-check",
+            get(ManageBroker, check_quotas).with_effect(),
+        )
         .route("/leaderBroker", get(ManageBroker, leader))
         .route("/version", get(ReadVersion, version))
 }

@@ -26,7 +26,7 @@ pub(super) fn routes(base: &str) -> Routes {
     Routes::under(&format!("{base}/{{topic}}"))
         .route(
             "/subscription/{subscription}/position/{position}",
-            get(ReadMessages, peek),
+            get(ReadMessages, peek).with_effect(),
         )
         .route("/examinemessage", get(ReadMessages, examine))
         .route("/ledger/{ledger}/entry/{entry}", get(ReadMessages, by_id))

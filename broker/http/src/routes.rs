@@ -45,8 +45,28 @@ struct MethodRoute {
     operation: Operation,
     /// Whether it is an admin call that changes something: any method but GET, unless the route says otherwise.
     is_change: bool,
+    /// Whether it does something although it is no such call.
+    has_effect: bool,
     is_streamed: bool,
     handler: MethodRouter<ApiState>,
+}
+
+impl MethodRoute {
+    /// Whether it is open to `readOnlyRoles`. The code of functions is not.
+    fn only_looks(&self) -> bool {
+        use Operation::{
+            CallFunctionsWorker, ManagePackages, OpenConsumerSocket, OpenMultiTopicSocket,
+            OpenProducerSocket, Produce,
+        };
+        let is_client = matches!(
+            self.operation,
+            Produce | OpenProducerSocket | OpenConsumerSocket | OpenMultiTopicSocket
+        );
+        !(self.is_change
+            || self.has_effect
+            || is_client
+            || matches!(self.operation, ManagePackages | CallFunctionsWorker))
+    }
 }
 
 /// The methods of one path.
@@ -69,7 +89,7 @@ macro_rules! methods {
             ) -> Self {
                 let handler = axum::routing::$name(BoxedHandler::new(handler));
                 let is_change = $method != "GET" && operation != Operation::Produce;
-                self.0.push(MethodRoute { method: $method, operation, is_change, is_streamed: false, handler });
+                self.0.push(MethodRoute { method: $method, operation, is_change, has_effect: false, is_streamed: false, handler });
                 self
             }
         }
@@ -82,6 +102,12 @@ impl Methods {
     /// Declares that these methods change nothing, and take a body only to ask a question.
     pub(super) fn read_only(mut self) -> Self {
         self.0.iter_mut().for_each(|route| route.is_change = false);
+        self
+    }
+
+    /// Declares that a GET changes something, as it does in Pulsar.
+    pub(super) fn with_effect(mut self) -> Self {
+        self.0.iter_mut().for_each(|route| route.has_effect = true);
         self
     }
 
@@ -134,7 +160,7 @@ impl Routes {
             let guarded = methods.0.into_iter().map(|route| {
                 let state = (api.clone(), route.operation, route.is_streamed);
                 let admit = from_fn_with_state(state, admission::admit);
-                let state = (api.clone(), route.operation);
+                let state = (api.clone(), route.operation, route.only_looks());
                 let guard = from_fn_with_state(state, authorization::guard);
                 if !route.is_change {
                     return route.handler.route_layer((guard, admit));

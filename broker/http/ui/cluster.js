@@ -43,7 +43,7 @@ export const shardCards = (cluster) => [shardsCard(cluster), movesCard(cluster)]
 function shardsCard({ brokers, shards }) {
   const button = (row) => h(row.movingTo ? "button.slowed" : "button", {
     onclick: () => moveShard(row, brokers),
-    disabled: brokers.length < 2,
+    disabled: brokers.length < 2 || access.readOnly,
     title: `Writes ${bytes(row.bytesPerSecond ?? 0)}/s`,
     "aria-label": `Move shard ${row.shard}`,
     "data-key": `shard ${row.shard}`,

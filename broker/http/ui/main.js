@@ -72,7 +72,7 @@ function navigate() {
 function openView() {
   const { name, parameters } = current;
   if (!LISTS.has(name)) tenant = name === "tenants" ? "" : parameters.tenant ?? defaultTenant();
-  else if (tenant || !access.superUser) {
+  else if (tenant || !access.seesAll) {
     const owner = name === "topic" ? parseTopic(parameters.name ?? "").tenant : parameters.name?.split("/")[0];
     tenant = access.tenants.includes(owner) ? owner : defaultTenant();
   }
@@ -85,17 +85,17 @@ function openView() {
 }
 
 function drawBar() {
-  const hasLists = access.superUser || access.tenants.length > 0;
-  const { superUser, broker } = access;
-  const isSingle = superUser && !broker;
-  const ofBroker = { tenants: superUser, disk: isSingle, health: isSingle, cluster: superUser && !isSingle };
+  const hasLists = access.seesAll || access.tenants.length > 0;
+  const { seesAll, broker } = access;
+  const isSingle = seesAll && !broker;
+  const ofBroker = { tenants: seesAll, disk: isSingle, health: isSingle, cluster: seesAll && !isSingle };
   const links = Object.entries(LINKS).filter(([name]) => !name || (ofBroker[name] ?? hasLists));
   render(nav, links.map(([name, [label, d]]) => h("a", {
     href: href(name, { tenant }),
     "data-key": label,
     "aria-current": name === (LISTS.get(current.name) ?? current.name) && "page",
   }, h("svg.icon", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d })), label)));
-  const choices = [...(access.superUser ? [""] : []), ...access.tenants];
+  const choices = [...(access.seesAll ? [""] : []), ...access.tenants];
   render(tenantMenu, choices.map((value) => h("option", { value }, value || "All tenants")));
   tenantMenu.value = tenant;
   tenantMenu.hidden = access.tenants.length < 2 || Object.hasOwn(ofBroker, current.name);

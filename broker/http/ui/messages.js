@@ -71,7 +71,7 @@ export function messages(topic, parameters, redraw) {
   function replayButton(subscriptions) {
     const names = filter.subscription ? [filter.subscription] : subscriptions;
     const onclick = () => replayOneOf(topic, names, chosen.size ? [...chosen] : undefined);
-    return h("button", { onclick, "data-key": "replay" }, chosen.size ? `Replay ${count(chosen.size)} chosen` : "Replay the whole backlog");
+    return h("button.change", { onclick, "data-key": "replay" }, chosen.size ? `Replay ${count(chosen.size)} chosen` : "Replay the whole backlog");
   }
 
   function toolbar({ rows, searched, entriesLeft, activity, arrived }, subscriptions) {

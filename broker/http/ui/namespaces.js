@@ -27,7 +27,7 @@ const COLUMNS = [
 ];
 
 function noNamespaces(tenant) {
-  return empty("No namespaces yet. ", h("button", { onclick: () => createNamespace(tenant) }, "Create namespace"));
+  return empty("No namespaces yet. ", h("button.change", { onclick: () => createNamespace(tenant) }, "Create namespace"));
 }
 
 export function namespaceTable(rows, tenant) {
@@ -41,7 +41,7 @@ export function namespaces({ tenant, sort = "name", offset = 0 }) {
     load: (signal) => list(tenant, { group: "namespace", sort, offset }, signal),
     draw: (data) => [
       heading("Namespaces", [plural(data.matching, "namespace"), tenant && ` of tenant ${tenant}`],
-        h("button.primary", { onclick: () => createNamespace(tenant) }, "Create namespace")),
+        h("button.change.primary", { onclick: () => createNamespace(tenant) }, "Create namespace")),
       h("div.card", null, data.matching ? pagedTable(COLUMNS, data, sort, address) : empty("No namespaces yet.")),
     ],
   };
@@ -62,8 +62,8 @@ export function namespace({ name: full = "", tab, sort = "name", offset = 0 }) {
     load: part.load,
     draw: (data) => [
       heading(name(full), "Namespace",
-        h("button.primary", { onclick: () => createTopic(full) }, "Create topic"),
-        h("button", { onclick: () => deleteNamespace(full) }, "Delete namespace")),
+        h("button.change.primary", { onclick: () => createTopic(full) }, "Create topic"),
+        h("button.change", { onclick: () => deleteNamespace(full) }, "Delete namespace")),
       tabs(labels.map((label) => [label, address({ tab: label.toLowerCase() })]), current),
       part.draw(data),
     ],

@@ -20,7 +20,7 @@ const HOLDERS = { inbound: "Incoming", log: "Log writes", cache: "Cache", outbou
 const histories = new Map();
 
 export function overview({ tenant }) {
-  if (!tenant && !access.superUser) return welcome();
+  if (!tenant && !access.seesAll) return welcome();
   if (!histories.has(tenant)) histories.set(tenant, []);
   const history = histories.get(tenant);
   const all = (view, label, sort) => h("a", { href: href(view, { tenant, sort }) }, label);

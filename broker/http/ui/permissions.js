@@ -60,7 +60,7 @@ export function permissions(level, subject) {
   ];
   return {
     load: async (signal) => (await Promise.all(scopes.map((scope) => rowsOf(scope, signal)))).flat(),
-    draw: (rows) => card("Permissions", h("button", { onclick: () => grant(own) }, "Grant permission"),
+    draw: (rows) => card("Permissions", h("button.change", { onclick: () => grant(own) }, "Grant permission"),
       rows.length ? table(columns, rows) : empty(`No role has a permission on this ${level}.`),
       h("p.note.foot", null, "Permissions apply while authorization is on. Super users and the tenant's admins need none.")),
   };

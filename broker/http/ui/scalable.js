@@ -33,8 +33,8 @@ export function scalableTopic(topic, parameters, redraw) {
   const within = () => (isAdmin ? h("a", { href: href("namespace", { name: namespace }) }, namespace) : namespace);
   const draw = (data) => [
     heading(name(local), [h("span", null, "topic://", within(), "/", local), " · scalable"],
-      h("button", { onclick: () => createSubscription(full) }, "Create subscription"),
-      isAdmin && h("button", { onclick: () => deleteTopic(topic) }, "Delete topic")),
+      h("button.change", { onclick: () => createSubscription(full) }, "Create subscription"),
+      isAdmin && h("button.change", { onclick: () => deleteTopic(topic) }, "Delete topic")),
     tabs(labels.map((label) => [label, address(label)]), current),
     part.draw(data),
   ];

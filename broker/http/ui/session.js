@@ -6,7 +6,7 @@ import { get, path } from "./api.js";
 const ACCESS_MS = 30_000;
 
 /**
- * The broker's `cluster` and `version`, the `role`, whether it is a `superUser`, and the `tenants` it administers. In a
+ * The broker's `cluster` and `version`, the `role`, whether it is a `superUser` or `readOnly`, and the `tenants` it administers. In a
  * cluster of several brokers also the name of this `broker`.
  */
 export const access = { tenants: [] };
@@ -14,7 +14,10 @@ let loadedAt = -Infinity;
 
 export async function loadAccess(signal) {
   if (performance.now() - loadedAt < ACCESS_MS) return;
-  Object.assign(access, await get("brokers/access", {}, signal));
+  Object.assign(access, { readOnly: false }, await get("brokers/access", {}, signal));
+  access.seesAll = access.superUser || access.readOnly;
+  // The style hides all buttons of the class `change`.
+  document.body.classList.toggle("read-only", access.readOnly && !access.tenants.length);
   loadedAt = performance.now();
 }
 
@@ -26,8 +29,8 @@ export const updates = { paused: false };
 export const isWatched = () => !updates.paused && !document.hidden;
 
 /** The tenant of an address that names none. Empty means the whole broker. */
-export const defaultTenant = () => (access.superUser ? "" : access.tenants[0] ?? "");
-export const administers = (tenant) => access.superUser || access.tenants.includes(tenant);
+export const defaultTenant = () => (access.seesAll ? "" : access.tenants[0] ?? "");
+export const administers = (tenant) => access.seesAll || access.tenants.includes(tenant);
 
 /** One page of topics, or with a `group` of tenants, namespaces or subscriptions. */
 export function list(tenant, query, signal) {

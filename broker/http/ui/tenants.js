@@ -67,7 +67,7 @@ export function tenants({ sort = "name", offset = 0 }) {
     title: "Tenants",
     load: (signal) => list("", { group: "tenant", sort, offset }, signal),
     draw: (data) => [
-      heading("Tenants", plural(data.matching, "tenant"), h("button.primary", { onclick: create }, "Create tenant")),
+      heading("Tenants", plural(data.matching, "tenant"), h("button.change.primary", { onclick: create }, "Create tenant")),
       h("div.card", null, data.matching ? pagedTable(COLUMNS, data, sort, address) : empty("No tenants yet.")),
     ],
   };

@@ -51,13 +51,13 @@ export function topic(parameters, redraw) {
   ];
   const draw = (data) => [
     heading(name(local), note(data),
-      h("button.primary", { onclick: () => publish(topic) }, "Publish a message"),
-      stored && h("button", { onclick: () => createSubscription(full) }, "Create subscription"),
+      h("button.change.primary", { onclick: () => publish(topic) }, "Publish a message"),
+      stored && h("button.change", { onclick: () => createSubscription(full) }, "Create subscription"),
       isAdmin && [
-        topic.partitions > 0 && h("button", { onclick: () => addPartitions(topic) }, "Add partitions"),
-        h("button", { onclick: () => unload(full) }, "Unload"),
+        topic.partitions > 0 && h("button.change", { onclick: () => addPartitions(topic) }, "Add partitions"),
+        h("button.change", { onclick: () => unload(full) }, "Unload"),
         // A partition is deleted with its topic.
-        base === full && h("button", { onclick: () => deleteTopic(topic) }, "Delete topic"),
+        base === full && h("button.change", { onclick: () => deleteTopic(topic) }, "Delete topic"),
       ]),
     tabs(labels.map((label) => [label, address(label)]), current),
     part.draw(data),

@@ -47,7 +47,7 @@ export function snapshots(topic) {
 
 /** The diagnosis of a topic, for an admin. */
 export const waiting = ({ full, tenant }, signal) => administers(tenant) &&
-  diagnose(access.superUser ? "" : tenant, { topic: full, onlyWaiting: true }, signal)
+  diagnose(access.seesAll ? "" : tenant, { topic: full, onlyWaiting: true }, signal)
     .catch((error) => ({ refusal: error.status !== 404 && error.message, findings: [] }));
 
 /** A function that draws a list as a card, with a button for more of its rows. */

@@ -8,7 +8,7 @@ import { card, facts } from "./widgets.js";
 
 export function formatCard({ format, newest, canGoBack, obstacle }) {
   const button = canGoBack &&
-    h("button", { onclick: () => upgrade(newest), disabled: Boolean(obstacle), "data-key": "upgrade" }, `Upgrade to format ${newest}`);
+    h("button.change", { onclick: () => upgrade(newest), disabled: Boolean(obstacle), "data-key": "upgrade" }, `Upgrade to format ${newest}`);
   return card("Stored data", button, h("div.body", null, facts([
     ["Format", String(format)],
     ["Going back", canGoBack ? `Possible, to any version that reads format ${format}` : "Not to a version of an earlier format"],

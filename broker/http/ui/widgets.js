@@ -43,7 +43,7 @@ export function tabs(links, current) {
 /** A button of a table's row. `subject` tells it from those of other rows. */
 export function rowButton(verb, subject, onclick) {
   const label = `${verb} ${subject}`;
-  return h("button", { onclick, "aria-label": label, "data-key": label }, verb);
+  return h(verb === "Peek" ? "button" : "button.change", { onclick, "aria-label": label, "data-key": label }, verb);
 }
 
 /** Labelled values from `[label, value]`. Absent values are left out. */

@@ -62,6 +62,7 @@ pub(super) static GUARDS: &[Guard] = &[
     guard("openIDRoleClaim", Added, takes_openid),
     guard("authorizationEnabled", OFF, authenticates),
     guard("superUserRoles", Added, authorizes),
+    guard("readOnlyRoles", Added, authorizes),
     guard("authorizationAllowWildcardsMatching", ON, authorizes),
     guard("defaultRetentionTimeInMinutes", Lower, has_retained),
     guard("defaultRetentionSizeInMB", Lower, has_retained),

@@ -31,6 +31,7 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ("openIDRoleClaim", "role", "role,sub", OPENID),
     ("authorizationEnabled", "true", "false", TOKENS),
     ("superUserRoles", "a", "b,a", ROLES),
+    ("readOnlyRoles", "a", "b,a", ROLES),
     ("authorizationAllowWildcardsMatching", "false", "true", ROLES),
     ("defaultRetentionTimeInMinutes", "-1", "60", KEEP),
     ("defaultRetentionSizeInMB", "100", "0", KEEP),

@@ -9,6 +9,10 @@ macro_rules! authorization { ($($before:tt)*) => { settings! { $($before)*
     super_user_roles: CommaList = CommaList::default(),
     "superUserRoles", dynamic;
 
+    /// Roles that may see all that the admin API and the page show, messages included, and change nothing.
+    read_only_roles: CommaList = CommaList::default(),
+    "readOnlyRoles";
+
     /// Let a permission of app.* count for all roles that begin with "app.", and one of *.svc for all that end with
     /// ".svc".
     authorization_allow_wildcards_matching: bool = false,

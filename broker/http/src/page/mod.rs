@@ -52,6 +52,7 @@ async fn access(api: ApiState, actor: Actor) -> ApiResult {
         let check = |each: &Authorizer| each.check(permissions, principal, operation, resource);
         authorizer.as_ref().is_none_or(|each| check(each).is_ok())
     };
+    let is_super_user = allows(&Permissions::default(), ManageBroker, "");
     let administered = tenants.iter().filter_map(|(key, stored)| {
         let mut permissions = Permissions::default();
         permissions.apply(key, Some(&stored.value));
@@ -62,9 +63,15 @@ async fn access(api: ApiState, actor: Actor) -> ApiResult {
         "cluster": *api.cluster,
         "version": env!("CARGO_PKG_VERSION"),
         "role": principal.map(|each| &**each.original.as_ref().unwrap_or(&each.role)),
-        "superUser": allows(&Permissions::default(), ManageBroker, ""),
+        "superUser": is_super_user,
         "tenants": administered.collect::<Vec<_>>(),
     });
+    if !is_super_user
+        && crate::authorization::may_look(&api, principal)
+        && let Some(access) = access.as_object_mut()
+    {
+        access.insert("readOnly".into(), true.into());
+    }
     if let Some((peers, access)) = api.peers.as_ref().zip(access.as_object_mut()) {
         access.insert(
             "broker".into(),
