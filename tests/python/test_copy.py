@@ -336,3 +336,49 @@ def test_an_open_transaction_fails_a_topic_and_the_next_run_goes_on(target, raw,
     assert [to_commit.commit(), to_abort.abort()] == [None, None]
     assert finish(copy(topic)) == (2, "")
     assert without_transactions(target, topic) == numbered(range(3))
+
+
+DISPATCH = "dispatchThrottlingRateInMsg=700 ratePeriodInSecond=1"
+POLICIES = {
+    "retention": "retentionSizeInMB=-1 retentionTimeInMinutes=-1", "publishRate": "publishThrottlingRateInMsg=700",
+    "backlogQuota.destination_storage": "limitSize=1 policy=producer_exception",
+    "backlogQuota.message_age": "limitTime=700 policy=producer_exception",
+    "inactiveTopicPolicies": "inactiveTopicDeleteMode=delete_when_no_subscriptions maxInactiveDurationSeconds=700",
+    **dict.fromkeys(("dispatchRate", "subscriptionDispatchRate", "replicatorDispatchRate"), DISPATCH),
+    "subscribeRate": "subscribeThrottlingRatePerConsumer=700 ratePeriodInSecond=1", "delayedDelivery": "tickTime=700 active=true",
+    "autoTopicCreation": "allowAutoTopicCreation=false", "autoSubscriptionCreation": "allowAutoSubscriptionCreation=false",
+    "subscriptionTypesEnabled": '["Exclusive"]', "subscriptionAuthMode": "Prefix", "isAllowAutoUpdateSchema": "false",
+    "schemaCompatibilityStrategy": "FORWARD", "schemaAutoUpdateCompatibilityStrategy": "Forward",
+    **dict.fromkeys(("deduplication", "deduplicationEnabled", "encryptionRequired", "schemaValidationEnforced"), "true"),
+}
+
+
+def test_a_tenant_arrives_with_every_policy_and_its_permissions(vela_binary, broker, target, client, copy):
+    def vela(where, *words):
+        return json.loads(subprocess.check_output([vela_binary, *words, "--json", "--admin-url", where.admin]) or "null")
+
+    def policies(where, owner):
+        return {name: it for name, it in vela(where, "policies", "list", owner).items() if not name.startswith(("offload", "replication"))}
+
+    tenant = f"copy-{uuid.uuid4().hex[:8]}"
+    namespace, topic = f"{tenant}/n", f"persistent://{tenant}/n/t"
+    vela(broker, "tenants", "create", tenant, "--admin-roles", "owner")
+    vela(broker, "namespaces", "create", namespace)
+    call(broker, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
+    publish(client, topic, numbered(range(20)))
+    reserved = f"namespaces/{namespace}/permissions/subscription"
+    call(broker, "POST", f"/admin/v2/{reserved}/s", ["app"])
+    for owner, action in ((topic, "produce"), (namespace, "consume")):
+        vela(broker, "grants", "set", owner, "app", action)
+        for name in policies(target, "public/default") if owner == namespace else policies(broker, topic):
+            vela(broker, "policies", "set", owner, name, *POLICIES.get(name, "70000").split())
+
+    for count in (20, 0):
+        assert finish(copy("--namespace", namespace, "--with-policies"))[0] == count
+    for owner in (namespace, topic):
+        assert policies(target, owner) == policies(broker, owner)
+    assert vela(target, "tenants", "show", tenant)["adminRoles"] == ["owner"]
+    assert vela(target, "api", "GET", reserved) == {"s": ["app"]}
+    assert vela(target, "grants", "list", namespace) == {"app": ["consume"]}
+    vela(target, "grants", "delete", namespace, "app")
+    assert get(target, topic, "permissions") == {"app": ["produce"]}

@@ -63,6 +63,17 @@ impl Cluster {
             .await
     }
 
+    /// As [`Self::get`], with `null` for none. Pulsar answers 405 where the policies of topics are off.
+    pub(super) async fn policy(&self, path: &str) -> Result<Value> {
+        Ok(self
+            .read(
+                path,
+                &[StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED],
+            )
+            .await?
+            .unwrap_or_default())
+    }
+
     async fn read<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -81,6 +92,10 @@ impl Cluster {
         self.call(Method::PUT, path, body, &[StatusCode::CONFLICT])
             .await
             .map(drop)
+    }
+
+    pub(super) async fn put(&self, path: &str, body: &Value) -> Result<()> {
+        self.call(Method::PUT, path, body, &[]).await.map(drop)
     }
 
     pub(super) async fn post(&self, path: &str, body: &Value) -> Result<()> {

@@ -39,7 +39,7 @@ pub struct Security {
 /// The flags of basic authentication and OAuth 2.0.
 #[derive(Debug, Clone, Args)]
 pub struct Credentials {
-    /// Sign in with a name and a password, instead of a token
+    /// Sign in with a name and a password, instead of a token; or env:NAME, if that variable has them
     #[arg(
         long,
         global = true,
@@ -96,6 +96,10 @@ impl Security {
                 OAuth2::from_key_file(path, self.credentials.oauth2_issuer_url.as_deref())?;
             Some(Box::new(self.configure(oauth2)))
         } else if let Some(both) = &self.credentials.basic_auth {
+            let named = both
+                .strip_prefix("env:")
+                .and_then(|name| std::env::var(name).ok());
+            let both = named.as_ref().unwrap_or(both);
             let malformed = || Error::Authentication("--basic-auth must be NAME:PASSWORD".into());
             let (name, password) = both.split_once(':').ok_or_else(malformed)?;
             Some(Box::new(Basic::new(name, password)))

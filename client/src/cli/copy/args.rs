@@ -26,6 +26,15 @@ pub struct CopyTopics {
     /// Topics or partitions that are copied at the same time
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub parallel: u16,
+    /// Also copy tenants, namespaces, policies and permissions; needs a super user of the target
+    #[arg(long)]
+    pub with_policies: bool,
+    /// Add the messages to topics that are in use. After a failure, some may arrive twice
+    #[arg(long)]
+    pub append: bool,
+    /// Leave out the messages that all subscriptions have acknowledged
+    #[arg(long, requires = "append")]
+    pub backlog_only: bool,
     /// The admin API of the target
     #[arg(long, value_name = "URL", help_heading = "Target")]
     pub to_admin_url: String,

@@ -6,6 +6,7 @@ pub(super) mod args;
 mod journal;
 mod link;
 mod plan;
+mod policies;
 mod positions;
 mod reader;
 mod schemas;
@@ -23,6 +24,7 @@ use super::{Failure, Interrupt};
 use args::CopyTopics;
 use journal::Journal;
 use plan::Pair;
+use policies::Policies;
 use reader::StoredEntry;
 use std::fs::{self, File, TryLockError};
 use std::io::Write as _;
@@ -42,6 +44,9 @@ struct Job {
     source: Cluster,
     target: Cluster,
     state_dir: PathBuf,
+    /// Other producers may use the target.
+    appends: bool,
+    is_backlog_only: bool,
     progress: Mutex<Progress>,
 }
 
@@ -61,6 +66,8 @@ pub(super) async fn run(
         )
         .await?,
         state_dir: arguments.state_dir.clone(),
+        appends: arguments.append,
+        is_backlog_only: arguments.backlog_only,
         progress: Mutex::new(Progress::new("copied", connection.quiet, connection.json)),
     });
     let dir = &job.state_dir;
@@ -110,12 +117,17 @@ async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure>
             }
         }
     }
-    for topic in topics {
+    let policies = Policies::prepare(job, arguments, &topics).await?;
+    for topic in &topics {
         let mut pause = FIRST_PAUSE;
         let partitions = loop {
-            match plan::create(&job.source, &job.target, &topic).await {
+            let create = async {
+                let partitions = plan::create(&job.source, &job.target, topic).await?;
+                policies.before_messages(topic).await.map(|()| partitions)
+            };
+            match create.await {
                 Ok(partitions) => break partitions,
-                Err(fault) if job.retry(&topic, &fault, &mut pause).await => {}
+                Err(fault) if job.retry(topic, &fault, &mut pause).await => {}
                 Err(_) => break Vec::new(),
             }
         };
@@ -131,7 +143,7 @@ async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure>
         }
     }
     running.join_all().await;
-    Ok(())
+    Ok(policies.finish(&topics).await?)
 }
 
 impl Job {

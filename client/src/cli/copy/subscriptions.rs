@@ -25,6 +25,12 @@ pub(super) struct Cursor {
     individually_deleted_messages: String,
 }
 
+impl Cursor {
+    pub(super) fn mark(&self) -> Option<Position> {
+        Position::parse(&self.mark_delete_position)
+    }
+}
+
 /// The ranges of `[(1:2..1:5],(1:7..2:3]]`, each open below and closed above; `None` for what is not a range.
 pub(super) fn ranges(text: &str) -> impl Iterator<Item = Option<(Position, Position)>> {
     let items = text.trim_matches(['[', ']']).split_terminator(',');
@@ -86,6 +92,7 @@ pub(super) async fn acknowledge(
     cursor: &Cursor,
     deleted: Position,
     positions: &Positions,
+    appends: bool,
 ) -> Result<Vec<&'static str>> {
     let mark = &cursor.mark_delete_position;
     let mark = Position::parse(mark)
@@ -107,7 +114,7 @@ pub(super) async fn acknowledge(
         .map(Position::of);
     let mut warnings = Vec::new();
     let through = positions.at_or_before(mark.max(deleted));
-    if let Some(through) = through.filter(|through| Some(*through) > reached) {
+    if let Some(through) = through.filter(|through| !appends && Some(*through) > reached) {
         confirmed(target, AckType::Cumulative, &[through]).await?;
         if Some(through) > positions.at_or_before(mark) {
             warnings.push(
@@ -117,7 +124,12 @@ pub(super) async fn acknowledge(
         }
     }
     let (mut entries, mut warning) = (Vec::new(), None);
-    for range in ranges(&cursor.individually_deleted_messages) {
+    // A cumulative acknowledgment would also take the messages of other producers.
+    let marked = appends.then_some(Some((Position::EARLIEST, mark)));
+    for range in marked
+        .into_iter()
+        .chain(ranges(&cursor.individually_deleted_messages))
+    {
         let Some((after, last)) = range else {
             warning = Some(
                 "has more acknowledged ranges than the source lists: the others are delivered again",

@@ -90,7 +90,7 @@ impl<'a> Transfer<'a> {
                 "it was copied only up to its first open transaction",
             ));
         }
-        if stats.state == "Terminated" {
+        if stats.state == "Terminated" && !self.job.appends {
             target
                 .post(&format!("{}/terminate", to.rest_path()), &Value::Null)
                 .await?;
@@ -115,7 +115,15 @@ impl<'a> Transfer<'a> {
         for name in names {
             let warnings = match cursors.get(&subscriptions::cursor_name(name)) {
                 Some(cursor) => {
-                    subscriptions::acknowledge(&mut link, name, cursor, deleted, positions).await?
+                    subscriptions::acknowledge(
+                        &mut link,
+                        name,
+                        cursor,
+                        deleted,
+                        positions,
+                        self.job.appends,
+                    )
+                    .await?
                 }
                 None => vec!["has no cursor in the source any more"],
             };
@@ -162,7 +170,7 @@ impl<'a> Transfer<'a> {
         if readers.iter().all(EntryReader::is_done) {
             return Ok(());
         }
-        let mut writer = EntryWriter::open(link, schemas.newest.clone()).await?;
+        let mut writer = EntryWriter::open(link, schemas.newest.clone(), self.job.appends).await?;
         // Only now can nothing else arrive, not even from an earlier attempt.
         let before = self.journal.positions.last_source();
         self.reconcile().await?;
@@ -215,6 +223,18 @@ impl<'a> Transfer<'a> {
     async fn readers(&self, stats: &InternalStats) -> Result<Vec<EntryReader<'a>>> {
         let (source, from) = (&self.job.source, &self.pair.from);
         let copied = self.journal.positions.last_source();
+        if self.job.is_backlog_only {
+            let of_consumers = stats
+                .cursors
+                .iter()
+                .filter(|(name, _)| *name != COMPACTION && !name.starts_with("pulsar."));
+            let start = of_consumers
+                .map(|(_, it)| it.mark())
+                .min()
+                .flatten()
+                .map_or(copied, |it| it.max(copied));
+            return Ok(vec![EntryReader::open(source, from, start, false).await?]);
+        }
         let log = EntryReader::open(source, from, copied, false).await?;
         if let Some(last) = log.last.filter(|last| *last < copied) {
             return Err(Fault::permanent(format!(
@@ -232,6 +252,10 @@ impl<'a> Transfer<'a> {
 
     /// Brings the journal up to date with the target. An entry there that the journal does not explain is an error.
     async fn reconcile(&mut self) -> Result<()> {
+        // Consumers may have taken what an earlier attempt has appended, so the target proves nothing.
+        if self.job.appends {
+            return Ok(());
+        }
         let known = self.journal.positions.last_target();
         let mut reader = EntryReader::open(&self.job.target, &self.pair.to, known, false).await?;
         match reader.last {
@@ -269,7 +293,7 @@ impl<'a> Transfer<'a> {
         foreign.map_or(Ok(()), |foreign| {
             Err(Fault::permanent(format!(
                 "entry {foreign} of the target is not the next one of this copy. Use the --state-dir of the earlier \
-                 run. If nobody needs the target's messages, delete {} there to copy it anew",
+                 run, or --append. If nobody needs the target's messages, delete {} there to copy it anew",
                 self.pair.to
             )))
         })

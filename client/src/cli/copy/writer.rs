@@ -21,14 +21,18 @@ pub(super) struct EntryWriter<'a> {
 }
 
 impl<'a> EntryWriter<'a> {
-    /// The producer is exclusive: a message of somebody else between two copies would be acknowledged with them.
-    pub(super) async fn open(mut link: Link<'a>, schema: Option<Schema>) -> Result<Self> {
+    /// Unless the copy appends, the producer is exclusive, so that the target has exactly what the journal says.
+    pub(super) async fn open(
+        mut link: Link<'a>,
+        schema: Option<Schema>,
+        appends: bool,
+    ) -> Result<Self> {
         let producer = Some(CommandProducer {
             topic: link.topic.to_string(),
             producer_id: ID,
             request_id: ID,
             producer_name: Some(super::NAME.to_owned()),
-            producer_access_mode: Some(ProducerAccessMode::Exclusive.into()),
+            producer_access_mode: (!appends).then_some(ProducerAccessMode::Exclusive.into()),
             // Entries may be encrypted. A topic that requires it still checks each one.
             encrypted: Some(true),
             schema,

@@ -1,0 +1,250 @@
+//! `--with-policies`: tenants, namespaces, policies and permissions.
+//!
+//! Only retention is set before the messages: rates and quotas would apply to the copy.
+
+use super::Job;
+use super::args::CopyTopics;
+use super::plan::Pair;
+use crate::cli::fault::{Fault, Result};
+use crate::topic::percent_encode;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The routes of namespaces and topics alike. Each takes what it answers.
+const OF_BOTH: &str = "messageTTL subscriptionExpirationTime inactiveTopicPolicies compactionThreshold publishRate \
+    dispatchRate subscriptionDispatchRate replicatorDispatchRate subscribeRate maxConsumersPerSubscription \
+    maxSubscriptionsPerTopic delayedDelivery autoSubscriptionCreation subscriptionTypesEnabled \
+    schemaCompatibilityStrategy schemaValidationEnforced";
+const OF_NAMESPACES: &str = "maxProducersPerTopic maxConsumersPerTopic maxUnackedMessagesPerConsumer \
+    maxUnackedMessagesPerSubscription maxTopicsPerNamespace deduplication autoTopicCreation encryptionRequired \
+    subscriptionAuthMode schemaAutoUpdateCompatibilityStrategy isAllowAutoUpdateSchema properties";
+const OF_TOPICS: &str = "maxProducers maxConsumers maxUnackedMessagesOnConsumer maxUnackedMessagesOnSubscription \
+    maxMessageSize deduplicationEnabled";
+
+/// Actions by role, or roles by subscription.
+type Grants = BTreeMap<String, BTreeSet<String>>;
+
+/// Whether this is what a route answers if nobody has set its policy.
+fn is_unset(route: &str, value: &Value) -> bool {
+    let own = match route {
+        "encryptionRequired" | "schemaValidationEnforced" => json!(false),
+        "isAllowAutoUpdateSchema" => json!(true),
+        "maxTopicsPerNamespace" => json!(0),
+        "subscriptionAuthMode" => json!("None"),
+        "schemaCompatibilityStrategy" => json!("UNDEFINED"),
+        _ => Value::Null,
+    };
+    [own, Value::Null, json!([]), json!({})].contains(value)
+}
+
+/// A namespace or a topic, by its paths in both admin APIs.
+struct Owner<'a> {
+    job: &'a Job,
+    from: String,
+    to: String,
+    is_topic: bool,
+}
+
+impl<'a> Owner<'a> {
+    fn namespace(job: &'a Job, from: &str, to: &str) -> Self {
+        Self {
+            job,
+            from: format!("namespaces/{from}"),
+            to: format!("namespaces/{to}"),
+            is_topic: false,
+        }
+    }
+
+    fn topic(job: &'a Job, pair: &Pair) -> Self {
+        Self {
+            job,
+            from: pair.from.rest_path(),
+            to: pair.to.rest_path(),
+            is_topic: true,
+        }
+    }
+
+    async fn copy_policy(&self, route: &str) -> Result<()> {
+        let (Job { source, target, .. }, path) = (self.job, format!("{}/{route}", self.to));
+        let value = source.policy(&format!("{}/{route}", self.from)).await?;
+        if is_unset(route, &value) || target.policy(&path).await? == value {
+            return Ok(());
+        }
+        match (route, self.is_topic) {
+            ("messageTTL" | "subscriptionExpirationTime", true) => {
+                target
+                    .post(
+                        &format!("{path}?{route}={}", percent_encode(&value.to_string())),
+                        &Value::Null,
+                    )
+                    .await
+            }
+            ("schemaCompatibilityStrategy", _)
+            | (
+                "compactionThreshold" | "schemaAutoUpdateCompatibilityStrategy" | "properties",
+                false,
+            ) => target.put(&path, &value).await,
+            _ => target.post(&path, &value).await,
+        }
+    }
+
+    async fn copy_policies(&self) -> Result<()> {
+        let own = if self.is_topic {
+            OF_TOPICS
+        } else {
+            OF_NAMESPACES
+        };
+        for route in OF_BOTH.split(' ').chain(own.split(' ')) {
+            self.copy_policy(route).await?;
+        }
+        let quotas = self
+            .job
+            .source
+            .policy(&format!("{}/backlogQuotaMap", self.from))
+            .await?;
+        for (kind, quota) in quotas.as_object().into_iter().flatten() {
+            let path = format!(
+                "{}/backlogQuota?backlogQuotaType={}",
+                self.to,
+                percent_encode(kind)
+            );
+            self.job.target.post(&path, quota).await?;
+        }
+        Ok(())
+    }
+
+    async fn grants(&self, route: &str) -> Result<Grants> {
+        Ok(self
+            .job
+            .source
+            .get(&format!("{}/{route}", self.from))
+            .await?
+            .unwrap_or_default())
+    }
+
+    async fn copy_grants(&self, route: &str, inherited: &Grants) -> Result<()> {
+        for (name, mut own) in self.grants(route).await? {
+            own.retain(|it| !inherited.get(&name).is_some_and(|all| all.contains(it)));
+            if !own.is_empty() {
+                self.job
+                    .target
+                    .post(
+                        &format!("{}/{route}/{}", self.to, percent_encode(&name)),
+                        &json!(own),
+                    )
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct Policies<'a> {
+    job: &'a Job,
+    is_wanted: bool,
+    namespaces: Vec<Owner<'a>>,
+}
+
+impl<'a> Policies<'a> {
+    /// Creates the tenants and namespaces that are missing.
+    pub(super) async fn prepare(
+        job: &'a Job,
+        arguments: &CopyTopics,
+        topics: &[Pair],
+    ) -> Result<Self> {
+        let mut this = Self {
+            job,
+            is_wanted: arguments.with_policies,
+            namespaces: Vec::new(),
+        };
+        if !this.is_wanted {
+            return Ok(this);
+        }
+        let named = arguments.namespace.iter().map(String::as_str);
+        let all = BTreeSet::from_iter(named.chain(topics.iter().map(|it| it.from.namespace())));
+        if all.len() > 1 && arguments.to_namespace.is_some() {
+            return Err(Fault::permanent(
+                "--to-namespace can take the policies of only one namespace",
+            ));
+        }
+        for from in all {
+            let to = arguments.to_namespace.as_deref().unwrap_or(from);
+            let namespace = Owner::namespace(job, from, to);
+            if job.source.get::<Value>(&namespace.from).await?.is_none() {
+                return Err(Fault::permanent(format!(
+                    "the source has no namespace {from}"
+                )));
+            }
+            let created = job.state_dir.join(format!(
+                "{:08x}.namespace",
+                vela_codec::checksum::crc32c(to.as_bytes())
+            ));
+            if job.target.get::<Value>(&namespace.to).await?.is_none() {
+                std::fs::write(&created, to)
+                    .map_err(|error| Fault::permanent(error).at(created.display()))?;
+                create_tenant(job, from, to).await?;
+                job.target.create(&namespace.to, &Value::Null).await?;
+            }
+            // A namespace that is in use must not get back a permission that was revoked.
+            if !job.appends || created.exists() {
+                namespace.copy_policy("retention").await?;
+                this.namespaces.push(namespace);
+            }
+        }
+        Ok(this)
+    }
+
+    pub(super) async fn before_messages(&self, topic: &Pair) -> Result<()> {
+        match self.is_wanted {
+            true => Owner::topic(self.job, topic).copy_policy("retention").await,
+            false => Ok(()),
+        }
+    }
+
+    /// Sets all the rest, if the messages are there. What restricts a role is set before its grants.
+    pub(super) async fn finish(self, topics: &[Pair]) -> Result<()> {
+        if !self.is_wanted || self.job.progress().failed > 0 {
+            return Ok(());
+        }
+        for namespace in &self.namespaces {
+            namespace.copy_policies().await?;
+            for route in ["permissions/subscription", "permissions"] {
+                namespace.copy_grants(route, &Grants::new()).await?;
+            }
+        }
+        for pair in topics {
+            let copy = async {
+                let (topic, namespace) = (
+                    Owner::topic(self.job, pair),
+                    Owner::namespace(self.job, pair.from.namespace(), pair.to.namespace()),
+                );
+                topic.copy_policies().await?;
+                // A topic shows the grants of its namespace too.
+                topic
+                    .copy_grants("permissions", &namespace.grants("permissions").await?)
+                    .await
+            };
+            if let Err(fault) = copy.await {
+                self.job.fail(pair, &fault);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Creates the tenant of a namespace, with the admins of the source's, unless it exists.
+async fn create_tenant(Job { source, target, .. }: &Job, from: &str, to: &str) -> Result<()> {
+    let [from, to] =
+        [from, to].map(|it| format!("tenants/{}", it.split('/').next().unwrap_or_default()));
+    if target.get::<Value>(&to).await?.is_some() {
+        return Ok(());
+    }
+    let tenant: Value = source.get(&from).await?.unwrap_or_default();
+    let clusters: Option<Value> = target.get("clusters").await?;
+    target
+        .create(
+            &to,
+            &json!({ "adminRoles": tenant.get("adminRoles"), "allowedClusters": clusters }),
+        )
+        .await
+}
