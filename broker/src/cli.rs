@@ -1,6 +1,6 @@
 //! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`,
 //! `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela relocate`, `vela migrate`, `vela upgrade`,
-//! `vela allow-settings`, and the commands of [`manage`].
+//! `vela undelete`, `vela allow-settings`, and the commands of [`manage`].
 
 mod allow_settings;
 mod backup;
@@ -8,6 +8,7 @@ pub mod manage;
 mod relocate;
 pub mod repair;
 mod restore;
+mod undelete;
 mod upgrade;
 mod web_client;
 pub mod why;
@@ -139,6 +140,7 @@ pub fn command() -> Command {
         .subcommand(relocate::command())
         .subcommands(repair::commands())
         .subcommand(restore::command())
+        .subcommand(undelete::command())
         .subcommand(allow_settings::command())
         .mut_subcommands(|command| command.args(&settings))
         .mut_subcommand("config", showing(&["json"]))
@@ -147,6 +149,7 @@ pub fn command() -> Command {
         .mut_subcommand("migrate", showing(&["storage-url", "metadata-store-url", "journal-url", "cluster-name", "shards"]))
         .mut_subcommand("check", showing(&["storage-url", "metadata-store-url", "cluster-name", "journal-url", "journal-is-lost", "at"]))
         .mut_subcommand("restore", showing(restore::SHOWN))
+        .mut_subcommand("undelete", |it| showing(undelete::SHOWN)(it).mut_arg("dataDir", |it| it.hide(true)))
         .mut_subcommand("repair", showing(&["storage-url", "metadata-store-url", "cluster-name", "journal-url", "journal-is-lost", "bucket-is-lost", "yes"]))
         .mut_subcommand("allow-settings", showing(&["storage-url", "metadata-store-url", "cluster-name"]))
         // Settings mean nothing to the subcommands below.

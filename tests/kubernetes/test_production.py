@@ -55,8 +55,8 @@ class Site:
         variables = self.plane.variables
         return run_script(script, self.folder, variables | {"PATH": f"{VELA.parent}:{variables['PATH']}"})
 
-    def follow(self, heading, block=None):
-        examples = {"BUCKET-KEY": ACCESS_KEY, "BUCKET-SECRET": SECRET_KEY,
+    def follow(self, heading, block=None, at=""):
+        examples = {"BUCKET-KEY": ACCESS_KEY, "BUCKET-SECRET": SECRET_KEY, "2026-12-26T14:30:07Z": at,
                     "eu-central-1": f"{REGION}\nAWS_ENDPOINT_URL=http://{HOST}:{self.minio.port}"}
         return self.shell(commands(SECTIONS[heading] if block is None else blocks(heading, "sh")[block], examples))
 
@@ -96,7 +96,7 @@ class Site:
     def replace_last_pod(self):
         old = self.pods[-1]
         self.shell(f"kubectl -n vela delete pod {old.name}")
-        eventually(lambda: self.node.pods.get(old.name, old).is_ready, "its successor is ready", pause=0.5)
+        eventually(lambda: (new := self.node.pods.get(old.name, old)) is not old and new.passes("liveness"), "a successor runs", pause=0.5)
 
     def roll(self, heading, block):
         """Follows commands that must replace each pod once, after a clean stop."""
@@ -179,6 +179,7 @@ def test_the_check_reports_a_certificate_without_the_names_of_the_pods(site):
     site.follow("The certificate")
     site.replace_last_pod()
     eventually(lambda: "certificate must be for that name" in site.follow("5. Check it"), lambda: site.follow("5. Check it"), pause=1)
+    assert [pod.passes("readiness") for pod in site.pods] == [True, True, False]
     site.shell(ISSUE)
     site.follow("The certificate")
     site.await_certificate()
@@ -221,6 +222,18 @@ def test_an_upgrade_and_the_way_back(site):
     for block, tag in enumerate(("NEXT", "TAG")):
         site.roll("Upgrading", block)
         assert [pod.container["image"] for pod in site.pods] == [f"registry.example/vela:{tag}"] * 3
+
+
+def test_a_deleted_topic_comes_back(site):
+    pod, topic = site.pods[0], "/admin/v2/persistent/public/default/greetings"
+    assert site.call(pod, "PUT", f"{topic}/subscription/s")[0] == 204
+    site.follow("6. Let an application in", 1)
+    # Younger messages may be in no restore point.
+    time.sleep(45)
+    at = str(int(time.time() * 1000))
+    assert site.call(pod, "DELETE", f"{topic}?force=true")[0] == 204
+    site.follow("Undeleting a topic", at=at)
+    assert json.loads(site.call(pod, "GET", f"{topic}/stats")[1])["subscriptions"]["s"]["msgBacklog"] == 1
 
 
 def test_the_brokers_stay_live_while_the_bucket_is_away(site):

@@ -13,7 +13,6 @@ from harness.bucket_proxy import Proxy
 from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio, folder_for_a_server
 from harness.manual import commands, run_script
 from harness.minio import Bucket
-from harness.ports import free_port
 from harness.postgres import PASSWORD, Postgres
 from numbered import body, waiting
 
@@ -27,8 +26,8 @@ SIZE = 1024
 
 
 def follow(title, cluster, at="", **variables):
-    """Answers each question with yes. Only the example's time and ports are replaced."""
-    examples = {"2026-12-26T14:30:07Z": at, "6660": str(free_port()), "8090": str(free_port())}
+    """Answers each question with yes. Only the example's time is replaced."""
+    examples = {"2026-12-26T14:30:07Z": at}
     variables = {
         **environment(cluster.bucket.port), "PATH": f"{cluster.binary.parent}:{os.environ['PATH']}",
         "BUCKET": cluster.url, "STORE": cluster.etcd.url, **variables,

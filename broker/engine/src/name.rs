@@ -306,10 +306,15 @@ pub const COMPANION_PREFIX: &str = "compacted/";
 
 /// The shard of a topic or companion that the log stores under this name. A compacted view stays with its topic.
 pub fn shard_of_stored(name: &str, shards: u32) -> u32 {
+    shard_of(topic_of_stored(name), shards)
+}
+
+/// The topic that the log stores under this name, or whose compacted view it stores.
+pub fn topic_of_stored(name: &str) -> &str {
     let companion = name
         .strip_prefix(COMPANION_PREFIX)
         .and_then(|rest| rest.split_once('/'));
-    shard_of(companion.map_or(name, |(_, topic)| topic), shards)
+    companion.map_or(name, |(_, topic)| topic)
 }
 
 /// The `tenant/namespace` and the local name of a persistent topic of the log, without the cost of parsing. A segment

@@ -6,6 +6,7 @@ use clap::{Arg, ArgMatches};
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use vela_backup::{Error as BucketError, Mode};
 use vela_config::Settings;
+use vela_node::copy::At;
 
 use super::repair::{progress, say};
 
@@ -35,6 +36,17 @@ pub(super) fn at() -> Arg {
         .value_name("TIME")
         .help("The last restore point up to this time or age, such as 2026-03-01T14:30:00Z or 10m, instead of the newest")
         .value_parser(|text: &str| parse_time(text, Timestamp::now()))
+}
+
+pub(super) fn given_at(flags: &ArgMatches) -> Option<At> {
+    Some(At {
+        text: flags
+            .get_raw("at")?
+            .next_back()?
+            .to_string_lossy()
+            .into_owned(),
+        wall_ms: *flags.get_one("at")?,
+    })
 }
 
 pub(super) fn time(wall_ms: u64) -> String {

@@ -60,6 +60,7 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
         (name @ "check", flags) => (name, check(settings, matches, flags)),
         (name @ "restore", flags) => (name, super::restore::run(settings, matches, flags)),
         (name @ "repair", flags) => (name, repair(settings, matches, flags)),
+        (name @ "undelete", flags) => (name, super::undelete::run(settings, flags)),
         (name @ "migrate", _) => (name, migrate(settings)),
         (name @ "relocate", flags) => (name, super::relocate::run(settings, flags)),
         (name @ "upgrade", flags) => (name, super::upgrade::run(matches, flags)),

@@ -7,7 +7,6 @@ use vela_base::counted;
 use vela_cluster::restore::{Request, Restored};
 use vela_config::Settings;
 use vela_metadata::Table;
-use vela_node::copy::At;
 
 use super::backup::{self, time};
 use super::repair::{progress, say};
@@ -149,11 +148,7 @@ pub(super) fn run(
 }
 
 fn copy(settings: &Settings, flags: &ArgMatches, to: Option<&str>) -> Result<bool, Box<dyn Error>> {
-    let typed = flags.get_raw("at").and_then(Iterator::last);
-    let at = typed.zip(flags.get_one("at")).map(|(text, wall_ms)| At {
-        text: text.to_string_lossy().into_owned(),
-        wall_ms: *wall_ms,
-    });
+    let at = backup::given_at(flags);
     let lines = match to {
         Some(url) => copy_to_cluster(settings, at.as_ref(), url, &progress())?,
         None => copy_to_directory(settings, at.as_ref(), &progress())?,

@@ -91,6 +91,29 @@ impl WebClient {
         &self.admin_url
     }
 
+    /// Makes this broker the target of a `vela-client copy`. Secrets stay out of the list of processes.
+    pub(super) fn pass_as_target(&self, command: &mut std::process::Command) -> Result<(), String> {
+        command.args(["--to-admin-url", &self.admin_url]);
+        for (flag, variable, value) in [
+            ("--to-token", "TARGET_TOKEN", &self.token),
+            ("--to-basic-auth", "TARGET_BASIC_AUTH", &self.basic),
+        ] {
+            if let Some(value) = value.as_ref().filter(|it| !it.is_empty()) {
+                command
+                    .args([flag, &format!("env:{variable}")])
+                    .env(variable, secret(value)?.trim_start_matches("token:"));
+            }
+        }
+        for (flag, path) in [
+            ("--to-tls-trust-cert-path", &self.tls_trust_cert_path),
+            ("--to-tls-certificate-file", &self.tls_certificate_file),
+            ("--to-tls-key-file", &self.tls_key_file),
+        ] {
+            command.args(path.iter().flat_map(|path| [flag, path]));
+        }
+        Ok(())
+    }
+
     fn agent(&self) -> Result<Agent, String> {
         // Credentials go to the address that was named and to no other.
         let config = Agent::config_builder()

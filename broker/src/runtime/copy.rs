@@ -35,14 +35,33 @@ pub fn copy_to_directory(
         0 => Volume::of(path).shards(cores),
         asked => asked,
     };
+    let copied = fill(settings, filling, &source, shards, &|_| true, progress)?;
+    let start = "Start a broker on it without metadataStoreUrl and journalUrl, and without storageUrl or with a new prefix.";
+    Ok(report(&source, &settings.data_dir, shards, &copied, start))
+}
+
+/// Fills the data directory with the metadata of a point, and with the wanted topics.
+pub(super) fn fill(
+    settings: &Settings,
+    filling: Filling,
+    source: &Source,
+    shards: u32,
+    is_wanted: &dyn Fn(&str) -> bool,
+    progress: Progress<'_>,
+) -> Result<Copied, Box<dyn Error>> {
     let dir = filling.begin(&[&source.token, shards.to_string().as_bytes()].concat())?;
-    tracing::info!("copying the restore point of {}", time(&source));
+    tracing::info!("copying the restore point of {}", time(source));
     super::start::raise_open_files();
     let epochs = (0..shards).filter_map(|shard| FileWal::last_epoch(&dir, shard));
     let epoch = epochs.fold(source.floors.epoch, u64::max) + 2;
-    let options = copy_options(settings, path, shards)?;
+    let options = copy_options(settings, Path::new(&settings.data_dir), shards)?;
     let to = Destination::Directory(&dir, source.format(), [epoch - 1, epoch], &options);
-    let copied = source.copy(shards, &|name| shard_of_stored(name, shards), to, progress)?;
+    let copied = source.copy(
+        shards,
+        &|name| is_wanted(name).then(|| shard_of_stored(name, shards)),
+        to,
+        progress,
+    )?;
 
     let mut keys = copied_keys(restored_keys(&source.metadata, source.floors.ledger), false);
     keys.push((LEDGER_FLOOR.into(), source.floors.ledger.to_string().into()));
@@ -54,8 +73,7 @@ pub fn copy_to_directory(
     };
     meta::rebuild(&dir.join("meta.redb"), &contents)?;
     filling.finish(source.format(), shards)?;
-    let start = "Start a broker on it without metadataStoreUrl and journalUrl, and without storageUrl or with a new prefix.";
-    Ok(report(&source, &settings.data_dir, shards, &copied, start))
+    Ok(copied)
 }
 
 /// Makes a cluster at the prefix `to` from a point at `storageUrl`, or continues doing so. `metadataStoreUrl`,
@@ -93,7 +111,7 @@ pub fn copy_to_cluster(
     cluster.begin()?;
     tracing::info!("copying the restore point of {}", time(&source));
     let shards = cluster.record.shards;
-    let shard_of = |name: &str| shard_of_stored(name, shards);
+    let shard_of = |name: &str| Some(shard_of_stored(name, shards));
     let copied = source.copy(shards, &shard_of, Destination::Cluster(&cluster), progress)?;
     let start = format!("Start its brokers with --storage-url {to} and this --metadata-store-url.");
     Ok(report(&source, to, shards, &copied, &start))

@@ -18,6 +18,7 @@ mod cores;
 mod disk;
 mod dynamic;
 mod error;
+pub(crate) mod excerpt;
 mod gauge;
 mod grace;
 mod hosts;

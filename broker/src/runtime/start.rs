@@ -44,6 +44,11 @@ use vela_system::RateTable;
 /// # Errors
 /// [`StartError`] if it cannot start; nothing is left running then.
 pub fn run(settings: &Settings) -> Result<bool, StartError> {
+    serve(settings, &announce)
+}
+
+/// [`run`], which gives its URLs to `announce`.
+pub(super) fn serve(settings: &Settings, announce: &dyn Fn(&str)) -> Result<bool, StartError> {
     preflight::settings(settings)?;
     let stop = signals()?;
     raise_open_files();

@@ -253,14 +253,14 @@ impl Source {
         Ok(self.is_of_a_stop() && run(is_newest)?)
     }
 
-    /// Copies the point into so many shards. `shard_of` maps a topic's name to its new shard.
+    /// Copies the point into so many shards. `shard_of` maps a topic's name to its new shard, if it is copied.
     ///
     /// # Errors
     /// A text for the operator.
     pub fn copy(
         &self,
         shards: u32,
-        shard_of: &dyn Fn(&str) -> u32,
+        shard_of: &dyn Fn(&str) -> Option<u32>,
         to: Destination<'_>,
         progress: Progress<'_>,
     ) -> Result<Copied, Failure> {
@@ -269,7 +269,7 @@ impl Source {
                 Kind::Backup(point) => {
                     let mut plan = Plan::new(shards);
                     for number in 0..point.restore.catalog.shards.len() as u32 {
-                        plan.add(point.shard(number).map_err(ReshardError::Log)?, shard_of)
+                        plan.add_part(point.shard(number).map_err(ReshardError::Log)?, shard_of)
                             .await?;
                     }
                     to.fill(plan, progress).await
@@ -291,7 +291,7 @@ impl Source {
         &self,
         point: &Point,
         shards: u32,
-        shard_of: &dyn Fn(&str) -> u32,
+        shard_of: &dyn Fn(&str) -> Option<u32>,
         progress: Progress<'_>,
     ) -> Result<Plan<ClusterShard<Objects>>, Failure> {
         let bytes = |it: &Manifest| {
@@ -308,7 +308,7 @@ impl Source {
             progress("loading the shards", done, total);
             let shard = ClusterShard::open(Rc::clone(&files), manifest).await?;
             let mut losses = shard.inventory().damage.clone();
-            match plan.add(shard, shard_of).await.map_err(Failure::from) {
+            match plan.add_part(shard, shard_of).await.map_err(Failure::from) {
                 Ok(()) => {
                     losses = plan
                         .last_added()

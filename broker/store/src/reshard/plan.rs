@@ -106,10 +106,24 @@ impl<S: StoredShard> Plan<S> {
         stored: S,
         shard_of: &dyn Fn(&str) -> u32,
     ) -> Result<(), ReshardError> {
+        self.add_part(stored, &|name| Some(shard_of(name))).await
+    }
+
+    /// As [`Self::add`], without the topics that get no shard.
+    ///
+    /// # Errors
+    /// As `add`.
+    pub async fn add_part(
+        &mut self,
+        stored: S,
+        shard_of: &dyn Fn(&str) -> Option<u32>,
+    ) -> Result<(), ReshardError> {
         let (state, _, in_catalogs) = stored::recover_counting(&stored).await?;
         let (source, mut destinations) = (self.sources.len(), FxHashMap::default());
         for (old_id, mut state) in state.topics {
-            let shard = shard_of(&state.name);
+            let Some(shard) = shard_of(&state.name) else {
+                continue;
+            };
             let topics = self.targets.get_mut(shard as usize);
             let topics = topics.ok_or_else(|| ReshardError::Mismatch(state.name.clone()))?;
             state.id = topics.len() as TopicId;

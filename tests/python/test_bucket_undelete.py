@@ -1,0 +1,116 @@
+"""`vela undelete`, with authorization on and applications connected."""
+
+import time
+from contextlib import closing
+
+import pulsar
+import pytest
+
+from bucket_rig import await_backup, until
+from harness.polling import LIMIT_MS
+from secured import NAMESPACE, TOPICS, Secured
+from tokens import SecretKey
+from transacting import sending
+
+pytest_plugins = ["bucket_fixtures"]
+pytestmark = pytest.mark.restart
+
+TOPIC, PATH = "persistent://sec/ns/paid", f"{TOPICS}/paid"
+TEXT = pulsar.schema.StringSchema()
+
+
+class Shop(Secured):
+    def __init__(self, rig, folder):
+        key = SecretKey(folder)
+        flags = ("--authorization-enabled", "--super-user-roles=super", "--broker-deduplication-enabled", "--shards=2")
+        super().__init__(rig.start("first", *key.arguments, *flags), key)
+        self.rig, self.folder = rig, folder
+        self.furnish()
+        self.client = pulsar.Client(self.process.url, pulsar.AuthenticationToken(key.token("super")),
+                                    logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+
+    def subscribe(self, name):
+        return self.client.subscribe(TOPIC, name, schema=TEXT, initial_position=pulsar.InitialPosition.Earliest)
+
+    def delete(self):
+        await_backup(self.process)
+        self.at = str(int(time.time() * 1000))
+        self.do("DELETE", f"{PATH}{'/partitions' if self.do('GET', f'{TOPICS}/partitioned').count(TOPIC) else ''}?force=true")
+
+    def undelete(self, *flags, name=TOPIC, role="super", url=None, status=0):
+        return self.rig.vela("undelete", name, "--at", self.at, "--work-dir", self.folder / "undo", "--token", self.token(role),
+                             "--storage-url", self.rig.url,
+                             "--service-url", url or self.process.url, "--admin-url", self.process.admin, *flags, status=status)
+
+
+@pytest.fixture
+def shop(rig, tmp_path):
+    made = Shop(rig, tmp_path)
+    with closing(made.client):
+        yield made
+
+
+def until_end(consumer):
+    return list(iter(lambda: consumer.receive(LIMIT_MS).value(), "end"))
+
+
+@pytest.mark.parametrize(("flags", "first"), [((), 0), (("--backlog-only",), 10)])
+def test_a_topic_in_use_gets_its_messages_behind_the_new_ones(shop, flags, first):
+    connected, producer = shop.subscribe("connected"), shop.client.create_producer(TOPIC, "checkout", schema=TEXT)
+    shop.subscribe("away").close()
+    old = [str(number) for number in range(100)]
+    for text in old:
+        producer.send(text)
+    assert [connected.receive(LIMIT_MS).value() for _ in old] == old
+    for name, count in (("connected", 10), ("away", 60)):
+        shop.do("POST", f"{PATH}/subscription/{name}/skip/{count}")
+    shop.do("POST", f"{PATH}/maxConsumers", 7)
+    shop.do("POST", f"{PATH}/permissions/audit", ["consume"])
+    shop.delete()
+    shop.do("DELETE", f"{NAMESPACE}/permissions/producer")
+    producer.send("new")
+    assert connected.receive(LIMIT_MS).value() == "new"
+
+    assert "is back" in shop.undelete(*flags)
+    assert "done already" in shop.undelete(*flags, status=2)
+    producer.send("end")
+    assert until_end(connected) == old[first:]
+    assert until_end(shop.subscribe("away")) == ["new", *old[60:]]
+    assert shop.do("GET", f"{PATH}/maxConsumers") == 7
+    assert shop.do("GET", f"{PATH}/permissions").keys() == {"consumer", "audit"}
+
+
+def test_partitions_come_back_without_the_messages_of_an_open_transaction(shop):
+    shop.do("PUT", f"{PATH}/partitions", 3)
+    shop.subscribe("s").close()
+    producer = shop.client.create_producer(TOPIC, schema=TEXT)
+    with shop.connect("super") as raw:
+        raw.producer(f"{TOPIC}-partition-0")
+        assert sending(raw, f"{TOPIC}-partition-0", b"committed").commit() is None
+        sending(raw, f"{TOPIC}-partition-0", b"open", timeout_ms=4000)
+        expiry = time.time() + 4
+    for number in range(30):
+        producer.send(str(number))
+    shop.delete()
+    until(lambda: time.time() > expiry)
+    shop.undelete()
+    consumer = shop.subscribe("s")
+    assert {consumer.receive(LIMIT_MS).value() for _ in range(31)} == {"committed", *map(str, range(30))}
+    assert shop.do("GET", f"{PATH}/partitioned-stats")["subscriptions"]["s"]["msgBacklog"] == 31
+
+
+def test_mistakes_are_refused_and_a_failed_run_continues(shop):
+    shop.subscribe("s").close()
+    for topic, text in ((TOPIC, "wanted text"), (f"{TOPIC}-other", "other text")):
+        with closing(shop.client.create_producer(topic, schema=TEXT)) as producer:
+            producer.send(text)
+    shop.delete()
+    assert "super user" in shop.undelete(role="admin", status=2)
+    assert "has nothing of" in shop.undelete(name="sec/ns/payd", status=2)
+    assert "--cluster-name" in shop.undelete("--cluster-name=other", status=2)
+    assert "continues" in shop.undelete(url="no URL", status=2)
+    fetched = b"".join(file.read_bytes() for file in (shop.folder / "undo").glob("*/lane-*/*"))
+    assert b"wanted text" in fetched and b"other text" not in fetched
+    assert "another request" in shop.undelete(name="sec/ns", status=2)
+    shop.undelete()
+    assert shop.subscribe("s").receive(LIMIT_MS).value() == "wanted text"
