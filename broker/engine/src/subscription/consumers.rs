@@ -371,6 +371,7 @@ impl Consumers {
     }
 
     /// Charges a delivery of `permits` out of a batch of `count`, `bytes` long.
+    #[inline(always)]
     pub(crate) fn charge(
         &mut self,
         index: ConsumerKey,

@@ -189,6 +189,7 @@ impl KeyShared {
     }
 
     /// Chooses the consumer for a waiting or new entry. A new entry that cannot be delivered starts to wait.
+    #[inline(always)]
     pub(crate) fn choose(&mut self, consumers: &Consumers, candidate: &Candidate) -> Choice {
         let available = |index: Member| {
             consumers
@@ -213,6 +214,7 @@ impl KeyShared {
     }
 
     /// Records that a consumer holds an entry. False if another consumer holds entries of the key.
+    #[inline(always)]
     pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &Candidate) -> bool {
         let slot = self.slot(candidate);
         let unfinished = candidate.chunk.map(|chunk| !chunk.is_last());
@@ -232,6 +234,7 @@ impl KeyShared {
     }
 
     /// The next waiting entry that can be delivered.
+    #[inline(always)]
     pub(crate) fn next(&mut self, consumers: &Consumers) -> Option<Position> {
         let available = |index: Member| {
             consumers

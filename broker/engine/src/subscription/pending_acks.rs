@@ -112,6 +112,7 @@ struct Shares {
 
 impl Shares {
     /// Returns the unacknowledged messages that the owner has then.
+    #[inline(always)]
     fn add(&mut self, owner: ConsumerKey, page: Position, bit: Mask, messages: u64) -> u64 {
         let share = self.by_owner.entry(owner).or_default();
         match share.pages.last_entry() {

@@ -23,6 +23,7 @@ pub(crate) struct CoreUnacked {
 impl CoreUnacked {
     /// Counts a subscription's unacknowledged messages anew, and decides whether it may read. True if other
     /// subscriptions that were stopped may continue.
+    #[inline(always)]
     pub(crate) fn settle(
         &mut self,
         cx: &Context,
