@@ -6,8 +6,9 @@ from contextlib import closing
 import pulsar
 import pytest
 
-from bucket_rig import await_backup, until
+from bucket_rig import SEGMENT, await_backup, await_offload, publish, until
 from harness.polling import LIMIT_MS
+from numbered import waiting
 from secured import NAMESPACE, TOPICS, Secured
 from tokens import SecretKey
 from transacting import sending
@@ -74,7 +75,8 @@ def test_a_topic_in_use_gets_its_messages_behind_the_new_ones(shop, flags, first
     assert "is back" in shop.undelete(*flags)
     assert "done already" in shop.undelete(*flags, status=2)
     producer.send("end")
-    assert until_end(connected) == old[first:]
+    again = until_end(connected)
+    assert again[-90:] == old[10:] and set(again) <= set(old[first:])
     assert until_end(shop.subscribe("away")) == ["new", *old[60:]]
     assert shop.do("GET", f"{PATH}/maxConsumers") == 7
     assert shop.do("GET", f"{PATH}/permissions").keys() == {"consumer", "audit"}
@@ -97,6 +99,45 @@ def test_partitions_come_back_without_the_messages_of_an_open_transaction(shop):
     consumer = shop.subscribe("s")
     assert {consumer.receive(LIMIT_MS).value() for _ in range(31)} == {"committed", *map(str, range(30))}
     assert shop.do("GET", f"{PATH}/partitioned-stats")["subscriptions"]["s"]["msgBacklog"] == 31
+
+
+def test_old_policies_neither_hinder_it_nor_replace_newer_ones(shop):
+    for name in ("paid", "kept"):
+        shop.do("PUT", f"{TOPICS}/{name}/subscription/s")
+        with closing(shop.client.create_producer(f"sec/ns/{name}")) as producer:
+            for _ in range(5):
+                producer.send(b"x")
+        shop.do("POST", f"{TOPICS}/{name}/subscription/s/skip/2")
+        shop.do("POST", f"{TOPICS}/{name}/messageTTL?messageTTL=3600")
+        shop.do("POST", f"{TOPICS}/{name}/permissions/audit", ["consume"])
+    shop.do("POST", f"{NAMESPACE}/subscriptionTypesEnabled", ["Shared"])
+    shop.do("POST", f"{NAMESPACE}/maxSubscriptionsPerTopic", 1)
+    shop.do("POST", f"{NAMESPACE}/dispatchRate", {"dispatchThrottlingRateInMsg": 1, "ratePeriodInSecond": 3600})
+    shop.delete()
+    shop.do("PUT", PATH)
+    shop.do("POST", f"{PATH}/messageTTL?messageTTL=7200")
+    shop.do("DELETE", f"{TOPICS}/kept/permissions/audit")
+
+    def backlogs():
+        return [shop.do("GET", f"{TOPICS}/{name}/stats")["subscriptions"]["s"]["msgBacklog"] for name in ("paid", "kept")]
+
+    assert "kept: was not deleted" in shop.undelete(name="sec/ns")
+    assert (backlogs(), shop.do("GET", f"{PATH}/messageTTL")) == ([3, 3], 7200)
+    shop.do("POST", f"{TOPICS}/kept/subscription/s/skip_all")
+    shop.folder /= "second"
+    shop.undelete(name="sec/ns/kept")
+    assert backlogs() == [3, 3] and "audit" not in shop.do("GET", f"{TOPICS}/kept/permissions")
+
+
+def test_an_offloaded_topic_comes_back_into_another_namespace(rig, tmp_path):
+    broker = rig.start(offload_disk_percent=0)
+    numbers = publish(broker, 2 * SEGMENT)
+    publish(broker, SEGMENT, topic="persistent://public/default/other")
+    await_offload(broker, SEGMENT // 2)
+    await_backup(broker)
+    rig.vela("undelete", "t", "--at=0s", "--to-namespace=new/place", "--storage-url", rig.url, "--work-dir", tmp_path / "undo",
+             "--service-url", broker.url, "--admin-url", broker.admin)
+    assert waiting(broker, "persistent://new/place/t") == numbers
 
 
 def test_mistakes_are_refused_and_a_failed_run_continues(shop):

@@ -464,7 +464,10 @@ impl Context {
 
     /// The policies in force on a topic: its own, else its namespace's, else the broker's.
     pub(super) fn policies(&self, topic: &TopicName) -> AppliedPolicies {
-        self.metadata.policies(topic, &self.settings.policies)
+        match self.settings.ignores_policies {
+            true => self.settings.policies,
+            false => self.metadata.policies(topic, &self.settings.policies),
+        }
     }
 
     /// May a subscription of this topic appear on first use?

@@ -198,6 +198,8 @@ settings! {
     ttl_from_delivery_time: bool = settings.ttl_from_delivery_time,
     /// A lost connection raises the redelivery count of the message that its consumer was working on.
     count_lost_deliveries: bool = settings.count_lost_deliveries,
+    /// The policies of namespaces and topics are not applied.
+    ignores_policies: bool = settings.ignores_policies,
     /// The selectors of subscriptions and consumers are applied.
     selectors_enabled: bool = settings.entry_filter_names.0.iter().any(|it| it == "jms"),
     /// Delayed entries of a subscription that wait in memory; later ones are read again when their time is near.

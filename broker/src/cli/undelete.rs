@@ -28,6 +28,7 @@ pub(super) const SHOWN: &[&str] = &[
     "work-dir",
     "service-url",
     "backlog-only",
+    "to-namespace",
     "admin-url",
     "token",
     "basic-auth",
@@ -43,7 +44,7 @@ const COPIED: &str = "copied";
 
 #[derive(Args)]
 struct Undelete {
-    /// A topic, or TENANT/NAMESPACE for all its topics
+    /// A topic, or TENANT/NAMESPACE for all its deleted topics
     #[arg(value_parser = full_name)]
     name: String,
     /// A new directory with room for these topics. With the same one, an interrupted run continues
@@ -55,6 +56,9 @@ struct Undelete {
     /// Leave out the messages that all subscriptions had acknowledged
     #[arg(long)]
     backlog_only: bool,
+    /// Bring them back into this namespace instead
+    #[arg(long, value_name = "TENANT/NAMESPACE")]
+    to_namespace: Option<String>,
     #[command(flatten)]
     connection: WebClient,
 }
@@ -85,7 +89,7 @@ pub(super) fn command() -> Command {
         .arg(at)
         .about("Bring a deleted topic or namespace back from the bucket at --storage-url")
         .after_help(
-            "Connected consumers get all its messages, also those that they had acknowledged.",
+            "Connected consumers can get all its messages, also those that they had acknowledged.",
         )
 }
 
@@ -174,6 +178,11 @@ impl Undelete {
             .arg("--state-dir")
             .arg(self.work_dir.join(COPIED))
             .env_remove("PULSAR_BASIC_AUTH");
+        command.args(
+            self.to_namespace
+                .iter()
+                .flat_map(|it| ["--to-namespace", it]),
+        );
         self.connection.pass_as_target(&mut command)?;
         Ok(command)
     }

@@ -65,7 +65,9 @@ impl Excerpt {
                 .find(|it| it.0 == name)
                 .map(|it| it.1.to_owned()),
         };
-        Ok(Self(vela_config::resolve(&value, &|_| None)?))
+        let mut effective = vela_config::resolve(&value, &|_| None)?;
+        effective.settings.ignores_policies = true;
+        Ok(Self(effective))
     }
 
     /// Fills it from the bucket of `operator`. Returns the time of the point, and whether that has a wanted topic.

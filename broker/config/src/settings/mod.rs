@@ -60,11 +60,14 @@ macro_rules! settings {
             $( $(#[doc = $doc])+ pub $field: $type, )+
             /// Where the values came from.
             pub sources: Sources,
+            /// No setting: the broker inside `vela undelete` shows policies, and applies none.
+            #[doc(hidden)]
+            pub ignores_policies: bool,
         }
 
         impl Default for Settings {
             fn default() -> Self {
-                Self { $( $field: $default, )+ sources: Sources::default() }
+                Self { $( $field: $default, )+ sources: Sources::default(), ignores_policies: false }
             }
         }
 

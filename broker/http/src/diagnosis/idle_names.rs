@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::{Map, Value};
 use vela_control::topic_list::{TopicList, is_system};
 use vela_engine::name::TopicName;
 
@@ -11,8 +12,22 @@ use crate::response::ApiError;
 
 const FOUND_MAX: usize = 100;
 
+/// The answer to `group=idle`.
+pub(super) async fn page(
+    api: &ApiState,
+    idle: &[&Row],
+    listed: &[Row],
+    lowercase: &str,
+) -> Result<Map<String, Value>, ApiError> {
+    let names = search(api, idle, listed, lowercase).await?;
+    Ok(Map::from_iter([(
+        "names".to_owned(),
+        Value::from_iter(names),
+    )]))
+}
+
 /// The first names that contain `lowercase`, in the namespaces of `idle`. `listed` is sorted, and is left out.
-pub(super) async fn search(
+async fn search(
     api: &ApiState,
     idle: &[&Row],
     listed: &[Row],

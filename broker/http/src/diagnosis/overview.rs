@@ -6,6 +6,7 @@
 
 use super::cluster::{self, PEER_TIMEOUT, set};
 use super::events::{self, Event};
+use super::idle_names;
 use super::rows::{self, COLUMNS, Column, Composites, Row};
 use super::scalable::SCHEME;
 use super::survey::Survey;
@@ -252,11 +253,7 @@ async fn list(
             );
             Ok(page)
         }
-        Some("idle") => {
-            let names =
-                super::idle_names::search(api, &idle, &snapshot.topics, &selection.search).await?;
-            Ok(Map::from_iter([("names".to_owned(), json!(names))]))
-        }
+        Some("idle") => idle_names::page(api, &idle, &snapshot.topics, &selection.search).await,
         Some("namespace") => {
             let names = api.store.names(&Table::Namespace.key(prefix)).await?;
             let names = names

@@ -97,10 +97,29 @@ fn lock(dir: &Path) -> std::io::Result<File> {
     }
 }
 
+/// The topics to copy, and those that only get their messages once more: they were named, and never deleted.
+async fn choose(job: &Job, arguments: &CopyTopics) -> Result<(Vec<Pair>, Vec<Pair>), Failure> {
+    let (mut topics, mut survivors) = (Vec::new(), Vec::new());
+    for pair in plan::topics(&job.source, arguments).await? {
+        if !job.appends || !plan::has_survived(&job.source, &job.target, &pair).await? {
+            topics.push(pair);
+        } else if arguments
+            .namespace
+            .iter()
+            .any(|it| it == pair.from.namespace())
+        {
+            job.warn(&pair.from, "was not deleted, and is left out");
+        } else {
+            survivors.push(pair);
+        }
+    }
+    Ok((topics, survivors))
+}
+
 /// A topic that fails is reported and counted, and the others go on.
 async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure> {
     let mut running = JoinSet::new();
-    let topics = plan::topics(&job.source, arguments).await?;
+    let (topics, survivors) = choose(job, arguments).await?;
     for namespace in &arguments.namespace {
         match plan::scalable_topics(&job.source, namespace).await {
             Ok(names) => {
@@ -118,12 +137,19 @@ async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure>
         }
     }
     let policies = Policies::prepare(job, arguments, &topics).await?;
-    for topic in &topics {
+    let all = topics
+        .iter()
+        .map(|it| (it, true))
+        .chain(survivors.iter().map(|it| (it, false)));
+    for (topic, takes_policies) in all {
         let mut pause = FIRST_PAUSE;
         let partitions = loop {
             let create = async {
                 let partitions = plan::create(&job.source, &job.target, topic).await?;
-                policies.before_messages(topic).await.map(|()| partitions)
+                if takes_policies {
+                    policies.before_messages(topic).await?;
+                }
+                Ok(partitions)
             };
             match create.await {
                 Ok(partitions) => break partitions,

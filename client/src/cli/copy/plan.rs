@@ -97,6 +97,22 @@ async fn partitions(cluster: &Cluster, topic: &TopicName) -> Result<u32> {
     }
 }
 
+/// Whether the source is a backup of the very topic that the target has.
+pub(super) async fn has_survived(source: &Cluster, target: &Cluster, pair: &Pair) -> Result<bool> {
+    let is_partitioned = partitions(source, &pair.from).await? > 0;
+    let created = async |cluster: &Cluster, topic: &TopicName| {
+        let first = if is_partitioned {
+            topic.partition(0)
+        } else {
+            topic.clone()
+        };
+        let stats: Option<Value> = cluster.get(&format!("{}/stats", first.rest_path())).await?;
+        Ok::<_, Fault>(stats.and_then(|it| it.get("topicCreationTimeStamp")?.as_u64()))
+    };
+    let time = created(source, &pair.from).await?;
+    Ok(time > Some(0) && time == created(target, &pair.to).await?)
+}
+
 /// Creates a topic in the target with the source's partitions and properties. Returns its partitions, or else itself.
 pub(super) async fn create(source: &Cluster, target: &Cluster, pair: &Pair) -> Result<Vec<Pair>> {
     let (from, to) = (pair.from.rest_path(), pair.to.rest_path());
@@ -121,7 +137,8 @@ pub(super) async fn create(source: &Cluster, target: &Cluster, pair: &Pair) -> R
             .await?;
     } else if found != wanted {
         return Err(Fault::permanent(format!(
-            "it has {wanted} partitions in the source and {found} in the target, so keys would change their partition"
+            "it has {wanted} partitions in the source and {found} in the target, so keys would change their partition. \
+             Delete it there, or use --to-namespace"
         )));
     }
     let properties: Option<Map<String, Value>> = source.get(&format!("{from}/properties")).await?;

@@ -67,7 +67,11 @@ impl<'a> Owner<'a> {
     async fn copy_policy(&self, route: &str) -> Result<()> {
         let (Job { source, target, .. }, path) = (self.job, format!("{}/{route}", self.to));
         let value = source.policy(&format!("{}/{route}", self.from)).await?;
-        if is_unset(route, &value) || target.policy(&path).await? == value {
+        if is_unset(route, &value) {
+            return Ok(());
+        }
+        let current = target.policy(&path).await?;
+        if current == value || (self.job.appends && !is_unset(route, &current)) {
             return Ok(());
         }
         match (route, self.is_topic) {
@@ -103,6 +107,17 @@ impl<'a> Owner<'a> {
             .policy(&format!("{}/backlogQuotaMap", self.from))
             .await?;
         for (kind, quota) in quotas.as_object().into_iter().flatten() {
+            if self.job.appends
+                && self
+                    .job
+                    .target
+                    .policy(&format!("{}/backlogQuotaMap", self.to))
+                    .await?
+                    .get(kind)
+                    .is_some()
+            {
+                continue;
+            }
             let path = format!(
                 "{}/backlogQuota?backlogQuotaType={}",
                 self.to,
@@ -240,7 +255,15 @@ async fn create_tenant(Job { source, target, .. }: &Job, from: &str, to: &str) -
         return Ok(());
     }
     let tenant: Value = source.get(&from).await?.unwrap_or_default();
-    let clusters: Option<Value> = target.get("clusters").await?;
+    let settings: Value = target
+        .get("brokers/configuration/runtime")
+        .await?
+        .unwrap_or_default();
+    let allowed = tenant.get("allowedClusters").and_then(Value::as_array);
+    let mut clusters: Vec<Value> = target.get("clusters").await?.unwrap_or_default();
+    clusters.retain(|it| {
+        Some(it) == settings.get("clusterName") || allowed.is_some_and(|all| all.contains(it))
+    });
     target
         .create(
             &to,

@@ -16,6 +16,8 @@ use vela_proto::command_ack::AckType;
 pub(super) const COMPACTION: &str = "__compaction";
 /// Entries in one ACK.
 const ACK_ENTRIES: usize = 1000;
+const UNLISTED: &str =
+    "has more acknowledged ranges than the source lists: the others are delivered again";
 
 /// A cursor as `internalStats` shows it.
 #[derive(Deserialize)]
@@ -52,6 +54,15 @@ pub(super) fn cursor_name(subscription: &str) -> String {
         .replace('~', "%7E")
 }
 
+/// The admin API decodes the name of a subscription twice.
+fn path(topic: &TopicName, name: &str) -> String {
+    format!(
+        "{}/subscription/{}",
+        topic.rest_path(),
+        percent_encode(&cursor_name(name))
+    )
+}
+
 /// Creates the subscriptions of the source's `stats` at the start of the target topic, and returns their names.
 pub(super) async fn create(
     mut subscriptions: BTreeMap<String, Value>,
@@ -63,14 +74,8 @@ pub(super) async fn create(
         name != COMPACTION && durable != Some(&Value::Bool(false))
     });
     for (name, stats) in &subscriptions {
-        // The admin API decodes the name of a subscription twice.
-        let path = format!(
-            "{}/subscription/{}",
-            to.rest_path(),
-            percent_encode(&cursor_name(name))
-        );
         let start = json!({ "ledgerId": -1, "entryId": -1, "properties": stats.get("subscriptionProperties") });
-        target.create(&path, &start).await?;
+        target.create(&path(to, name), &start).await?;
     }
     Ok(subscriptions.into_keys().collect())
 }
@@ -92,7 +97,6 @@ pub(super) async fn acknowledge(
     cursor: &Cursor,
     deleted: Position,
     positions: &Positions,
-    appends: bool,
 ) -> Result<Vec<&'static str>> {
     let mark = &cursor.mark_delete_position;
     let mark = Position::parse(mark)
@@ -114,7 +118,7 @@ pub(super) async fn acknowledge(
         .map(Position::of);
     let mut warnings = Vec::new();
     let through = positions.at_or_before(mark.max(deleted));
-    if let Some(through) = through.filter(|through| !appends && Some(*through) > reached) {
+    if let Some(through) = through.filter(|through| Some(*through) > reached) {
         confirmed(target, AckType::Cumulative, &[through]).await?;
         if Some(through) > positions.at_or_before(mark) {
             warnings.push(
@@ -124,16 +128,9 @@ pub(super) async fn acknowledge(
         }
     }
     let (mut entries, mut warning) = (Vec::new(), None);
-    // A cumulative acknowledgment would also take the messages of other producers.
-    let marked = appends.then_some(Some((Position::EARLIEST, mark)));
-    for range in marked
-        .into_iter()
-        .chain(ranges(&cursor.individually_deleted_messages))
-    {
+    for range in ranges(&cursor.individually_deleted_messages) {
         let Some((after, last)) = range else {
-            warning = Some(
-                "has more acknowledged ranges than the source lists: the others are delivered again",
-            );
+            warning = Some(UNLISTED);
             continue;
         };
         for entry in positions.between(after, last) {
@@ -149,6 +146,34 @@ pub(super) async fn acknowledge(
     target.close_consumer().await?;
     warnings.extend(warning);
     Ok(warnings)
+}
+
+/// [`acknowledge`] in a topic that is in use: it takes no consumer's place, and no message of another producer.
+pub(super) async fn skip(
+    target: &Cluster,
+    to: &TopicName,
+    name: &str,
+    cursor: &Cursor,
+    positions: &Positions,
+) -> Result<Vec<&'static str>> {
+    let path = format!("{}/skipByMessageIds", path(to, name));
+    let marked = cursor.mark().map(|mark| (Position::EARLIEST, mark));
+    let listed = Vec::from_iter(
+        std::iter::once(marked).chain(ranges(&cursor.individually_deleted_messages)),
+    );
+    let mut ids = Vec::new();
+    for (after, last) in listed.iter().flatten() {
+        for Position(ledger, entry) in positions.between(*after, *last) {
+            ids.push(json!({ "ledgerId": ledger, "entryId": entry }));
+            if ids.len() == ACK_ENTRIES {
+                target.post(&path, &std::mem::take(&mut ids).into()).await?;
+            }
+        }
+    }
+    if !ids.is_empty() {
+        target.post(&path, &ids.into()).await?;
+    }
+    Ok(Vec::from_iter(listed.contains(&None).then_some(UNLISTED)))
 }
 
 async fn confirmed(target: &mut Link<'_>, kind: AckType, entries: &[Position]) -> Result<()> {

@@ -114,16 +114,11 @@ impl<'a> Transfer<'a> {
         );
         for name in names {
             let warnings = match cursors.get(&subscriptions::cursor_name(name)) {
+                Some(cursor) if self.job.appends => {
+                    subscriptions::skip(&self.job.target, to, name, cursor, positions).await?
+                }
                 Some(cursor) => {
-                    subscriptions::acknowledge(
-                        &mut link,
-                        name,
-                        cursor,
-                        deleted,
-                        positions,
-                        self.job.appends,
-                    )
-                    .await?
+                    subscriptions::acknowledge(&mut link, name, cursor, deleted, positions).await?
                 }
                 None => vec!["has no cursor in the source any more"],
             };
