@@ -247,7 +247,7 @@ fn a_seek_into_an_excerpt_skips_only_the_consumers_own_messages() {
 
 #[test]
 fn a_second_consumer_gives_a_replicated_subscription_no_selector() {
-    for kind in [SubType::Exclusive, SubType::Failover] {
+    for kind in [SubType::Exclusive, SubType::Shared] {
         let world = &mut world();
         let plain = CommandSubscribe {
             sub_type: kind as i32,
