@@ -96,6 +96,8 @@ BY_NAME = [
          given("tests/runner/nextest --locked -p vela-engine -p vela-simulator "
                "-E 'package(vela-engine) | test(=runs::random_runs_keep_every_promise)'", VELA_SIM_SEEDS=20),
          Kind.COMPILES, "unit", AFTER_SETUP),
+    Step("soak", "three brokers under a mixed load and faults for two hours, or VELA_SOAK_SECONDS: nothing is lost or keeps growing",
+         given(pytest("-s tests/python/test_cluster_soak.py"), VELA_SOAK_SECONDS="${VELA_SOAK_SECONDS:-7200}"), Kind.TIMED, "cluster"),
     Step("advisories", "known vulnerabilities of the crates; needs github.com",
          "scripts/check-dependencies --advisories", needs="dependencies", after=AFTER_SETUP),
 ]

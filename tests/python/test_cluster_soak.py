@@ -1,0 +1,100 @@
+"""Three brokers on PostgreSQL carry a mixed load through a fault in each round. Nothing is lost, and nothing keeps growing.
+
+The first broker suffers no fault of its own, so that a leak has all the time to show."""
+
+import os
+import re
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+import job_queue
+from broker_faults import cut_from_the_bucket, kill, lose_answers, pause, stop
+from cluster_load import Load
+from database_faults import DATABASE_FAULTS, QUICK_RETURN, await_store
+from feature_load import Transactions
+from harness.cluster import Cluster, folder_for_a_server
+from harness.minio import Minio
+from harness.postgres import Postgres
+from harness.regions import Region
+from numbered import seeded
+
+SECONDS = int(os.environ.get("VELA_SOAK_SECONDS", "0"))
+#: Forty rounds, if there is time.
+QUIET_SECONDS = SECONDS / 48
+#: What a day's retention and ledgers of four hours keep would not level off within the run.
+FLAGS = [*job_queue.FLAGS, QUICK_RETURN, "--shards=6", "--memory-limit=256M", "--load-balancer-enabled=false",
+         "--segment-cleaning-interval-seconds=10", "--retention-check-interval-in-seconds=10",
+         "--managed-ledger-max-entries-per-ledger=2000", f"--backup-retention-seconds={SECONDS // 24}"]
+#: The median of the last quarter, against the highest value of the first half. Steady growth from nothing gives 1.75.
+GROWTH = 1.2
+
+pytestmark = [pytest.mark.restart, pytest.mark.long, pytest.mark.timeout(SECONDS + 1200),
+              pytest.mark.skipif(not SECONDS, reason="scripts/test soak runs it")]
+
+
+def quiet_time(load):
+    """Lets the load run, and returns the figures."""
+    cluster, broker = load.cluster, load.cluster.brokers[0]
+
+    def counters():
+        return broker.metric("process_cpu_seconds_total"), sum(topic.sent for topic in load.topics)
+
+    before = counters()
+    time.sleep(QUIET_SECONDS)
+    cpu, sent = (now - then for now, then in zip(counters(), before, strict=True))
+    process, objects = Path(f"/proc/{broker.process.pid}"), cluster.objects()
+    return {
+        "memory, KiB": int(re.search(r"RssAnon:\s+(\d+)", (process / "status").read_text())[1]),
+        "open files": len(list((process / "fd").iterdir())),
+        "CPU for a message, us": round(1e6 * cpu / sent),
+        "objects": len(objects),
+        "bucket, KiB": sum(objects.values()) >> 10,
+        "database, KiB": int(cluster.database.sql("select pg_database_size(current_database())")) >> 10,
+    }
+
+
+def suffer(cluster, choices):
+    fault, target = choices.choice([kill, stop, pause, cut_from_the_bucket, lose_answers]), choices.choice(cluster.brokers[1:])
+    if choices.random() < 0.3:
+        fault, target = choices.choice(DATABASE_FAULTS), cluster.database
+    print(time.strftime("%H:%M:%S", time.gmtime()), fault.__name__, target)
+    with fault(target):
+        time.sleep(choices.uniform(0, 9))
+    cluster.database.heal()
+
+
+def test_nothing_is_lost_and_every_resource_levels_off(vela_binary, tmp_path):
+    with ExitStack() as stack:
+        enter, choices, samples = stack.enter_context, seeded(), []
+        minio, database = enter(Minio(enter(folder_for_a_server()))), enter(Postgres(enter(folder_for_a_server()), cheap_logins=True))
+        cluster = enter(Cluster(vela_binary, tmp_path, minio.bucket(), FLAGS, proxies=True, database=database))
+        region = Region("standalone", [cluster.add().start() for _ in range(3)])
+        cluster.spread()
+        load, first_id = enter(Load(cluster, official=True, keeps=False)), cluster.ids()[region.brokers[0]]
+        transactions, jobs = Transactions(region), job_queue.JobQueue(lambda: cluster.owner(job_queue.TOPIC), choices)
+        end = time.monotonic() + SECONDS
+        while time.monotonic() < end:
+            transactions.open_two()
+            with jobs.busy(sorts=False):
+                suffer(cluster, choices)
+                load.await_progress()
+                await_store(cluster)
+                cluster.spread()
+            transactions.end_both()
+            # Its consumers acknowledge some messages only when they come again.
+            for topic in load.topics:
+                region.admin("PUT", f"{topic.name}/unload")
+            samples.append(quiet_time(load))
+            print(samples[-1], flush=True)
+        assert cluster.ids()[region.brokers[0]] == first_id, "the first broker has restarted"
+        load.check()
+        jobs.check()
+        cluster.run("check")
+    early, late = samples[:len(samples) // 2], samples[-len(samples) // 4:]
+    growth = {name: round(median(it[name] for it in late) / max(it[name] for it in early), 2) for name in samples[0]}
+    print(f"{len(samples)} faults, {sum(topic.sent for topic in load.topics)} messages; growth: {growth}")
+    assert max(growth.values()) <= GROWTH, growth
