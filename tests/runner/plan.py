@@ -97,7 +97,8 @@ BY_NAME = [
                "-E 'package(vela-engine) | test(=runs::random_runs_keep_every_promise)'", VELA_SIM_SEEDS=20),
          Kind.COMPILES, "unit", AFTER_SETUP),
     Step("soak", "three brokers under a mixed load and faults for two hours, or VELA_SOAK_SECONDS: nothing is lost or keeps growing",
-         given(pytest("-s tests/python/test_cluster_soak.py"), VELA_SOAK_SECONDS="${VELA_SOAK_SECONDS:-7200}"), Kind.TIMED, "cluster"),
+         given(pytest("-s tests/python/test_cluster_soak.py"), VELA_SOAK_SECONDS="${VELA_SOAK_SECONDS:-7200}"), Kind.TIMED, "cluster",
+         only_here=("tests/python/test_cluster_soak.py",)),
     Step("advisories", "known vulnerabilities of the crates; needs github.com",
          "scripts/check-dependencies --advisories", needs="dependencies", after=AFTER_SETUP),
 ]
@@ -274,4 +275,4 @@ STEPS = {step.name: step for steps in (DEFAULT, BY_NAME, *LONG.values()) for ste
 #: Other tests start these as processes, so no report has them.
 STARTED_BY_TESTS = ("broker/store/src/file/tests/crash.rs::crash_child", "tests/ecosystem/flink/", "tests/ecosystem/spring/",
                     "tests/ecosystem/rust/")
-NOT_IN_DEFAULT = STARTED_BY_TESTS + tuple(name for steps in LONG.values() for step in steps for name in step.only_here)
+NOT_IN_DEFAULT = STARTED_BY_TESTS + tuple(name for step in STEPS.values() for name in step.only_here)
