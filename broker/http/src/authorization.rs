@@ -20,11 +20,11 @@ pub(super) async fn guard(
     request: Request,
     next: Next,
 ) -> ApiResult {
-    if !api.settings().authorization_enabled {
+    let Some(authorizer) = Authorizer::of(&api.settings()) else {
         return Ok(next.run(request).await);
-    }
+    };
     let (mut parts, body) = request.into_parts();
-    if only_looks && may_look(&api, parts.extensions.get()) {
+    if only_looks && authorizer.may_look(parts.extensions.get()) {
         // This turns a question for the number of partitions into their creation.
         let params = Params::from_request_parts(&mut parts, &api).await;
         if params.is_ok_and(|it| !it.flag("checkAllowAutoCreation")) {
@@ -57,24 +57,6 @@ pub(super) async fn guard(
     };
     authorize(&api, parts.extensions.get(), operation, resource).await?;
     Ok(next.run(Request::from_parts(parts, body)).await)
-}
-
-/// Whether the principal may see everything. Behind a proxy, both roles need that right.
-pub(super) fn may_look(api: &ApiState, principal: Option<&Principal>) -> bool {
-    let settings = api.settings();
-    let roles = || {
-        settings
-            .read_only_roles
-            .0
-            .iter()
-            .chain(&settings.super_user_roles.0)
-    };
-    principal.is_some_and(|it| {
-        it.original
-            .iter()
-            .chain([&it.role])
-            .all(|role| roles().any(|it| **it == **role))
-    })
 }
 
 /// Refuses with 401 or 403 what the principal may not do.

@@ -93,6 +93,7 @@ enum Denial {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Authorizer {
     super_users: BTreeSet<String>,
+    read_only_roles: BTreeSet<String>,
     wildcards: bool,
 }
 
@@ -101,7 +102,18 @@ impl Authorizer {
     pub fn of(settings: &config::Settings) -> Option<Self> {
         settings.authorization_enabled.then(|| Self {
             super_users: settings.super_user_roles.0.iter().cloned().collect(),
+            read_only_roles: settings.read_only_roles.0.iter().cloned().collect(),
             wildcards: settings.authorization_allow_wildcards_matching,
+        })
+    }
+
+    /// Whether the principal may see everything. Behind a proxy, both roles need that right.
+    pub fn may_look(&self, principal: Option<&Principal>) -> bool {
+        principal.is_some_and(|it| {
+            let mut roles = it.original.iter().chain([&it.role]);
+            roles.all(|role| {
+                self.read_only_roles.contains(&**role) || self.super_users.contains(&**role)
+            })
         })
     }
 

@@ -67,7 +67,7 @@ async fn access(api: ApiState, actor: Actor) -> ApiResult {
         "tenants": administered.collect::<Vec<_>>(),
     });
     if !is_super_user
-        && crate::authorization::may_look(&api, principal)
+        && authorizer.is_some_and(|it| it.may_look(principal))
         && let Some(access) = access.as_object_mut()
     {
         access.insert("readOnly".into(), true.into());
