@@ -8,6 +8,7 @@ use super::plan::Pair;
 use crate::cli::fault::{Fault, Result};
 use crate::topic::percent_encode;
 use serde_json::{Value, json};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The routes of namespaces and topics alike. Each takes what it answers.
@@ -101,21 +102,29 @@ impl<'a> Owner<'a> {
         for route in OF_BOTH.split(' ').chain(own.split(' ')) {
             self.copy_policy(route).await?;
         }
-        let quotas = self
-            .job
-            .source
+        self.copy_quotas().await
+    }
+
+    async fn copy_quotas(&self) -> Result<()> {
+        let Job {
+            source,
+            target,
+            appends,
+            ..
+        } = self.job;
+        let quotas = source
             .policy(&format!("{}/backlogQuotaMap", self.from))
             .await?;
-        for (kind, quota) in quotas.as_object().into_iter().flatten() {
-            if self.job.appends
-                && self
-                    .job
-                    .target
+        let kept = match appends {
+            true => {
+                target
                     .policy(&format!("{}/backlogQuotaMap", self.to))
                     .await?
-                    .get(kind)
-                    .is_some()
-            {
+            }
+            false => Value::Null,
+        };
+        for (kind, quota) in quotas.as_object().into_iter().flatten() {
+            if kept.get(kind).is_some() {
                 continue;
             }
             let path = format!(
@@ -123,7 +132,7 @@ impl<'a> Owner<'a> {
                 self.to,
                 percent_encode(kind)
             );
-            self.job.target.post(&path, quota).await?;
+            target.post(&path, quota).await?;
         }
         Ok(())
     }
@@ -227,17 +236,20 @@ impl<'a> Policies<'a> {
                 namespace.copy_grants(route, &Grants::new()).await?;
             }
         }
+        // A topic shows the grants of its namespace too.
+        let mut inherited = BTreeMap::new();
         for pair in topics {
             let copy = async {
-                let (topic, namespace) = (
-                    Owner::topic(self.job, pair),
-                    Owner::namespace(self.job, pair.from.namespace(), pair.to.namespace()),
-                );
+                let grants = match inherited.entry(pair.from.namespace()) {
+                    Entry::Occupied(it) => it.into_mut(),
+                    Entry::Vacant(it) => {
+                        let namespace = Owner::namespace(self.job, it.key(), pair.to.namespace());
+                        it.insert(namespace.grants("permissions").await?)
+                    }
+                };
+                let topic = Owner::topic(self.job, pair);
                 topic.copy_policies().await?;
-                // A topic shows the grants of its namespace too.
-                topic
-                    .copy_grants("permissions", &namespace.grants("permissions").await?)
-                    .await
+                topic.copy_grants("permissions", grants).await
             };
             if let Err(fault) = copy.await {
                 self.job.fail(pair, &fault);

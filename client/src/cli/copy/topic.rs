@@ -108,19 +108,20 @@ impl<'a> Transfer<'a> {
             }
             None => (BTreeMap::new(), Position::EARLIEST),
         };
-        let (mut link, positions) = (
-            Link::open(&self.job.target, to).await?,
-            &self.journal.positions,
-        );
+        let positions = &self.journal.positions;
+        let mut link = match self.job.appends {
+            true => None,
+            false => Some(Link::open(&self.job.target, to).await?),
+        };
         for name in names {
-            let warnings = match cursors.get(&subscriptions::cursor_name(name)) {
-                Some(cursor) if self.job.appends => {
+            let warnings = match (cursors.get(&subscriptions::cursor_name(name)), &mut link) {
+                (Some(cursor), None) => {
                     subscriptions::skip(&self.job.target, to, name, cursor, positions).await?
                 }
-                Some(cursor) => {
-                    subscriptions::acknowledge(&mut link, name, cursor, deleted, positions).await?
+                (Some(cursor), Some(link)) => {
+                    subscriptions::acknowledge(link, name, cursor, deleted, positions).await?
                 }
-                None => vec!["has no cursor in the source any more"],
+                (None, _) => vec!["has no cursor in the source any more"],
             };
             for warning in warnings {
                 self.job
