@@ -3,11 +3,14 @@
 import json
 import re
 import shutil
+from contextlib import suppress
 
+import pulsar
 import pytest
 
 from geo_topics import await_finding, namespace_of, new_topic, publish, read_until
 from harness.polling import LIMIT_MS, eventually
+from harness.regions import new_namespace
 from test_cluster_schemas import Avro
 
 pytest_plugins = ["geo_fixtures"]
@@ -57,6 +60,32 @@ def test_a_message_does_not_arrive_under_an_erased_schema_with_its_number(two_re
         version = consumer.receive(LIMIT_MS)._message.int_schema_version()
         assert json.loads(b.admin("GET", f"{schemas}/{version}")["data"]) == definition
         a.admin("DELETE", f"{schemas}?force=true")
+
+
+@pytest.mark.parametrize("domain", ["persistent", "non-persistent"])
+def test_a_new_schema_arrives_after_messages_of_an_erased_one_with_its_number(two_regions, client_of, domain):
+    a, b = two_regions
+    path = f"{new_namespace(a, b)}/t"
+    topic, schemas = f"{domain}://{path}", f"schemas/{path}/schema"
+    old, new = ({"type": "record", "name": "R", "fields": [{"name": it, "type": "int", "default": 0}]} for it in ("old", "new"))
+    consumer = client_of(b).subscribe(topic, "s")
+
+    def version_on_arrival(producer, content):
+        """A non-persistent topic drops messages until its replicator is connected."""
+        def arrived():
+            producer.send(content)
+            with suppress(pulsar.Timeout):
+                while (message := consumer.receive(500)).data() != content:
+                    pass
+                return message
+
+        return eventually(arrived)._message.int_schema_version()
+
+    outdated = client_of(a).create_producer(topic, schema=Avro(old))
+    a.admin("DELETE", f"{schemas}?force=true")
+    assert version_on_arrival(outdated, b"\x02") == -1
+    version = version_on_arrival(client_of(a).create_producer(topic, schema=Avro(new)), b"\x04")
+    assert json.loads(b.admin("GET", f"{schemas}/{version}")["data"]) == new
 
 
 def test_the_target_of_one_way_replication_becomes_scalable_only_by_force(two_regions):

@@ -249,8 +249,9 @@ impl Replicator {
             return reader.confirm(position, cx.now);
         }
         let is_sent = match &mut self.stage {
-            Stage::Sending(sender) if !reader.is_behind() => {
-                sender.offer(cx, &self.pair, &self.trust, origin, data)
+            Stage::Sending(sender) => {
+                sender.entry_arrived(&self.pair, position);
+                !reader.is_behind() && sender.offer(cx, &self.pair, &self.trust, origin, data)
             }
             _ => false,
         };

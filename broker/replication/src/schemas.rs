@@ -40,6 +40,8 @@ struct Question {
     /// GET_SCHEMA to the own broker, and then GET_OR_CREATE_SCHEMA to the target.
     request: Handle,
     deadline: u64,
+    /// Whether a new entry has arrived since the request.
+    is_overtaken: bool,
 }
 
 pub(crate) struct Schemas {
@@ -47,9 +49,12 @@ pub(crate) struct Schemas {
     offered: Option<u64>,
     /// The newest schema of the target when the producer was opened.
     latest: Option<Fingerprint>,
-    /// A version that the source has erased maps to none, for its number may mean another schema in the target.
     known: Vec<(Version, Option<Version>)>,
+    /// Versions that the source has erased. They map to none, for their numbers may mean other schemas in the target.
+    erased: Vec<Version>,
     question: Option<Question>,
+    /// The last entry that has arrived.
+    newest: Option<Position>,
 }
 
 impl Schemas {
@@ -58,7 +63,9 @@ impl Schemas {
             offered: sends_earlier.then_some(0),
             latest,
             known: Vec::new(),
+            erased: Vec::new(),
             question: None,
+            newest: None,
         }
     }
 
@@ -66,9 +73,24 @@ impl Schemas {
         *self = Self::new(self.offered.is_some(), self.latest);
     }
 
+    /// The source gives an erased number to its next schema, so a new entry may mean that one.
+    /// The entries of a non-persistent topic have no position.
+    pub(crate) fn entry_arrived(&mut self, position: Option<Position>) {
+        if position.is_some() && position <= self.newest {
+            return;
+        }
+        self.newest = position;
+        self.erased.clear();
+        if let Some(question) = &mut self.question {
+            question.is_overtaken = true;
+        }
+    }
+
     pub(crate) fn find(&self, version: Version) -> Option<&Option<Version>> {
         let found = self.known.iter().rfind(|(ours, _)| *ours == version);
-        found.map(|(_, theirs)| theirs)
+        found
+            .map(|(_, theirs)| theirs)
+            .or_else(|| self.erased.contains(&version).then_some(&None))
     }
 
     pub(crate) fn request(&self) -> Option<Handle> {
@@ -141,6 +163,7 @@ impl Schemas {
             entry,
             request,
             deadline: cx.now + REQUEST_MS,
+            is_overtaken: false,
         });
         Ok(())
     }
@@ -170,11 +193,14 @@ impl Schemas {
         }
         if question.request.link == target {
             let theirs = registered(&answer).map_err(|fault| fault.at(entry))?;
-            self.learn(question.version, theirs);
+            remember(&mut self.known, (question.version, theirs));
             return Ok(());
         }
         let Some(schema) = fetched(answer).map_err(|fault| fault.at(entry))? else {
-            self.learn(question.version, None);
+            // Otherwise the entry asks again. The reader gets no permits meanwhile, so that ends.
+            if !question.is_overtaken {
+                remember(&mut self.erased, question.version);
+            }
             return Ok(());
         };
         let lacks_earlier = self
@@ -201,13 +227,13 @@ impl Schemas {
         self.question = Some(question);
         Ok(())
     }
+}
 
-    fn learn(&mut self, ours: Version, theirs: Option<Version>) {
-        if self.known.len() == VERSIONS_MAX {
-            self.known.remove(0);
-        }
-        self.known.push((ours, theirs));
+fn remember<T>(list: &mut Vec<T>, item: T) {
+    if list.len() == VERSIONS_MAX {
+        list.remove(0);
     }
+    list.push(item);
 }
 
 fn fetched(answer: BaseCommand) -> Result<Option<Schema>, Fault> {

@@ -120,6 +120,11 @@ impl Sender {
         self.schemas.forget();
     }
 
+    pub(crate) fn entry_arrived(&mut self, pair: &Pair, position: Position) {
+        self.schemas
+            .entry_arrived(pair.is_persistent().then_some(position));
+    }
+
     /// If there is none, an answer or the link wakes the replicator.
     pub(crate) fn has_room(&self, cx: &mut Context, pair: &Pair) -> bool {
         self.stop.is_none()
