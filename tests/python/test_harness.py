@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from harness.broker import BrokerProcess
 from harness.children import spawn
 from harness.polling import LIMIT_SECONDS, TimedOut, eventually
 from harness.programs import ROOT
@@ -80,3 +81,15 @@ def test_a_child_dies_when_its_parent_is_killed():
     parent.kill()
     # The child has the same pipe, which stays open as long as it lives.
     assert parent.communicate(timeout=LIMIT_SECONDS)[0] == b""
+
+
+@pytest.mark.parametrize("line, source", [("broken invariant, a fault of Vela", "broker/base/src/invariant.rs"),
+                                          ("internal error, the broker ends", "broker/src/logging.rs")])
+def test_a_kill_reports_a_fault_that_the_broker_has_logged_since_its_start(tmp_path, line, source):
+    assert line in (ROOT / source).read_text()
+    broker = BrokerProcess("vela", tmp_path, tmp_path / "log")
+    broker.command = ["sh", "-c", 'echo "$0" >&2; echo vela is ready: pulsar://127.0.0.1:1', line]
+    with pytest.raises(AssertionError, match=line):
+        broker.start().kill()
+    broker.command[-1] = "started"
+    broker.start().kill()

@@ -1,6 +1,7 @@
 """Starting and stopping the broker binary under test."""
 
 import os
+import re
 import select
 import signal
 import subprocess
@@ -8,12 +9,16 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Self
 from urllib.parse import urlparse
 
 from harness.children import START_LIMIT_SECONDS, STOP_LIMIT_SECONDS, spawn
 from harness.ready import parse_ready
+
+#: A release build serves on after a broken invariant, and a test that kills brokers would not miss one that has panicked.
+INTERNAL_ERROR = re.compile(rb"broken invariant|internal error, the broker ends")
 
 
 class Broker:
@@ -57,6 +62,7 @@ class BrokerProcess(Broker):
     def __init__(self, binary: str | Path, data_dir: Path, log_path: Path, cores: int = 1, port: int = 0, web_port: int = 0,
                  arguments: Sequence[str] = ()) -> None:
         self.data, self.log_path = data_dir, log_path
+        self.log_start = 0
         self.process: subprocess.Popen[bytes] | None = None
         self.command = [
             str(binary), "broker", "--bind", "127.0.0.1", "--port", str(port), "--web-port", str(web_port),
@@ -75,6 +81,7 @@ class BrokerProcess(Broker):
 
     def launch(self) -> None:
         with open(self.log_path, "ab") as log:
+            self.log_start = log.tell()
             self.process = spawn(self.command, stdout=subprocess.PIPE, stderr=log)
 
     def await_ready(self) -> Self:
@@ -122,6 +129,14 @@ class BrokerProcess(Broker):
             assert self.process.stdout is not None
             self.process.stdout.close()
             self.process = None
+            self.check_log()
+
+    def check_log(self) -> None:
+        """Fails if the broker has logged a fault of its own since its last start."""
+        with suppress(FileNotFoundError), open(self.log_path, "rb") as log:
+            log.seek(self.log_start)
+            found = next(filter(INTERNAL_ERROR.search, log), None)
+            assert found is None, f"{found!r}\n{self.log()}"
 
     def stop(self) -> int | None:
         """An orderly stop, and the exit code. A broker that does not end in time is killed and reported."""
