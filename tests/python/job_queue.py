@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from urllib.error import HTTPError
 
 from harness.broker import BrokerProcess
 from harness.polling import LIMIT_SECONDS, eventually
@@ -209,7 +210,17 @@ class JobQueue:
         workers = self._workers
         chosen = self._dice.sample(sorted(number for number in workers.owed if self._jobs[number].due_ms), 100)
         ids = [self._jobs[number].id for number in chosen]
-        call(broker, "POST", f"{PATH}/subscription/{workers.name}/skipByMessageIds", {"type": "messageId", "messageIds": ids})
+
+        def is_cancelled() -> bool:
+            try:
+                call(broker, "POST", f"{PATH}/subscription/{workers.name}/skipByMessageIds", {"type": "messageId", "messageIds": ids})
+            except HTTPError as error:
+                if error.code != 503:
+                    raise
+                return False
+            return True
+
+        eventually(is_cancelled, "the broker takes the cancellation", pause=0.5)
         safe_from_ms = now_ms() + CLOCK_SLACK_MS if has_consumer else 0
         workers.owed.difference_update(chosen)
         workers.ended |= {number: "cancelled" for number in chosen if self._jobs[number].due_ms > safe_from_ms}

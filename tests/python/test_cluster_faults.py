@@ -388,6 +388,7 @@ def test_a_damaged_segment_is_never_delivered(start):
     load.check(allows_duplicates=False)
 
 
+@pytest.mark.timeout(400 + 10 * ROUNDS)
 @pytest.mark.long
 def test_planned_moves_fail_no_send_and_double_no_message(start):
     cluster, load = start(LONG_LEASE)

@@ -2,6 +2,7 @@
 
 The first broker suffers no fault of its own, so that a leak has all the time to show."""
 
+import gc
 import os
 import re
 import time
@@ -78,6 +79,9 @@ def test_nothing_is_lost_and_every_resource_levels_off(vela_binary, tmp_path):
         transactions, jobs = Transactions(region), job_queue.JobQueue(lambda: cluster.owner(job_queue.TOPIC), choices)
         end = time.monotonic() + SECONDS
         while time.monotonic() < end:
+            # The proxies are threads of this process: a collection over all receipts would be an outage of database and bucket.
+            gc.collect()
+            gc.freeze()
             transactions.open_two()
             with jobs.busy(sorts=False):
                 suffer(cluster, choices)
