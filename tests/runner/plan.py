@@ -136,7 +136,8 @@ LONG = {
     "cluster": [
         Step("random-faults", "200 rounds of kills, pauses and partitions",
              faults(200, "test_cluster_faults.py -k random"), Kind.TIMED, "cluster"),
-        Step("cluster-whole", "all of `cluster` that needs no PostgreSQL", pytest(f"-k 'not postgres' {CLUSTER}"),
+        Step("cluster-whole", "all of `cluster` but the tests of the parts `postgres` and `recovery`",
+             pytest(f"-k 'not postgres and not test_cluster_disasters and not test_cluster_lost_objects' {CLUSTER}"),
              Kind.TIMED, "cluster", lock="cluster"),
         Step("planned-moves", "1,000 moves of shards under load",
              faults(200, "test_cluster_faults.py -k planned"), Kind.TIMED, "cluster", lock="cluster"),
