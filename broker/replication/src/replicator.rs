@@ -33,7 +33,7 @@ enum Stage {
     Subscribing,
     Queued(Ticket),
     Opening(Ticket, Opening),
-    Sending(Sender),
+    Sending(Box<Sender>),
     Ended,
 }
 
@@ -330,7 +330,7 @@ impl Replicator {
                 if let Some((sender, greeting)) =
                     opening.answered(cx, &self.pair, &self.trust, command)?
                 {
-                    self.stage = Stage::Sending(sender);
+                    self.stage = Stage::Sending(Box::new(sender));
                     self.greeting = Some(greeting);
                     // An entry that stopped the last producer may stop this one too.
                     let state = &self.state;
