@@ -26,6 +26,8 @@ struct Run {
     fenced: Option<Producer>,
     /// Nothing more is sent, so workers give up incomplete messages.
     is_finishing: bool,
+    /// Numbers their names. A reader with the name of one that the broker still knows would continue at its position.
+    readers: u32,
 }
 
 impl Run {
@@ -37,6 +39,7 @@ impl Run {
             producers: Vec::from_iter((0..site.plan.regions).map(Producer::new)),
             fenced: None,
             is_finishing: false,
+            readers: 0,
             site,
             rng,
         };

@@ -179,7 +179,8 @@ impl Run {
         log: &str,
         change: impl FnOnce(&mut CommandSubscribe),
     ) -> Vec<Id> {
-        let mut subscribe = say::reader(log, "reader", 1, 1);
+        self.readers += 1;
+        let mut subscribe = say::reader(log, &format!("reader-{}", self.readers), 1, 1);
         change(&mut subscribe);
         let visit = self.visit(region, subscribe);
         self.site.world(region).cut(visit.client.peer);
