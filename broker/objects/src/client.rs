@@ -74,19 +74,25 @@ impl<B: Bucket> Client<B> {
     /// Makes a request until it has an answer or the pauses are used up. Every request of ours may be repeated.
     ///
     /// # Errors
-    /// That of the last attempt.
+    /// That of the last attempt. `Damaged` only if two attempts say so, since bytes are also damaged on their way.
     pub async fn retry<T>(
         &self,
         mut request: impl AsyncFnMut() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let mut pauses = PAUSES_MS.into_iter();
+        let (mut pauses, mut damaged) = (PAUSES_MS.into_iter(), 0);
         loop {
             let outcome = request().await;
             if let Err(Error::Damaged(_)) = outcome {
+                damaged += 1;
                 self.0.note_damage();
             }
             match (&outcome, pauses.next()) {
                 (Err(Error::Failed(_) | Error::Damaged(_)), Some(ms)) => self.0.sleep(ms).await,
+                (Err(Error::Damaged(name)), None) if damaged == 1 => {
+                    return Err(Error::Failed(format!(
+                        "{name} arrived damaged, and the other attempts to read it failed"
+                    )));
+                }
                 _ => return outcome,
             }
         }

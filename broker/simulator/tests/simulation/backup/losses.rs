@@ -1,6 +1,7 @@
 //! A bucket that loses objects of every kind.
 
 use bytes::Bytes;
+use vela_simulator::rng::seeds_with_fresh;
 
 use super::*;
 
@@ -61,7 +62,8 @@ impl World {
 
 #[test]
 fn each_lost_object_is_counted_once_and_is_uploaded_again_or_named() {
-    for seed in seeds(8) {
+    // In that seed three reads of a whole object fail, and the fourth is garbled.
+    for seed in seeds_with_fresh(8, &[18_194_282_178_708], 0) {
         println!("VELA_SIM_SEED={seed}");
         let (mut world, dir, _) = running(seed);
         let (store, status) = (Rc::clone(&world.store), || dir.status.borrow().clone());
