@@ -72,7 +72,9 @@ fn an_outage_of_the_bucket_for_all_ends_no_broker() {
         cluster.pass(ms);
         topic.is_ending.set(true);
         cluster.pass(MINUTE);
-        assert!(topic.has_ended() && !brokers.iter().any(|it| it.is_dead()));
+        assert!(!brokers.iter().any(|it| it.is_dead()));
+        // The slow consumer may wait and sleep for a minute before it looks again.
+        assert!(cluster.pass_until(MINUTE, || topic.has_ended()));
     }
 }
 

@@ -18,13 +18,16 @@ fn counting(streaming_within: Duration) -> (TempDir, FileWal, impl Fn() -> usize
 }
 
 /// Fills ten segments with blocks of `bytes`, reads them back after a restart, and tells how many files were zeroed.
-fn zeroed_for(bytes: usize) -> usize {
+fn zeroed_for(bytes: usize, awaits_zeros: bool) -> usize {
     let (data, mut wal, count) = counting(Duration::from_secs(3600));
     let mut written = Vec::new();
     while wal.segments().len() < 10 {
-        // Under load a spare may be taken before it is zeroed.
+        // Zeroing is paced by the clock, so a spare may be taken before its turn.
         if !written.is_empty() {
             until(&mut wal, |_| !named(data.path(), ".spare").is_empty());
+            until(&mut wal, |it| {
+                !awaits_zeros || count() >= it.segments().len()
+            });
         }
         let seq = wal.next_seq();
         let records = vec![vec![seq as u8; bytes]];
@@ -39,8 +42,8 @@ fn zeroed_for(bytes: usize) -> usize {
 
 #[test]
 fn a_log_of_large_blocks_is_written_once_and_one_of_small_blocks_into_zeros() {
-    assert!(zeroed_for(40_000) <= 2);
-    assert!(zeroed_for(5_000) >= 9);
+    assert!(zeroed_for(40_000, false) <= 2);
+    assert!(zeroed_for(5_000, true) >= 9);
 }
 
 #[test]
