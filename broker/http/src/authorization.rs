@@ -55,7 +55,14 @@ pub(super) async fn guard(
         true => Operation::ReadVersion,
         false => operation,
     };
-    authorize(&api, parts.extensions.get(), operation, resource).await?;
+    decide(
+        &api,
+        &authorizer,
+        parts.extensions.get(),
+        operation,
+        resource,
+    )
+    .await?;
     Ok(next.run(Request::from_parts(parts, body)).await)
 }
 
@@ -69,6 +76,16 @@ pub(super) async fn authorize(
     let Some(authorizer) = Authorizer::of(&api.settings()) else {
         return Ok(());
     };
+    decide(api, &authorizer, principal, operation, resource).await
+}
+
+async fn decide(
+    api: &ApiState,
+    authorizer: &Authorizer,
+    principal: Option<&Principal>,
+    operation: Operation,
+    resource: Resource<'_>,
+) -> Result<(), ApiError> {
     // From the widest scope to the narrowest, until one allows it. The namespace must come before the topic:
     // its rules for subscriptions restrict what the topic grants.
     let key = |table: Table, name: &str| (!name.is_empty()).then(|| table.key(name));
