@@ -115,6 +115,9 @@ impl<'a> Owner<'a> {
         let quotas = source
             .policy(&format!("{}/backlogQuotaMap", self.from))
             .await?;
+        let Some(quotas) = quotas.as_object().filter(|it| !it.is_empty()) else {
+            return Ok(());
+        };
         let kept = match appends {
             true => {
                 target
@@ -123,7 +126,7 @@ impl<'a> Owner<'a> {
             }
             false => Value::Null,
         };
-        for (kind, quota) in quotas.as_object().into_iter().flatten() {
+        for (kind, quota) in quotas {
             if kept.get(kind).is_some() {
                 continue;
             }
