@@ -126,8 +126,8 @@ class Worker:
 class JobQueue:
     """One topic. `workers` has a consumer in each round, and jobs of it are cancelled. `audit` is read seldom, and is owed all."""
 
-    def __init__(self, owner: Callable[[], BrokerProcess], dice: random.Random) -> None:
-        self._owner, self._dice = owner, dice
+    def __init__(self, owner: Callable[[], BrokerProcess], dice: random.Random, store_may_fail: bool = False) -> None:
+        self._owner, self._dice, self._store_may_fail = owner, dice, store_may_fail
         self._jobs: list[Job] = []
         self._workers, self._audit = Subscription("workers", "Shared"), Subscription("audit", "Key_Shared")
         self._subscriptions = (self._workers, self._audit)
@@ -215,7 +215,7 @@ class JobQueue:
             try:
                 call(broker, "POST", f"{PATH}/subscription/{workers.name}/skipByMessageIds", {"type": "messageId", "messageIds": ids})
             except HTTPError as error:
-                if error.code != 503:
+                if not (error.code == 503 and self._store_may_fail):
                     raise
                 return False
             return True

@@ -76,7 +76,7 @@ def test_nothing_is_lost_and_every_resource_levels_off(vela_binary, tmp_path):
         region = Region("standalone", [cluster.add().start() for _ in range(3)])
         cluster.spread()
         load, first_id = enter(Load(cluster, official=True, keeps=False)), cluster.ids()[region.brokers[0]]
-        transactions, jobs = Transactions(region), job_queue.JobQueue(lambda: cluster.owner(job_queue.TOPIC), choices)
+        transactions, jobs = Transactions(region), job_queue.JobQueue(lambda: cluster.owner(job_queue.TOPIC), choices, store_may_fail=True)
         end = time.monotonic() + SECONDS
         while time.monotonic() < end:
             # The proxies are threads of this process: a collection over all receipts would be an outage of database and bucket.
