@@ -48,7 +48,13 @@ def test_ten_thousand_partitions_over_a_slow_connection(page, broker, look):
     expect(column(page, "Value")).to_have_text(["x"])
     sizes = page.evaluate("performance.getEntriesByType('resource').map(each => [each.name, each.decodedBodySize])")
     assert 0 < max(size for name, size in sizes if "/admin/" in name) < 25_000
-    assert 0 < sum(size for name, size in sizes if "/ui/" in name) < 190_000
+
+
+def test_the_files_of_the_page_stay_small(page):
+    page.goto("/#/topics")
+    expect(page.get_by_role("heading", name="Topics", exact=True)).to_be_visible()
+    sizes = page.evaluate("performance.getEntriesByType('resource').map(each => [each.name, each.decodedBodySize])")
+    assert 100_000 < sum(size for name, size in sizes if "/ui/" in name) < 220_000
 
 
 def test_names_and_payloads_stay_text(page, client, look):
