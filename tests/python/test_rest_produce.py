@@ -139,6 +139,15 @@ def test_concurrent_requests_and_deduplication(web, client, topic):
     held.close()
 
 
+def test_a_request_waits_for_a_name_that_is_about_to_be_freed(web, client, topic):
+    held = client.create_producer(topic, producer_name="a")
+    with ThreadPoolExecutor(1) as pool:
+        answer = pool.submit(codes, web, topic, "x", producerName="a")
+        time.sleep(0.2)
+        held.close()
+        assert answer.result() == [0]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("fields", [{}, {"producerName": "hooks"}], ids=["unnamed", "named"])
 def test_requests_that_their_clients_abandon_do_not_fail_others(web, topic, fields):

@@ -12,7 +12,7 @@ use self::request::{Message, Request, failed};
 pub(super) use self::schema::Declared;
 use self::schema::Encoder;
 use super::memory::Account;
-use super::{CLOSE_TIMEOUT, Caller, OPEN_TIMEOUT, reason_of, refusal, status_of};
+use super::{CLOSE_TIMEOUT, Caller, OPEN_TIMEOUT, REOPEN_FIRST, reason_of, refusal, status_of};
 use crate::body::RequestBody;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::Produce;
@@ -22,8 +22,10 @@ use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use serde::Serialize;
+use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use vela_client::{Client, Error, MessageId, Producer, SchemaInfo, SendFuture};
 use vela_control::partitioned::partition;
 use vela_engine::admin::{Answer, TopicRequest};
@@ -33,6 +35,9 @@ use vela_proto::ServerError;
 /// The values of `errorCode`.
 const MAY_RETRY: u8 = 1;
 const FAILED: u8 = 2;
+
+/// How long a request waits for a topic to free its producer's name.
+const NAME_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> Routes {
     let of = |domain| {
@@ -230,18 +235,12 @@ async fn open(
     schema: Option<&SchemaInfo>,
     name: Option<&str>,
 ) -> Vec<Destination> {
+    let (schema, name) = (schema.cloned().map(Arc::new), name.map(Arc::<str>::from));
     let opening = topics.into_iter().map(|(partition, topic)| {
-        let builder = topic.map(|topic| {
-            let builder = client
-                .producer(topic.as_str())
-                .batching(false)
-                .schema(Declared(schema.cloned()));
-            name.into_iter()
-                .fold(builder, |builder, name| builder.name(name))
-        });
+        let (client, schema, name) = (client.clone(), schema.clone(), name.clone());
         async move {
-            let producer = match builder {
-                Some(builder) => builder.build().await,
+            let producer = match topic {
+                Some(topic) => open_one(&client, &topic, schema.as_deref(), name.as_deref()).await,
                 None => Err(Error::Broker {
                     code: ServerError::TopicNotFound,
                     message: format!("The topic has no partition {partition}"),
@@ -256,6 +255,34 @@ async fn open(
     let mut destinations = opening.collect::<JoinSet<_>>().join_all().await;
     destinations.sort_by_key(|each| each.partition);
     destinations
+}
+
+/// An abandoned request gives up its [`Claim`] at once, but the topic frees the name only when it sees that request's
+/// connection end. So a name that is taken is tried again until [`NAME_GRACE`] has passed.
+async fn open_one(
+    client: &Client,
+    topic: &TopicName,
+    schema: Option<&SchemaInfo>,
+    name: Option<&str>,
+) -> Result<Producer<Bytes>, Error> {
+    let (deadline, mut pause) = (Instant::now() + NAME_GRACE, REOPEN_FIRST);
+    loop {
+        let builder = client.producer(topic.as_str()).batching(false);
+        let mut builder = builder.schema(Declared(schema.cloned()));
+        if let Some(name) = name {
+            builder = builder.name(name);
+        }
+        match builder.build().await {
+            // Limits have the same code, and are refused at once.
+            Err(Error::Broker {
+                code: ServerError::ProducerBusy,
+                message,
+            }) if message.contains("is already connected") && Instant::now() < deadline => {}
+            outcome => return outcome,
+        }
+        sleep_until(deadline.min(Instant::now() + pause)).await;
+        pause *= 2;
+    }
 }
 
 /// A refusal of the schema, the role or the name fails the request; any other fails only the messages for that topic.
