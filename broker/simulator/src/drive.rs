@@ -113,10 +113,12 @@ impl World {
 
     /// Lets time pass if a block may be waiting for the interval of [`WorldConfig::write_pace`](crate::WorldConfig::write_pace).
     fn outwait_write_interval(&mut self) -> bool {
-        let soon = self.now.ms + 1..=self.now.ms + self.config.write_pace.1;
+        let interval = self.config.write_pace.1;
+        // Another timer that is due now hides that of the block.
+        let soon = self.now.ms..=self.now.ms + interval;
         let writing = self.cores.iter().filter(|it| !it.engine.is_quiet());
         let wakeups = writing.filter_map(|it| it.engine.next_wakeup());
-        let due = wakeups.filter(|at| soon.contains(at)).min();
+        let due = wakeups.filter(|at| interval > 0 && soon.contains(at)).min();
         due.map(|at| self.advance(at - self.now.ms)).is_some()
     }
 

@@ -8,7 +8,7 @@ use vela_simulator::Fault;
 use vela_simulator::rng::seeds_with_fresh;
 
 /// Seeds that found a fault.
-const REGRESSIONS: [u64; 6] = [
+const REGRESSIONS: [u64; 7] = [
     // A SEND was refused after its PRODUCER, whose id was in use again.
     179_827_683_706_837,
     // A buffer that became idle while its shard rested was not counted.
@@ -21,6 +21,8 @@ const REGRESSIONS: [u64; 6] = [
     918_273_895,
     // After one consumer had to wait for memory, the next got an acknowledged entry.
     918_273_903,
+    // The simulator came to rest while a timer was due and a block waited for the write interval.
+    25_088_055_041_153,
 ];
 
 #[test]
