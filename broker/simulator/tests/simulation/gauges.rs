@@ -454,7 +454,8 @@ impl Run {
 
 #[test]
 fn every_gauge_agrees_with_the_log_and_the_clients() {
-    for seed in seeds(12) {
+    // With the last seed, asking for the statistics frees memory of delayed entries.
+    for seed in seeds(12).chain([25_088_055_040_820]) {
         let mut run = Run::new(seed);
         for step in 0..250 {
             run.act();

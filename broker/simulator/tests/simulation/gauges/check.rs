@@ -45,26 +45,39 @@ struct Check<'a> {
 /// The unacknowledged entries of a subscription, each with its messages that are not reserved.
 type Backlog = BTreeMap<Position, i64>;
 
+/// The metrics come first, because the reads for the statistics cause a dispatch pass.
+fn metrics_and_statistics(run: &mut Run, when: &str) -> (TopicMetrics, TopicStats) {
+    let scrape = |run: &mut Run| {
+        let (home, _) = run.world.home(&run.topic);
+        let mut topics = crate::metrics::page(&mut run.world, home)
+            .topics
+            .into_iter();
+        topics.find(|it| it.name.as_str() == run.topic)
+    };
+    // The age of a backlog that is on the disk is known from the second scrape on.
+    scrape(run);
+    let before = scrape(run);
+    let request = TopicRequest::Stats { oldest: true };
+    let Some(Answer::Stats(stats)) = run.world.ask(&run.topic, request) else {
+        panic!("{when}: no statistics");
+    };
+    let mut metrics = before.unwrap();
+    for (index, each) in metrics.subscriptions.iter_mut().enumerate() {
+        // A pass before the answer has dropped the delayed entries that were acknowledged.
+        if each.values.delayed_memory > stats.subscriptions[&each.name].delayed_memory {
+            let after = scrape(run).unwrap();
+            each.values.delayed_memory = after.subscriptions[index].values.delayed_memory;
+        }
+    }
+    (metrics, *stats)
+}
+
 /// Compares the statistics, the internal statistics and the metrics of the topic with their right values.
 pub(super) fn all(run: &mut Run, when: &str, at_rest: bool) {
     run.settle();
     transactions::coordinator(run, when, at_rest);
-    // The metrics come first, because the reads for the statistics cause a dispatch pass afterwards.
-    let (home, _) = run.world.home(&run.topic);
-    // The age of a backlog that is on the disk is known from the second scrape on.
-    crate::metrics::page(&mut run.world, home);
-    let page = crate::metrics::page(&mut run.world, home).topics;
-    let Some(Answer::Stats(stats)) = run
-        .world
-        .ask(&run.topic, TopicRequest::Stats { oldest: true })
-    else {
-        panic!("{when}: no statistics");
-    };
+    let (metrics, stats) = metrics_and_statistics(run, when);
     let internal = run.world.internal_stats(&run.topic);
-    let metrics = page
-        .iter()
-        .find(|it| it.name.as_str() == run.topic)
-        .unwrap();
     let joined = transactions::describe(run);
     let (views, topics): (Vec<_>, Vec<_>) = run
         .world
@@ -94,7 +107,7 @@ pub(super) fn all(run: &mut Run, when: &str, at_rest: bool) {
         at_rest,
     };
     check.topic(&stats, &internal);
-    check.own_metrics(metrics, &stats);
+    check.own_metrics(&metrics, &stats);
     check.participant(&joined);
     check.internal(&internal);
     let names = metrics.subscriptions.iter().map(|it| &it.name);
