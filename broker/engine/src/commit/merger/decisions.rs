@@ -1,6 +1,7 @@
 //! What follows from a survey: segments to delete, a checkpoint, a sort, a merge or a count.
 
 use rustc_hash::FxHashMap;
+use vela_limiter::Kind;
 use vela_log::block::PAGE;
 use vela_log::idle::TopicIds;
 use vela_log::sorted::policy::{self, Choice, DENSE_PERCENT, Reclaim};
@@ -25,6 +26,12 @@ const WORTH_SORTING: Amount = Amount {
 const WINDOW_MAX: u64 = 1 << 20;
 /// While jobs are running, a checkpoint is made for files that are so many times as large as it is.
 const CHECKPOINT_SHARE: u64 = 16;
+/// With its plan and the buffers of its reads and writes, a sort takes so many times the bytes that it gathers.
+const SORT_OVERHEAD: u64 = 3;
+/// When memory is full, the sorts of all cores gather this fraction of the headroom.
+const HEADROOM_DIVISOR: u64 = 16;
+/// A lack of memory makes no sort smaller than this.
+const GATHER_MIN: u64 = 64 << 10;
 
 fn is_worth_sorting(amount: Amount) -> bool {
     amount.extents >= WORTH_SORTING.extents || amount.bytes >= WORTH_SORTING.bytes
@@ -45,6 +52,16 @@ fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
         .scheduled()
         .filter(|_| !commits.is_short_of_room())
         .cloned()
+}
+
+/// Bytes of entries that the next sort may gather. It frees memory, so it gives way to other state but never waits.
+fn gather_bytes(commits: &CommitLog, cx: &Context) -> usize {
+    let account = &cx.account;
+    let state = account.needed().saturating_sub(account.held(Kind::Buffers));
+    let spare = account.full_mark().saturating_sub(state);
+    let all = (spare / SORT_OVERHEAD).max(account.headroom() / HEADROOM_DIVISOR);
+    let own = (all / u64::from(cx.cores.max(1))).max(GATHER_MIN);
+    own.min(commits.log.config().sort_bytes as u64) as usize
 }
 
 pub(super) fn begin(
@@ -290,7 +307,7 @@ impl Merger {
             gives_up: self.sort.errors >= ERRORS_MAX,
             scheduled: scheduled(commits),
             stored: commits.write_times.wall_times(first..=last, now),
-            gather_bytes: commits.log.config().sort_bytes,
+            gather_bytes: gather_bytes(commits, cx),
         };
         let frees_room = self.goal.1 && plan.upto <= self.goal.0;
         begin(&mut self.sort, Job::Sort(job), frees_room, commits, cx);
@@ -351,7 +368,7 @@ impl Merger {
             level: choice.level,
             floors,
             scheduled: scheduled(commits).unwrap_or_default(),
-            gather_bytes: commits.log.config().sort_bytes / 2,
+            gather_bytes: gather_bytes(commits, cx) / 2,
             gives_up: self.merge.errors >= ERRORS_MAX,
         };
         begin(&mut self.merge, Job::Merge(job), frees_room, commits, cx);
