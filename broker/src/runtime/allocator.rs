@@ -3,6 +3,8 @@
 
 /// The working size above which huge pages waste too little to matter, and the thresholds grow no more.
 const SMALL: u64 = 1 << 30;
+/// glibc's own thresholds, before it raises them.
+const LOW_THRESHOLD: u64 = 128 << 10;
 
 /// Fits the allocator to a broker that is to stay within `working_size` bytes.
 ///
@@ -16,9 +18,24 @@ pub(super) fn tune(working_size: u64) {
     {
         tracing::debug!("transparent huge pages stay as they are: {error}");
     }
+    keep_freed_buffers(working_size);
+}
+
+/// Lets each heap keep freed buffers for the next ones, which saves page faults.
+pub(super) fn keep_freed_buffers(working_size: u64) {
+    set_thresholds(working_size.min(SMALL) / 64);
+}
+
+/// Has buffers go back to the kernel as they are freed.
+pub(super) fn return_freed_buffers() {
+    set_thresholds(LOW_THRESHOLD);
+}
+
+#[cfg_attr(not(target_env = "gnu"), expect(unused_variables))]
+fn set_thresholds(bytes: u64) {
     #[cfg(target_env = "gnu")]
     for option in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
-        let bytes = i32::try_from(working_size.min(SMALL) / 64).unwrap_or(i32::MAX);
+        let bytes = i32::try_from(bytes).unwrap_or(i32::MAX);
         // SAFETY: `mallopt` takes no pointer, and both values of a threshold are valid for any thread that reads it.
         if unsafe { libc::mallopt(option, bytes) } == 0 {
             tracing::debug!(option, bytes, "the allocator keeps its threshold");

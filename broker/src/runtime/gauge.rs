@@ -23,6 +23,8 @@ const GROWTH: u64 = 1 << 20;
 const NOISE: u64 = 64 << 10;
 /// The pause after a trim, as a multiple of its duration.
 const TRIM_PAUSE: u32 = 50;
+/// The same once a quarter of the headroom is in use.
+const URGENT_TRIM_PAUSE: u32 = 4;
 /// The least time between two warnings that memory is full.
 const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
@@ -104,9 +106,9 @@ struct Meter {
     buffers: Charge,
     sockets: Charge,
     remainder: Remainder,
-    /// The least that no charge explained since the last trim.
-    least_other: u64,
-    next_trim: Instant,
+    trims: Trims,
+    /// Memory was full, and has stayed near that.
+    returns_buffers: bool,
     next_warning: Instant,
     last_needed: u64,
     pause: Duration,
@@ -120,8 +122,8 @@ impl Meter {
             buffers: account.charge(Kind::Buffers, Owner::BROKER, 0),
             sockets: account.charge(Kind::Kernel, Owner::BROKER, 0),
             remainder: Remainder::default(),
-            least_other: 0,
-            next_trim: Instant::now(),
+            trims: Trims::after(Instant::now(), Duration::ZERO, 0),
+            returns_buffers: false,
             next_warning: Instant::now(),
             last_needed: 0,
             pause: QUICK,
@@ -134,16 +136,11 @@ impl Meter {
         let account = self.limits.account.clone();
         self.sockets.set(self.usage.sockets());
         let other = self.settle(&account);
-        self.least_other = self.least_other.min(other);
-        // Memory that is freed and not returned shows as growth of what no charge explains.
-        let is_worth_it = other - self.least_other >= account.part(64, 64 << 20);
-        let (now, level) = (Instant::now(), account.level());
-        // Memory that was never charged is freed without a sign, so a full broker tries anyway.
-        let is_overdue = level == Level::Full && now >= self.next_trim + 2 * SLOW;
-        if level > Level::Roomy && is_worth_it && now >= self.next_trim || is_overdue {
+        self.tune_allocator(&account);
+        let now = Instant::now();
+        if self.trims.is_due(&account, other, now) {
             allocator::trim();
-            self.next_trim = now + (now.elapsed() * TRIM_PAUSE).clamp(CALM, 10 * SLOW);
-            self.least_other = self.settle(&account);
+            self.trims = Trims::after(now, now.elapsed(), self.settle(&account));
         }
         self.limits.follow_account();
         if account.level() == Level::Full && now >= self.next_warning {
@@ -151,6 +148,18 @@ impl Meter {
             warn(&account);
         }
         self.next_pause(&account)
+    }
+
+    /// Together, the freed buffers in the heaps of all threads could fill the headroom.
+    fn tune_allocator(&mut self, account: &Account) {
+        let needed = account.needed();
+        if !self.returns_buffers && needed >= account.full_mark() {
+            self.returns_buffers = true;
+            allocator::return_freed_buffers();
+        } else if self.returns_buffers && needed < account.tight_mark() {
+            self.returns_buffers = false;
+            allocator::keep_freed_buffers(account.working_size());
+        }
     }
 
     fn settle(&mut self, account: &Account) -> u64 {
@@ -182,6 +191,37 @@ fn warn(account: &Account) {
         largest = largest.map(Kind::name),
         "memory is full: tenants and roles that hold much of it get no more. See `vela why --memory`"
     );
+}
+
+/// Decides when the heaps are trimmed.
+struct Trims {
+    /// The least that no charge explained since the last trim.
+    least_other: u64,
+    next: Instant,
+    next_urgent: Instant,
+}
+
+impl Trims {
+    /// After a trim that has left `other` bytes which no charge explains.
+    fn after(began: Instant, took: Duration, other: u64) -> Self {
+        Self {
+            least_other: other,
+            next: began + (took * TRIM_PAUSE).clamp(CALM, 10 * SLOW),
+            next_urgent: began + took * URGENT_TRIM_PAUSE,
+        }
+    }
+
+    fn is_due(&mut self, account: &Account, other: u64, now: Instant) -> bool {
+        self.least_other = self.least_other.min(other);
+        // Memory that is freed and not returned shows as growth of what no charge explains.
+        let is_worth_it = other - self.least_other >= account.part(64, 64 << 20);
+        let level = account.level();
+        // Memory that was never charged is freed without a sign, so a full broker tries anyway.
+        let is_overdue = level == Level::Full && now >= self.next + 2 * SLOW;
+        let is_urgent = account.used() >= account.full_mark() + account.headroom() / 4;
+        let has_paused = now >= self.next || is_urgent && now >= self.next_urgent;
+        level > Level::Roomy && is_worth_it && has_paused || is_overdue
+    }
 }
 
 /// Finds what no charge explains.
@@ -221,6 +261,26 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_slow_trim_does_not_put_off_the_next_while_the_headroom_fills() {
+        let (account, began) = (Account::new(128 * MIB), Instant::now());
+        let mut trims = Trims::after(began, Duration::from_millis(20), 90 * MIB);
+        for (other, ms, is_due) in [
+            (100, 80, false),
+            (100, 1000, true),
+            (104, 79, false),
+            (104, 80, true),
+        ] {
+            account.set_other(other * MIB);
+            let now = began + Duration::from_millis(ms);
+            assert_eq!(
+                trims.is_due(&account, other * MIB, now),
+                is_due,
+                "{other} MiB at {ms} ms"
+            );
+        }
+    }
 
     #[test]
     fn a_full_account_has_room_again_although_the_process_has_not_shrunk() {
