@@ -120,6 +120,29 @@ fn assert_whole(got: &[Got]) {
 }
 
 #[test]
+fn sorts_shrink_when_memory_is_full_and_lose_nothing() {
+    let sorts = |other: u64| {
+        let mut config = config();
+        config.shard.sort_bytes = 4 << 20;
+        let mut world = World::new(config);
+        let mut client = connect(&mut world, 1);
+        for number in 0..1200 {
+            client.publish(&mut world, 0, number, &format!("{number:01000}"));
+        }
+        world.account().set_limit(16 << 20);
+        world.account().set_other(other);
+        wait(&mut world, 3 * MINUTE);
+        world.account().set_other(0);
+        let got = read_all(&mut world, &topic(0));
+        assert!((got.iter().map(|it| it.text().parse::<u64>().unwrap())).eq(0..1200));
+        let state = world.logged(&topic(0));
+        state.ledgers.ledgers().map(|it| it.sorts.1).max().unwrap()
+    };
+    // 1.2 MB in sorts of a sixteenth of the headroom, which is 256 KiB.
+    assert_eq!([sorts(0), sorts(12 << 20)], [1, 5]);
+}
+
+#[test]
 fn a_reader_in_the_middle_of_a_block_follows_the_move() {
     let mut world = thin_log(config());
     let mut reader = reader(&mut world, &topic(0));
