@@ -98,7 +98,11 @@ class TestOldPeers:
             connection.expect("CLOSE_CONSUMER", consumer_id=1, request_id=NO_ID)
             connection.expect("SUCCESS", request_id=900)
         else:
-            connection.expect_closed()
+            # From another core, the answer can arrive in the turn that closes the connection.
+            with pytest.raises(ConnectionClosed):
+                answer = connection.next(25)
+                assert (answer.type, answer["request_id"]) == ("SUCCESS", 900)
+                connection.next(25)
 
     @pytest.mark.parametrize("version", [4, 3])
     def test_batches_go_to_version_4_and_later(self, open_raw, raw, topic, version):
