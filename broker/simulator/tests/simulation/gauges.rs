@@ -20,7 +20,7 @@ use super::restart::small;
 use vela_simulator::World;
 use vela_simulator::client::transactions::{self as txn, Txn};
 use vela_simulator::client::{Client, Got, say};
-use vela_simulator::rng::{Rng, seeds};
+use vela_simulator::rng::{Rng, seeds_with_fresh};
 use vela_simulator::scenario::NAMESPACE;
 
 /// All entries have this size, so that the index's averages are exact. `backlog_sizes` has entries of different sizes.
@@ -455,7 +455,7 @@ impl Run {
 #[test]
 fn every_gauge_agrees_with_the_log_and_the_clients() {
     // With the last seed, asking for the statistics frees memory of delayed entries.
-    for seed in seeds(12).chain([25_088_055_040_820]) {
+    for seed in seeds_with_fresh(12, &[25_088_055_040_820], 0) {
         let mut run = Run::new(seed);
         for step in 0..250 {
             run.act();
