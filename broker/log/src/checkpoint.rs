@@ -151,7 +151,7 @@ pub(crate) fn decode_unnamed(
             properties,
             acks,
         };
-        if id >= topic.next_cursor || topic.cursors.insert(id, cursor).is_some() {
+        if id >= topic.next_cursor || topic.cursors.insert(id, Box::new(cursor)).is_some() {
             return Err(Malformed::Inconsistent("cursor numbers"));
         }
     }

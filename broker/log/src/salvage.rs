@@ -500,7 +500,7 @@ fn add_cursor(topic: &mut TopicState, id: CursorId) -> String {
         properties: Vec::new(),
         acks: AckState::new(Position::EARLIEST),
     };
-    topic.cursors.insert(id, cursor);
+    topic.cursors.insert(id, Box::new(cursor));
     name
 }
 
@@ -516,7 +516,7 @@ fn take(ranges: &mut Vec<Range<u32>>, id: u32) -> bool {
 }
 
 /// Of the cursors with one name, keeps that with the highest number.
-fn keep_newest_cursors(cursors: &mut BTreeMap<CursorId, CursorState>) {
+fn keep_newest_cursors(cursors: &mut BTreeMap<CursorId, Box<CursorState>>) {
     let newest = BTreeMap::from_iter(cursors.iter().map(|(id, it)| (it.name.clone(), *id)));
     cursors.retain(|id, it| it.name.is_empty() || newest.get(&it.name) == Some(id));
 }

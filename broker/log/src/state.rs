@@ -129,7 +129,9 @@ pub struct TopicState {
     /// The topic's entries.
     pub ledgers: Ledgers,
     /// The topic's durable cursors.
-    pub cursors: BTreeMap<CursorId, CursorState>,
+    ///
+    /// They are boxed because the smallest tree has room for eleven.
+    pub cursors: BTreeMap<CursorId, Box<CursorState>>,
     /// The number the next cursor gets.
     pub next_cursor: CursorId,
     /// The last position, once the topic is terminated.
@@ -171,7 +173,7 @@ impl TopicState {
     /// whether a cluster is upgraded.
     pub(crate) fn packed_version(&self) -> u32 {
         let has_counts = |it: &CursorState| !it.acks.redeliveries().is_empty();
-        match self.cursors.values().any(has_counts) {
+        match self.cursors.values().any(|it| has_counts(it)) {
             true => crate::checkpoint::VERSION,
             false => crate::checkpoint::VERSION_7,
         }
@@ -234,7 +236,7 @@ impl TopicState {
             properties,
             acks: AckState::new(mark_delete.min(self.ledgers.end())),
         };
-        let before = self.cursors.insert(cursor, state);
+        let before = self.cursors.insert(cursor, Box::new(state));
         invariant!(
             before.is_none(),
             "cursor {cursor} was there before: {before:?}"
@@ -247,7 +249,7 @@ impl TopicState {
         self.transactions
             .iter_mut()
             .for_each(|it| it.participant.forget_cursor(cursor));
-        self.cursors.remove(&cursor)
+        self.cursors.remove(&cursor).map(|it| *it)
     }
 
     /// Acknowledges one id of [`Record::Acked`]. `None` if there is no such cursor.

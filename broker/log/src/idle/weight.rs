@@ -41,7 +41,7 @@ pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
             name,
             properties,
             acks: _,
-        } = it;
+        } = &**it;
         cursor(name, properties)
     });
     let properties = properties.iter().map(|(key, it)| property(key, it));
