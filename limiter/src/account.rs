@@ -6,6 +6,7 @@
 mod charge;
 mod kind;
 mod owner;
+mod promise;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
@@ -17,6 +18,7 @@ pub use self::charge::Charge;
 pub use self::kind::Kind;
 use self::owner::Holdings;
 pub use self::owner::Owner;
+pub use self::promise::Promise;
 use crate::shares::is_small;
 
 /// The smallest machine that a broker is made for, in bytes.
@@ -99,6 +101,7 @@ struct Counters {
     used: Counter,
     /// The sum of the kinds that are stored.
     stored: Counter,
+    promised: Counter,
     kinds: [Counter; Kind::ALL.len()],
     refusals: [Counter; Kind::ALL.len()],
     owners: Holdings,
@@ -164,11 +167,17 @@ impl Account {
         self.0.used.get()
     }
 
-    /// What is used, and the room for a copy of all stored state. The levels go by this.
+    /// What is used or [promised](Promise).
+    #[must_use]
+    pub fn committed(&self) -> u64 {
+        self.used() + self.0.promised.get()
+    }
+
+    /// What is committed, and the room for a copy of all stored state. The levels go by this.
     #[must_use]
     pub fn needed(&self) -> u64 {
         let copied = self.held(Kind::Checkpoints);
-        self.used() + self.0.stored.get().saturating_sub(copied)
+        self.committed() + self.0.stored.get().saturating_sub(copied)
     }
 
     /// What is charged for `kind`.
@@ -259,7 +268,7 @@ impl Account {
             return true;
         }
         let (needed, quarters) = match kind.brings_relief() {
-            true => (self.used().max(needed.min(full)), 3),
+            true => (self.committed().max(needed.min(full)), 3),
             false => (needed, 2),
         };
         let ceiling = full.saturating_add(self.headroom() / 4 * quarters);

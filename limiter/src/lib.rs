@@ -26,7 +26,7 @@ mod sync;
 pub mod throttle;
 pub mod waiters;
 
-pub use account::{Account, Charge, Kind, Level, OutOfMemory, Owner};
+pub use account::{Account, Charge, Kind, Level, OutOfMemory, Owner, Promise};
 pub use bucket::{Pace, PublishRate, TokenBucket};
 pub use budget::{Admission, Budget, over_share};
 pub use frames::FrameBudget;

@@ -14,8 +14,12 @@ pub(crate) const SOCKET: u64 = 4096;
 pub(crate) const PRODUCER: u64 = 1024;
 /// A consumer, without its texts.
 pub(crate) const CONSUMER: u64 = 2048;
+/// A point of a Key_Shared consumer on the ring of its subscription.
+pub(crate) const RING_POINT: u64 = 16;
 /// A loaded topic, without its texts and subscriptions.
 pub const TOPIC: u64 = 2048;
+/// What the first entry adds to a topic.
+pub(crate) const FIRST_ENTRY: u64 = 768;
 /// A subscription of a loaded topic, without its texts.
 pub const SUBSCRIPTION: u64 = 1024;
 /// A layout that a connection follows, or its place in a group, without the names.

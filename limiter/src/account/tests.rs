@@ -62,3 +62,16 @@ fn buffers_give_way_to_other_state_but_not_to_themselves() {
         assert_eq!(account.left_for_buffers(32 * MIB), left * MIB / 2);
     }
 }
+
+#[test]
+fn promised_memory_is_given_to_nobody_else() {
+    let (account, mut promise) = (Account::new(128 << 20), super::Promise::default());
+    let has_room = |kind| account.has_room(kind, Owner::tenant("a"), 1);
+    promise.set(&account, 120 << 20);
+    assert_eq!((account.used(), account.needed()), (0, 120 << 20));
+    assert!(!has_room(Kind::Topics) && !has_room(Kind::Consumers));
+    promise.set(&account, 1 << 20);
+    assert!(has_room(Kind::Topics));
+    drop(promise);
+    assert_eq!(account.needed(), 0);
+}

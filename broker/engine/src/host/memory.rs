@@ -3,7 +3,7 @@
 use super::Host;
 use crate::context::{Context, POLL_WORK};
 use crate::message::ToSession;
-use crate::subscription::delayed;
+use crate::subscription::{delayed, memory};
 use crate::time::Now;
 
 /// Consumers that the pool of output resumes in one round of a turn.
@@ -15,6 +15,7 @@ impl Host {
     /// Adapts to what the account of memory has left.
     pub(crate) fn follow_account(&mut self, engine: &Context) {
         self.reads.resize(engine);
+        self.common.limits.is_memory_pressed = memory::is_pressed(&engine.account);
         self.reclaims = !self.common.limits.dispensable.is_empty();
     }
 

@@ -65,6 +65,8 @@ pub(crate) struct CoreLimits {
     pub(crate) delayed_subscriptions: usize,
     /// Subscriptions whose next dispatch pass frees delayed entries, if memory is short by then.
     pub(crate) dispensable: BTreeSet<(TopicKey, SubscriptionKey)>,
+    /// Whether the account was [pressed](crate::subscription::memory::is_pressed) at its last check.
+    pub(crate) is_memory_pressed: bool,
     pub(crate) expiry_searches: Jobs,
     pub(crate) quota_searches: Jobs,
     pub(crate) deletions: Jobs,
@@ -85,6 +87,7 @@ impl CoreLimits {
             wanted: WantedQueue::default(),
             delayed_subscriptions: 0,
             dispensable: BTreeSet::new(),
+            is_memory_pressed: false,
             expiry_searches: Jobs::default(),
             quota_searches: Jobs::default(),
             deletions: Jobs::default(),

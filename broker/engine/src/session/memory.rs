@@ -3,6 +3,7 @@
 use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
 
 use super::{Connection, Failure, Session, Sessions, Stage, WRITTEN_BELOW};
+use crate::client::SubType;
 use crate::context::Context;
 use crate::cost;
 use crate::message::{OpenConsumer, OpenProducer};
@@ -96,7 +97,15 @@ pub(super) fn of_consumer(
         .key_shared
         .as_ref()
         .map_or(0, |it| size_of_val(&*it.ranges));
-    let bytes = cost::CONSUMER + (open.name.len() + ranges) as u64 + cost::pairs(&open.metadata);
+    let is_on_ring = open.sub_type == SubType::KeyShared
+        && ranges == 0
+        && cx.settings.subscription_key_shared_use_consistent_hashing;
+    let points = cx
+        .settings
+        .subscription_key_shared_consistent_hashing_replica_points;
+    let ring = u64::from(is_on_ring) * u64::from(points) * cost::RING_POINT;
+    let bytes =
+        cost::CONSUMER + ring + (open.name.len() + ranges) as u64 + cost::pairs(&open.metadata);
     let charge = cx.account.reserve(
         Kind::Consumers,
         Owner::consumers_of(open.topic.tenant()),

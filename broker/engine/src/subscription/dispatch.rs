@@ -191,7 +191,7 @@ impl DispatchPass<'_, '_> {
     /// The loop is compiled twice, so that selectors cost other subscriptions nothing. With two callers, the compiler
     /// would not inline its steps by itself.
     fn hand_out<const SELECTS: bool>(&mut self, cx: &mut Context, now: Now) -> bool {
-        for done in 1..=TURN_ENTRIES {
+        for done in 1..=self.sub.memory.pass_entries() {
             if !self.sub.dispatcher.is_ready(&self.sub.consumers)
                 || (done % STRIDE == 0 && !self.may_catch_up())
             {

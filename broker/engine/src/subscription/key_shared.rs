@@ -169,6 +169,10 @@ impl KeyShared {
         self.keys.table_bytes()
     }
 
+    pub(crate) fn shrink_tables(&mut self) {
+        self.keys.shrink_tables();
+    }
+
     /// A dispatch pass begins: the mark-delete position may have moved, some consumers can take entries again, and the
     /// settings or the number of consumers may have changed.
     pub(crate) fn begin_pass(

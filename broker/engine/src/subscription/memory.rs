@@ -3,22 +3,34 @@
 //! Only what would add memory waits. Redeliveries, the entries in the cursor's holes, and the acknowledgments that
 //! close holes all go on, so consumers can work a subscription out of its pause.
 
-use vela_limiter::{Account, Charge, Kind, Owner};
+use vela_limiter::{Account, Charge, Kind, Owner, Promise};
 use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
 use super::Subscription;
 use super::ack::continues;
+use super::dispatch::TURN_ENTRIES;
+use super::dispatcher::Dispatcher;
 use super::leftovers::Leftovers;
 use crate::message::{AckedId, Refusal};
-use crate::name::TopicName;
+use crate::name::{Domain, TopicName};
 
 /// Bytes of acknowledgments, or of entries in flight, above which a subscription pauses if its tenant gets no more.
 const MUCH_BYTES: usize = 64 << 10;
 /// The same if the reserve for small tenants is used up too.
 const LITTLE_BYTES: usize = 4 << 10;
+/// The same if many subscriptions [crowd](is_crowded) the headroom.
+const LEAST_BYTES: usize = 768;
+/// Entries of a dispatch pass then.
+const SHORT_PASS: usize = 8;
+/// What deliveries can add to a Shared subscription before [`LEAST_BYTES`] pauses it.
+const SHARED_PROMISE: usize = 2 << 10;
+/// The same with a table of keys.
+const KEY_SHARED_PROMISE: usize = 3 << 10;
+/// The part of these that stays allocated after the first delivery.
+const FIRST_DELIVERY: usize = 1 << 10;
 /// Less is part of the fixed cost of a subscription.
-const CHARGED_BYTES: usize = 1 << 10;
+const CHARGED_BYTES: usize = LEAST_BYTES;
 /// A larger cursor is measured after each ACK, because a single one may free all of it.
 const WATCHED_BYTES: usize = 16 << 10;
 /// Entries, ids and words of ack sets that are handled between two measurements.
@@ -43,6 +55,8 @@ struct Charges {
 /// A subscription's part in the account.
 pub(crate) struct Memory {
     charges: Option<Box<Charges>>,
+    promise: Promise,
+    pass_entries: usize,
     /// The last entry that may be read: [`Position::LATEST`] without a pause, the end of the holes if the cursor is too
     /// large, [`Position::EARLIEST`] if too much is in flight.
     reads_through: Position,
@@ -57,6 +71,8 @@ impl Default for Memory {
     fn default() -> Self {
         Memory {
             charges: None,
+            promise: Promise::default(),
+            pass_entries: TURN_ENTRIES,
             reads_through: Position::LATEST,
             credit: 0,
             has_timer: false,
@@ -82,6 +98,11 @@ impl Memory {
     #[inline]
     pub(super) fn screens(&self, ids: usize) -> bool {
         self.is_stale() || ids > UNSCREENED_IDS
+    }
+
+    /// The most entries that the next dispatch pass takes.
+    pub(super) fn pass_entries(&self) -> usize {
+        self.pass_entries
     }
 
     pub(super) fn reads_through(&self) -> Position {
@@ -124,11 +145,49 @@ fn is_exhausted(account: &Account, kind: Kind) -> bool {
     !account.has_room(kind, Owner::BROKER, 1)
 }
 
+/// Whether a quarter of the headroom is gone. Subscriptions are then measured before and after each pass.
+pub(crate) fn is_pressed(account: &Account) -> bool {
+    account.committed() >= account.full_mark() + account.headroom() / 4
+}
+
+/// Whether the headroom is running out, and this kind has a part in that. Thousands of subscriptions could fill it
+/// without any of them holding much.
+fn is_crowded(account: &Account, kind: Kind) -> bool {
+    account.held(kind) > account.headroom() / 8
+        && match kind {
+            Kind::Deliveries => is_pressed(account),
+            _ => is_exhausted(account, kind),
+        }
+}
+
+/// The bytes of a kind that a subscription may hold if its tenant gets no more.
+fn allowance(account: &Account, kind: Kind) -> usize {
+    if is_crowded(account, kind) {
+        LEAST_BYTES
+    } else if is_exhausted(account, kind) {
+        LITTLE_BYTES
+    } else {
+        MUCH_BYTES
+    }
+}
+
 /// Whether a subscription that holds `bytes` of a kind must not add to them.
 fn is_too_much(account: &Account, kind: Kind, charge: &Charge, bytes: usize) -> bool {
-    bytes > LITTLE_BYTES
+    bytes > LEAST_BYTES
         && !account.has_room(kind, charge.owner(), 1)
-        && (bytes > MUCH_BYTES || is_exhausted(account, kind))
+        && bytes > allowance(account, kind)
+}
+
+/// What deliveries can still add to a subscription that has so many bytes in flight, however short memory is.
+fn promised_bytes(sub: &Subscription, topic: &TopicName, in_flight: usize) -> usize {
+    let whole = match sub.dispatcher {
+        _ if sub.consumers.is_empty() || topic.domain() == Domain::NonPersistent => 0,
+        Dispatcher::Single { .. } => 0,
+        Dispatcher::Shared(_) => SHARED_PROMISE,
+        Dispatcher::KeyShared(_) => KEY_SHARED_PROMISE,
+    };
+    let first = usize::from(sub.pending_acks.is_allocated()) * FIRST_DELIVERY;
+    whole.saturating_sub(first + in_flight + sub.dispatcher.kept_bytes())
 }
 
 /// The bytes of the entries in flight, and of those that wait. Frees a part of the leftovers.
@@ -210,7 +269,13 @@ pub(crate) fn measure(
     sub.selection
         .iter_mut()
         .for_each(|it| it.remove_through(passed));
+    let is_pressed = is_pressed(account) && sub.dispatcher.tracks_pending();
+    if is_pressed && let Dispatcher::KeyShared(keys) = &mut sub.dispatcher {
+        keys.shrink_tables();
+    }
     let (in_flight, waiting) = delivery_bytes(sub);
+    let promised = promised_bytes(sub, topic, in_flight);
+    sub.memory.promise.set(account, promised as u64);
     let mut through = Position::LATEST;
     if sub.memory.charges.is_some() || cursor + in_flight + waiting >= CHARGED_BYTES {
         let charges = sub.memory.charges.get_or_insert_with(|| {
@@ -233,7 +298,13 @@ pub(crate) fn measure(
             through = sub.acks(state).last_touched().unwrap_or(through);
         }
     }
-    let is_watched = cursor > WATCHED_BYTES || through != Position::LATEST;
+    let is_slowed = is_pressed
+        && is_crowded(account, Kind::Deliveries)
+        && !account.has_room(Kind::Deliveries, Owner::tenant(topic.tenant()), 1);
+    sub.memory.pass_entries = if is_slowed { SHORT_PASS } else { TURN_ENTRIES };
+    let awaits_first = promised > 0 && !sub.pending_acks.is_allocated();
+    let is_watched =
+        is_pressed || awaits_first || cursor > WATCHED_BYTES || through != Position::LATEST;
     sub.memory.credit = if is_watched { 0 } else { MEASURE_EVERY };
     std::mem::replace(&mut sub.memory.reads_through, through) < through
 }
@@ -258,14 +329,13 @@ impl<'a> Shortage<'a> {
         let more: usize = ids.map(|id| 4 + 8 * id.ack_set.len()).sum();
         let charges = sub.memory.charges.as_ref();
         let owner = charges.map_or(Owner::BROKER, |it| it.acknowledgments.owner());
-        if cursor + more <= LITTLE_BYTES || account.has_room(kind, owner, more as u64) {
+        if cursor + more <= LEAST_BYTES || account.has_room(kind, owner, more as u64) {
             return None;
         }
-        let (is_much, is_exhausted) = (cursor + more > MUCH_BYTES, is_exhausted(account, kind));
-        (is_much || is_exhausted).then_some(Shortage {
+        (cursor + more > allowance(account, kind)).then(|| Shortage {
             sub,
             state,
-            is_severe: is_much && is_exhausted,
+            is_severe: cursor + more > MUCH_BYTES && is_exhausted(account, kind),
         })
     }
 

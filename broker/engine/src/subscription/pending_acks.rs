@@ -20,6 +20,8 @@ const PAGE: i64 = 64;
 
 /// The memory of a page beside its entries.
 const PAGE_BYTES: usize = 128;
+/// The smallest tree of a [`Share`].
+const SHARE_BYTES: usize = 288;
 
 /// Entries of a page, the first in the lowest bit.
 type Mask = u64;
@@ -371,12 +373,18 @@ impl PendingAcks {
         self.shares.unacked
     }
 
+    /// Whether an entry has been pending. The first one allocates the tree and the table, which then stay.
+    pub(super) fn is_allocated(&self) -> bool {
+        self.shares.by_owner.capacity() > 0
+    }
+
     /// Approximate memory, from counts that are kept anyway. It is too high for scattered batches.
     pub(super) fn bytes(&self) -> usize {
         let pages = self.pages.len();
         let entries = (pages * PAGE as usize).min(self.unacked() as usize);
         let masks = entries.min(pages * self.shares.by_owner.len());
-        pages * PAGE_BYTES + entries * size_of::<Held>() + masks * POSITION_BYTES
+        let shares = self.shares.by_owner.len() * SHARE_BYTES;
+        pages * PAGE_BYTES + entries * size_of::<Held>() + masks * POSITION_BYTES + shares
     }
 
     pub(crate) fn clear(&mut self) {

@@ -2,7 +2,7 @@
 
 use std::ops::Add;
 
-use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
+use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner, Promise};
 use vela_log::{MARK_PREFIX, TopicState};
 
 use super::Topic;
@@ -147,14 +147,28 @@ impl Size {
 
 /// The charges of a topic. They begin when its policies are first applied.
 #[derive(Default)]
-pub(super) struct Footprint([Charge; 3]);
+pub(super) struct Footprint {
+    charges: [Charge; 3],
+    first_entry: Promise,
+}
 
 impl Footprint {
     pub(super) fn of(topic: &Topic, account: &Account) -> Self {
         let owner = Owner::tenant(topic.name.tenant());
-        let mut footprint = Self(KINDS.map(|kind| account.charge(kind, owner, 0)));
+        let mut footprint = Self {
+            charges: KINDS.map(|kind| account.charge(kind, owner, 0)),
+            first_entry: Promise::default(),
+        };
+        if topic.is_persistent() && topic.state.ledgers.current().is_none() {
+            footprint.first_entry.set(account, cost::FIRST_ENTRY);
+        }
         footprint.add(Size::whole(topic));
         footprint
+    }
+
+    /// The topic has taken the memory that its first entry needs.
+    pub(super) fn ledger_opened(&mut self) {
+        self.first_entry = Promise::default();
     }
 
     pub(super) fn add(&mut self, size: Size) {
@@ -166,7 +180,7 @@ impl Footprint {
     }
 
     pub(super) fn replace(&mut self, before: Size, after: Size) {
-        for ((charge, before), after) in self.0.iter_mut().zip(before.0).zip(after.0) {
+        for ((charge, before), after) in self.charges.iter_mut().zip(before.0).zip(after.0) {
             charge.set((charge.bytes() + after).saturating_sub(before));
         }
     }
@@ -175,7 +189,7 @@ impl Footprint {
 /// Checks that the charges have followed every change of the topic.
 pub(super) fn audit(topic: &Topic) -> Result<(), String> {
     let (charged, whole) = (
-        Size(topic.footprint.0.each_ref().map(Charge::bytes)),
+        Size(topic.footprint.charges.each_ref().map(Charge::bytes)),
         Size::whole(topic),
     );
     match topic.limits.is_none() || charged == whole {

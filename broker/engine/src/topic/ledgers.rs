@@ -71,6 +71,7 @@ impl Topic {
             );
             return Err(NOT_INDEXED);
         }
+        self.footprint.ledger_opened();
         self.clamp_confirmed();
         self.trim(commits, now);
         Ok(())

@@ -36,7 +36,7 @@ fn usage(account: &Account, most: usize) -> String {
     let parts = Vec::from_iter(kinds(account).into_iter().take(most).map(part)).join(", ");
     let [used, needed, limit] = [account.used(), account.needed(), account.limit()].map(mib);
     format!(
-        "the broker uses {used} of {limit} ({parts}), and needs {needed} with a copy of its stored state"
+        "the broker uses {used} of {limit} ({parts}), and needs {needed} with room to grow and a copy of its stored state"
     )
 }
 

@@ -17,7 +17,7 @@ pub(super) fn record(account: &Account) {
         ),
         (
             "vela_memory_needed_bytes",
-            "Memory in use, and the room that is kept for a copy of stored state",
+            "Memory in use, and the room that is kept for its growth and for a copy of stored state",
             account.needed(),
         ),
         (

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::diagnosis::{Cause, Filter};
 use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
-use vela_limiter::Kind;
+use vela_limiter::{Kind, Owner};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{MessageIdData, MessageMetadata, ServerError};
 use vela_simulator::client::{Client, Got, say};
@@ -121,6 +121,56 @@ fn many_pending_acks_pause_new_entries_but_not_redeliveries() {
         client.close_consumer(&mut world, 7);
         assert_eq!(world.account().held(Kind::Deliveries), 0);
     }
+}
+
+#[test]
+fn deliveries_that_crowd_the_headroom_go_on_a_few_at_a_time() {
+    for kind in [SubType::Shared, SubType::KeyShared] {
+        let (mut world, topic, mut client, _) = backlog(500, plain);
+        client.join(&mut world, &topic, kind, 7, "a");
+        let account = world.account().clone();
+        account.set_limit(128 << 20);
+        account.set_other(96 << 20);
+        let _of_others = account.charge(Kind::Deliveries, Owner::tenant("public"), 8 << 20);
+        world.elapse(100);
+        client.flow(&mut world, 7, 1000);
+        let mut received = Vec::new();
+        while received.len() < 500 {
+            let messages = client.messages(&mut world);
+            assert!((1..=32).contains(&messages.len()), "{}", messages.len());
+            received.extend(entries(&messages));
+            client.ack_all(&mut world, 7, &messages);
+        }
+        assert_eq!(received, Vec::from_iter(0..500));
+    }
+}
+
+#[test]
+fn the_memory_of_a_first_use_is_promised_until_it_is_taken() {
+    let promised = |world: &World| world.account().committed() - world.account().used();
+    let (mut world, topic, mut client) = World::new(WorldConfig::sized(1, 1)).with_producer(0);
+    assert_eq!(promised(&world), 768);
+    client.join(&mut world, &topic, SubType::Shared, 7, "a");
+    assert_eq!(promised(&world), 768 + 2048);
+    client.publish(&mut world, 1, 0, "first");
+    assert_eq!(promised(&world), 2048);
+    assert_eq!(client.receive(&mut world, 7, 1).len(), 1);
+    assert!((1..1024).contains(&promised(&world)));
+    client.close_consumer(&mut world, 7);
+    assert_eq!(promised(&world), 0);
+}
+
+#[test]
+fn tables_of_keys_shrink_when_memory_is_short() {
+    let (mut world, topic, mut client, ids) = backlog(2000, |n| MessageMetadata {
+        partition_key: Some(n.to_string()),
+        ..plain(n)
+    });
+    client.join(&mut world, &topic, SubType::KeyShared, 7, "a");
+    assert_eq!(client.receive(&mut world, 7, 2000).len(), 2000);
+    exhaust(&mut world);
+    assert_eq!(try_ack(&mut world, &mut client, &ids), None);
+    assert!(world.account().held(Kind::Deliveries) < 1024);
 }
 
 #[test]

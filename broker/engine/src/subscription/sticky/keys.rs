@@ -157,6 +157,12 @@ impl Keys {
             + self.lined.capacity() * size_of::<(Slot, Line)>()
     }
 
+    /// Shrinks the tables of slots if they are mostly empty.
+    pub(crate) fn shrink_tables(&mut self) {
+        self.pending.shrink_to(2 * self.pending.len());
+        self.lined.shrink_to(2 * self.lined.len());
+    }
+
     /// Where an entry that was read for the first time goes.
     pub(crate) fn route(&self, slot: Slot) -> Destination {
         if self.lined.contains_key(&slot) {

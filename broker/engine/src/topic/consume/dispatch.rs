@@ -124,6 +124,10 @@ impl Topic {
             if sub.throttle.is_some() {
                 cx.limits.dispatch.begin_pass(cx.engine, sub, &log, now);
             }
+            if cx.limits.is_memory_pressed {
+                memory::measure(sub, log.state, &cx.engine.account, &self.name);
+                set_memory_timer(sub, key, cx.timers, now.ms);
+            }
             let done = sub.dispatch(cx.engine, log, &mut cx.limits.unacked, key, rule, now);
             if let Some(throttle) = &mut sub.throttle {
                 again |= cx.limits.dispatch.end_pass(throttle, key, now);
