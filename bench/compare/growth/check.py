@@ -1,7 +1,8 @@
 """Repeats each command and route that creates something, against a broker with a memory limit.
 
 Each row has a new broker with authorization. One tenant repeats the row's step, mostly with long names or large properties, until it
-has made the row's count, has been refused ten times, or gets no answer for --patience seconds. Then all of this must hold:
+has made the row's count, has been refused ten times, or gets no answer for --patience seconds. Some rows use their things only
+after that, because those grow with use. Then all of this must hold:
 
   the broker lives, is healthy, and answers a scrape and a diagnosis;
   another tenant publishes, consumes and commits, on an old topic and a new one; it may have to try again, as clients do;
@@ -76,6 +77,8 @@ class Trial:
         self._quiet.furnish()
         self._greedy.furnish()
         self.ending = self._fill(time.monotonic() + seconds)
+        self.stage = "the first use"
+        self._greedy.use_all()
         self._retry("a scrape", lambda _: self._note_kinds())
         self._retry("the neighbour", lambda number: serve(self._quiet, number))
         if not self._row.is_stored:

@@ -2,6 +2,7 @@
 
 import json
 import time
+from contextlib import suppress
 from functools import lru_cache
 
 from rawpulsar import wire
@@ -154,6 +155,40 @@ def unacknowledged(tenant: Tenant, step: int) -> None:
     link = backlog_consumer(tenant, step, send(b"x"))
     tenant.ask(link, [flow(BACKLOG)], BACKLOG)
     tenant.ask(link, [command_frame("REDELIVER_UNACKNOWLEDGED_MESSAGES", consumer_id=1), flow(1)], 1)
+
+
+def receive_late(tenant: Tenant, step: int, kind: str) -> None:
+    """The consumers give their permits when memory is full, and acknowledge nothing."""
+    link, topic, consumers, messages = tenant.connect(), tenant.topic(step), 1000, 200
+
+    def receive() -> None:
+        tenant.ask(link, [flow(messages, n) for n in range(consumers)])
+        link.patience = 0.5
+        with suppress(TimeoutError):
+            while True:
+                link.read()
+
+    link.ask([producer(topic)])
+    tenant.ask(link, [subscribe(topic, n, subscription=str(n), subType=kind) for n in range(consumers)])
+    link.ask([send(b"x", partition_key=str(n)) for n in range(messages)])
+    tenant.use_later(receive)
+
+
+@ROWS.add(100, "SUBSCRIBE")
+def late_deliveries(tenant: Tenant, step: int) -> None:
+    receive_late(tenant, step, "Shared")
+
+
+@ROWS.add(100, "SUBSCRIBE")
+def late_keys(tenant: Tenant, step: int) -> None:
+    receive_late(tenant, step, "Key_Shared")
+
+
+@ROWS.add(100, "PRODUCER")
+def late_entries(tenant: Tenant, step: int) -> None:
+    link = tenant.connect()
+    tenant.ask(link, [producer(tenant.topic(f"{step}-{n}"), n) for n in range(1000)])
+    tenant.use_later(lambda: link.ask([send(b"x", n) for n in range(1000)]))
 
 
 @ROWS.add(300, "FLOW", is_stored=False)

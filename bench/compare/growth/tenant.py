@@ -42,6 +42,7 @@ class Tenant:
         self._broker, self._tokens = broker, {role: key.token(role) for role in (name, SUPER_USER)}
         self._connections = ExitStack()
         self._web: http.client.HTTPConnection | None = None
+        self._uses: list[Callable[[], object]] = []
         self._undo: list[Callable[[], object]] = []
 
     def furnish(self) -> None:
@@ -117,6 +118,14 @@ class Tenant:
     def undo_by(self, route: str, **parts: Any) -> None:
         """Notes the super user's call that frees what is not in the tenant's namespaces."""
         self._undo.append(lambda: self.call(route, role=SUPER_USER, **parts))
+
+    def use_later(self, use: Callable[[], object]) -> None:
+        """Notes what to do with the things of a step once all steps are made."""
+        self._uses.append(use)
+
+    def use_all(self) -> None:
+        while self._uses:
+            self._uses.pop()()
 
     def disconnect(self) -> None:
         self._connections.close()
