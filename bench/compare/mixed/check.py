@@ -19,6 +19,7 @@ A seed repeats the installation, not the order of events.
 
 import argparse
 import gc
+import itertools
 import random
 import shutil
 import tempfile
@@ -38,7 +39,10 @@ WORDS = {True: "pass", False: "FAIL", None: "-"}
 
 
 def keep_logs(folder: Path, target: Path) -> None:
-    target.mkdir(parents=True, exist_ok=True)
+    """A seed that is repeated gets a new directory."""
+    names = itertools.chain([target], (target.with_suffix(f".{run}") for run in itertools.count(2)))
+    target = next(name for name in names if not name.exists())
+    target.mkdir(parents=True)
     for log in folder.glob("*.log"):
         shutil.copy(log, target)
 
