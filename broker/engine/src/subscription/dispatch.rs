@@ -489,6 +489,7 @@ impl DispatchPass<'_, '_> {
         };
         if candidate.chunk.is_some() {
             sub.consumers[index].sent_chunks.add(1, now.ms);
+            sub.memory.note_chunk();
         }
         sub.deliver(cx, index, permits, chosen.sent_count, delivery, now);
         if tracks {

@@ -20,10 +20,12 @@ const MUCH_BYTES: usize = 64 << 10;
 /// The same if the reserve for small tenants is used up too.
 const LITTLE_BYTES: usize = 4 << 10;
 /// The same if many subscriptions [crowd](is_crowded) the headroom.
-const LEAST_BYTES: usize = 768;
-/// Entries of a dispatch pass then.
+const LEAST_BYTES: usize = 512;
+/// Pending entries at which a [slowed](is_slowed) subscription pauses.
+const SMALL_WINDOW: usize = 16;
+/// Entries of its dispatch passes.
 const SHORT_PASS: usize = 8;
-/// What deliveries can add to a Shared subscription before [`LEAST_BYTES`] pauses it.
+/// What deliveries can add to a Shared subscription before the smallest window pauses it.
 const SHARED_PROMISE: usize = 2 << 10;
 /// The same with a table of keys.
 const KEY_SHARED_PROMISE: usize = 3 << 10;
@@ -63,6 +65,7 @@ pub(crate) struct Memory {
     /// The work that is left until the next measurement.
     credit: usize,
     has_timer: bool,
+    has_sent_chunks: bool,
     /// Each measurement frees a part.
     pub(super) leftovers: Leftovers,
 }
@@ -76,6 +79,7 @@ impl Default for Memory {
             reads_through: Position::LATEST,
             credit: 0,
             has_timer: false,
+            has_sent_chunks: false,
             leftovers: Leftovers::default(),
         }
     }
@@ -86,6 +90,11 @@ impl Memory {
     #[inline]
     pub(super) fn note(&mut self, work: usize) {
         self.credit = self.credit.saturating_sub(work);
+    }
+
+    /// No chunk is acknowledged before the last of its message, so [`SMALL_WINDOW`] could stop the subscription for good.
+    pub(super) fn note_chunk(&mut self) {
+        self.has_sent_chunks = true;
     }
 
     /// Whether it is time to [`measure`].
@@ -150,24 +159,24 @@ pub(crate) fn is_pressed(account: &Account) -> bool {
     account.committed() >= account.full_mark() + account.headroom() / 4
 }
 
-/// Whether the headroom is running out, and this kind has a part in that. Thousands of subscriptions could fill it
-/// without any of them holding much.
+/// Whether this kind takes a notable part of the headroom. Thousands of subscriptions could fill it without any of
+/// them holding much.
 fn is_crowded(account: &Account, kind: Kind) -> bool {
     account.held(kind) > account.headroom() / 8
-        && match kind {
-            Kind::Deliveries => is_pressed(account),
-            _ => is_exhausted(account, kind),
-        }
+}
+
+/// Whether the subscriptions of a topic get only a small window while the account [is pressed](is_pressed).
+fn is_slowed(account: &Account, topic: &TopicName) -> bool {
+    is_crowded(account, Kind::Deliveries)
+        && !account.has_room(Kind::Deliveries, Owner::tenant(topic.tenant()), 1)
 }
 
 /// The bytes of a kind that a subscription may hold if its tenant gets no more.
 fn allowance(account: &Account, kind: Kind) -> usize {
-    if is_crowded(account, kind) {
-        LEAST_BYTES
-    } else if is_exhausted(account, kind) {
-        LITTLE_BYTES
-    } else {
-        MUCH_BYTES
+    match is_exhausted(account, kind) {
+        true if is_crowded(account, kind) => LEAST_BYTES,
+        true => LITTLE_BYTES,
+        false => MUCH_BYTES,
     }
 }
 
@@ -281,8 +290,8 @@ pub(crate) fn measure(
         let charges = sub.memory.charges.get_or_insert_with(|| {
             let owner = Owner::tenant(topic.tenant());
             Box::new(Charges {
-                acknowledgments: account.charge(Kind::Acknowledgments, owner, 0),
-                deliveries: account.charge(Kind::Deliveries, owner, 0),
+                acknowledgments: account.charge(Kind::Acknowledgments, owner, cursor as u64),
+                deliveries: account.charge(Kind::Deliveries, owner, (in_flight + waiting) as u64),
             })
         });
         charges.acknowledgments.set_roughly(cursor as u64);
@@ -298,9 +307,13 @@ pub(crate) fn measure(
             through = sub.acks(state).last_touched().unwrap_or(through);
         }
     }
-    let is_slowed = is_pressed
-        && is_crowded(account, Kind::Deliveries)
-        && !account.has_room(Kind::Deliveries, Owner::tenant(topic.tenant()), 1);
+    let is_slowed = is_pressed && is_slowed(account, topic);
+    if is_slowed
+        && !sub.memory.has_sent_chunks
+        && sub.pending_acks.held().nth(SMALL_WINDOW - 1).is_some()
+    {
+        through = Position::EARLIEST;
+    }
     sub.memory.pass_entries = if is_slowed { SHORT_PASS } else { TURN_ENTRIES };
     let awaits_first = promised > 0 && !sub.pending_acks.is_allocated();
     let is_watched =

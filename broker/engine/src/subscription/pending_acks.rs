@@ -20,8 +20,6 @@ const PAGE: i64 = 64;
 
 /// The memory of a page beside its entries.
 const PAGE_BYTES: usize = 128;
-/// The smallest tree of a [`Share`].
-const SHARE_BYTES: usize = 288;
 
 /// Entries of a page, the first in the lowest bit.
 type Mask = u64;
@@ -383,8 +381,7 @@ impl PendingAcks {
         let pages = self.pages.len();
         let entries = (pages * PAGE as usize).min(self.unacked() as usize);
         let masks = entries.min(pages * self.shares.by_owner.len());
-        let shares = self.shares.by_owner.len() * SHARE_BYTES;
-        pages * PAGE_BYTES + entries * size_of::<Held>() + masks * POSITION_BYTES + shares
+        pages * PAGE_BYTES + entries * size_of::<Held>() + masks * POSITION_BYTES
     }
 
     pub(crate) fn clear(&mut self) {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::diagnosis::{Cause, Filter};
 use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
-use vela_limiter::{Kind, Owner};
+use vela_limiter::{Charge, Kind, Owner};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{MessageIdData, MessageMetadata, ServerError};
 use vela_simulator::client::{Client, Got, say};
@@ -48,6 +48,16 @@ fn plain(_: u64) -> MessageMetadata {
 fn exhaust(world: &mut World) {
     world.account().set_limit(128 << 20);
     world.account().set_other(128 << 20);
+}
+
+/// Other subscriptions of the tenant take a quarter of the headroom.
+fn crowd(world: &mut World) -> Charge {
+    let account = world.account();
+    account.set_limit(128 << 20);
+    account.set_other(96 << 20);
+    let charge = account.charge(Kind::Deliveries, Owner::tenant("public"), 8 << 20);
+    world.elapse(100);
+    charge
 }
 
 fn is_paused(world: &mut World) -> bool {
@@ -128,20 +138,33 @@ fn deliveries_that_crowd_the_headroom_go_on_a_few_at_a_time() {
     for kind in [SubType::Shared, SubType::KeyShared] {
         let (mut world, topic, mut client, _) = backlog(500, plain);
         client.join(&mut world, &topic, kind, 7, "a");
-        let account = world.account().clone();
-        account.set_limit(128 << 20);
-        account.set_other(96 << 20);
-        let _of_others = account.charge(Kind::Deliveries, Owner::tenant("public"), 8 << 20);
-        world.elapse(100);
+        let _of_others = crowd(&mut world);
         client.flow(&mut world, 7, 1000);
         let mut received = Vec::new();
         while received.len() < 500 {
             let messages = client.messages(&mut world);
-            assert!((1..=32).contains(&messages.len()), "{}", messages.len());
+            assert!((1..24).contains(&messages.len()), "{}", messages.len());
             received.extend(entries(&messages));
             client.ack_all(&mut world, 7, &messages);
         }
         assert_eq!(received, Vec::from_iter(0..500));
+    }
+}
+
+#[test]
+fn a_chunked_message_is_completed_while_deliveries_crowd_the_headroom() {
+    for kind in [SubType::Shared, SubType::KeyShared] {
+        let (mut world, topic, mut client, _) = backlog(60, |n| MessageMetadata {
+            partition_key: Some("key".into()),
+            uuid: Some("large".into()),
+            chunk_id: Some(n as i32),
+            num_chunks_from_msg: Some(60),
+            total_chunk_msg_size: Some(60),
+            ..plain(n)
+        });
+        client.join(&mut world, &topic, kind, 7, "a");
+        let _of_others = crowd(&mut world);
+        assert_eq!(client.receive(&mut world, 7, 100).len(), 60);
     }
 }
 

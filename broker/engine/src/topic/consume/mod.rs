@@ -165,7 +165,7 @@ impl Topic {
         cx.clients
             .insert(client, self.key, Role::Consumer(key, consumer));
         cx.clients.pumps += usize::from(open.is_pump);
-        if self.subs[key].selection.is_some() || self.subs[key].dispatcher.tracks_pending() {
+        if self.subs[key].selection.is_some() {
             self.charge_subscription(cx, key);
         }
         self.configure_subscription(cx, key);
