@@ -117,24 +117,12 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
         let fence = journal::close(node)
             .await
             .map_err(|error| error.to_string())?;
-        let stored = node.replica.borrow().journals.get(&me).cloned();
-        let revision = stored
-            .filter(|(journal, _)| !journal.taken)
-            .map_or(0, |(_, revision)| revision);
-        let (check, delete) = (
-            Check::Revision(key(JOURNALS, me), revision),
-            Op::Delete(key(JOURNALS, me)),
-        );
-        let outcome = node
-            .etcd
-            .commit(&[check], &[delete])
-            .await
-            .map_err(|error| error.to_string())?;
+        let is_deleted = delete_journal_record(node).await?;
         node.etcd
             .revoke(node.lease.id.get())
             .await
             .map_err(|error| error.to_string())?;
-        if outcome.is_some() && revision > 0 && !node.replica.borrow().has_points() {
+        if is_deleted && !node.replica.borrow().has_points() {
             let mut objects = reader::list(&node.bucket, me, 0)
                 .await
                 .map_err(|error| error.to_string())?;
@@ -154,4 +142,23 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
         tracing::warn!("no last restore point is stored, so a restore needs the journals: {error}");
     }
     Ok(())
+}
+
+/// False if another broker has taken the journal over. The last round may still be changing the record.
+async fn delete_journal_record<H: Host>(node: &Node<H>) -> Result<bool, String> {
+    let me = node.me.get();
+    loop {
+        let seen = node.replica.borrow().revision;
+        let stored = node.replica.borrow().journals.get(&me).cloned();
+        let Some((_, revision)) = stored.filter(|(journal, _)| !journal.taken) else {
+            return Ok(false);
+        };
+        let check = Check::Revision(key(JOURNALS, me), revision);
+        let delete = Op::Delete(key(JOURNALS, me));
+        match node.etcd.commit(&[check], &[delete]).await {
+            Ok(Some(_)) => return Ok(true),
+            outcome @ Ok(None) => node.settle(seen, &outcome).await,
+            Err(error) => return Err(error.to_string()),
+        }
+    }
 }

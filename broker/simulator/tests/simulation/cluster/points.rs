@@ -12,7 +12,7 @@ use vela_cluster::format::{File, journal_name};
 use vela_cluster::points::{Counter, Hold, Key, Point, Schedule, choose};
 use vela_log::sorted::complete;
 use vela_simulator::cluster::{Cluster, Planted};
-use vela_simulator::rng::seeds;
+use vela_simulator::rng::{seeds, seeds_with_fresh};
 
 use super::clients::Topic;
 use super::{MINUTE, Run, admins, config};
@@ -144,7 +144,7 @@ fn an_idle_cluster_keeps_two_points_and_writes_nothing() {
 
 #[test]
 fn a_point_precedes_the_first_client_and_follows_the_last_broker() {
-    for seed in seeds(3) {
+    for seed in seeds_with_fresh(3, &[11_278_001_485_920], 0) {
         let (cluster, is_calm) = (Cluster::new(seed, config(seed, Planted::None)), true);
         let run = Run { cluster, is_calm };
         let cluster = &run.cluster;
