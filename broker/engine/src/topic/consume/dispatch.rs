@@ -96,6 +96,16 @@ impl Topic {
             let all = self.subs.values_mut(roles::any);
             return all.for_each(non_persistent::end_pass);
         }
+        self.dispatch_stored(cx, which);
+    }
+
+    /// Gives each of these subscriptions of a persistent topic one pass.
+    #[inline(always)]
+    fn dispatch_stored(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        which: impl Fn(SubscriptionKey) -> bool,
+    ) {
         let (rule, now) = (self.delay_rule(cx), cx.now);
         let [mut again, mut trims, mut releases, mut selects] = [false; 4];
         let readable = self.readable();
