@@ -34,12 +34,16 @@ fn target() -> World {
     world
 }
 
-fn offer(world: &mut World, name: &str) -> Client {
-    let client = Client::connect(world, 0);
+fn offering(name: &str) -> proto::BaseCommand {
     let mut command = say::producer(TOPIC, 1, 1, Some(name));
     let (key, value) = (STAMPS_OFFERED.into(), "1".into());
     command.producer.as_mut().unwrap().metadata = vec![proto::KeyValue { key, value }];
-    client.say(world, &command);
+    command
+}
+
+fn offer(world: &mut World, name: &str) -> Client {
+    let client = Client::connect(world, 0);
+    client.say(world, &offering(name));
     client
 }
 
@@ -264,4 +268,17 @@ fn an_entry_before_all_remembered_runs_is_dropped_with_a_lapse() {
     }
     assert!(is_stored(&mut world, "2:0", stamp(1, 99)), "a copy");
     assert!(is_stored(&mut world, "1:0", stamp(2, 1)), "a new topic");
+}
+
+#[test]
+fn the_schema_that_a_replicator_repeats_in_its_opening_is_not_stored() {
+    let (mut world, mut command) = (target(), offering(NAME));
+    command.producer.as_mut().unwrap().schema = Some(proto::Schema {
+        r#type: proto::schema::Type::String as i32,
+        ..Default::default()
+    });
+    let mut client = Client::connect(&mut world, 0);
+    client.say(&mut world, &command);
+    let version = client.producer_success(&mut world).schema_version;
+    assert!(version.unwrap_or_default().is_empty());
 }
