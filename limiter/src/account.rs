@@ -167,13 +167,14 @@ impl Account {
         self.0.used.get()
     }
 
-    /// What is used or [promised](Promise).
+    /// Bytes in use, plus those that a [`Promise`] reserves for later growth.
     #[must_use]
     pub fn committed(&self) -> u64 {
         self.used() + self.0.promised.get()
     }
 
-    /// What is committed, and the room for a copy of all stored state. The levels go by this.
+    /// Bytes in use, bytes reserved for later growth, and room for a checkpoint's copy of all stored state.
+    /// Admission and the memory [`Level`] depend on this sum.
     #[must_use]
     pub fn needed(&self) -> u64 {
         let copied = self.held(Kind::Checkpoints);

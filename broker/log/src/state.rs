@@ -130,7 +130,7 @@ pub struct TopicState {
     pub ledgers: Ledgers,
     /// The topic's durable cursors.
     ///
-    /// They are boxed because the smallest tree has room for eleven.
+    /// They are boxed because a `BTreeMap` node allocates eleven values, even for one cursor.
     pub cursors: BTreeMap<CursorId, Box<CursorState>>,
     /// The number the next cursor gets.
     pub next_cursor: CursorId,

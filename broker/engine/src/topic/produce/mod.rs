@@ -66,7 +66,7 @@ pub(super) struct Producer {
 /// What the schema registry has to decide about a producer, if anything.
 fn schema_query(cx: &Context, open: &mut OpenProducer) -> Option<SchemaQuery> {
     match std::mem::replace(&mut open.schema, OpenSchema::Absent) {
-        // A Vela only repeats the schema that it has just read here, for Pulsar's sake. That may be deleted by now.
+        // Vela's replicator sends the target's own schema, which only Pulsar needs. Storing it could undo a deletion.
         OpenSchema::Given(_) if open.has_stamps() => None,
         OpenSchema::Given(schema) if open.replicator.is_some() => {
             Some(SchemaQuery::Replicate(schema))
