@@ -29,7 +29,7 @@ mod witness;
 
 pub use vela_objects::LEDGER_MARGIN;
 pub use vela_objects::{
-    Bucket, Client, Clock, Error, PointId, ReadAhead, Requests, Slots, Status, object,
+    Bucket, Client, Clock, Error, PointId, ReadAhead, Requests, Slots, Status, WHOLE_MAX, object,
 };
 
 pub use self::backup::{Backup, Config, End, Snapshot, Source};

@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
 use crate::format::{self, Run};
-use crate::object::{self, Chunk, DATA, OBJECT_BYTES, ObjectId};
+use crate::object::{self, Chunk, DATA, FRAME_BYTES, OBJECT_BYTES, ObjectId, stored_len};
 use crate::{Bucket, Error};
 
 /// The pauses between the attempts at a request, milliseconds.
@@ -210,8 +210,20 @@ impl<B: Bucket> Client<B> {
     /// # Errors
     /// Those of the requests.
     pub async fn get_sealed<M: Message + Default>(&self, name: &str) -> Result<M, Error> {
-        self.retry(async || format::unseal(name, &self.get(name, None).await?))
+        self.retry(async || format::unseal(name, &self.sealed_bytes(name).await?))
             .await
+    }
+
+    /// An object above [`crate::WHOLE_MAX`] needs a range. Its length is taken from its verified first frame.
+    async fn sealed_bytes(&self, name: &str) -> Result<Bytes, Error> {
+        match self.get(name, None).await {
+            Err(Error::Damaged(_)) => {}
+            small => return small,
+        }
+        let first_frame = self.get(name, Some(0..stored_len(FRAME_BYTES))).await?;
+        let len = format::sealed_len(name, &first_frame)?;
+        // The first frame is read again, so that all frames come from one version of the object.
+        self.get(name, Some(0..len)).await
     }
 
     /// All restore points, oldest first.

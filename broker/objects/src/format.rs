@@ -57,6 +57,18 @@ pub fn unseal<M: Message + Default>(name: &str, stored: &[u8]) -> Result<M, Erro
     parse(name, object::decode(name, 0, stored)?)
 }
 
+/// The length of the bytes from [`seal`] that begin with this frame.
+pub(crate) fn sealed_len(name: &str, first_frame: &[u8]) -> Result<u64, Error> {
+    let len = prost::decode_length_delimiter(object::decode(name, 0, first_frame)?);
+    match len {
+        Ok(len) if u32::try_from(len).is_ok() => {
+            let content = prost::length_delimiter_len(len) + len;
+            Ok(object::stored_len(content as u64))
+        }
+        _ => Err(Error::Damaged(name.to_owned())),
+    }
+}
+
 pub(crate) fn parse<M: Message + Default>(name: &str, content: Bytes) -> Result<M, Error> {
     M::decode_length_delimited(content).map_err(|_| Error::Damaged(name.to_owned()))
 }

@@ -23,6 +23,8 @@ pub use self::status::{DatabaseStatus, Requests, Status};
 
 /// Ledger ids that a restore leaves out: a broker may have used some after it last reached the bucket.
 pub const LEDGER_MARGIN: u64 = 1 << 26;
+/// The most bytes that a read without a range returns, so that a foreign object cannot exhaust the memory.
+pub const WHOLE_MAX: u64 = 64 << 10;
 
 /// Why a request or a procedure failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -113,6 +115,7 @@ pub trait Bucket: Clock {
     }
 
     /// An object, or a range of it. `Absent` may come from a proxy whose store is away: see [`Client::get`].
+    /// Without a range, an object above [`WHOLE_MAX`] may be reported as `Damaged`.
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error>;
 
     /// The first objects from the name `first` to `last`, in order, until they have about `bytes_max`. A store that has

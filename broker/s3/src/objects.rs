@@ -11,7 +11,7 @@ use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, PutMode, PutPayload, PutResult};
 use url::Url;
 use vela_config::Settings;
-use vela_objects::{Bucket, Clock, Error, Requests, Status};
+use vela_objects::{Bucket, Clock, Error, Requests, Status, WHOLE_MAX};
 
 use crate::amazon::is_directory_bucket;
 use crate::blocking;
@@ -25,8 +25,6 @@ const SECONDS_PER_MIB: u64 = 8;
 const UNSEEN_MAX: u64 = 16 << 20;
 /// The silence of a store that works through many names: for a deletion, and for a list after one has been given up.
 const BUSY_SECONDS: u64 = 60;
-/// Bytes of an object that is read without a range: a writer or a restore point.
-const WHOLE_MAX: u64 = 64 << 10;
 /// Names in a page of a list, in S3 and Google Cloud Storage.
 const PAGE_NAMES: u64 = 1000;
 /// Characters of an error that are kept: a server may answer with a whole page.

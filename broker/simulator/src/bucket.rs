@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use vela_bucket::{Bucket, Clock, Error};
+use vela_bucket::{Bucket, Clock, Error, WHOLE_MAX};
 
 use crate::rng::Rng;
 
@@ -122,6 +122,16 @@ impl Store {
         let (start, len) = (range.start as usize, object.len());
         assert!(start < len, "{range:?} is beyond the {len} bytes of {name}");
         Ok(object.slice(start..len.min(range.end as usize)))
+    }
+
+    /// Reads an object for a request, with the size limit of the real client.
+    pub(crate) fn answer_get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+        let is_whole = range.is_none();
+        let bytes = self.get(name, range)?;
+        match is_whole && bytes.len() as u64 > WHOLE_MAX {
+            true => Err(Error::Damaged(name.into())),
+            false => Ok(bytes),
+        }
     }
 
     /// Carries out the next event up to `until`. If there is none, the time becomes `until`, and this returns false.
@@ -289,7 +299,7 @@ impl Bucket for Link {
         let is_misrouted = !self.is_direct && self.store.is_misrouted();
         let get = move |store: &Store| match is_misrouted {
             true => Err(Error::Absent(name)),
-            false => store.get(&name, range),
+            false => store.answer_get(&name, range),
         };
         let (bytes, one_in) = (self.request(get).await?, self.store.fault_one_in.get());
         if self.is_direct || one_in == 0 || self.store.below(4 * one_in) > 0 {

@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 
 use object_store::aws::AmazonS3Builder;
+use object_store::memory::InMemory;
 use vela_objects::Client;
 
 use super::*;
@@ -82,6 +83,19 @@ async fn a_404_means_absent_only_if_a_list_agrees() {
         assert_eq!(matches!(error, Error::Absent(_)), is_absent, "{error}");
         let (_, line, _) = seen.lock().unwrap().pop().unwrap();
         assert!(line.contains("start-after=data%2F1"), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn a_sealed_message_of_any_size_is_read_back() {
+    let (store, url) = (Box::new(InMemory::new()), "s3://b".parse().unwrap());
+    let report = Report::new(Status::default());
+    let client = Client(Objects::new(store, Connector::default(), url, report));
+    for len in (WHOLE_MAX - 16..WHOLE_MAX + 2).chain([0, 40 * WHOLE_MAX]) {
+        let message = Vec::from_iter((0..len).map(|n| (n % 251) as u8));
+        client.put_sealed("a/b", &message, false).await.unwrap();
+        let read: Vec<u8> = client.get_sealed("a/b").await.unwrap();
+        assert!(read == message, "{len} bytes");
     }
 }
 

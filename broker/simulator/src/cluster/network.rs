@@ -54,7 +54,7 @@ impl Servers {
 
     fn get_altered(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
         let Some(altered) = self.books.borrow().altered.get(name).cloned() else {
-            return self.store.get(name, range);
+            return self.store.answer_get(name, range);
         };
         self.count("reads of altered objects");
         let bytes = altered.ok_or_else(|| Error::Absent(name.to_owned()))?;
