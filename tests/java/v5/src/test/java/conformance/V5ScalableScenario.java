@@ -61,7 +61,8 @@ abstract class V5ScalableScenario extends V5Scenario {
     }
 
     void consume(StreamConsumer<String> consumer, V5Deliveries deliveries) {
-        keep(deliveries.takeFrom(consumer::receive, consumer::acknowledgeCumulative));
+        V5Stream stream = new V5Stream(consumer);
+        keep(deliveries.takeFrom(stream::receive, stream::acknowledge));
     }
 
     void consume(CheckpointConsumer<String> consumer, V5Deliveries deliveries) {
