@@ -10,7 +10,8 @@ import org.apache.pulsar.client.api.v5.StreamConsumer;
  * A stream consumer that repeats its last acknowledgment while idle, as docs/scalable-topics.md advises.
  *
  * <p>The client can deliver a segment's messages before that segment is in its table of consumers, and drops their acknowledgments.
- * It ignores the repeat of one that it has sent, so this hides no acknowledgment that the broker has lost.
+ * It ignores the repeat of one that it has sent, until the segment is opened or delivered anew. So the broker must still renew a
+ * sealed segment whose acknowledgment was lost.
  */
 final class V5Stream {
     private static final Duration IDLE = Duration.ofSeconds(2);
