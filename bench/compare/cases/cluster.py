@@ -179,7 +179,7 @@ class OfCluster(Loads):
         messages = round(20_000_000 * self.args.scale)
         empty, full = self.seconds_of_take_over(0), self.seconds_of_take_over(messages)
         self.row(f"a take-over with {messages:,} messages kept", "as quick as with none, within 2 s",
-                 f"{full:.2f} s against {empty:.2f} s, each with the lease", full <= empty + 2)
+                 f"{full:.2f} s against {empty:.2f} s", full <= empty + 2)
 
     def restore(self) -> None:
         messages = round(20_000_000 * self.args.scale)
