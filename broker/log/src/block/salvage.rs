@@ -137,12 +137,14 @@ fn piece(block: &Bytes, at: usize, next: usize, condition: Condition) -> Piece {
     }
 }
 
-/// The bytes from `at` to `next` as one record, if nothing but its length field and one more byte is wrong.
+/// The bytes from `at` to `next` as one record, if nothing but its length field, or else one byte, is wrong.
 fn mend(block: &Bytes, at: usize, next: usize, salt: u32) -> Option<Piece> {
     let mut body = block.get(at + FRAME_LEN..next)?.to_vec();
     let crc = crc32c::crc32c_append(salt, &(body.len() as u32).to_le_bytes());
     let crc = crc32c::crc32c_append(crc, &body);
     let condition = match correct(&mut body, crc, u32_at(block, at + 4))? {
+        // A wiped stretch of several records can pass for one record with one wrong byte, which would hide their loss.
+        true if u32_at(block, at) as usize != body.len() => return None,
         true => Condition::Corrected,
         false => Condition::Intact,
     };
@@ -203,6 +205,19 @@ mod tests {
                 assert_eq!(corrected, in_body, "{at} {error}");
             }
         }
+    }
+
+    #[test]
+    fn wiped_records_that_pass_for_one_wrong_byte_are_damaged() {
+        let (block, _) = block();
+        let (mut raw, at) = (block.bytes().to_vec(), HEADER_LEN + 32);
+        raw[at + FRAME_LEN..at + 96].fill(0);
+        // The checksum that the first of the three has by chance.
+        let crc = crc32c::crc32c_append(block.header().salt, &88_u32.to_le_bytes());
+        let crc = crc32c::crc32c_append(crc, &raw[at + FRAME_LEN..at + 96]);
+        put_at(&mut raw, at + 4, &crc.to_le_bytes());
+        raw[at + 50] ^= 0x5a;
+        assert_eq!(salvaged(&block, raw)[1].condition, Condition::Damaged);
     }
 
     #[test]
