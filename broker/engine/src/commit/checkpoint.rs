@@ -9,7 +9,7 @@ use std::ops::Deref;
 use bytes::Bytes;
 
 use vela_base::invariant::invariant;
-use vela_limiter::Charge;
+use vela_limiter::{Account, Charge, Promise};
 use vela_log::checkpoint::Encoder;
 use vela_log::idle::{IdleTopic, IdleTopics, Snapshot, TopicIds};
 use vela_log::{ShardLog, TopicId, TopicState};
@@ -24,6 +24,8 @@ const VISIT_BYTES: usize = 128;
 const UNPACK_BYTES: usize = 1024;
 /// Bytes of a small topic in a checkpoint, about.
 const TOPIC_BYTES: u64 = 320;
+/// Room is reserved in steps of so many bytes, since all cores share the account.
+const ROOM_STEP: u64 = 16 << 10;
 
 /// The state of a topic. It can be read freely, and changed only by way of the checkpoint that may still need it.
 #[derive(Debug)]
@@ -134,6 +136,8 @@ pub(crate) struct Checkpoint {
     pub(super) last_len: u64,
     /// For the bytes of the one under way.
     pub(super) charge: Charge,
+    /// See [`Self::reserve`].
+    room: Promise,
     /// Bytes that the log had sealed when the last checkpoint was cut.
     pub(super) cut_at: u64,
     /// A checkpoint is due at once, because files are deleted only after one: after a start, and after sorts and merges.
@@ -175,6 +179,14 @@ impl Checkpoint {
         }
     }
 
+    /// Reserves the bytes by which packed topics grow in a checkpoint, unless the one under way is charged for them. The
+    /// account itself keeps room only for a copy of their packed size.
+    pub(super) fn reserve(&mut self, idle: &IdleTopics, account: &Account) {
+        let covered = self.charge.bytes().max(idle.state_bytes() as u64);
+        let growth = (idle.checkpoint_bytes() as u64).saturating_sub(covered);
+        self.room.set(account, growth - growth % ROOM_STEP);
+    }
+
     /// Begins a checkpoint of so many `topics` and the `idle` ones as of block `seq`. It replaces one that is being encoded.
     pub(super) fn begin(
         &mut self,
@@ -186,9 +198,8 @@ impl Checkpoint {
         now_ms: u64,
     ) {
         // Growing would copy all of it in one turn.
-        let topics = topics + idle.packed();
-        let packed = idle.packed() as u64 * idle.bytes_per_packed();
-        let expected = self.last_len.max(topics as u64 * TOPIC_BYTES).max(packed);
+        let estimate = topics as u64 * TOPIC_BYTES + idle.checkpoint_bytes() as u64;
+        let expected = self.last_len.max(estimate);
         let capacity = usize::try_from(expected + expected / 2).unwrap_or(0);
         self.charge.set(expected);
         self.cuts += 1;
@@ -196,7 +207,7 @@ impl Checkpoint {
         self.stage = Stage::Encoding(Box::new(Encoding {
             encoder: Encoder::with_format(log.format(), seq, next_topic, log.tables(), capacity),
             next_topic,
-            missing: topics as i64,
+            missing: (topics + idle.packed()) as i64,
             from: 0,
             idle: idle.snapshot(),
             packed: idle.packed_ids(),

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use vela_base::invariant::{broken, subtract};
+use vela_limiter::Account;
 use vela_log::catalog::{Load, Loaded};
 use vela_log::idle::parts::{PART_BYTES, part_at};
 use vela_log::idle::{IdleTopic, IdleTopics, TopicIds};
@@ -55,6 +56,11 @@ impl CommitLog {
 
     pub(crate) fn take_idle(&mut self) -> IdleTopics {
         std::mem::take(&mut self.idle.topics)
+    }
+
+    /// Keeps room for a checkpoint of the packed topics. It follows a change of either.
+    pub(crate) fn reserve_checkpoint(&mut self, account: &Account) {
+        self.checkpoint.reserve(&self.idle.topics, account);
     }
 
     /// Stops the shard after a bug that could let it take entries for dead.

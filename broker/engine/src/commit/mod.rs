@@ -283,6 +283,7 @@ impl CommitLog {
     pub(crate) fn charge_to(&mut self, account: &Account) {
         self.checkpoint.charge = account.charge(Kind::Checkpoints, Owner::BROKER, 0);
         self.index.charge = account.charge(Kind::Index, Owner::BROKER, self.index.bytes());
+        self.reserve_checkpoint(account);
     }
 
     /// Appends a record. If the log refuses it, that is a bug and stops the shard, so that no later response reports it

@@ -4,7 +4,7 @@ use vela_base::invariant::subtract;
 use vela_limiter::Reason;
 use vela_log::sorted::Done;
 use vela_log::wal::{OffloadState, WalError};
-use vela_log::{Position, TopicId};
+use vela_log::{Feature, Position, TopicId};
 
 use super::damage::Place;
 use super::storage::first_id;
@@ -16,6 +16,9 @@ use crate::topic::lifetime::{offload, retention};
 const STEP_EXTENTS: usize = 16_384;
 /// What a step gets when others have used that up.
 const STEP_EXTENTS_MIN: usize = 2048;
+/// A step takes [`STEP_EXTENTS`] once for each so many packed topics, up to [`HASTE_MAX`] times.
+const HASTE_TOPICS: usize = 4096;
+const HASTE_MAX: usize = 8;
 /// What a topic costs beside its extents.
 const TOPIC_EXTENTS: usize = 96;
 /// What each of its subscriptions costs, and as much again if it is packed.
@@ -116,7 +119,7 @@ impl Shard {
                 self.verify_purge(cx);
                 self.merger.take_outcomes(&mut self.commits, cx.engine, now);
             }
-            let granted = STEP_EXTENTS
+            let granted = (STEP_EXTENTS * self.haste())
                 .saturating_sub(cx.common.merge_work)
                 .max(STEP_EXTENTS_MIN);
             let mut budget = granted;
@@ -134,7 +137,17 @@ impl Shard {
         }
         self.merger
             .end_step(&mut self.commits, &cx.engine.settings, cx.now);
+        self.commits.reserve_checkpoint(&cx.engine.account);
         self.release_sessions(cx);
+    }
+
+    /// The factor of a step's budget. A survey goes over the packed topics and leads to one catalog at most: at a fixed
+    /// pace, the more of them waited, the slower they would be stored.
+    fn haste(&self) -> usize {
+        if !self.commits.log.format().allows(Feature::Catalogs) {
+            return 1;
+        }
+        (self.commits.idle().packed() / HASTE_TOPICS).clamp(1, HASTE_MAX)
     }
 
     /// Throws away a merge that has removed entries which may be needed by now.

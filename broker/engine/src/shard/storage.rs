@@ -179,6 +179,7 @@ impl Shard {
         }
         let packed = self.commits.take_newly_packed();
         self.merger.note_packed(packed, &cx.engine.settings, cx.now);
+        self.commits.reserve_checkpoint(&cx.engine.account);
     }
 
     /// The log wants a checkpoint.
@@ -416,6 +417,7 @@ impl Shard {
             .div_ceil(encoding.max(1));
         let budget = self.commits.checkpoint.begin_part(rate * haste, cx.now.ms);
         self.encode_checkpoint(cx, budget);
+        self.commits.reserve_checkpoint(&cx.engine.account);
     }
 
     /// Makes a whole checkpoint, if the log is quiet: the last act of a clean stop.
@@ -481,6 +483,7 @@ impl Shard {
         self.commits
             .checkpoint
             .end(Some(cx.engine.settings.checkpoint_interval_bytes / 4));
+        self.commits.reserve_checkpoint(&cx.engine.account);
     }
 
     /// The room on the disk for the log has changed.

@@ -35,6 +35,7 @@ struct Sums {
     state_bytes: usize,
     storable_bytes: usize,
     packed_name_bytes: usize,
+    checkpoint_bytes: usize,
     subscriptions: usize,
     extents: usize,
     sorted_bytes: usize,
@@ -48,6 +49,7 @@ impl Sums {
         self.state_bytes = by(self.state_bytes, topic.packed_bytes().unwrap_or(0));
         let name = topic.packed().map_or(0, |_| topic.name().len());
         self.packed_name_bytes = by(self.packed_name_bytes, name);
+        self.checkpoint_bytes = by(self.checkpoint_bytes, topic.checkpoint_bytes());
         if facts.extents == 0 {
             self.storable_bytes = by(self.storable_bytes, topic.state_bytes());
         }
@@ -147,7 +149,7 @@ impl IdleTopics {
     }
 
     /// The memory of a packed topic, on average.
-    pub fn bytes_per_packed(&self) -> u64 {
+    fn bytes_per_packed(&self) -> u64 {
         let record = self.sums.record_bytes / self.len().max(1);
         (record + self.sums.state_bytes / self.packed().max(1)) as u64
     }
@@ -155,6 +157,11 @@ impl IdleTopics {
     /// The part of [`Self::memory`] that a checkpoint copies: the states and the names of packed topics.
     pub fn state_bytes(&self) -> usize {
         self.sums.state_bytes + self.sums.packed_name_bytes
+    }
+
+    /// Bytes of that copy, which is about twice as large.
+    pub fn checkpoint_bytes(&self) -> usize {
+        self.sums.checkpoint_bytes
     }
 
     /// The number of their durable subscriptions.

@@ -28,6 +28,17 @@ proptest! {
     }
 
     #[test]
+    fn a_packed_topic_knows_its_bytes_in_a_checkpoint(ops in shard_ops(80)) {
+        let shard = run(&ops).state;
+        let len = |topic: Option<&TopicState>| checkpoint::encode_as(Format::NEWEST, u64::MAX, shard.next_topic, &shard.tables, topic).len();
+        for state in shard.topics.values() {
+            // A packed state without redelivery counts lacks their empty lists.
+            let lists = usize::from(state.packed_version() < checkpoint::VERSION) * 4 * state.cursors.len();
+            prop_assert_eq!(IdleTopic::of(state, 0).checkpoint_bytes() + lists, len(Some(state)) - len(None));
+        }
+    }
+
+    #[test]
     fn a_start_that_packs_finds_the_same_state(ops in shard_ops(80), keep in 0..2usize, format in 0..3usize) {
         let run = run(&ops);
         let checkpoint = run.checkpoints.first().map(|(_, bytes)| {

@@ -30,6 +30,8 @@ const STATE_MAX: usize = 256 << 10;
 /// What a record takes of memory beside its name and state, with its allocation and both indexes, about.
 const RECORD_BYTES: usize = 120;
 const NAME_AT: usize = 6;
+/// What a checkpoint has before a topic's name: a mark, the id and the length.
+const CHECKPOINT_KEY_BYTES: usize = 9;
 
 /// What the log needs to know of an idle topic.
 pub(crate) struct Facts {
@@ -254,6 +256,17 @@ impl IdleTopic {
         self.packed_bytes().map_or(0, |it| it + self.name().len())
     }
 
+    /// Its bytes in a checkpoint, which has all zeros of a state; 0 if it is stored. For a large topic, an estimate.
+    pub(super) fn checkpoint_bytes(&self) -> usize {
+        let Some((_version, squeezed)) = self.packed().and_then(<[u8]>::split_first) else {
+            return 0;
+        };
+        match self.shares_state() {
+            true => CHECKPOINT_KEY_BYTES + self.state_bytes(),
+            false => CHECKPOINT_KEY_BYTES + self.name().len() + plain_len(squeezed),
+        }
+    }
+
     /// A copy of its state; `None` if it is stored.
     pub fn state(&self) -> Option<TopicState> {
         if let Some(state) = self.0.large() {
@@ -371,6 +384,15 @@ fn squeeze(plain: &[u8], out: &mut Vec<u8>) {
         }
         in_run = *byte == 0;
     }
+}
+
+/// The length of what [`squeeze`] was given. No run is empty, so each zero begins one.
+fn plain_len(squeezed: &[u8]) -> usize {
+    let pairs = squeezed.iter().zip(squeezed.iter().skip(1));
+    let runs = pairs.filter(|(byte, _)| **byte == 0);
+    runs.fold(squeezed.len(), |len, (_, zeros)| {
+        (len + usize::from(*zeros)).saturating_sub(2)
+    })
 }
 
 fn numbers<const N: usize>(bytes: &mut &[u8]) -> [u64; N] {

@@ -1,5 +1,6 @@
 //! Topics without clients leave memory. Clients, lists and policies find them as if they had stayed.
 
+mod floods;
 mod policies;
 mod weights;
 
