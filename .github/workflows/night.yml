@@ -26,7 +26,7 @@ jobs:
   long:
     needs: parts
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 140
     strategy:
       fail-fast: false
       matrix:

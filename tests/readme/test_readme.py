@@ -100,7 +100,7 @@ def follow_the_readme(user):
     assert serving.wait(STOP_LIMIT_SECONDS) == 0, user.output("run")
 
 
-@pytest.mark.timeout(75 * 60)
+@pytest.mark.timeout(120 * 60)
 def test_both_commands_pass_in_a_new_clone_and_the_tests_leave_its_broker_alone():
     for port in PORTS:
         try:

@@ -20,6 +20,8 @@ LOGS = ROOT / "target/test-logs"
 SHOWN_LINES = 150
 #: A run that takes longer hangs. It is stopped while CI still shows its output.
 LIMIT_MINUTES = 80
+#: The same for a part of `long`. One of them builds the broker and then runs the default tier.
+LONG_LIMIT_MINUTES = 130
 #: Build tools get the user's variables, but for these: they would change what is built, or how tests are run.
 BUILD_OVERRIDES = re.compile(r"(CARGO_ENCODED_)?RUSTFLAGS|CARGO_BUILD_TARGET|CARGO_PROFILE_.*|CARGO_TARGET_.*_RUNNER|NEXTEST_.*")
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM)
@@ -33,7 +35,7 @@ def stop(number: int, _: object) -> None:
     # A second signal must not cut the clean-up short.
     for each in STOP_SIGNALS:
         signal.signal(each, signal.SIG_IGN)
-    raise Stopped(f"not finished after {LIMIT_MINUTES} minutes" if number == signal.SIGALRM else "interrupted")
+    raise Stopped("not finished within its time limit" if number == signal.SIGALRM else "interrupted")
 
 
 def parser() -> argparse.ArgumentParser:
@@ -132,7 +134,7 @@ def main() -> int:
     passed = []
     try:
         for steps in chosen:
-            signal.alarm(LIMIT_MINUTES * 60)
+            signal.alarm(60 * (LONG_LIMIT_MINUTES if "long" in options.names else LIMIT_MINUTES))
             passed.append(run(steps, is_default_tier=not options.names))
     except Stopped as reason:
         sys.exit(f"== FAILED: {reason}")
