@@ -105,6 +105,8 @@ def test_a_quiet_tenant_that_is_refused_fails_at_any_scale():
 @pytest.mark.parametrize(("held", "holds"), [
     ({"cache": 8}, True), ({"cache": 20}, False), ({"cache": 10, "topics": 10}, False),
     ({"deliveries": 40}, True), ({"deliveries": 40, "use": Use(scheduled_bytes=50 * MIB)}, False),
+    ({"deliveries": 40, "use": Use(scheduled_bytes=50 * MIB, selectors=4000)}, True),
+    ({"deliveries": 40, "use": Use(scheduled_bytes=50 * MIB, selectors=1000)}, False),
     ({"topics": 30, "use": Use(topics=8000, subscriptions=8000)}, True), ({"topics": 30}, False),
 ])
 def test_a_refusal_is_right_only_without_dispensable_memory(held, holds):

@@ -18,6 +18,8 @@ SEGMENT_MIB, LEDGER_MIB = 16, 2
 DISPENSABLE_PART = 1 / 8
 #: The least that a loaded topic and a subscription take, by broker/engine/src/cost.rs.
 TOPIC_BYTES, SUBSCRIPTION_BYTES = 2 * KIB, KIB
+#: What a subscription with the clients' selector is charged under `deliveries` before any message, at least.
+SELECTOR_BYTES = 9 * KIB
 WAITS = ("cluster_held_bytes", "cluster_journal_wait_seconds", "index_extents", "memory_throttles_total")
 SERIES = re.compile(r'^((?:vela|pulsar_broker)_\w+)(?<!_bucket)(?:\{\w+="([^"]*)".*\})? (\S+)$', re.MULTILINE)
 
@@ -52,6 +54,7 @@ class Use:
     topics: int = 0
     subscriptions: int = 0
     scheduled_bytes: int = 0
+    selectors: int = 0
 
 
 class Sample:
@@ -80,8 +83,9 @@ class Sample:
         used = self.series["vela_memory_used_bytes"]
         # Half as much again for their names.
         needed = 1.5 * (self._use.topics * TOPIC_BYTES + self._use.subscriptions * SUBSCRIPTION_BYTES)
+        deliveries = max(0, used["deliveries"] - self._use.selectors * SELECTOR_BYTES)
         return {"cache": self.series["vela_buffer_memory_bytes"]["cache"],
-                "scheduled messages": min(used["deliveries"], self._use.scheduled_bytes),
+                "scheduled messages": min(deliveries, self._use.scheduled_bytes),
                 "loaded idle topics": max(0, used["topics"] - needed)}
 
     @property
