@@ -10,7 +10,7 @@ import pytest
 from compare.case import MIB
 from compare.mixed import rules
 from compare.mixed.draw import FEATURES, LARGEST_MESSAGE, SIZES, Application, draw
-from compare.mixed.link import IDS, Commands, acknowledgment
+from compare.mixed.link import IDS, Commands, Link, acknowledgment
 from compare.mixed.rules import Life, Sample, Use
 from compare.options import ROOT
 from rawpulsar.frames import base_command, command_frame, frame
@@ -111,6 +111,14 @@ def test_a_quiet_tenant_that_is_refused_fails_at_any_scale():
 ])
 def test_a_refusal_is_right_only_without_dispensable_memory(held, holds):
     assert rules.refusals([[sample(0, **held), sample(5, **held)]], 5, 128).holds is holds
+
+
+def test_a_link_counts_only_the_consumers_that_were_accepted():
+    link = Link()
+    link.data_received(command_frame("CONNECTED", server_version="any") + command_frame("SUCCESS", request_id=0)
+                       + command_frame("ERROR", request_id=1, error="ServiceNotReady", message="short of memory")
+                       + command_frame("PRODUCER_SUCCESS", request_id=2, producer_name="p") + command_frame("SUCCESS", request_id=3))
+    assert link.consumers == 2
 
 
 def test_memory_that_is_held_only_before_or_after_a_refusal_does_not_count():

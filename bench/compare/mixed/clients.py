@@ -116,6 +116,11 @@ class Clients:
             link.close()
         self._links, self._consumers, self.topics_in_use = [], {}, 0
 
+    @property
+    def selectors(self) -> int:
+        """The consumers with a selector that a broker has accepted, and that are still connected."""
+        return sum(link.consumers for link in self._links if not link.ending) if self.application.selector else 0
+
     def require_progress(self, patience: float) -> None:
         self._require_consumers()
         if self.stage and time.monotonic() > self._moved_at + patience:

@@ -71,13 +71,13 @@ class Pace:
 
 
 class Link(asyncio.Protocol):
-    """`ending` says why it has ended. A wait then raises ConnectionError."""
+    """`ending` says why it has ended. A wait then raises ConnectionError. `consumers` counts the accepted SUBSCRIBEs."""
 
     transport: asyncio.Transport
 
     def __init__(self) -> None:
         self.on_arrivals: Callable[[Arrivals], None] = lambda _: None
-        self.ending, self.is_connected = "", False
+        self.ending, self.is_connected, self.consumers = "", False, 0
         self._commands, self._changed, self._reading = Commands(), asyncio.Event(), Pace()
         self._is_writable, self._is_within_frame, self._owes_pong = True, False, False
         self._answers: dict[int, str] = {}
@@ -106,6 +106,7 @@ class Link(asyncio.Protocol):
                 arrivals.setdefault(found[1], []).append(found[2])
             elif command[1] in (SUCCESS, PRODUCER_SUCCESS) and (found := FIRST_FIELD.match(command)):
                 self._answers[wire.read_varint(command, found.end())[0]] = ""
+                self.consumers += command[1] == SUCCESS
             else:
                 self._handle(Frame(frame(command)[4:]))
         if arrivals:

@@ -151,7 +151,7 @@ class Trial:
         return Use(sum(count for count, _ in used),
                    sum(count * (it.subscriptions + it.absent + it.readers + it.idle_readers) for count, it in used),
                    sum(it.published_bytes * it.subscriptions for _, it in used if it.delay_seconds),
-                   sum(count * (it.subscriptions + it.readers + it.idle_readers) for count, it in used if it.selector))
+                   sum(each.selectors for each in self._clients))
 
     def _activity(self) -> str:
         busy = dict.fromkeys(f"{each.application.name} {each.stage}" for each in self._clients if each.stage)
