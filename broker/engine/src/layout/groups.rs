@@ -185,11 +185,11 @@ impl Groups {
     /// Rebalances the changed groups at the end of a turn, and notifies the members whose share has changed.
     pub(crate) fn share_out(&mut self, cx: &mut Context, now: Now) {
         for name in std::mem::take(&mut self.changed) {
-            let has_sealed = self.share_out_group(cx, &name, false);
-            self.renewals.restart(name, has_sealed, now.ms);
+            let oldest_sealed = self.share_out_group(cx, &name);
+            self.renewals.reschedule(name, oldest_sealed, now.ms);
         }
-        while let Some((name, withholds)) = self.renewals.pop_due(now.ms) {
-            self.share_out_group(cx, &name, withholds);
+        while let Some(name) = self.renewals.pop_due(now.ms) {
+            self.share_out_group(cx, &name);
         }
     }
 
@@ -198,31 +198,33 @@ impl Groups {
         self.renewals.next_deadline()
     }
 
-    /// Returns whether a stream consumer here has a sealed segment of its own, which it is not given if `withholds`.
-    fn share_out_group(&mut self, cx: &mut Context, name: &GroupName, withholds: bool) -> bool {
+    /// Returns the oldest sealed segment that a stream consumer here reads alone, even while a renewal withholds it.
+    fn share_out_group(&mut self, cx: &mut Context, name: &GroupName) -> Option<u64> {
         let Some(group) = self.groups.get_mut(name) else {
             broken!("{name:?} has changed and does not exist");
-            return false;
+            return None;
         };
         if group.is_empty() {
             self.groups.remove(name);
-            return false;
+            return None;
         }
         let others = self.others.get(name).map_or(&[][..], Vec::as_slice);
-        let (shares, mut has_sealed) = (shares(cx, name, group.len() + others.len()), false);
+        let shares = shares(cx, name, group.len() + others.len());
+        let (withholds, mut oldest_sealed) = (self.renewals.withholds(name), None);
         for (index, (member, membership)) in group.iter_mut().enumerate() {
             let index = index + others.partition_point(|other| other < member);
             match shares.get(index) {
                 Some(Share::Partitions(_)) if membership.is_scalable => membership.refuse(cx, name),
                 Some(share) => {
-                    let rest = share.without_sealed().filter(|_| !name.checkpoint);
-                    has_sealed |= rest.is_some();
+                    let (rest, oldest) =
+                        share.without_sealed().filter(|_| !name.checkpoint).unzip();
+                    oldest_sealed = oldest.into_iter().chain(oldest_sealed).min();
                     membership.update(cx, rest.as_ref().filter(|_| withholds).unwrap_or(share));
                 }
                 None => broken!("member {index} of {name:?} has no share"),
             }
         }
-        has_sealed
+        oldest_sealed
     }
 }
 

@@ -194,19 +194,18 @@ impl Share {
         partitions: None,
     });
 
-    /// The share without the sealed segments that the member reads alone; `None` if it has none.
-    fn without_sealed(&self) -> Option<Share> {
+    /// The share without the sealed segments that the member reads alone, and their lowest id; `None` if it has none.
+    fn without_sealed(&self) -> Option<(Share, u64)> {
         let Share::Segments(all) = self else {
             return None;
         };
         let is_active = |id| all.topic.segment(id).is_some_and(|it| it.is_active());
-        let kept = all
-            .parts
-            .iter()
-            .filter(|it| it.is_shared || is_active(it.id));
-        let (topic, parts) = (Arc::clone(&all.topic), Vec::from_iter(kept.cloned()));
-        (parts.len() < all.parts.len())
-            .then(|| Share::Segments(Arc::new(Segments { topic, parts })))
+        let is_kept = |it: &&Part| it.is_shared || is_active(it.id);
+        let sealed = all.parts.iter().filter(|it| !is_kept(it));
+        let oldest = sealed.map(|it| it.id).min()?;
+        let parts = all.parts.iter().filter(is_kept).cloned().collect();
+        let topic = Arc::clone(&all.topic);
+        Some((Share::Segments(Arc::new(Segments { topic, parts })), oldest))
     }
 
     /// Whether both shares name the same topics.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::GroupName;
 
-/// The time without a change of the group before the first renewal, milliseconds. It doubles with each.
+/// The time on one sealed segment before the first renewal, milliseconds. It doubles with each.
 const FIRST_PAUSE_MS: u64 = 10_000;
 const LONGEST_PAUSE_MS: u64 = 600_000;
 /// How long the segments are withheld. Without a gap the members would be sent only the newest share.
@@ -21,6 +21,8 @@ struct Renewal {
     at: u64,
     pause_ms: u64,
     is_withheld: bool,
+    /// The lowest id of the segments to withhold.
+    oldest_sealed: u64,
 }
 
 /// The groups that have sealed segments.
@@ -31,29 +33,40 @@ pub(super) struct Renewals {
 }
 
 impl Renewals {
-    /// A group has changed, and got its whole shares.
-    pub(super) fn restart(&mut self, group: GroupName, has_sealed: bool, now_ms: u64) {
-        if let Some((name, renewal)) = self.groups.remove_entry(&group) {
+    /// A group has been rebalanced. Only getting past its oldest sealed segment postpones the renewal: other
+    /// subscriptions, members and segments can keep changing while it is stuck there. A gap keeps its length.
+    pub(super) fn reschedule(&mut self, group: GroupName, oldest_sealed: Option<u64>, now_ms: u64) {
+        let before = self.groups.remove_entry(&group).map(|(name, renewal)| {
             self.deadlines.remove(&(renewal.at, name));
-        }
-        if has_sealed {
-            let name = Arc::new(group);
-            let renewal = Renewal {
-                at: now_ms + FIRST_PAUSE_MS,
-                pause_ms: FIRST_PAUSE_MS,
-                is_withheld: false,
-            };
-            self.deadlines.insert((renewal.at, Arc::clone(&name)));
-            self.groups.insert(name, renewal);
-        }
+            renewal
+        });
+        let Some(oldest_sealed) = oldest_sealed else {
+            return;
+        };
+        let kept = before.filter(|it| it.is_withheld || it.oldest_sealed == oldest_sealed);
+        let latest = now_ms + FIRST_PAUSE_MS;
+        let renewal = Renewal {
+            at: kept.as_ref().map_or(latest, |it| it.at.min(latest)),
+            pause_ms: FIRST_PAUSE_MS,
+            is_withheld: kept.is_some_and(|it| it.is_withheld),
+            oldest_sealed,
+        };
+        let name = Arc::new(group);
+        self.deadlines.insert((renewal.at, Arc::clone(&name)));
+        self.groups.insert(name, renewal);
+    }
+
+    /// Whether a group is in the gap without its sealed segments.
+    pub(super) fn withholds(&self, group: &GroupName) -> bool {
+        self.groups.get(group).is_some_and(|it| it.is_withheld)
     }
 
     pub(super) fn next_deadline(&self) -> Option<u64> {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// A group whose time has come, and whether its sealed segments are withheld from now on.
-    pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<(Arc<GroupName>, bool)> {
+    /// A group whose gap begins or ends now.
+    pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<Arc<GroupName>> {
         self.next_deadline().filter(|at| *at <= now_ms)?;
         let (_, name) = self.deadlines.pop_first()?;
         let renewal = self.groups.get_mut(&name)?;
@@ -65,6 +78,6 @@ impl Renewals {
             renewal.at = now_ms + renewal.pause_ms;
         }
         self.deadlines.insert((renewal.at, Arc::clone(&name)));
-        Some((name, renewal.is_withheld))
+        Some(name)
     }
 }

@@ -1,5 +1,7 @@
 //! Scalable topics in the engine: cursors from the metadata, marks of drained segments, buckets, and lists.
 
+mod renewals;
+
 use vela_engine::admin::{Answer, SegmentUsage, SubscriptionRequest, TopicRequest};
 use vela_engine::scalable::{Change, ScalableTopic};
 use vela_proto::command_subscribe::{InitialPosition, SubType};
@@ -206,27 +208,6 @@ fn a_group_gets_the_children_when_its_last_ack_is_committed_and_the_parent_again
     let (name, request) = ("s".to_owned(), SubscriptionRequest::ResetToTime(0));
     world.expect_done(PARENT, TopicRequest::Subscription { name, request });
     assert_eq!(assigned(&mut world, &mut member), [0]);
-}
-
-#[test]
-fn a_group_that_stands_still_on_a_sealed_segment_is_given_it_anew_ever_more_rarely() {
-    let mut world = unloading_world();
-    let mut member = Client::connect(&mut world, 0);
-    world.apply_metadata(RECORD, split_record());
-    member.say(&mut world, &say::join_group(1, 1, TOPIC, "s", "a"));
-    assert_eq!(assigned(&mut world, &mut member), [0]);
-    for pause_ms in [10_000, 20_000] {
-        world.elapse(pause_ms - 1);
-        member.expect_silence(&mut world);
-        world.elapse(1);
-        assert_eq!(assigned(&mut world, &mut member), [0; 0]);
-        world.elapse(250);
-        assert_eq!(assigned(&mut world, &mut member), [0]);
-    }
-    world.apply_metadata(MARK, "");
-    assert_eq!(assigned(&mut world, &mut member), [1, 2]);
-    world.elapse(10_000);
-    member.expect_silence(&mut world);
 }
 
 #[test]

@@ -1,0 +1,91 @@
+//! When a stream group loses its sealed segments for a moment.
+
+use vela_engine::scalable::{Change, ScalableTopic};
+use vela_simulator::World;
+use vela_simulator::client::{Client, say};
+
+use super::{MARK, RECORD, TOPIC, assigned, unloading_world};
+
+/// With one bucket, further members do not share a segment.
+fn record_after_splits(segments: &[u64]) -> String {
+    let split = |topic: ScalableTopic, id: &u64| topic.changed(Change::Split(*id), 0).unwrap();
+    segments
+        .iter()
+        .fold(ScalableTopic::new(1, 1, 0), split)
+        .write()
+}
+
+/// The only member of a group, which has just got the sealed segment 0.
+fn member_after_splits(segments: &[u64]) -> (World, Client) {
+    let mut world = unloading_world();
+    let mut member = Client::connect(&mut world, 0);
+    world.apply_metadata(RECORD, record_after_splits(segments));
+    member.say(&mut world, &say::join_group(1, 1, TOPIC, "s", "a"));
+    assert_eq!(assigned(&mut world, &mut member), [0]);
+    (world, member)
+}
+
+/// Returns the share that the member gets after exactly this time.
+fn assigned_after(world: &mut World, member: &mut Client, ms: u64) -> Vec<u64> {
+    world.elapse(ms - 1);
+    member.expect_silence(world);
+    world.elapse(1);
+    assigned(world, member)
+}
+
+#[test]
+fn a_group_that_stands_still_on_a_sealed_segment_is_given_it_anew_ever_more_rarely() {
+    let (mut world, mut member) = member_after_splits(&[0]);
+    for pause_ms in [10_000, 20_000] {
+        assert_eq!(assigned_after(&mut world, &mut member, pause_ms), [0; 0]);
+        assert_eq!(assigned_after(&mut world, &mut member, 250), [0]);
+    }
+    world.apply_metadata(MARK, "");
+    assert_eq!(assigned(&mut world, &mut member), [1, 2]);
+    world.elapse(10_000);
+    member.expect_silence(&mut world);
+}
+
+#[test]
+fn changes_around_a_stuck_group_neither_postpone_its_renewal_nor_shorten_the_gap() {
+    let changes: [fn(&mut World, u64); 3] = [
+        |world, n| {
+            world.apply_metadata(&format!("{MARK}-other-{n}"), "");
+        },
+        |world, n| {
+            world.apply_metadata(RECORD, record_after_splits(&Vec::from_iter(0..=n)));
+        },
+        |world, n| {
+            let mut visitor = Client::connect(world, 1);
+            visitor.say(world, &say::join_group(1, 1, TOPIC, "s", &format!("b{n}")));
+            visitor.settle(world);
+        },
+    ];
+    for change in changes {
+        let (mut world, mut member) = member_after_splits(&[0]);
+        world.elapse(6000);
+        change(&mut world, 1);
+        member.expect_silence(&mut world);
+        assert_eq!(assigned_after(&mut world, &mut member, 4000), [0; 0]);
+        change(&mut world, 2);
+        member.expect_silence(&mut world);
+        assert_eq!(assigned_after(&mut world, &mut member, 250), [0]);
+        // Acknowledgments may have been lost again, so the longer pause ends.
+        change(&mut world, 3);
+        member.expect_silence(&mut world);
+        assert_eq!(assigned_after(&mut world, &mut member, 10_000), [0; 0]);
+    }
+}
+
+#[test]
+fn a_renewal_is_postponed_only_when_the_group_drains_its_oldest_segment() {
+    let (mut world, mut member) = member_after_splits(&[0, 1, 2]);
+    world.elapse(6000);
+    world.apply_metadata(MARK, "");
+    assert_eq!(assigned(&mut world, &mut member), [1, 2]);
+    world.elapse(6000);
+    member.expect_silence(&mut world);
+    world.apply_metadata("scalable-drained/public/default/t/2/s", "");
+    assert_eq!(assigned(&mut world, &mut member), [1, 5, 6]);
+    assert_eq!(assigned_after(&mut world, &mut member, 4000), [5, 6]);
+}
