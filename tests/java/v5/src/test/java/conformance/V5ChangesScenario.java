@@ -20,6 +20,7 @@ import java.util.concurrent.locks.LockSupport;
 abstract class V5ChangesScenario extends V5ScalableScenario {
     static final int ROUNDS = Integer.parseInt(System.getenv().getOrDefault("VELA_FAULT_ROUNDS", "4"));
     private static final int MOST_SEGMENTS = 6;
+    private static final int ROUNDS_BETWEEN_RESTS = 10;
 
     /** A call, and the layouts before and after it. */
     record Change(String call, Layout before, Layout after) {}
@@ -93,16 +94,32 @@ abstract class V5ChangesScenario extends V5ScalableScenario {
             span *= call.isDone() ? 0.75 : 1.1;
             crash.run();
             outcomes.merge(complete(change, call.get()), 1, Integer::sum);
+            // The next crash could free a group that is stuck.
+            if (round % ROUNDS_BETWEEN_RESTS == ROUNDS_BETWEEN_RESTS - 1) {
+                load.awaitReceipts(V5Deliveries.KEYS);
+                awaitDeliveries(group);
+            }
         }
         finishLoad();
         BitSet receipts = load.receipts();
         for (V5Deliveries each : List.of(group, queue, stream)) {
-            each.await(receipts);
+            awaitDeliveries(each);
         }
         group.assertInOrder(receipts);
         stream.assertInOrder(receipts);
         System.out.printf("%d kills %s: %d receipts, %d failed sends; repeats: %d in the group, %d in the queue, %d in the stream%n",
                 ROUNDS, outcomes, receipts.cardinality(), load.failures().size(), group.repeats(), queue.repeats(), stream.repeats());
+    }
+
+    /** Waits for the messages that have a receipt by now. A failure prints what the brokers know of the topic. */
+    private void awaitDeliveries(V5Deliveries deliveries) throws Exception {
+        try {
+            deliveries.await(load.receipts());
+        } catch (AssertionError failure) {
+            System.out.println(ask("GET", "scalable/" + path(), "").body());
+            System.out.println(ask("GET", "scalable/" + path() + "/stats", "").body());
+            throw failure;
+        }
     }
 
     /** Checks the layout after a crash, and repeats the call if it has had no effect. Returns what the crash had left. */
