@@ -38,12 +38,12 @@ impl Engine {
         let Some(after) = after else {
             return true;
         };
-        if let Item::Drained(id, _) = item {
+        if let Item::Drained(id, subscription) = item {
             if let Some(segment) = after.segment(id) {
                 self.host
                     .invalidate(cx, &Scope::topic(after.topic_of(&name, segment).as_str()));
             }
-            self.groups.layout_changed(name.as_str());
+            self.groups.drained_changed(name.as_str(), subscription);
             return true;
         }
         self.host.invalidate(cx, &Scope::topic(name.as_str()));

@@ -174,7 +174,19 @@ impl Groups {
         sizes
     }
 
-    /// The segments of a topic have changed, or which of them are drained.
+    /// A subscription has drained a segment, or has gone back into one.
+    pub(crate) fn drained_changed(&mut self, topic: &str, subscription: &str) {
+        let group = GroupName {
+            topic: topic.into(),
+            subscription: subscription.to_owned(),
+            checkpoint: false,
+        };
+        if self.groups.contains_key(&group) {
+            self.changed.insert(group);
+        }
+    }
+
+    /// The segments of a topic have changed.
     pub(crate) fn layout_changed(&mut self, topic: &str) {
         let first = GroupName::first_of(topic);
         let of_topic = self.groups.range(first..).map(|(name, _)| name);
@@ -185,8 +197,8 @@ impl Groups {
     /// Rebalances the changed groups at the end of a turn, and notifies the members whose share has changed.
     pub(crate) fn share_out(&mut self, cx: &mut Context, now: Now) {
         for name in std::mem::take(&mut self.changed) {
-            let oldest_sealed = self.share_out_group(cx, &name);
-            self.renewals.reschedule(name, oldest_sealed, now.ms);
+            let sealed = self.share_out_group(cx, &name);
+            self.renewals.reschedule(name, &sealed, now.ms);
         }
         while let Some(name) = self.renewals.pop_due(now.ms) {
             self.share_out_group(cx, &name);
@@ -198,33 +210,32 @@ impl Groups {
         self.renewals.next_deadline()
     }
 
-    /// Returns the oldest sealed segment that a stream consumer here reads alone, even while a renewal withholds it.
-    fn share_out_group(&mut self, cx: &mut Context, name: &GroupName) -> Option<u64> {
+    /// Returns the sealed segments that a stream consumer here reads alone, even while a renewal withholds them.
+    fn share_out_group(&mut self, cx: &mut Context, name: &GroupName) -> Vec<u64> {
         let Some(group) = self.groups.get_mut(name) else {
             broken!("{name:?} has changed and does not exist");
-            return None;
+            return Vec::new();
         };
         if group.is_empty() {
             self.groups.remove(name);
-            return None;
+            return Vec::new();
         }
         let others = self.others.get(name).map_or(&[][..], Vec::as_slice);
         let shares = shares(cx, name, group.len() + others.len());
-        let (withholds, mut oldest_sealed) = (self.renewals.withholds(name), None);
+        let (withholds, mut sealed) = (self.renewals.withholds(name), Vec::new());
         for (index, (member, membership)) in group.iter_mut().enumerate() {
             let index = index + others.partition_point(|other| other < member);
             match shares.get(index) {
                 Some(Share::Partitions(_)) if membership.is_scalable => membership.refuse(cx, name),
                 Some(share) => {
-                    let (rest, oldest) =
-                        share.without_sealed().filter(|_| !name.checkpoint).unzip();
-                    oldest_sealed = oldest.into_iter().chain(oldest_sealed).min();
+                    let (rest, ids) = share.without_sealed().filter(|_| !name.checkpoint).unzip();
+                    sealed.extend(ids.unwrap_or_default());
                     membership.update(cx, rest.as_ref().filter(|_| withholds).unwrap_or(share));
                 }
                 None => broken!("member {index} of {name:?} has no share"),
             }
         }
-        oldest_sealed
+        sealed
     }
 }
 

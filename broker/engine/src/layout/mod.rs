@@ -194,18 +194,18 @@ impl Share {
         partitions: None,
     });
 
-    /// The share without the sealed segments that the member reads alone, and their lowest id; `None` if it has none.
-    fn without_sealed(&self) -> Option<(Share, u64)> {
+    /// The share without the sealed segments that the member reads alone, and their ids; `None` if it has none.
+    fn without_sealed(&self) -> Option<(Share, Vec<u64>)> {
         let Share::Segments(all) = self else {
             return None;
         };
         let is_active = |id| all.topic.segment(id).is_some_and(|it| it.is_active());
         let is_kept = |it: &&Part| it.is_shared || is_active(it.id);
         let sealed = all.parts.iter().filter(|it| !is_kept(it));
-        let oldest = sealed.map(|it| it.id).min()?;
+        let ids = Vec::from_iter(sealed.map(|it| it.id));
         let parts = all.parts.iter().filter(is_kept).cloned().collect();
         let topic = Arc::clone(&all.topic);
-        Some((Share::Segments(Arc::new(Segments { topic, parts })), oldest))
+        (!ids.is_empty()).then(|| (Share::Segments(Arc::new(Segments { topic, parts })), ids))
     }
 
     /// Whether both shares name the same topics.

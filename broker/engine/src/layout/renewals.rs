@@ -21,8 +21,8 @@ struct Renewal {
     at: u64,
     pause_ms: u64,
     is_withheld: bool,
-    /// The lowest id of the segments to withhold.
-    oldest_sealed: u64,
+    /// The oldest sealed segment when the wait began.
+    watched: u64,
 }
 
 /// The groups that have sealed segments.
@@ -33,24 +33,27 @@ pub(super) struct Renewals {
 }
 
 impl Renewals {
-    /// A group has been rebalanced. Only getting past its oldest sealed segment postpones the renewal: other
-    /// subscriptions, members and segments can keep changing while it is stuck there. A gap keeps its length.
-    pub(super) fn reschedule(&mut self, group: GroupName, oldest_sealed: Option<u64>, now_ms: u64) {
+    /// A group has been rebalanced, and has these sealed segments. Only leaving the watched one postpones the renewal:
+    /// members and other segments can keep changing while the group is stuck there. A gap keeps its length.
+    pub(super) fn reschedule(&mut self, group: GroupName, sealed: &[u64], now_ms: u64) {
         let before = self.groups.remove_entry(&group).map(|(name, renewal)| {
             self.deadlines.remove(&(renewal.at, name));
             renewal
         });
-        let Some(oldest_sealed) = oldest_sealed else {
+        let Some(&oldest) = sealed.iter().min() else {
             return;
         };
-        let kept = before.filter(|it| it.is_withheld || it.oldest_sealed == oldest_sealed);
-        let latest = now_ms + FIRST_PAUSE_MS;
-        let renewal = Renewal {
-            at: kept.as_ref().map_or(latest, |it| it.at.min(latest)),
+        let mut renewal = Renewal {
+            at: now_ms + FIRST_PAUSE_MS,
             pause_ms: FIRST_PAUSE_MS,
-            is_withheld: kept.is_some_and(|it| it.is_withheld),
-            oldest_sealed,
+            is_withheld: false,
+            watched: oldest,
         };
+        if let Some(before) = before.filter(|it| it.is_withheld || sealed.contains(&it.watched)) {
+            renewal.at = renewal.at.min(before.at);
+            renewal.is_withheld = before.is_withheld;
+            renewal.watched = before.watched;
+        }
         let name = Arc::new(group);
         self.deadlines.insert((renewal.at, Arc::clone(&name)));
         self.groups.insert(name, renewal);
@@ -73,8 +76,8 @@ impl Renewals {
         renewal.is_withheld = !renewal.is_withheld;
         if renewal.is_withheld {
             renewal.at = now_ms + GAP_MS;
-        } else {
             renewal.pause_ms = (2 * renewal.pause_ms).min(LONGEST_PAUSE_MS);
+        } else {
             renewal.at = now_ms + renewal.pause_ms;
         }
         self.deadlines.insert((renewal.at, Arc::clone(&name)));

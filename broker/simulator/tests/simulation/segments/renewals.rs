@@ -37,7 +37,13 @@ fn assigned_after(world: &mut World, member: &mut Client, ms: u64) -> Vec<u64> {
 fn a_group_that_stands_still_on_a_sealed_segment_is_given_it_anew_ever_more_rarely() {
     let (mut world, mut member) = member_after_splits(&[0]);
     for pause_ms in [10_000, 20_000] {
-        assert_eq!(assigned_after(&mut world, &mut member, pause_ms), [0; 0]);
+        // Another subscription that catches up changes nothing.
+        world.elapse(1000);
+        world.apply_metadata(&format!("{MARK}-other-{pause_ms}"), "");
+        assert_eq!(
+            assigned_after(&mut world, &mut member, pause_ms - 1000),
+            [0; 0]
+        );
         assert_eq!(assigned_after(&mut world, &mut member, 250), [0]);
     }
     world.apply_metadata(MARK, "");
@@ -48,10 +54,7 @@ fn a_group_that_stands_still_on_a_sealed_segment_is_given_it_anew_ever_more_rare
 
 #[test]
 fn changes_around_a_stuck_group_neither_postpone_its_renewal_nor_shorten_the_gap() {
-    let changes: [fn(&mut World, u64); 3] = [
-        |world, n| {
-            world.apply_metadata(&format!("{MARK}-other-{n}"), "");
-        },
+    let changes: [fn(&mut World, u64); 2] = [
         |world, n| {
             world.apply_metadata(RECORD, record_after_splits(&Vec::from_iter(0..=n)));
         },
@@ -69,6 +72,8 @@ fn changes_around_a_stuck_group_neither_postpone_its_renewal_nor_shorten_the_gap
         assert_eq!(assigned_after(&mut world, &mut member, 4000), [0; 0]);
         change(&mut world, 2);
         member.expect_silence(&mut world);
+        assert_eq!(assigned_after(&mut world, &mut member, 250), [0]);
+        assert_eq!(assigned_after(&mut world, &mut member, 10_000), [0; 0]);
         assert_eq!(assigned_after(&mut world, &mut member, 250), [0]);
         // Acknowledgments may have been lost again, so the longer pause ends.
         change(&mut world, 3);
@@ -88,4 +93,17 @@ fn a_renewal_is_postponed_only_when_the_group_drains_its_oldest_segment() {
     world.apply_metadata("scalable-drained/public/default/t/2/s", "");
     assert_eq!(assigned(&mut world, &mut member), [1, 5, 6]);
     assert_eq!(assigned_after(&mut world, &mut member, 4000), [5, 6]);
+}
+
+#[test]
+fn an_older_segment_that_comes_back_to_a_group_does_not_postpone_its_renewal() {
+    let (mut world, mut member) = member_after_splits(&[0, 1, 2]);
+    let mark_of_1 = "scalable-drained/public/default/t/1/s";
+    world.apply_metadata(MARK, "");
+    world.apply_metadata(mark_of_1, "");
+    assert_eq!(assigned(&mut world, &mut member), [3, 4, 2]);
+    world.elapse(6000);
+    world.delete_metadata(mark_of_1);
+    assert_eq!(assigned(&mut world, &mut member), [1, 2]);
+    assert_eq!(assigned_after(&mut world, &mut member, 4000), [0; 0]);
 }
