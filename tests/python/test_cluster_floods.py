@@ -42,7 +42,8 @@ def flood(connection, size):
 @pytest.mark.parametrize("size", [20_000, 1_000_000])
 def test_a_small_message_gets_its_receipt_while_a_flood_waits_for_a_round(broker, size):
     with ThreadPoolExecutor() as threads, ExitStack() as stack:
-        hold = broker.proxy.hold(".segment.")
+        # On a slow machine the broker repeats the upload before the test is through.
+        holds = [broker.proxy.hold(".segment.") for _ in range(8)]
         flooding = threads.submit(flood, producer(stack, broker), size)
         until(lambda: broker.figure("vela_cluster_held_bytes") >= broker.figure("vela_cluster_held_bytes_limit"), "the journal is full")
         rounds, quiet = broker.figure("vela_cluster_rounds_total"), producer(stack, broker)
@@ -51,5 +52,6 @@ def test_a_small_message_gets_its_receipt_while_a_flood_waits_for_a_round(broker
             quiet.expect_silence(1)
         assert broker.figure("vela_cluster_rounds_total") == rounds and not flooding.done()
         assert "fair-share" in broker.http("/admin/v2/brokers/why")
-        hold.end(arrives=True)
+        for hold in holds:
+            hold.end(arrives=True)
         flooding.result()
