@@ -1,8 +1,9 @@
 //! [`Bucket`] over `object_store`: single attempts, which are counted, and given up when they are silent.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -35,6 +36,8 @@ const ERROR_CHARS: usize = 500;
 pub struct Report {
     status: Arc<Mutex<Status>>,
     started: Instant,
+    /// How often any client has given up its connections to a store. Each thread has a pool, and they die together.
+    reconnects: Arc<Mutex<BTreeMap<Url, u64>>>,
 }
 
 impl Report {
@@ -42,7 +45,12 @@ impl Report {
         Self {
             status: Arc::new(Mutex::new(status)),
             started: Instant::now(),
+            reconnects: Arc::default(),
         }
+    }
+
+    fn reconnects(&self) -> MutexGuard<'_, BTreeMap<Url, u64>> {
+        (self.reconnects.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Monotonic milliseconds since it was made.
@@ -73,6 +81,8 @@ pub struct Objects {
     connector: Connector,
     url: Url,
     report: Report,
+    /// The report's count at the last request.
+    reconnects_seen: AtomicU64,
     /// Each upload under way has a clone.
     uploads: Arc<()>,
     has_slow_lists: AtomicBool,
@@ -151,6 +161,7 @@ impl Objects {
             connector,
             url,
             report,
+            reconnects_seen: AtomicU64::new(0),
             uploads: Arc::default(),
             has_slow_lists: AtomicBool::new(false),
             is_versioned: AtomicBool::new(false),
@@ -207,7 +218,7 @@ impl Objects {
         self.report.clone()
     }
 
-    /// Has its requests counted with those of another client.
+    /// Has its requests counted with those of another client. Clients of the same store then reconnect together.
     #[must_use]
     pub fn counted_in(self, report: Report) -> Self {
         Self { report, ..self }
@@ -236,9 +247,13 @@ impl Objects {
         seconds: impl Fn() -> u64,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
+        let reconnects = *self.report.reconnects().get(&self.url).unwrap_or(&0);
+        if self.reconnects_seen.swap(reconnects, Ordering::Relaxed) != reconnects {
+            self.connector.reconnect();
+        }
         let outcome = unless_silent(|| Duration::from_secs(seconds()), request).await;
         outcome.unwrap_or_else(|silence| {
-            self.connector.reconnect();
+            self.reconnect();
             Err(Error::Failed(format!(
                 "no answer within {} s",
                 silence.as_secs()
@@ -473,7 +488,8 @@ impl Bucket for Objects {
     }
 
     fn reconnect(&self) {
-        self.connector.reconnect();
+        let mut reconnects = self.report.reconnects();
+        *reconnects.entry(self.url.clone()).or_default() += 1;
     }
 
     fn change_status(&self, change: impl FnOnce(&mut Status)) {

@@ -132,6 +132,22 @@ async fn after_a_silence_no_idle_connection_is_used() {
 }
 
 #[tokio::test]
+async fn a_client_reconnects_once_when_another_of_the_same_store_has() {
+    let (objects, seen) = serve(&[(200, ""); 4]);
+    objects.put("a", "x".into(), false).await.unwrap();
+    for url in ["s3://journal", "s3://b", "s3://journal"] {
+        let (store, url) = (Box::new(InMemory::new()), url.parse().unwrap());
+        Objects::new(store, Connector::default(), url, objects.report()).reconnect();
+        tokio::time::sleep(POOL_AGE_MIN).await;
+        objects.put("a", "x".into(), false).await.unwrap();
+    }
+    assert_eq!(
+        Vec::from_iter(seen.lock().unwrap().iter().map(|it| it.0)),
+        [0, 0, 1, 1]
+    );
+}
+
+#[tokio::test]
 async fn an_upload_arrives_whole_and_is_active_before_its_answer() {
     let (objects, seen) = serve(&[SILENCE]);
     let data = Bytes::from_iter((0..200_000_u32).map(|n| (n % 251) as u8));
