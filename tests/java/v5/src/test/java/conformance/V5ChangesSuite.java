@@ -26,6 +26,7 @@ class V5ChangesSuite extends V5ChangesScenario {
         }
         finishLoad();
         assertEquals(List.of(), load.failures());
+        // On an overloaded machine the client can close a segment before it has acknowledged all that it has delivered.
         group.assertOnceInOrder(load.sent());
         queue.assertOnce(load.sent());
         stream.assertOnceInOrder(load.sent());

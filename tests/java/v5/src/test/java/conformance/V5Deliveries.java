@@ -30,7 +30,7 @@ final class V5Deliveries {
     /** The numbers in the order of their first deliveries. */
     private final List<Integer> firsts = new ArrayList<>();
     private final Set<Source> served = new HashSet<>();
-    private int repeats;
+    private final List<Integer> repeats = new ArrayList<>();
     private volatile Throwable fault;
 
     V5Deliveries(String name) {
@@ -76,7 +76,7 @@ final class V5Deliveries {
         assertEquals(key(number), message.key().orElseThrow());
         served.add(source);
         if (seen.get(number)) {
-            repeats++;
+            repeats.add(number);
         } else {
             seen.set(number);
             firsts.add(number);
@@ -116,7 +116,7 @@ final class V5Deliveries {
         await(below(count));
         synchronized (this) {
             assertEquals(count, firsts.size(), name + " got messages that were not sent");
-            assertEquals(0, repeats, name + " got messages twice");
+            assertEquals(List.of(), repeats, name + " got messages twice");
         }
     }
 
@@ -126,7 +126,7 @@ final class V5Deliveries {
     }
 
     synchronized int repeats() {
-        return repeats;
+        return repeats.size();
     }
 
     /** How many consumers have got a message. */
