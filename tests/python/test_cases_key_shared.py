@@ -26,7 +26,7 @@ def subscribe(client, topic, queue=1000, **options):
 
 def publish(client, topic, keyed, **options):
     """Publishes (key, payload) pairs in order."""
-    producer = client.create_producer(topic, max_pending_messages=50_000, block_if_queue_full=True, **options)
+    producer = client.create_producer(topic, max_pending_messages=5_000, block_if_queue_full=True, **options)
     failed = []
     for key, payload in keyed:
         producer.send_async(payload, lambda result, _: result == pulsar.Result.Ok or failed.append(result), partition_key=key)
