@@ -156,9 +156,11 @@ LONG = {
     "scalable": [
         Step("layout-changes", "200 splits and merges under load; 200 more, each with a kill -9",
              given(maven("--v5 -Dlimit.seconds=900 -Dtest=V5ChangesSuite"), VELA_FAULT_ROUNDS=200), Kind.TIMED, "java", lock="java"),
+        # The client waits 4 s for a layout, and the tests' build can need longer for a take-over.
         Step("layout-take-overs", "200 splits and merges in a cluster, each with a kill -9 of one of three brokers",
-             given(maven("--v5 -Dlimit.seconds=2700 -Dtest=V5ClusterKills"), VELA_FAULT_ROUNDS=200), Kind.TIMED, "java servers",
-             lock="java", only_here=("tests/java/v5/src/test/java/conformance/V5ClusterKills.java",)),
+             given(maven(f"--v5 --vela {QUICK_BUILD} -Dlimit.seconds=2700 -Dtest=V5ClusterKills"), VELA_FAULT_ROUNDS=200),
+             Kind.TIMED, "java servers", ("setup", "quick-build"), "java",
+             only_here=("tests/java/v5/src/test/java/conformance/V5ClusterKills.java",)),
     ],
     "postgres": [
         Step("promotions", "200 random faults of brokers and PostgreSQL, with promotions of a standby",
