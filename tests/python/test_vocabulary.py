@@ -94,6 +94,26 @@ def test_a_planted_file_key_and_version_of_a_directory_are_reported(directory):
     assert sorted(unknown(read_directory, directory)) == ["file lane-0/planted", "manifest-header VMAN 2", "metadata-key furbished"]
 
 
+@pytest.mark.parametrize("name", ["00000056.catalog", "00000029-0004.sorted", "00000037.index"])
+def test_a_file_that_a_kill_has_left_unfinished_is_not_reported(name, tmp_path):
+    whole = archived("format-9", f"data/lane-0/{name}")[""]
+    (tmp_path / "lane-0").mkdir()
+    for size in range(0, len(whole), PAGE):
+        (tmp_path / "lane-0" / name).write_bytes(whole[:size])
+        assert unknown(read_directory, tmp_path) == []
+
+
+def test_a_planted_version_of_an_unfinished_file_is_reported(tmp_path):
+    (tmp_path / "lane-0").mkdir()
+    (tmp_path / "lane-0/00000001-0001.sorted").write_bytes(b"VSRT\x02\0\0\0")
+    assert unknown(read_directory, tmp_path) == ["sorted-header VSRT 2"]
+
+
+def test_an_unfinished_catalog_in_a_bucket_is_reported():
+    name = "shards/0000/00000001.catalog"
+    assert unknown(read_cluster_bucket, {name: bytes(PAGE) + CHECKSUM}) == [f"cluster-object {name}: the states have no copy"]
+
+
 def test_a_planted_object_key_and_field_of_a_backup_are_reported(backup):
     objects = {name: stored.replace(b"furnished", b"furbished") for name, stored in backup.items() if not name.startswith("points/")}
     newest = max(backup.keys() - objects.keys())

@@ -8,6 +8,10 @@ from rawpulsar.wire import read_varint
 FRAME_BYTES = 64 << 10
 
 
+class EndsEarly(ValueError):
+    """The bytes fit, as far as they go."""
+
+
 class Bytes:
     """Bytes that are read from front to back. Numbers are little-endian."""
 
@@ -22,7 +26,7 @@ class Bytes:
 
     def take(self, size: int) -> bytes:
         if len(taken := self.peek(size)) < size:
-            raise ValueError("bytes are missing")
+            raise EndsEarly("bytes are missing")
         self._at += size
         return taken
 

@@ -15,12 +15,12 @@ import io
 import json
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
 import google_crc32c
 
-from vocabulary.encodings import Bytes, delimited, fields, number_at, unframed
+from vocabulary.encodings import Bytes, EndsEarly, delimited, fields, number_at, unframed
 from vocabulary.redb import Redb
 from vocabulary.words import Words
 
@@ -57,6 +57,11 @@ class Reader:
             layout = self._layout(group, word)
             if content is not None:
                 self.read(layout, content, f"{group} {word}")
+
+    def read_unfinished(self, layout: str, content: bytes, what: str) -> None:
+        """The content may end anywhere. The records and states that it has must still fit their layouts."""
+        with self._noting(what), suppress(EndsEarly):
+            self._follow(layout, Bytes(content))
 
     def read_segment(self, file: BinaryIO) -> None:
         """Reads the whole blocks that are new since the last call. A broker may be writing the file."""
@@ -217,7 +222,7 @@ class Reader:
         file = data.rest()
         copies = (at for at in range(PAGE, len(file), PAGE) if file.startswith(file[:PAGE], at))
         if (start := next(copies, None)) is None:
-            raise ValueError("the states have no copy")
+            raise EndsEarly("the states have no copy")
         states = Bytes(file[start + 4:])
         while any(states.peek(8)):
             states.take(4)

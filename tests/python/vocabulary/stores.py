@@ -12,6 +12,8 @@ from vocabulary.reader import Reader
 
 #: The content of one object below `data/`.
 OBJECT_BYTES = 4 << 20
+#: Such a file grows under its final name, and the log adopts it when it is whole. A broker can end before that.
+WRITTEN_IN_PLACE = ("catalog", "index", "sorted")
 
 
 def create_directory(data: Path, format_number: int, shards: int) -> None:
@@ -34,8 +36,11 @@ def read_directory(reader: Reader, data: Path) -> None:
     read_segments(reader, data)
     for path in filter(Path.is_file, data.rglob("*")):
         reader.place, name = str(path), str(path.relative_to(data))
-        is_read = reader.words.layout("file", name) not in (None, "rest", "segment")
-        reader.read_named("file", name, path.read_bytes() if is_read else None)
+        layout = reader.words.layout("file", name)
+        if layout in WRITTEN_IN_PLACE:
+            reader.read_unfinished(layout, path.read_bytes(), f"file {name}")
+        else:
+            reader.read_named("file", name, None if layout in (None, "rest", "segment") else path.read_bytes())
 
 
 def read_backup(reader: Reader, objects: Mapping[str, bytes]) -> None:
