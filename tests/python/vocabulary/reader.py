@@ -59,7 +59,7 @@ class Reader:
                 self.read(layout, content, f"{group} {word}")
 
     def read_unfinished(self, layout: str, content: bytes, what: str) -> None:
-        """The content may end anywhere. The records and states that it has must still fit their layouts."""
+        """The content may end anywhere. Its whole records are still checked, and the states in a catalog's second copy."""
         with self._noting(what), suppress(EndsEarly):
             self._follow(layout, Bytes(content))
 

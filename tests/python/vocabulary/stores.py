@@ -13,7 +13,8 @@ from vocabulary.reader import Reader
 #: The content of one object below `data/`.
 OBJECT_BYTES = 4 << 20
 #: Such a file grows under its final name, and the log adopts it when it is whole. A broker can end before that.
-WRITTEN_IN_PLACE = ("catalog", "index", "sorted")
+#: An index grows in the same way, but each of its pages is whole by itself.
+MAY_END_EARLY = ("catalog", "sorted")
 
 
 def create_directory(data: Path, format_number: int, shards: int) -> None:
@@ -37,7 +38,7 @@ def read_directory(reader: Reader, data: Path) -> None:
     for path in filter(Path.is_file, data.rglob("*")):
         reader.place, name = str(path), str(path.relative_to(data))
         layout = reader.words.layout("file", name)
-        if layout in WRITTEN_IN_PLACE:
+        if layout in MAY_END_EARLY:
             reader.read_unfinished(layout, path.read_bytes(), f"file {name}")
         else:
             reader.read_named("file", name, None if layout in (None, "rest", "segment") else path.read_bytes())
