@@ -133,7 +133,7 @@ impl Point {
     }
 
     /// Whether a broker had come and gone. The owner of a shard has not, even if its journal has lost its record.
-    pub(super) fn has_ended(&self, broker: BrokerId) -> bool {
+    pub(crate) fn has_ended(&self, broker: BrokerId) -> bool {
         broker <= self.starts
             && !self.journals.contains_key(&broker)
             && self.shards.iter().all(|it| it.owner != broker)

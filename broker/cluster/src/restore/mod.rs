@@ -166,7 +166,7 @@ async fn claim<B: Bucket>(
     request: &Request,
 ) -> Result<u64, Error> {
     let last = generation::last(storage).await?;
-    planned.check_lineage(buckets, last).await?;
+    planned.check_lineage(storage, buckets, last).await?;
     let occupant = Occupant::read(etcd, planned.point.cluster.id).await?;
     if !request.force {
         if !occupant.is_vacant() && !planned.is_unused(buckets).await? {
@@ -177,7 +177,7 @@ async fn claim<B: Bucket>(
         planned.await_silence(storage, buckets).await?;
     }
     if !request.salvage {
-        Box::pin(planned.check_detours(buckets)).await?;
+        Box::pin(planned.check_detours(storage, buckets)).await?;
     }
     let generation = last.max(planned.newest.generation) + 1;
     if !generation::claim(storage, generation, request.nonce).await? {

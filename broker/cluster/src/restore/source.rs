@@ -1,4 +1,7 @@
 //! The point that a restore begins with, and what is checked of the buckets before anything is changed.
+//!
+//! No broker is fenced yet, so a leader may store later points and delete what this one needs. A check therefore reports
+//! a loss only after another look at the points.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_base::counted;
 use vela_objects::{Bucket, Client, Error, PointId};
 
-use super::{JOURNALS_AT_ONCE, READ_BYTES, Request, SALVAGE, STARTS_MARGIN, refuse};
+use super::{JOURNALS_AT_ONCE, READ_BYTES, Request, SALVAGE, STARTS_MARGIN, overtaken, refuse};
 use crate::format::{CLUSTER, ClusterRecord, JournalRecord, Kind};
 use crate::journal::PROBE_MS;
 use crate::points::{Key, PARTS, Point};
@@ -47,7 +50,17 @@ pub(super) struct Base {
 
 impl Base {
     pub(super) async fn newest(storage: &Client<impl Bucket>) -> Result<Self, Error> {
-        let (points, mut skipped) = (storage.points().await?, Vec::new());
+        loop {
+            let points = storage.points().await?;
+            match Self::newest_of(storage, &points).await {
+                Err(Error::Refused(_)) if storage.points().await?.last() > points.last() => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn newest_of(storage: &Client<impl Bucket>, points: &[PointId]) -> Result<Self, Error> {
+        let mut skipped = Vec::new();
         let Some(&newest) = points.last() else {
             return refuse(
                 "the cluster has no restore point, so the bucket alone cannot restore it. A cluster of format 1 gets its \
@@ -55,7 +68,7 @@ impl Base {
                  has no data: give it an empty prefix",
             );
         };
-        for id in points.into_iter().rev() {
+        for &id in points.iter().rev() {
             let load = async {
                 let point = Point::load(storage, id).await?;
                 Ok((point.metadata(storage).await?, point))
@@ -138,9 +151,10 @@ impl Base {
     }
 
     /// Fails if a journal needs a detour whose store is empty or away.
-    pub(super) async fn check_detours(
+    pub(super) async fn check_detours<B: Bucket>(
         &self,
-        buckets: &Buckets<'_, impl Bucket>,
+        storage: &Client<B>,
+        buckets: &Buckets<'_, B>,
     ) -> Result<(), Error> {
         let check = async |(broker, record): (BrokerId, JournalRecord)| {
             let bucket = buckets.of(record.in_storage);
@@ -153,22 +167,31 @@ impl Base {
             if last.is_some_and(|it| it.detour.is_some()) {
                 reader.read(bucket).await?;
             }
-            reader.empty_detour().map_or(Ok(()), |url| {
-                refuse(format!("{url} has no row of journal {broker}. If its data is lost for good, add {SALVAGE}"))
-            })
+            if let Some(url) = reader.empty_detour()
+                && !Self::newest(storage).await?.point.has_ended(broker)
+            {
+                return refuse(format!(
+                    "{url} has no row of journal {broker}. If its data is lost for good, add {SALVAGE}"
+                ));
+            }
+            Ok(())
         };
         let checks = stream::iter(self.journals(buckets).await?).map(check);
         checks.buffered(JOURNALS_AT_ONCE).try_collect().await
     }
 
     /// Refuses to continue the point with the journals of a later generation, whose revisions are those of another etcd.
-    pub(super) async fn check_lineage(
+    pub(super) async fn check_lineage<B: Bucket>(
         &self,
-        buckets: &Buckets<'_, impl Bucket>,
+        storage: &Client<B>,
+        buckets: &Buckets<'_, B>,
         last_generation: u64,
     ) -> Result<(), Error> {
         let known = self.point.starts + STARTS_MARGIN;
         if self.id.generation < last_generation && !buckets.after(known).await?.is_empty() {
+            if Self::newest(storage).await?.id.generation > self.id.generation {
+                return overtaken();
+            }
             return refuse(
                 "all restore points since the last `vela restore` are lost or damaged: make a new cluster from an earlier \
                  one, with --at and --to",

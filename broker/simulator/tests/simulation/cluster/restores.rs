@@ -1,6 +1,6 @@
 //! The loss of etcd, and `vela restore` in place.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
@@ -382,4 +382,81 @@ fn a_broker_that_starts_on_the_old_etcd_during_a_restore_confirms_nothing() {
         spares[0].install(&restored);
         run.await_owners();
     }
+}
+
+/// Starts a forced restore, and holds it after so many waits for as long as `meanwhile` takes. `None` if it ends sooner.
+fn paused_restore(run: &Run, spare: &Spare, waits: u64, meanwhile: fn(&Run)) -> Option<Outcome> {
+    let (cluster, servers) = (&run.cluster, Rc::clone(&run.cluster.servers));
+    let (left, outcome) = (Rc::new(Cell::new(waits)), Rc::new(RefCell::new(None)));
+    let (budget, slot) = (Rc::clone(&left), Rc::clone(&outcome));
+    let mut work = Box::pin(spare.clone().restore(true));
+    cluster.spawn(poll_fn(move |cx| {
+        if budget.get() == 0 {
+            servers.store.wake_at(servers.now() + 1000, cx.waker());
+            return Poll::Pending;
+        }
+        budget.update(|it| it - 1);
+        work.as_mut()
+            .poll(cx)
+            .map(|it| drop(slot.replace(Some(it))))
+    }));
+    let has_ended = || outcome.borrow().is_some();
+    assert!(cluster.pass_until(MINUTE, || left.get() == 0 || has_ended()));
+    if has_ended() {
+        return None;
+    }
+    meanwhile(run);
+    left.set(u64::MAX);
+    assert!(cluster.pass_until(5 * MINUTE, has_ended));
+    outcome.take()
+}
+
+/// Pauses a restore at each of its first steps, and ever less often later. Returns the errors, with their steps.
+fn errors_after_pauses(meanwhile: fn(&Run)) -> Vec<(u64, String)> {
+    let mut errors = Vec::new();
+    for waits in std::iter::successors(Some(1), |it| Some(it + 1 + it / 30)) {
+        let mut config = detours::steady(0);
+        (config.brokers, config.node.round_ms) = (2, 4000);
+        (config.points.interval_ms, config.points.retention_ms) = (1000, 4000);
+        let (run, _topics, admins) = start_with(0, config);
+        run.await_owners();
+        detours::await_database(&run.cluster);
+        run.cluster.pass(2000);
+        let (servers, spare) = (&run.cluster.servers, Spare::new(&run.cluster.servers));
+        match paused_restore(&run, &spare, waits, meanwhile) {
+            None => break,
+            Some(Ok(restored)) if is_current(servers, &spare) => {
+                assert_whole(&restored);
+                spare.install(&restored);
+                admins.check_restored(servers);
+            }
+            Some(Ok(_)) => {}
+            Some(Err(error)) => errors.push((waits, error.to_string())),
+        }
+    }
+    errors
+}
+
+#[test]
+fn a_slow_restore_reports_no_loss_when_a_leader_deletes_old_points_and_journals() {
+    let errors = errors_after_pauses(|run| {
+        run.cluster.processes().next().inspect(|it| it.kill());
+        run.cluster.pass(25_000);
+    });
+    assert_eq!(errors, []);
+}
+
+#[test]
+fn a_slow_restore_reports_no_loss_when_another_has_brought_the_cluster_back() {
+    let mut errors = errors_after_pauses(|run| {
+        let spares = [Spare::new(&run.cluster.servers)];
+        let outcome = command(&run.cluster, &spares, true, u64::MAX).remove(0);
+        spares[0].install(&outcome.unwrap().unwrap());
+        run.cluster.processes().for_each(|it| it.kill());
+        run.await_owners();
+        run.cluster.pass(15_000);
+    });
+    assert!(!errors.is_empty());
+    errors.retain(|(_, text)| !text.contains("another `vela restore`"));
+    assert_eq!(errors, []);
 }
