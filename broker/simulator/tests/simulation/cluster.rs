@@ -13,6 +13,7 @@ mod forks;
 mod journals;
 mod membership;
 mod opening;
+mod pauses;
 mod points;
 mod repairs;
 mod restores;

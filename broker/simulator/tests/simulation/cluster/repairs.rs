@@ -4,11 +4,10 @@ mod catalogs;
 mod database;
 mod operator;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::Poll;
 
 use bytes::Bytes;
 use vela_bucket::Error;
@@ -26,6 +25,7 @@ use vela_simulator::rng::seeds;
 use self::operator::Operator;
 use super::clients::Topic;
 use super::opening::open;
+use super::pauses::with_pause;
 use super::{MINUTE, Run, config, detours};
 
 const SHARDS: u32 = 2;
@@ -409,34 +409,20 @@ fn a_repair_that_is_paused_at_any_step_and_overtaken_does_no_harm() {
 
 fn overtake_at_each_step(original: &Original, harm: impl Fn(&Run), lost: &[u8]) {
     for steps in (1..).step_by(9) {
-        let (run, left) = (&original.copy(), Rc::new(Cell::new(steps)));
+        let run = &original.copy();
         harm(run);
         if steps % 2 == 0 {
             run.heal();
         }
-        let mut first = Box::pin(Operator::new(run).repair(check(run)));
-        let (servers, budget) = (Rc::clone(&run.cluster.servers), Rc::clone(&left));
-        run.cluster.spawn(poll_fn(move |cx| {
-            if budget.get() == 0 {
-                servers.store.wake_at(servers.now() + 1000, cx.waker());
-                return Poll::Pending;
-            }
-            budget.update(|it: u64| it - 1);
-            first.as_mut().poll(cx).map(drop)
-        }));
-        let has_ended = || Rc::strong_count(&left) == 1;
-        assert!(
-            run.cluster
-                .pass_until(MINUTE, || left.get() == 0 || has_ended())
-        );
-        if has_ended() {
+        let first = Operator::new(run).repair(check(run));
+        let overtake = || {
+            println!("after {steps} steps");
+            mend(run, check(run));
+            original.missing(run, lost)
+        };
+        let Some((_, missing)) = with_pause(&run.cluster, first, steps, overtake) else {
             break;
-        }
-        println!("after {steps} steps");
-        mend(run, check(run));
-        let missing = original.missing(run, lost);
-        left.set(u64::MAX);
-        assert!(run.cluster.pass_until(5 * MINUTE, has_ended));
+        };
         assert_sound(run);
         assert_eq!(original.missing(run, lost), missing);
     }

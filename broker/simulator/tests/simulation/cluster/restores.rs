@@ -1,6 +1,6 @@
 //! The loss of etcd, and `vela restore` in place.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
@@ -16,6 +16,7 @@ use vela_simulator::rng::seeds;
 use super::admins::Admins;
 use super::clients::Topic;
 use super::journals::assert_all_delivered;
+use super::pauses::with_pause;
 use super::{Counts, MINUTE, Run, config, detours, run_all};
 
 type Outcome = Result<Restored, Error>;
@@ -384,33 +385,6 @@ fn a_broker_that_starts_on_the_old_etcd_during_a_restore_confirms_nothing() {
     }
 }
 
-/// Starts a forced restore, and holds it after so many waits for as long as `meanwhile` takes. `None` if it ends sooner.
-fn paused_restore(run: &Run, spare: &Spare, waits: u64, meanwhile: fn(&Run)) -> Option<Outcome> {
-    let (cluster, servers) = (&run.cluster, Rc::clone(&run.cluster.servers));
-    let (left, outcome) = (Rc::new(Cell::new(waits)), Rc::new(RefCell::new(None)));
-    let (budget, slot) = (Rc::clone(&left), Rc::clone(&outcome));
-    let mut work = Box::pin(spare.clone().restore(true));
-    cluster.spawn(poll_fn(move |cx| {
-        if budget.get() == 0 {
-            servers.store.wake_at(servers.now() + 1000, cx.waker());
-            return Poll::Pending;
-        }
-        budget.update(|it| it - 1);
-        work.as_mut()
-            .poll(cx)
-            .map(|it| drop(slot.replace(Some(it))))
-    }));
-    let has_ended = || outcome.borrow().is_some();
-    assert!(cluster.pass_until(MINUTE, || left.get() == 0 || has_ended()));
-    if has_ended() {
-        return None;
-    }
-    meanwhile(run);
-    left.set(u64::MAX);
-    assert!(cluster.pass_until(5 * MINUTE, has_ended));
-    outcome.take()
-}
-
 /// Pauses a restore at each of its first steps, and ever less often later. Returns the errors, with their steps.
 fn errors_after_pauses(meanwhile: fn(&Run)) -> Vec<(u64, String)> {
     let mut errors = Vec::new();
@@ -423,7 +397,8 @@ fn errors_after_pauses(meanwhile: fn(&Run)) -> Vec<(u64, String)> {
         detours::await_database(&run.cluster);
         run.cluster.pass(2000);
         let (servers, spare) = (&run.cluster.servers, Spare::new(&run.cluster.servers));
-        match paused_restore(&run, &spare, waits, meanwhile) {
+        let restore = spare.clone().restore(true);
+        match with_pause(&run.cluster, restore, waits, || meanwhile(&run)).map(|(it, ())| it) {
             None => break,
             Some(Ok(restored)) if is_current(servers, &spare) => {
                 assert_whole(&restored);
