@@ -8,7 +8,12 @@ fn main() {
     println!("cargo::rerun-if-env-changed=SOURCE_COMMIT");
     let version = env!("CARGO_PKG_VERSION");
     let named = std::env::var("SOURCE_COMMIT").ok();
-    match named.filter(|name| !name.is_empty()).or_else(checked_out) {
+    let commit = named.filter(|name| !name.is_empty()).or_else(checked_out);
+    println!(
+        "cargo::rustc-env=COMMIT_OF_VELA={}",
+        commit.as_deref().unwrap_or_default()
+    );
+    match commit {
         Some(commit) => println!("cargo::rustc-env=BUILD_OF_VELA={version} ({commit})"),
         None => println!("cargo::rustc-env=BUILD_OF_VELA={version}"),
     }

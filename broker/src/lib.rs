@@ -10,10 +10,11 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout))]
 
 pub mod cli;
-pub mod logging;
+mod offline;
 pub mod runtime;
 
 pub use vela_config as config;
+pub use vela_runtime::logging;
 pub use vela_security::authentication;
 
 #[doc(hidden)]

@@ -72,7 +72,7 @@ DEFAULT = [
     Step("client", "the Rust client against a broker",
          nextest("package(vela-client)", "--run-ignored only -j 6"), Kind.TIMED, after=AFTER_COMPILE),
     Step("fallback", "the runtime and a part of `conformance` on epoll",
-         given(nextest("package(vela-broker) & test(/^runtime::/)", "-j 3") + "; " + pytest("tests/python/test_publishing.py --cores 2"),
+         given(nextest("package(vela-runtime)", "-j 3") + "; " + pytest("tests/python/test_publishing.py --cores 2"),
                TEST_ENV_VELA_IO_URING="off"), Kind.TIMED, "conformance", AFTER_COMPILE),
     Step("faults", "vela-bench notices each fault between it and the broker",
          pytest("bench/tests/test_faults.py"), Kind.TIMED, "faults"),

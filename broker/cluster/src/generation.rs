@@ -8,7 +8,8 @@ use std::rc::Rc;
 use vela_objects::{Bucket, Client, Error, object};
 
 use crate::format::key;
-use crate::node::{End, Host, Node, RETRY_MS, note};
+use crate::host::Host;
+use crate::node::{End, Node, RETRY_MS, note};
 
 const GENERATIONS: &str = "generations";
 

@@ -12,7 +12,8 @@ use vela_objects::Clock;
 use crate::balance::{Item, plan};
 use crate::etcd::{Check, Etcd, EtcdError, Op, TRANSACTION_OPS_MAX};
 use crate::format::{JournalRecord, SHARDS, ShardRecord, key};
-use crate::node::{Host, Node, RETRY_MS};
+use crate::host::Host;
+use crate::node::{Node, RETRY_MS};
 use crate::replica::{Replica, Stored};
 use crate::{BrokerId, take_over};
 

@@ -15,8 +15,9 @@ use crate::format::{
     APPLIED, BROKERS, BrokerRecord, CLUSTER, ClusterRecord, JOURNALS, JournalRecord, STARTS, key,
     parse_starts, starts_suffix, starts_value,
 };
+use crate::host::Host;
 use crate::join::read_record;
-use crate::node::{Config, End, Host, Node, RETRY_MS, note};
+use crate::node::{Config, End, Node, RETRY_MS, note};
 use crate::replica::{Replica, record};
 use crate::tasks::Limit;
 use crate::{BrokerId, metadata, rollback};

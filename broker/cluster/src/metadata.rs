@@ -14,7 +14,8 @@ use vela_metadata::Table;
 use crate::etcd::{Check, Entry, Etcd, EtcdError, Op};
 use crate::format::{APPLIED, BROKERS, LOCK, META, key};
 use crate::handle::{Lock, Reply};
-use crate::node::{Host, Node};
+use crate::host::Host;
+use crate::node::Node;
 use crate::replica::Replica;
 use crate::tasks::{Signal, within};
 

@@ -11,13 +11,12 @@ use futures_util::future::select;
 use vela_log::{LedgerIds, ShardState};
 use vela_objects::{Bucket, Client, Clock, Error};
 
-use crate::etcd::Etcd;
 use crate::files::Lane;
 use crate::format::JournalRecord;
 use crate::handle::Command;
 use crate::journal::{self, DetourConfig, Journal};
 use crate::lease::{self, Lease};
-use crate::metadata::{self, Applied, Metadata};
+use crate::metadata::{self, Metadata};
 use crate::monitor::Monitor;
 use crate::points::{self, Keeper, Schedule};
 use crate::replica::{self, Replica};
@@ -27,7 +26,7 @@ use crate::suspects::{self, Suspects};
 use crate::tasks::{Limit, Signal, Spawner, within};
 use crate::wal::Call;
 use crate::{
-    BrokerId, BucketWal, DetourStatus, Handle, Reason, Status, View, generation, leader, moves,
+    BrokerId, BucketWal, DetourStatus, Handle, Host, Reason, Status, generation, leader, moves,
     owner, rollback, rounds, upgrade,
 };
 
@@ -70,54 +69,6 @@ pub struct Loaded {
     pub ids: LedgerIds,
     /// Its log.
     pub wal: BucketWal,
-}
-
-/// The broker of a node, and the kinds of its stores.
-pub trait Host: 'static {
-    /// The way to the buckets, and the clock.
-    type Bucket: Bucket + 'static;
-    /// The way to etcd.
-    type Etcd: Etcd + 'static;
-
-    /// Whether all cores make progress. The lease is renewed only then.
-    fn is_healthy(&self) -> bool;
-
-    /// The journal has changed its store, and is written on this beat now. See [`Config::beat_ms`].
-    fn beat_changed(&self, _beat_ms: u64) {}
-
-    /// Whether the advertised address of another member has taken a connection from this broker.
-    fn has_reached(&self, _broker: BrokerId) -> bool {
-        true
-    }
-
-    /// Bytes of memory that the whole broker should keep within. Loading shards takes a part of them.
-    fn memory(&self) -> u64 {
-        u64::MAX
-    }
-
-    /// The members or the owners have changed.
-    fn view_changed(&self, view: View);
-
-    /// These shards cannot be served until an object is back or a repair has run, so nobody should wait for them.
-    fn stuck_changed(&self, _shards: &[u32]) {}
-
-    /// A key of metadata has changed, or is seen for the first time. `applied` is to be dropped when all cores go by it.
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied);
-
-    /// The broker has a view and all metadata, and may serve. Called once.
-    fn joined(&self);
-
-    /// Gives a shard to a core.
-    fn attach(&self, shard: Loaded);
-
-    /// Has a shard drained and its log closed. Repeated until that has happened.
-    fn release(&self, shard: u32, to: Option<BrokerId>);
-
-    /// The journal waits for a round and has only its reserve left, or has room again.
-    fn journal_filled(&self, _is_full: bool) {}
-
-    /// The journal has so many bytes in memory now.
-    fn holds(&self, bytes: u64);
 }
 
 /// What a node stores through.

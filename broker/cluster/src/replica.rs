@@ -10,7 +10,8 @@ use vela_base::format::Feature;
 
 use crate::etcd::{Entry, Etcd, EtcdError};
 use crate::format::{self, BrokerRecord, ClusterRecord, JournalRecord, LoadRecord, ShardRecord};
-use crate::node::{End, Host, Node, RETRY_MS};
+use crate::host::Host;
+use crate::node::{End, Node, RETRY_MS};
 use crate::points::{COUNTER, Counter};
 use crate::stuck::{STUCK, StuckRecord};
 use crate::{BrokerId, Member, Placement, View, metadata, repair};

@@ -11,8 +11,9 @@ use vela_objects::Bucket;
 
 use crate::etcd::{Check, Etcd, Op};
 use crate::format::{JOURNALS, JournalRecord, Manifest, journal_name, key};
+use crate::host::Host;
 use crate::journal::PROBE_MS;
-use crate::node::{Host, Node, RETRY_MS, note};
+use crate::node::{Node, RETRY_MS, note};
 use crate::replica::Replica;
 use crate::shard;
 use crate::tasks::within;

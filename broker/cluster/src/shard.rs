@@ -17,8 +17,9 @@ use vela_objects::Error;
 
 use crate::files::{Files, Needed, ShardDisk, may_delete, unpack};
 use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
+use crate::host::Host;
 use crate::journal;
-use crate::node::{Host, Node};
+use crate::node::Node;
 use crate::tasks::Limit;
 use crate::wal::{Call, Notice};
 

@@ -10,9 +10,10 @@ use vela_objects::Error;
 
 use crate::etcd::{Check, Etcd, Op};
 use crate::format::{JOURNALS, JournalRecord, SHARDS, ShardRecord, key};
+use crate::host::Host;
 use crate::join::etcd_error;
 use crate::leader::commit_records;
-use crate::node::{Host, Node, note};
+use crate::node::{Node, note};
 use crate::reader::Buckets;
 use crate::replica::{Replica, Stored, record};
 

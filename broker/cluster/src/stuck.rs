@@ -12,7 +12,8 @@ use prost::Message;
 use crate::BrokerId;
 use crate::etcd::{Etcd, Op};
 use crate::format::{Manifest, key};
-use crate::node::{Host, Node};
+use crate::host::Host;
+use crate::node::Node;
 use crate::replica::Replica;
 
 /// The prefix of the keys.

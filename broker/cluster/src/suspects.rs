@@ -9,7 +9,8 @@ use std::rc::Rc;
 use crate::BrokerId;
 use crate::etcd::Etcd;
 use crate::format::BrokerRecord;
-use crate::node::{Host, Node};
+use crate::host::Host;
+use crate::node::Node;
 use crate::replica::Replica;
 
 /// A broker's name loses a lease in this way once in so many milliseconds.

@@ -20,9 +20,10 @@ use crate::format::{
     BROKERS, JOURNAL, JOURNALS, JournalObject, JournalRecord, Kind, SHARDS, ShardRecord,
     journal_name, key, parse_journal_name,
 };
+use crate::host::Host;
 use crate::leader::commit_records;
 use crate::lease::RECOVERY_MS;
-use crate::node::{Host, Node};
+use crate::node::Node;
 use crate::reader::{Found, Loss, Reader, get, list};
 use crate::replica::{Replica, Stored, record};
 use crate::rollback::too_old;

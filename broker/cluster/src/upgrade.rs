@@ -18,7 +18,8 @@ use crate::format::{
     CLUSTER, ClusterRecord, JournalRecord, STARTS, parse_starts, starts_value, upgrade_suffix,
 };
 use crate::handle::Reply;
-use crate::node::{Host, Node, RETRY_MS, note};
+use crate::host::Host;
+use crate::node::{Node, RETRY_MS, note};
 use crate::points::{self, Counter, Point, newest_after};
 use crate::replica::Replica;
 use crate::rounds;

@@ -124,9 +124,11 @@ pub struct Configuration {
     pub overrides: BTreeMap<String, String>,
 }
 
-/// What the broker has found out about its settings at the start.
+/// What the broker knows of its build and its settings at the start.
 #[derive(Debug, Clone, Default)]
 pub struct Startup {
+    /// The Git commit of the build; empty if unknown.
+    pub commit: &'static str,
     /// The settings that are compared with those of other brokers.
     pub profile: vela_config::record::Profile,
     /// The time of the start, if the data directory had a backup and the settings name none.

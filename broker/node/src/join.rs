@@ -99,7 +99,7 @@ async fn test_detour(buckets: &Buckets) -> Result<(), Error> {
 pub fn read_cluster(
     settings: &Settings,
     metadata: Vec<(String, Bytes)>,
-    waits: impl Fn(Duration) -> bool,
+    waits: &dyn Fn(Duration) -> bool,
 ) -> Result<(ClusterRecord, Report), String> {
     let began = Instant::now();
     let read = async {

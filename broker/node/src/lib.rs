@@ -26,4 +26,4 @@ pub use repair::{Purpose, check_restore_point, with_access};
 pub use restore::{is_cluster_prefix, restore};
 pub use settings::{admit, allow};
 pub use store::Store;
-pub use threads::{Caches, Running, start, start_in};
+pub use threads::{Caches, Running, start};

@@ -26,7 +26,7 @@ type Decide<'a> = &'a dyn Fn(Option<&[u8]>, &Values) -> Result<Option<Vec<u8>>, 
 pub fn admit(
     settings: &Settings,
     profile: &Profile,
-    waits: impl Fn(Duration) -> bool,
+    waits: &dyn Fn(Duration) -> bool,
 ) -> Result<(), String> {
     change(settings, waits, &|stored, overrides| {
         Record::admit(stored, overrides, settings, profile)
@@ -38,14 +38,14 @@ pub fn admit(
 /// # Errors
 /// A text for the operator.
 pub fn allow(settings: &Settings, allowance: &Allowance, wall_ms: u64) -> Result<(), String> {
-    change(settings, |so_far| so_far < COMMAND_WAIT, &|stored, _| {
+    change(settings, &|so_far| so_far < COMMAND_WAIT, &|stored, _| {
         allowance.apply(stored, wall_ms).map(Some)
     })
 }
 
 fn change(
     settings: &Settings,
-    waits: impl Fn(Duration) -> bool,
+    waits: &dyn Fn(Duration) -> bool,
     decide: Decide<'_>,
 ) -> Result<(), String> {
     let began = Instant::now();

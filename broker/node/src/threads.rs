@@ -8,10 +8,9 @@ use vela_cluster::points::Schedule;
 use vela_cluster::{Config, DetourConfig, End, Handle, Host, Node, Stores};
 use vela_config::Settings;
 use vela_objects::{Bucket, Error};
-use vela_s3::{Objects, Report};
+use vela_s3::Report;
 use vela_system::Niceness;
 
-use crate::store::journal_bucket_url;
 use crate::{MetadataStore, Store};
 
 /// The journal leaves the store of `journalUrl` when a write has had no answer for so long, milliseconds.
@@ -60,17 +59,13 @@ fn spawn<T: Send + 'static, F: Future<Output = ()>>(
     begun.recv().map_err(|error| fail(&error))?
 }
 
-/// Makes a client of the storage for the calling thread.
-type Connect<B> = fn(&Settings, Report) -> Result<B, Error>;
-
-fn lane<B: Bucket + 'static>(
+fn lane(
     name: &str,
-    connect: Connect<B>,
     settings: &Settings,
     report: &Report,
     cache: usize,
     gives_way: bool,
-) -> Result<Lane<B>, String> {
+) -> Result<Lane<Store>, String> {
     let (settings, report) = (settings.clone(), report.clone());
     spawn(name, move || {
         if gives_way {
@@ -79,7 +74,7 @@ fn lane<B: Bucket + 'static>(
         let (lane, end): (_, LaneEnd<_>) = Lane::new();
         Ok((
             lane,
-            Files::new(connect(&settings, report)?, cache).serve(end),
+            Files::new(Store::counted_in(&settings, report)?, cache).serve(end),
         ))
     })
 }
@@ -97,71 +92,39 @@ fn detour(settings: &Settings, url: String) -> DetourConfig {
     }
 }
 
-/// Starts a node, which joins the cluster of this record. `ended` is called on its thread.
-///
-/// # Errors
-/// A text for the operator if a thread or a client cannot be made.
-pub fn start_in<H: Host<Bucket = Store, Etcd = MetadataStore> + Send>(
+/// The URL of the journal's bucket, and its detour.
+fn route(
     settings: &Settings,
-    sizes: (Config, Caches),
-    (record, report): (&ClusterRecord, &Report),
-    host: H,
-    ended: impl FnOnce(End) + Send + 'static,
-) -> Result<Running, String> {
-    let (id, founding_url) = (record.id, record.journal_url.clone());
-    let route = move |settings: &Settings, storage: &Store| match storage.journal_url(id)? {
+    storage: &Store,
+    record: &ClusterRecord,
+) -> Result<(String, Option<DetourConfig>), Error> {
+    match storage.journal_url(record.id)? {
         // Only the bucket that the cluster was founded with has whole journals.
-        url if url.is_empty() || url == founding_url => Ok((url, None)),
+        url if url.is_empty() || url == record.journal_url => Ok((url, None)),
         url => {
             tokio::task::spawn_local(storage.open(&url)?.keep_tending());
             Ok((String::new(), Some(detour(settings, url))))
         }
-    };
-    launch(
-        settings,
-        sizes,
-        report,
-        Store::counted_in,
-        route,
-        host,
-        ended,
-    )
+    }
 }
 
-/// The same for a cluster without a database, whose `journalUrl` is still the one that it was founded with.
+/// Starts a node, which joins the cluster of this record. `ended` is called on its thread.
+///
+/// The arguments are boxed because a generic function would compile the whole cluster into the calling crate.
 ///
 /// # Errors
-/// As [`start_in`].
-pub fn start<H: Host<Bucket = Objects, Etcd = MetadataStore> + Send>(
-    settings: &Settings,
-    sizes: (Config, Caches),
-    report: &Report,
-    host: H,
-    ended: impl FnOnce(End) + Send + 'static,
-) -> Result<Running, String> {
-    let connect: Connect<Objects> =
-        |settings, report| Ok(vela_s3::connect(settings)?.0.counted_in(report));
-    let route = |settings: &Settings, _: &Objects| Ok((journal_bucket_url(settings)?, None));
-    launch(settings, sizes, report, connect, route, host, ended)
-}
-
-/// `route` returns the URL of the journal's bucket, and its detour.
-fn launch<H: Host<Etcd = MetadataStore> + Send>(
+/// A text for the operator if a thread or a client cannot be made.
+pub fn start(
     settings: &Settings,
     (config, caches): (Config, Caches),
-    report: &Report,
-    connect: Connect<H::Bucket>,
-    route: impl FnOnce(&Settings, &H::Bucket) -> Result<(String, Option<DetourConfig>), Error>
-    + Send
-    + 'static,
-    host: H,
-    ended: impl FnOnce(End) + Send + 'static,
+    (record, report): (&ClusterRecord, &Report),
+    host: Box<dyn Host<Bucket = Store, Etcd = MetadataStore> + Send>,
+    ended: Box<dyn FnOnce(End) + Send>,
 ) -> Result<Running, String> {
     let lanes = |name: &str, cache, gives_way| {
         let one = |number| {
             lane(
                 &format!("{name}-{number}"),
-                connect,
                 settings,
                 report,
                 cache,
@@ -175,7 +138,7 @@ fn launch<H: Host<Etcd = MetadataStore> + Send>(
     let reads = lanes("vela-reads", caches.reads, true)?;
     // Publishes wait for rounds, so they keep the priority of the cores.
     let writes = lanes("vela-uploads", caches.jobs, false)?;
-    let (settings, report) = (settings.clone(), report.clone());
+    let (settings, record, report) = (settings.clone(), record.clone(), report.clone());
     spawn("vela-journal", move || {
         vela_s3::spread_connections("vela-send", caches.threads)?;
         let etcd = MetadataStore::new(&settings).map_err(Error::Refused)?;
@@ -184,8 +147,8 @@ fn launch<H: Host<Etcd = MetadataStore> + Send>(
         {
             tokio::spawn(checker.check_versions());
         }
-        let storage = connect(&settings, report)?;
-        let (bucket_url, detour) = route(&settings, &storage)?;
+        let storage = Store::counted_in(&settings, report)?;
+        let (bucket_url, detour) = route(&settings, &storage, &record)?;
         let journal = storage.open(&bucket_url)?;
         let node = Node::new(
             config,

@@ -24,7 +24,7 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     let values = flags.get_many::<String>(VALUES).into_iter().flatten();
-    crate::runtime::allow_settings(settings, &Allowance::parse(values.map(String::as_str))?)?;
+    crate::offline::allow_settings(settings, &Allowance::parse(values.map(String::as_str))?)?;
     say(&match settings.is_cluster() {
         true => format!(
             "Brokers of {} may start with these settings for {} minutes, and then for as long as one of them has them.",

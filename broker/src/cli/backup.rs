@@ -102,7 +102,7 @@ pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, B
 
 pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     let (at, mut lost) = (flags.get_one("at").copied(), Vec::new());
-    let mut note = |shard, report| lost.extend(crate::runtime::repair::lines(shard, &report));
+    let mut note = |shard, report| lost.extend(crate::offline::repair::lines(shard, &report));
     let checked = vela_backup::check_with(settings, at, &progress(), &mut note)?;
     (checked.damage.iter()).try_for_each(|what| say(&format!("damaged: {what}")))?;
     lost.iter().try_for_each(|line| say(line))?;

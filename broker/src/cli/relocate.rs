@@ -26,7 +26,7 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
-    crate::runtime::reshard::check_owner(settings.data_dir.as_ref())?;
+    crate::offline::reshard::check_owner(settings.data_dir.as_ref())?;
     let from = flags.get_one::<String>("from").map(String::as_str);
     let moved = vela_backup::relocate(settings, from, flags.get_flag("salvage"), &progress())?;
     (moved.lost.iter()).try_for_each(|object| say(&format!("left out: {object}")))?;

@@ -13,7 +13,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::backup;
 use super::why::printable;
-use crate::runtime::repair::{Examined, examine_with, fit_allocator};
+use crate::offline::repair::{Examined, examine_with, fit_allocator};
 use vela_config::Settings;
 use vela_store::lock::DataDirError;
 
@@ -78,7 +78,7 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
 }
 
 fn migrate(settings: &Settings) -> Result<bool, Box<dyn Error>> {
-    say(&crate::runtime::migrate(settings)?)?;
+    say(&crate::offline::migrate(settings)?)?;
     Ok(true)
 }
 

@@ -10,7 +10,7 @@ use vela_metadata::Table;
 
 use super::backup::{self, time};
 use super::repair::{progress, say};
-use crate::runtime::{copy_to_cluster, copy_to_directory};
+use crate::offline::{copy_to_cluster, copy_to_directory};
 
 /// The flags that the help shows.
 pub(super) const SHOWN: &[&str] = &[

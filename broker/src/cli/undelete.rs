@@ -16,7 +16,7 @@ use vela_node::copy::At;
 use super::backup::{self, time};
 use super::repair::{progress, say};
 use super::web_client::WebClient;
-use crate::runtime::excerpt::{Excerpt, PrivateBroker};
+use crate::offline::excerpt::{Excerpt, PrivateBroker};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 

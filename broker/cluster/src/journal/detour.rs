@@ -22,7 +22,8 @@ use super::fitness::{Meter, next_wait_ms};
 use super::pace::{Demand, Pace};
 use super::{FOLLOW_MS, give_up, object_bytes};
 use crate::format::{JournalObject, Kind, journal_folder, journal_name};
-use crate::node::{Host, Node, note};
+use crate::host::Host;
+use crate::node::{Node, note};
 use crate::tasks::within;
 use crate::{Reason, rounds, upgrade};
 

@@ -20,7 +20,8 @@ use vela_objects::{Bucket, Error, object};
 use super::times::Took;
 use super::{OBJECT_BYTES_MAX, commit};
 use crate::format::{CLUSTER, JournalObject, journal_name};
-use crate::node::{End, Host, Node, note};
+use crate::host::Host;
+use crate::node::{End, Node, note};
 
 /// An attempt is overdue after this time, which is also that between two pings, milliseconds.
 const OVERDUE_MS: u64 = 1000;

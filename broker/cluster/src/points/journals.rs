@@ -12,7 +12,8 @@ use super::{Point, delete, intact, list, losses};
 use crate::format::{
     JOURNAL, JournalObject, JournalRecord, Kind, journal_name, parse_journal_name,
 };
-use crate::node::{Host, Node};
+use crate::host::Host;
+use crate::node::Node;
 use crate::{BrokerId, reader};
 
 /// A fence has fewer bytes.

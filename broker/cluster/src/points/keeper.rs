@@ -11,7 +11,8 @@ use super::journals::{Journals, Stores};
 use super::losses::Losses;
 use super::sweep::sweep;
 use super::writer::{self, Writer};
-use crate::node::{Host, Node, note};
+use crate::host::Host;
+use crate::node::{Node, note};
 use crate::replica::Replica;
 
 /// The least and the most time between two sweeps, milliseconds.

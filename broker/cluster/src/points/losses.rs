@@ -5,7 +5,8 @@ use std::cell::RefCell;
 use vela_objects::PointId;
 
 use super::keeper::report;
-use crate::node::{Host, Node};
+use crate::host::Host;
+use crate::node::Node;
 
 /// What is lost and has no copy.
 #[derive(Default)]

@@ -15,8 +15,9 @@ use super::{Counter, Part, Point, delete, has, hold, intact, list, losses};
 use crate::etcd::Etcd;
 use crate::files::{Files, Needed, may_delete};
 use crate::format::{CLUSTER, SHARDS, ShardRecord};
+use crate::host::Host;
 use crate::join::{etcd_error, restore_mark};
-use crate::node::{Host, Node};
+use crate::node::Node;
 use crate::replica::record;
 
 /// Kept points whose objects one sweep looks for, evenly spread.

@@ -9,8 +9,9 @@ use super::parts::Ranges;
 use super::point::{is_possible, unknown_point};
 use super::{COUNTER, Counter, Point, newest_after};
 use crate::etcd::{Check, Etcd};
+use crate::host::Host;
 use crate::join::etcd_error;
-use crate::node::{End, Host, Node, RETRY_MS, note};
+use crate::node::{End, Node, RETRY_MS, note};
 use crate::tasks::Limit;
 
 /// A start looks for a point among so many of the last numbers before it lists all.

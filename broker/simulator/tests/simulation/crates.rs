@@ -15,6 +15,7 @@ const LAYERS: &[&[&str]] = &[
     &["store", "s3", "postgres", "remote", "simulator", "bench"],
     &["security", "backup"],
     &["http", "node"],
+    &["runtime"],
     &["broker"],
     &["manual", "fuzz", "released"],
 ];

@@ -13,7 +13,7 @@ use vela_log::repair::{Checked, LOST_AND_FOUND, Report};
 use vela_store::file::random_nonce;
 
 use super::{backup, confirmed, progress, say};
-use crate::runtime::repair::{lines, lost_entries, namespace_keys, orphaned_views};
+use crate::offline::repair::{lines, lost_entries, namespace_keys, orphaned_views};
 
 const BEHIND: &str = "storageUrl lacks the newest restore points that the metadata store knows, so it may be an older copy of the \
                       cluster's bucket. If there is no newer one, repair with --bucket-is-lost";

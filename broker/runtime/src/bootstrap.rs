@@ -1,0 +1,222 @@
+//! What a start reads from the data directory, and what the first start writes into it.
+
+use super::dynamic::Dynamic;
+use super::error::StartError;
+use super::grace;
+use super::hosts::Host;
+use super::reactor::Kind;
+use super::shards::{OpenShard, check_epoch, open_shards, reserve_ids};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use vela_config::Settings;
+use vela_config::record::{Profile, Record};
+use vela_engine::{Metadata, RoutingTable};
+use vela_metadata::Table;
+use vela_store::file::Mirror;
+use vela_store::lock::DataDir;
+use vela_store::meta::{Meta, MetaError, MetaService, RedbMeta};
+
+/// The namespaces of a new data directory, as in a Pulsar standalone.
+const NAMESPACES: [&str; 3] = ["public/default", "public/functions", "pulsar/system"];
+/// The tenants of those namespaces.
+const TENANTS: [&str; 2] = ["public", "pulsar"];
+/// Metadata requests of all cores that may wait.
+const META_REQUESTS: usize = 1024;
+
+/// Settings that were set while an earlier broker ran, by name.
+type Overrides = BTreeMap<String, String>;
+
+/// The opened metadata store, and what it says of the shards.
+pub(super) struct Opened {
+    pub(super) meta: RedbMeta,
+    /// The new epoch of each shard.
+    pub(super) epochs: Vec<u64>,
+    /// Whether an earlier start had opened all shards, so that they must be there.
+    used: bool,
+}
+
+impl Opened {
+    /// Recovers all shards, loads the engines' metadata, and starts the metadata thread.
+    pub(super) fn recover(
+        mut self,
+        dynamic: &Dynamic,
+        data: &DataDir,
+        reactor: Kind,
+        hosts: &[Arc<Host>],
+        routing: &RoutingTable,
+        mirrors: &[Arc<Mirror>],
+    ) -> Result<(Vec<OpenShard>, Metadata, MetaService), StartError> {
+        let fail = |cause: MetaError| StartError::metadata(data.path(), &cause);
+        let mut shards = open_shards(
+            dynamic,
+            data,
+            &self.epochs,
+            self.used,
+            reactor,
+            hosts,
+            (routing, mirrors),
+        )?;
+        reserve_ids(&mut self.meta, &mut shards).map_err(fail)?;
+        let metadata = load_metadata(&mut self.meta, data.path(), &dynamic.settings(), &shards)?;
+        let service = MetaService::spawn(Box::new(self.meta), META_REQUESTS).map_err(fail)?;
+        Ok((shards, metadata, service))
+    }
+}
+
+/// Opens the metadata store, checks the settings against its record, and takes an epoch for each shard.
+pub(super) fn open_metadata(
+    data: &DataDir,
+    settings: &Settings,
+    profile: &Profile,
+) -> Result<(Opened, Overrides), StartError> {
+    let dir = data.path();
+    let fail = |cause: MetaError| StartError::metadata(dir, &cause);
+    let mut meta = RedbMeta::open(&dir.join("meta.redb")).map_err(fail)?;
+    check_epoch(&meta, data).map_err(|cause| StartError::DataDir {
+        path: dir.to_path_buf(),
+        cause,
+    })?;
+    let used = meta.get(Table::Bootstrapped.all()).map_err(fail)?.is_some();
+    let mut overrides = BTreeMap::new();
+    for (key, found) in meta.list(Table::DynamicSetting.all()).map_err(fail)? {
+        let name = Table::DynamicSetting.name(&key).unwrap_or_default();
+        let text = String::from_utf8_lossy(&found.value);
+        overrides.insert(name.to_owned(), text.into_owned());
+    }
+    let stored = meta
+        .get(Table::Settings.all())
+        .map_err(fail)?
+        .map(|it| it.value);
+    let record = Record::admit(stored.as_deref(), &overrides, settings, profile);
+    let record = record.map_err(|cause| StartError::DataDir {
+        path: dir.to_path_buf(),
+        cause,
+    })?;
+    copy_record(
+        dir,
+        record.as_deref().or(stored.as_deref()).unwrap_or_default(),
+    );
+    if let Some(record) = record {
+        match meta.put(Table::Settings.all(), record.into(), None) {
+            // Only a running broker can make room.
+            Err(error @ MetaError::Full(_)) => {
+                tracing::warn!("the settings are not recorded until the next start: {error}");
+                meta.recover().map_err(fail)?;
+            }
+            outcome => outcome.map(drop).map_err(fail)?,
+        }
+    }
+    let epochs = meta.new_epochs(data.shards()).map_err(fail)?.collect();
+    Ok((Opened { meta, epochs, used }, overrides))
+}
+
+/// The file of a data directory with a copy of the [`Record`], for a repair that has to rebuild the metadata.
+pub const RECORD_COPY: &str = "settings-record";
+
+/// A failure does not stop the start, since only a running broker can make room.
+fn copy_record(dir: &Path, record: &[u8]) {
+    let file = dir.join(RECORD_COPY);
+    let is_current = file.is_file() && std::fs::read(&file).is_ok_and(|it| it == record);
+    if !is_current
+        && let Err(error) = vela_store::file::write_atomically(dir, RECORD_COPY, &[record])
+    {
+        tracing::warn!(
+            "{} is not written until the next start: {error}",
+            file.display()
+        );
+    }
+}
+
+/// Loads the metadata that every engine keeps. All shards must be open: the bootstrap marker tells the next start that
+/// they exist.
+fn load_metadata(
+    meta: &mut RedbMeta,
+    dir: &Path,
+    settings: &Settings,
+    shards: &[OpenShard],
+) -> Result<Metadata, StartError> {
+    let fail = |cause: MetaError| StartError::metadata(dir, &cause);
+    bootstrap(meta, &settings.cluster_name).map_err(fail)?;
+    let topics = || {
+        shards
+            .iter()
+            .flat_map(|shard| grace::holdings(&shard.state))
+    };
+    let has_messages = topics().any(|topic| topic.bytes > 0);
+    let retaining = grace::begin(meta, has_messages).map_err(fail)?;
+    let mut metadata = Metadata::default();
+    for table in Table::loaded() {
+        for (key, found) in meta.list(table.all()).map_err(fail)? {
+            metadata.apply(&key, Some(&found.value), &settings.cluster_name);
+        }
+    }
+    grace::announce(
+        &metadata,
+        &retaining,
+        topics(),
+        settings.policy_grace_minutes,
+    );
+    Ok(metadata)
+}
+
+/// Gives a new data directory the cluster, tenants and namespaces of a Pulsar standalone. They are not recreated if
+/// they are deleted later.
+fn bootstrap(meta: &mut RedbMeta, cluster: &str) -> Result<(), MetaError> {
+    if meta.get(Table::Bootstrapped.all())?.is_some() {
+        return Ok(());
+    }
+    for (key, value) in first_keys(cluster) {
+        match meta.put(&key, value, Some(0)) {
+            Ok(_) | Err(MetaError::Conflict { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// The metadata of a new data directory or cluster, in the order in which it is to be written.
+pub(super) fn first_keys(cluster: &str) -> Vec<(String, Bytes)> {
+    let tenant = serde_json::json!({ "adminRoles": [], "allowedClusters": [cluster] }).to_string();
+    let mut keys = vec![(Table::Cluster.key(cluster), "{}".to_owned())];
+    for namespace in NAMESPACES {
+        keys.push((Table::Namespace.key(namespace), "{}".to_owned()));
+    }
+    for name in TENANTS {
+        keys.push((Table::Tenant.key(name), tenant.clone()));
+    }
+    // Written last, so that the next start continues here if this one is interrupted.
+    keys.push((Table::Bootstrapped.all().to_owned(), "1".to_owned()));
+    keys.into_iter()
+        .map(|(key, value)| (key, value.into()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use vela_engine::name::TopicName;
+
+    /// A start loads all metadata that an engine applies when it changes.
+    #[test]
+    fn a_start_loads_policies_of_namespaces_and_topics() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut meta = RedbMeta::open(&dir.path().join("meta.redb")).unwrap();
+        for (key, value) in [
+            ("namespace/a/b", r#"{"max_topics_per_namespace":3}"#),
+            ("topic-policies/persistent/a/b/t", r#"{"maxProducers":7}"#),
+            ("partitioned/persistent/a/b/p", "4"),
+        ] {
+            meta.put(key, Bytes::from(value), None).unwrap();
+        }
+        let metadata = load_metadata(&mut meta, dir.path(), &Settings::default(), &[]).unwrap();
+        let topic = TopicName::parse("persistent://a/b/t").unwrap();
+        let own = metadata.topic_policy(&topic).unwrap();
+        assert_eq!(own.set.max_producers, Some(7));
+        assert_eq!(metadata.namespace("a/b").unwrap().set.max_topics, Some(3));
+        assert_eq!(metadata.partitions("persistent://a/b/p"), Some(4));
+    }
+}

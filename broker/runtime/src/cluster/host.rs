@@ -1,0 +1,220 @@
+//! The broker as its node sees it. Everything here runs on the node's thread.
+
+use std::cell::Cell;
+use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use vela_cluster::{Applied, BrokerId, Handle, Loaded, View};
+use vela_driver::{MovingShard, ShardIo};
+use vela_engine::cluster::{ClusterMap, Placement};
+use vela_engine::{RoutingTable, ShardParts};
+use vela_limiter::{Account, Holder, MemoryLimiter};
+use vela_log::wal::Wal;
+use vela_log::{ShardConfig, ShardLog};
+use vela_node::{MetadataStore, Probes, Reach};
+use vela_store::file::random_nonce;
+
+use super::address;
+use crate::hosts::Host;
+use crate::metadata::Subscribers;
+use crate::wal::AnyWal;
+
+/// Publishes the map of the cluster to the cores and to HTTP.
+pub(super) struct Maps {
+    current: watch::Sender<Arc<ClusterMap>>,
+    hosts: Vec<Arc<Host>>,
+    /// Is told of brokers that refuse connections.
+    pub(super) node: OnceLock<Handle>,
+}
+
+impl Maps {
+    pub(super) fn new(hosts: Vec<Arc<Host>>) -> (Arc<Self>, watch::Receiver<Arc<ClusterMap>>) {
+        let (current, receiver) = watch::channel(Arc::default());
+        (
+            Arc::new(Self {
+                current,
+                hosts,
+                node: OnceLock::new(),
+            }),
+            receiver,
+        )
+    }
+
+    fn now(&self) -> Arc<ClusterMap> {
+        Arc::clone(&self.current.borrow())
+    }
+
+    fn publish(&self, map: ClusterMap) {
+        let map = Arc::new(map);
+        self.hosts
+            .iter()
+            .for_each(|host| host.order(|orders| orders.map = Some(Arc::clone(&map))));
+        self.current.send_replace(map);
+    }
+
+    fn set_beat(&self, beat_ms: u64) {
+        for host in &self.hosts {
+            host.order(|orders| orders.beat_ms = Some(beat_ms));
+        }
+    }
+
+    fn suspect(&self, id: BrokerId, reach: Reach) {
+        if let Some(node) = self.node.get() {
+            node.note_refusal(id, reach == Reach::Refusing);
+        }
+        let mut map = ClusterMap::clone(&self.now());
+        map.brokers
+            .iter_mut()
+            .filter(|peer| peer.id == id)
+            .for_each(|peer| peer.suspect = reach != Reach::Unsuspected);
+        self.publish(map);
+    }
+}
+
+pub(super) struct NodeHost {
+    maps: Arc<Maps>,
+    probes: Probes,
+    routing: Arc<RoutingTable>,
+    sizes: ShardConfig,
+    subscribers: Arc<Subscribers>,
+    limiter: Arc<MemoryLimiter>,
+    account: Account,
+    /// Bytes of the journal that the limiter knows of.
+    held: Cell<u64>,
+    joined: SyncSender<Result<(), String>>,
+}
+
+impl NodeHost {
+    pub(super) fn new(
+        maps: Arc<Maps>,
+        routing: Arc<RoutingTable>,
+        sizes: ShardConfig,
+        subscribers: Arc<Subscribers>,
+        limiter: Arc<MemoryLimiter>,
+        account: Account,
+        joined: SyncSender<Result<(), String>>,
+    ) -> Self {
+        maps.set_beat(sizes.beat_ms);
+        let of_probes = Arc::clone(&maps);
+        let probes = Probes::new(move |id, reach| of_probes.suspect(id, reach));
+        Self {
+            maps,
+            probes,
+            routing,
+            sizes,
+            subscribers,
+            limiter,
+            account,
+            held: Cell::new(0),
+            joined,
+        }
+    }
+
+    /// The core with the fewest shards.
+    fn emptiest(&self) -> Option<&Arc<Host>> {
+        let routing = &self.routing;
+        let is_on =
+            |host: &Host, shard| routing.is_here(shard) && routing.owner(shard) == host.core;
+        (self.maps.hosts.iter()).min_by_key(|host| {
+            (0..routing.shards())
+                .filter(|shard| is_on(host, *shard))
+                .count()
+        })
+    }
+}
+
+impl vela_cluster::Host for NodeHost {
+    type Bucket = vela_node::Store;
+    type Etcd = MetadataStore;
+
+    fn is_healthy(&self) -> bool {
+        self.maps.hosts.iter().all(|host| !host.is_stalled())
+    }
+
+    fn has_reached(&self, broker: BrokerId) -> bool {
+        self.probes.has_reached(broker)
+    }
+
+    fn view_changed(&self, view: View) {
+        let (me, before) = (view.me, self.maps.now());
+        let mut brokers: Vec<_> = view.members.iter().map(address::decode).collect();
+        for peer in &mut brokers {
+            peer.suspect = before.peer(peer.id).is_some_and(|it| it.suspect);
+        }
+        let others = brokers.iter().filter(|peer| peer.id != me);
+        self.probes
+            .watch(others.map(|peer| (peer.id, peer.call_address())).collect());
+        let placement = |it: vela_cluster::Placement| Placement {
+            owner: it.owner,
+            next: it.next,
+            epoch: it.epoch,
+        };
+        let shards = view.shards.into_iter().map(placement).collect();
+        self.maps.publish(ClusterMap {
+            me,
+            brokers,
+            shards,
+            format: view.format,
+        });
+    }
+
+    fn stuck_changed(&self, shards: &[u32]) {
+        self.routing.set_stuck(shards);
+        // That wakes whatever waits for a shard.
+        self.maps.publish(ClusterMap::clone(&self.maps.now()));
+    }
+
+    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied) {
+        self.subscribers.notify(key, value, Some(Arc::new(applied)));
+    }
+
+    fn joined(&self) {
+        // Nobody waits any more if the start has failed meanwhile.
+        drop(self.joined.try_send(Ok(())));
+    }
+
+    fn attach(&self, shard: Loaded) {
+        let (number, wal) = (shard.wal.shard(), shard.wal);
+        let mut log = ShardLog::new(number, wal.epoch(), wal.next_seq(), self.sizes)
+            .with_nonce(random_nonce());
+        log.ids = shard.ids;
+        log.set_format(wal.format());
+        let parts = ShardParts::new(number, log, shard.state);
+        if let Some(host) = self.emptiest() {
+            self.routing.admit(number, host.core);
+            host.send(MovingShard {
+                parts,
+                log: Some(ShardIo::new(AnyWal::Bucket(wal))),
+            });
+        }
+    }
+
+    fn release(&self, shard: u32, to: Option<BrokerId>) {
+        if let Some(host) = self.maps.hosts.get(usize::from(self.routing.owner(shard))) {
+            host.order(|orders| orders.releases.extend([(shard, to)]));
+        }
+    }
+
+    fn memory(&self) -> u64 {
+        self.account.working_size()
+    }
+
+    fn beat_changed(&self, beat_ms: u64) {
+        self.maps.set_beat(beat_ms);
+    }
+
+    fn journal_filled(&self, is_full: bool) {
+        for host in &self.maps.hosts {
+            host.order(|orders| orders.is_journal_full = Some(is_full));
+        }
+    }
+
+    fn holds(&self, bytes: u64) {
+        let (memory, before) = (self.limiter.memory(), self.held.replace(bytes));
+        memory.allocated(Holder::Log, bytes.saturating_sub(before) as usize);
+        memory.released(Holder::Log, before.saturating_sub(bytes) as usize);
+        self.limiter.reconsider();
+    }
+}

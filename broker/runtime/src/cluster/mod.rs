@@ -1,0 +1,273 @@
+//! A broker as a member of a cluster: it has no data directory, and its node gives it shards and metadata.
+
+mod address;
+mod exec;
+mod host;
+
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use vela_cluster::format::ClusterRecord;
+use vela_cluster::{Config, End, Handle};
+use vela_config::endpoints::authority;
+use vela_config::record::Profile;
+use vela_config::{ClusterSettings, Settings};
+use vela_engine::metadata::grace::GRACE_OVER;
+use vela_http::Topology;
+use vela_limiter::{Account, MemoryLimiter};
+use vela_log::ShardConfig;
+use vela_metadata::Table;
+use vela_node::Caches;
+use vela_s3::Report;
+use vela_store::file::random_nonce;
+use vela_store::lock::DataDir;
+
+use self::host::{Maps, NodeHost};
+use super::bootstrap::first_keys;
+use super::dynamic::read_cache;
+use super::error::StartError;
+use super::hosts::Host;
+use super::metadata::Subscribers;
+use super::shards::{idle_blocks, shard_config, share};
+use super::start::to_usize;
+
+/// Set for a process that has replaced a fenced one. It waits for etcd and the bucket for as long as it takes.
+const REJOINING: &str = "_VELA_REJOINING";
+/// How long any other start waits for them.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// How often a start that waits looks for a signal.
+const SIGNAL_CHECK: Duration = Duration::from_millis(50);
+/// Blocks are uploaded as segments within this time, milliseconds.
+const ROUND_MS: u64 = 30_000;
+/// Bytes of the journal in memory, at most. A take-over reads as many.
+const HELD_MAX: u64 = 256 << 20;
+/// Bytes of a segment, at most.
+const SEGMENT_MAX: u64 = 4 << 20;
+/// Bytes of the cache of the bucket's files for consumers, at most. That for sorts and merges has a quarter.
+const FILE_CACHE_MAX: u64 = 64 << 20;
+/// Bytes of a shard's index in memory, at most. It is in each checkpoint.
+const INDEX_MAX: usize = 1 << 20;
+/// Blocks of a shard that may be on their way into the journal.
+const IN_FLIGHT: usize = 32;
+
+/// The cluster that the settings name.
+pub(super) struct Found {
+    settings: ClusterSettings,
+    pub(super) record: ClusterRecord,
+    pub(super) report: Report,
+}
+
+/// A broker's node.
+pub(super) struct Member {
+    pub(super) http: vela_http::Cluster,
+    joined: Receiver<Result<(), String>>,
+}
+
+fn is_asked_to_stop(stop: &UnixStream) -> bool {
+    poll(
+        &mut [PollFd::new(stop, PollFlags::IN)],
+        Some(&Timespec::default()),
+    )
+    .is_ok_and(|ready| ready > 0)
+}
+
+/// Whether a start that has waited for some time goes on waiting.
+fn waits(stop: &UnixStream) -> impl Fn(Duration) -> bool {
+    let is_rejoining = std::env::var_os(REJOINING).is_some();
+    move |time| (is_rejoining || time < PATIENCE) && !is_asked_to_stop(stop)
+}
+
+/// Refuses a broker whose settings would open or delete the cluster's data.
+pub(super) fn admit(
+    settings: &Settings,
+    profile: &Profile,
+    stop: &UnixStream,
+) -> Result<(), StartError> {
+    vela_node::admit(settings, profile, &waits(stop)).map_err(StartError::Cluster)
+}
+
+/// Reads the cluster's record, and makes the cluster if it is new.
+pub(super) fn find(
+    settings: &Settings,
+    cluster: ClusterSettings,
+    stop: &UnixStream,
+) -> Result<Found, StartError> {
+    if DataDir::exists(Path::new(&settings.data_dir)) {
+        tracing::warn!(
+            "a broker of a cluster does not use the data directory {}; `vela migrate` takes it into a new cluster",
+            settings.data_dir
+        );
+    }
+    let mut keys = first_keys(&settings.cluster_name);
+    keys.push((Table::Grace.all().to_owned(), GRACE_OVER.into()));
+    let read = vela_node::read_cluster(settings, keys, &waits(stop));
+    let (record, report) = read.map_err(StartError::Cluster)?;
+    Ok(Found {
+        settings: cluster,
+        record,
+        report,
+    })
+}
+
+/// The sizes of each shard. Shards come and go, so each may fill much of its core's cache, which has its own bound.
+fn sizes(settings: &Settings, found: &Found, cores: u16) -> ShardConfig {
+    let (alone, cache) = (
+        shard_config(settings, found.record.shards),
+        to_usize(read_cache(settings, cores)) / usize::from(cores),
+    );
+    ShardConfig {
+        segment_bytes: share(settings, 128, 1, 1 << 20, SEGMENT_MAX),
+        cache_bytes: cache / 2,
+        cold_bytes: cache / 2,
+        extents: alone.extents.min(INDEX_MAX / size_of::<vela_log::Extent>()),
+        sort_bytes: share(settings, 64, 1, 1 << 20, 16 << 20),
+        pool_bytes: idle_blocks(settings, cores),
+        in_flight: IN_FLIGHT,
+        beat_ms: settings.bucket_interval_ms(),
+        ..alone
+    }
+}
+
+/// Bytes that the shards of a core keep for reads, with its idle buffers, at most.
+pub(super) fn cache_max(settings: &Settings, cores: u16) -> u64 {
+    read_cache(settings, cores) * 3 / 2 / u64::from(cores) + idle_blocks(settings, cores) as u64
+}
+
+/// Threads for the bucket's files: one of each kind for every core, as far as the budget gives each a whole cache.
+fn caches(settings: &Settings, cores: u16) -> Caches {
+    let all = share(settings, 16, 1, 4 << 20, FILE_CACHE_MAX * u64::from(cores));
+    let reads = all.min(to_usize(FILE_CACHE_MAX));
+    Caches {
+        reads,
+        jobs: (reads / 4).max(4 << 20),
+        threads: all / reads,
+    }
+}
+
+fn node_config(
+    settings: &Settings,
+    found: &Found,
+    topology: &Topology,
+    shard: &ShardConfig,
+) -> Config {
+    let cluster = &found.settings;
+    let web_port = Some(topology.web_port)
+        .filter(|port| *port != 0)
+        .unwrap_or(topology.web_port_tls);
+    Config {
+        name: authority(&cluster.advertised_address, web_port),
+        address: address::encode(topology),
+        shards: found.record.shards,
+        lease_ms: cluster.lease_ms,
+        beat_ms: shard.beat_ms,
+        // A restore point lacks the last round, so rounds follow a short interval.
+        round_ms: ROUND_MS.min(3000 * settings.backup_interval_seconds),
+        held_bytes: share(settings, 4, 1, 4 << 20, HELD_MAX) as u64,
+        segment_bytes: shard.segment_bytes as u64,
+        balances: cluster.balancing,
+        pin_ms: cluster.grace_ms,
+        salt: random_nonce() as u32,
+    }
+}
+
+impl Member {
+    /// Starts the node. It joins when the cores run.
+    pub(super) fn start(
+        settings: &Settings,
+        found: &Found,
+        topology: &Topology,
+        hosts: &[Arc<Host>],
+        subscribers: Arc<Subscribers>,
+        limiter: Arc<MemoryLimiter>,
+        account: Account,
+    ) -> Result<Self, StartError> {
+        let shard = sizes(settings, found, topology.routing.cores());
+        let config = node_config(settings, found, topology, &shard);
+        let caches = caches(settings, topology.routing.cores());
+        let (sender, joined) = sync_channel(2);
+        let (maps, map) = Maps::new(hosts.to_vec());
+        let host = NodeHost::new(
+            Arc::clone(&maps),
+            Arc::clone(&topology.routing),
+            shard,
+            subscribers,
+            limiter,
+            account,
+            sender.clone(),
+        );
+        let ended = move |end| match end {
+            End::Left => {}
+            End::Refused(text) => drop(sender.try_send(Err(text))),
+            End::Fenced(cause) => begin_again(&cause),
+            End::Replaced => give_way(),
+        };
+        let known = (&found.record, &found.report);
+        let running = vela_node::start(
+            settings,
+            (config, caches),
+            known,
+            Box::new(host),
+            Box::new(ended),
+        );
+        let (node, secret) = (
+            running.map_err(StartError::Cluster)?.handle,
+            found.record.secret[..].into(),
+        );
+        maps.node.get_or_init(|| node.clone());
+        Ok(Self {
+            http: vela_http::Cluster { map, node, secret },
+            joined,
+        })
+    }
+
+    pub(super) fn handle(&self) -> Handle {
+        self.http.node.clone()
+    }
+
+    /// Waits until the cores have the metadata and know the owners.
+    pub(super) fn wait_until_joined(&self, stop: &UnixStream) -> Result<(), StartError> {
+        let text = loop {
+            match self.joined.recv_timeout(SIGNAL_CHECK) {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(text)) => break text,
+                Err(RecvTimeoutError::Timeout) if !is_asked_to_stop(stop) => {}
+                Err(_) => {
+                    break "the broker was stopped before it had joined the cluster".to_owned();
+                }
+            }
+        };
+        Err(StartError::Cluster(text))
+    }
+
+    /// Hands all shards over. False if some were not; they are taken over when the lease has ended.
+    pub(super) fn leave(&self) -> bool {
+        let outcome = futures_executor::block_on(self.http.node.leave());
+        let complain =
+            |error: &String| tracing::error!("{error}. Nothing is lost: the journal has the rest");
+        outcome.inspect_err(complain).is_ok()
+    }
+}
+
+fn give_way() -> ! {
+    tracing::error!(
+        "another broker has joined with the same advertisedAddress and web port, and has replaced this one: give each \
+         broker its own"
+    );
+    std::process::exit(1)
+}
+
+/// Replaces the process with a new one. That closes every connection at once, and leaves no state of the shards that
+/// others serve now.
+fn begin_again(cause: &str) -> ! {
+    tracing::error!("this broker has lost its shards: {cause}. It starts again");
+    // The path, where it is still there, keeps the process's name.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let program = program.unwrap_or_else(|| PathBuf::from("/proc/self/exe"));
+    let Err(error) = exec::exec(&program, std::env::args_os(), REJOINING);
+    tracing::error!("cannot start again: {error}");
+    std::process::abort()
+}

@@ -1,0 +1,70 @@
+//! The runtime: sockets, disk, timers and cores around the engine. The only code that knows io_uring.
+//!
+//! This crate is internal: any release may change its API. Programs start a broker through `vela-broker`.
+
+// `println!` panics when its reader has gone.
+#![cfg_attr(not(test), deny(clippy::print_stdout))]
+
+mod allocator;
+mod backend;
+mod background;
+mod bootstrap;
+mod bucket;
+mod clock;
+mod closing;
+mod cluster;
+mod conn;
+mod connection_limits;
+mod contract;
+mod core;
+mod cores;
+mod disk;
+mod dynamic;
+mod error;
+mod gauge;
+mod grace;
+mod hosts;
+mod listen;
+pub mod logging;
+mod longest_turn;
+mod memory;
+mod meta_charges;
+mod meta_store;
+mod metadata;
+mod moving;
+mod pace;
+mod placement;
+mod portion;
+mod ports;
+mod post;
+mod preflight;
+mod queues;
+mod raw;
+mod reactor;
+mod read_window;
+mod reading;
+mod replication;
+mod shards;
+mod spacing;
+mod start;
+mod threads;
+mod trickle;
+mod upgrade;
+mod verifier;
+mod volume;
+mod wal;
+mod watchdog;
+mod web;
+mod write_meter;
+mod writing;
+
+pub use allocator::tune as tune_allocator;
+pub use bootstrap::RECORD_COPY;
+pub use error::StartError;
+pub use preflight::cpus;
+pub use shards::{check_epoch, segment_bytes, shard_config, wal_options};
+pub use start::{raise_open_files, serve};
+pub use volume::Volume;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,250 @@
+//! io_uring: one enter carries out a batch, another submits what is armed and sleeps.
+//!
+//! No memory is freed while the kernel uses it: a batch is complete when [`Ring::carry_out`] returns, a block is kept
+//! until its write completes, and polls reference no memory.
+#![allow(unsafe_code)]
+
+use super::calls::{Call, Calls, Operation, SLOT};
+use super::{Bell, FileWrite, Ready, Token};
+use io_uring::types::{Fd, SubmitArgs, Timespec};
+use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
+use slab::Slab;
+use std::fmt;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::Arc;
+use std::time::Duration;
+use vela_base::invariant::broken;
+
+/// Entries of the submission queue. What does not fit goes to the kernel earlier.
+const ENTRIES: u32 = 256;
+/// How long to wait when the kernel has no memory for a request.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// The kind of a completion: the highest bits of its `user_data`.
+const KIND: u64 = 0xf << 60;
+const READ: u64 = 1 << 60;
+const WRITE: u64 = 2 << 60;
+const BELL: u64 = 3 << 60;
+const CALL: u64 = 4 << 60;
+const LOG: u64 = 5 << 60;
+
+pub(crate) struct Ring {
+    ring: IoUring,
+    bell: Arc<Bell>,
+    bell_armed: bool,
+    /// Keeps sleep from being accounted as iowait, where the kernel supports that.
+    flags: EnterFlags,
+    /// Blocks that are being written, each with its shard. The kernel reads their memory.
+    writes: Slab<(u32, FileWrite)>,
+    /// Events that arrived while a batch was carried out.
+    early: Vec<Ready>,
+    /// Completions that were taken to make room while requests were pushed: at most one for each request.
+    overflow: Vec<cqueue::Entry>,
+}
+
+impl Ring {
+    /// # Errors
+    /// If the kernel has no io_uring (with timeouts, so before 5.11), or forbids it.
+    pub(super) fn new(bell: Arc<Bell>) -> io::Result<Self> {
+        let ring = IoUring::builder()
+            .setup_single_issuer()
+            .setup_defer_taskrun()
+            .setup_submit_all()
+            .build(ENTRIES)
+            // Before Linux 6.1.
+            .or_else(|_| IoUring::new(ENTRIES))?;
+        let params = ring.params();
+        if !params.is_feature_ext_arg() {
+            return Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "the kernel is older than 5.11",
+            ));
+        }
+        let flags = match params.is_feature_no_iowait() {
+            true => EnterFlags::NO_IOWAIT,
+            false => EnterFlags::empty(),
+        };
+        Ok(Self {
+            ring,
+            bell,
+            bell_armed: false,
+            flags,
+            writes: Slab::new(),
+            early: Vec::new(),
+            overflow: Vec::new(),
+        })
+    }
+
+    pub(super) fn bell(&self) -> Arc<Bell> {
+        Arc::clone(&self.bell)
+    }
+
+    pub(super) fn arm_read(&mut self, token: Token, socket: BorrowedFd<'_>) {
+        self.poll(socket, libc::POLLIN, READ | token.to_bits());
+    }
+
+    pub(super) fn arm_write(&mut self, token: Token, socket: BorrowedFd<'_>) {
+        self.poll(socket, libc::POLLOUT, WRITE | token.to_bits());
+    }
+
+    fn poll(&mut self, file: BorrowedFd<'_>, events: libc::c_short, data: u64) {
+        let poll = opcode::PollAdd::new(Fd(file.as_raw_fd()), events.cast_unsigned().into());
+        // SAFETY: a poll references no memory. If the descriptor is closed before the submission, the event has a stale
+        // token.
+        unsafe { self.push(&poll.build().user_data(data)) };
+    }
+
+    pub(super) fn write(&mut self, shard: u32, write: FileWrite) {
+        let file = Fd(write.file.as_fd().as_raw_fd());
+        let (bytes, offset) = (write.bytes.clone(), write.offset);
+        let index = self.writes.insert((shard, write));
+        let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        let entry = opcode::Write::new(file, bytes.as_ptr(), len).offset(offset);
+        // SAFETY: file and bytes stay in `writes` until the completion, which `drop` waits for.
+        unsafe { self.push(&entry.build().user_data(LOG | index as u64)) };
+    }
+
+    pub(super) fn submit(&mut self) {
+        if !self.ring.submission().is_empty() {
+            self.enter(0, None);
+        }
+    }
+
+    /// # Safety
+    /// What the entry points to has to live until its completion.
+    unsafe fn push(&mut self, entry: &squeue::Entry) {
+        // SAFETY: as promised by the caller.
+        while unsafe { self.ring.submission().push(entry) }.is_err() {
+            // Before Linux 5.15 the kernel takes no request (EBUSY) while the completion queue overflows.
+            self.overflow.extend(self.ring.completion());
+            self.enter(0, None);
+        }
+    }
+
+    /// Submits what was pushed, and waits for so many completions, or until the time is over.
+    fn enter(&mut self, want: usize, time: Option<Duration>) {
+        let time = time.map(|time| {
+            Timespec::new()
+                .sec(time.as_secs())
+                .nsec(time.subsec_nanos())
+        });
+        let mut args = SubmitArgs::new();
+        if let Some(time) = &time {
+            args = args.timespec(time);
+        }
+        let flags = self.flags;
+        let entered = self
+            .ring
+            .submitter()
+            .submit_with_args_and_flags(want, &args, flags);
+        match entered.as_ref().map_err(io::Error::raw_os_error) {
+            // Out of memory for requests: they stay where they are until the next enter.
+            Err(Some(libc::EAGAIN | libc::ENOMEM)) => std::thread::sleep(PAUSE),
+            // The time is over, a signal came, or completions have to be taken first.
+            Ok(_) | Err(Some(libc::ETIME | libc::EINTR | libc::EBUSY)) => {}
+            Err(_) => {
+                // A ring that worked refuses no valid call; without it a core can do nothing.
+                tracing::error!("io_uring_enter failed: {entered:?}");
+                std::thread::sleep(PAUSE);
+            }
+        }
+    }
+
+    /// Takes all completions: events, and results of `calls`, whose number is returned.
+    fn reap(&mut self, calls: &mut [Call]) -> usize {
+        let mut done = 0;
+        for completion in self.overflow.drain(..).chain(self.ring.completion()) {
+            let (data, result) = (completion.user_data(), completion.result());
+            match data & KIND {
+                READ => self.early.push(Ready::Read(Token::from_bits(data))),
+                WRITE => self.early.push(Ready::Write(Token::from_bits(data))),
+                BELL => {
+                    self.bell_armed = false;
+                    self.bell.reset();
+                }
+                LOG => {
+                    let index = usize::try_from(data & !KIND).unwrap_or(usize::MAX);
+                    let Some((shard, write)) = self.writes.try_remove(index) else {
+                        broken!("write {index} ends, and did not begin");
+                        continue;
+                    };
+                    let written = usize::try_from(result).map_err(|_| -result);
+                    self.early.push(Ready::Wrote {
+                        shard,
+                        seq: write.seq,
+                        result: written.map(|len| len == write.bytes.len()),
+                    });
+                }
+                _ => {
+                    let index = usize::try_from(data & !KIND).unwrap_or(usize::MAX);
+                    let Some(call) = calls.get_mut(index) else {
+                        broken!("call {index} ends, and is not of this batch");
+                        continue;
+                    };
+                    call.result = result;
+                    done += 1;
+                }
+            }
+        }
+        done
+    }
+
+    pub(super) fn carry_out(&mut self, batch: &mut Calls) {
+        let (calls, memory) = batch.parts();
+        for (index, call) in calls.iter().enumerate() {
+            // SAFETY: each call has its slot, see `Calls::memory`.
+            let slot = unsafe { memory.add(index * SLOT) };
+            let (socket, len) = (Fd(call.socket), u32::try_from(call.len).unwrap_or(0));
+            let flags = call.operation.flags();
+            let entry = match call.operation {
+                Operation::Receive | Operation::Peek | Operation::Discard => {
+                    opcode::Recv::new(socket, slot, len).flags(flags).build()
+                }
+                Operation::Send => opcode::Send::new(socket, slot, len).flags(flags).build(),
+            };
+            // SAFETY: the slots belong to the batch, which is borrowed until every call is done.
+            unsafe { self.push(&entry.user_data(CALL | index as u64)) };
+        }
+        let mut left = calls.len();
+        if !self.overflow.is_empty() {
+            left -= self.reap(calls);
+        }
+        while left > 0 {
+            // The calls do not wait for their peers, so each is done when it is submitted, before the next begins.
+            self.enter(left, None);
+            left -= self.reap(calls);
+        }
+    }
+
+    pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<Ready>) {
+        if !std::mem::replace(&mut self.bell_armed, true) {
+            let bell = Arc::clone(&self.bell);
+            self.poll(bell.as_fd(), libc::POLLIN, BELL);
+        }
+        let time = match self.early.is_empty() && self.overflow.is_empty() {
+            true => time,
+            false => Some(Duration::ZERO),
+        };
+        self.enter(1, time);
+        self.reap(&mut []);
+        ready.append(&mut self.early);
+    }
+}
+
+impl Drop for Ring {
+    fn drop(&mut self) {
+        while !self.writes.is_empty() {
+            self.enter(1, Some(PAUSE));
+            self.reap(&mut []);
+        }
+    }
+}
+
+impl fmt::Debug for Ring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ring")
+            .field("early", &self.early)
+            .finish_non_exhaustive()
+    }
+}

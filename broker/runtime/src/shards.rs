@@ -1,0 +1,397 @@
+//! Opens, replays and sizes the logs of a data directory.
+
+use super::dynamic::{Dynamic, buffer_budget, read_cache, read_cache_max};
+use super::error::StartError;
+use super::hosts::Host;
+use super::reactor::Kind;
+use super::start::{mebibytes, to_usize};
+use super::volume::Volume;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+use vela_codec::FRAME_PADDING;
+use vela_config::{Settings, Sync};
+use vela_log::REMEDY;
+use vela_log::idle::Packing;
+use vela_log::ids::{LedgerIds, RESERVED_MIN};
+use vela_log::sorted::complete;
+use vela_log::wal::{Wal, WalError};
+use vela_log::{
+    RecoverError, ShardConfig, ShardLog, ShardState, recover::recover_shard_packing,
+    shard::READS_MAX,
+};
+use vela_metadata::Table;
+use vela_store::file::{
+    Faults, FileOptions, FileWal, Mirror, Neighbours, Operation, PlainIo, SyncMode, Worker,
+    random_nonce, shard_dir,
+};
+use vela_store::lock::DataDir;
+use vela_store::meta::{Meta, MetaError, RedbMeta};
+use vela_store::reshard::ledger_floor;
+
+/// Bytes of a block beside its records' payloads.
+const BLOCK_OVERHEAD: usize = 64 * 1024;
+/// Size at which a block is sealed, in bytes.
+const BLOCK_BYTES: usize = 1 << 20;
+/// Bytes of the index in memory of one shard, at most.
+const INDEX_MAX: u64 = 16 << 20;
+/// Bytes of entries that a sort gathers, at most.
+const SORT_MAX: u64 = 16 << 20;
+/// Shards that are opened at the same time, at least: opening mostly waits for the disk.
+const OPENERS_MIN: usize = 4;
+
+/// A shard after recovery.
+pub(super) struct OpenShard {
+    pub(super) number: u32,
+    /// The shard's log, or the damage that keeps it out of service.
+    pub(super) wal: Result<FileWal, WalError>,
+    pub(super) log: ShardLog,
+    pub(super) state: ShardState,
+}
+
+/// Refuses a metadata store that is older than a log. To be called before any epoch is taken: each refused start would
+/// otherwise raise the store's epoch, until it passed for current.
+pub fn check_epoch(meta: &RedbMeta, data: &DataDir) -> Result<(), String> {
+    let mut epochs = (0..data.shards()).filter_map(|shard| FileWal::last_epoch(data.path(), shard));
+    match epochs.any(|epoch| epoch > meta.epoch()) {
+        true => Err(format!(
+            "the metadata (meta.redb) is older than the log: it comes from an older backup than the rest. {REMEDY}"
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Opens and replays all shards. `used`: an earlier start had opened them.
+///
+/// A shard that is damaged stays out of service, as long as another one can serve.
+pub(super) fn open_shards(
+    dynamic: &Dynamic,
+    data: &DataDir,
+    epochs: &[u64],
+    used: bool,
+    reactor: Kind,
+    hosts: &[Arc<Host>],
+    (routing, mirrors): (&vela_engine::RoutingTable, &[Arc<Mirror>]),
+) -> Result<Vec<OpenShard>, StartError> {
+    let settings = &dynamic.settings();
+    let packing = Packing::within(dynamic.account.working_size(), data.shards());
+    let (path, config) = (data.path(), shard_config(settings, data.shards()));
+    let segment_bytes = segment_bytes(settings, path, data.shards(), &config);
+    if (segment_bytes as u64) < settings.segment_size_mb << 20 {
+        tracing::info!(
+            "the volume is small: log segments have {} MiB",
+            segment_bytes >> 20
+        );
+    }
+    let config = ShardConfig {
+        segment_bytes,
+        pool_bytes: idle_blocks(settings, routing.cores()),
+        sort_bytes: sort_bytes(settings, routing.cores()).min(segment_bytes / 2),
+        ..with_caches(config, settings, routing)
+    };
+    let refuse = |cause: String| StartError::DataDir {
+        path: path.to_path_buf(),
+        cause,
+    };
+    let neighbours = Arc::new(Neighbours::new(data.shards()));
+    let open = |shard: u32, epoch: u64| {
+        let host = hosts.get(usize::from(routing.owner(shard)));
+        let options = FileOptions {
+            segment_bytes,
+            headroom: Volume::of(path).headroom(segment_bytes as u64, data.shards()),
+            hand_out: reactor == Kind::Uring,
+            neighbours: Arc::clone(&neighbours),
+            threads: host.and_then(|host| host.threads.clone()),
+            wake: host.map(|host| host.waker(shard)),
+            mirror: mirrors.get(shard as usize).cloned(),
+            ..wal_options(settings, &config)
+        };
+        open_shard(path, shard, epoch, used, options, config, packing)
+    };
+    let opened = in_parallel(epochs, hosts.len().max(OPENERS_MIN), open);
+    let internal = "reading the log failed with an internal error, see above";
+    let opened = opened.map_err(|_| refuse(internal.to_owned()))?;
+    let serves = used && opened.iter().any(|(_, shard)| shard.is_ok());
+    let mut shards = Vec::new();
+    for (number, opened) in opened {
+        shards.push(match opened {
+            Ok(shard) => shard,
+            Err(error) if serves && is_damage(&error) => {
+                out_of_service(path, number, &error, config)
+            }
+            Err(error) => return Err(refuse(format!("log of shard {number}: {error}"))),
+        });
+    }
+    let mut wals = shards.iter().filter_map(|shard| shard.wal.as_ref().ok());
+    wals.try_for_each(|wal| check_segment(settings, &config, wal))?;
+    // This is last, so that a refused start leaves a directory that the previous build still opens.
+    data.store_format()?;
+    (shards.iter_mut()).for_each(|shard| shard.log.set_format(data.format()));
+    Ok(shards)
+}
+
+/// Calls `open` with the number and the epoch of each shard, on at most `threads` threads. Returns the numbers and the
+/// results, in order.
+fn in_parallel<T: Send>(
+    epochs: &[u64],
+    threads: usize,
+    open: impl Fn(u32, u64) -> T + std::marker::Sync,
+) -> std::thread::Result<Vec<(u32, T)>> {
+    let next = AtomicU32::new(0);
+    let open_next = || {
+        let shard = next.fetch_add(1, Ordering::Relaxed);
+        Some((shard, open(shard, *epochs.get(shard as usize)?)))
+    };
+    std::thread::scope(|scope| {
+        let spawn = |_| scope.spawn(|| std::iter::from_fn(&open_next).collect::<Vec<_>>());
+        let openers: Vec<_> = (0..threads.min(epochs.len())).map(spawn).collect();
+        let joined: Vec<_> = openers.into_iter().map(|opener| opener.join()).collect();
+        let mut opened = Vec::new();
+        for part in joined {
+            opened.extend(part?);
+        }
+        opened.sort_by_key(|(shard, _)| *shard);
+        Ok(opened)
+    })
+}
+
+fn open_shard(
+    data: &Path,
+    number: u32,
+    epoch: u64,
+    used: bool,
+    options: FileOptions,
+    config: ShardConfig,
+    packing: Packing,
+) -> Result<OpenShard, RecoverError> {
+    // A shard is never without its manifest once it was opened.
+    if used && !FileWal::exists(data, number) {
+        let what = "it holds no log, but did at an earlier start";
+        return Err(damaged(data, number, what.to_owned()).into());
+    }
+    let (mut wal, mut recovery) = FileWal::open(data, number, epoch, options)?;
+    let (mut state, blocks) = recover_shard_packing(&mut recovery, packing)?;
+    // It has the bytes of the checkpoint.
+    drop(recovery);
+    // Before any file is removed: if a catalog is damaged, a repair can use those that it has replaced.
+    let worker = Worker::new(PlainIo);
+    complete(state.read_directories(&worker.offline(&shard_dir(data, number), number)))?;
+    wal.keep_only(&state.tables)?;
+    let topics = state.topic_count();
+    tracing::info!(shard = number, topics, blocks, "log recovered");
+    Ok(OpenShard {
+        number,
+        log: ShardLog::new(number, epoch, wal.next_seq(), config).with_nonce(wal.nonce()),
+        wal: Ok(wal),
+        state,
+    })
+}
+
+fn damaged(data: &Path, shard: u32, what: String) -> WalError {
+    let (file, offset, seq) = (shard_dir(data, shard), 0, 0);
+    WalError::Corrupt {
+        file,
+        offset,
+        seq,
+        what,
+    }
+}
+
+/// Whether the cause lies in the shard's own files. A lack of room or of open files does not, and may have ended by the
+/// next start.
+fn is_damage(error: &RecoverError) -> bool {
+    !matches!(error, RecoverError::Log(error) if error.heals() || *error == WalError::Fenced)
+}
+
+fn out_of_service(
+    data: &Path,
+    number: u32,
+    error: &RecoverError,
+    config: ShardConfig,
+) -> OpenShard {
+    tracing::error!(
+        shard = number,
+        "the topics of this shard are not served: {error}"
+    );
+    OpenShard {
+        number,
+        wal: Err(damaged(
+            data,
+            number,
+            "the start could not read it".to_owned(),
+        )),
+        log: ShardLog::new(number, 0, 1, config),
+        state: ShardState::default(),
+    }
+}
+
+/// The sizes of each shard in a broker with this many shards, but for those of its caches.
+pub fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
+    ShardConfig {
+        block_bytes: BLOCK_BYTES,
+        max_entry: to_usize(settings.max_message_size) + FRAME_PADDING,
+        budget_bytes: mebibytes(settings.log_buffer_mb),
+        extents: index_extents(settings, shards),
+        ..ShardConfig::default()
+    }
+}
+
+/// Gives a shard of a data directory its part of the memory for reads.
+fn with_caches(
+    config: ShardConfig,
+    settings: &Settings,
+    routing: &vela_engine::RoutingTable,
+) -> ShardConfig {
+    let each = |bytes| to_usize(bytes) / routing.shards().max(1) as usize;
+    let cache_bytes = each(read_cache(settings, routing.cores()));
+    ShardConfig {
+        cache_bytes,
+        cache_growth: each(read_cache_max(settings)) - cache_bytes,
+        cold_bytes: cache_bytes / 2,
+        outline_bytes: config.extents * size_of::<vela_log::Extent>() / 2,
+        ..config
+    }
+}
+
+/// The size of segment files: `segmentSizeMb`, or what fits a small volume. The default grows with `maxMessageSize`.
+pub fn segment_bytes(settings: &Settings, dir: &Path, shards: u32, config: &ShardConfig) -> usize {
+    let mut wanted = mebibytes(settings.segment_size_mb) as u64;
+    // The segment's own header is less than a block's overhead.
+    let largest = (config.max_entry + 2 * BLOCK_OVERHEAD) as u64;
+    if settings.segment_size_mb == Settings::default().segment_size_mb {
+        wanted = wanted.max(largest.next_power_of_two());
+    }
+    to_usize(Volume::of(dir).segment_bytes(wanted, shards, largest))
+}
+
+/// The write-ahead log accepts all that its shard can have in flight, so it never pushes back.
+pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOptions {
+    FileOptions {
+        spares_bytes_max: mebibytes(settings.spare_segments_max_mb) as u64,
+        uncommitted_bytes_max: config.in_flight_bytes_max(),
+        reads_max: READS_MAX,
+        sync: match settings.sync {
+            Sync::Always => SyncMode::Always,
+            Sync::Interval => {
+                SyncMode::Interval(Duration::from_millis(settings.sync_interval_millis))
+            }
+            Sync::Never => SyncMode::Never,
+        },
+        // Two segments may still have to reach the disk.
+        close_wait: Duration::from_secs(if settings.sync == Sync::Always { 1 } else { 5 }),
+        nonce: random_nonce(),
+        faults: SlowWrites::of(settings),
+        ..FileOptions::default()
+    }
+}
+
+/// Checks that the largest message fits in a segment.
+fn check_segment(
+    settings: &Settings,
+    config: &ShardConfig,
+    wal: &FileWal,
+) -> Result<(), StartError> {
+    let max = wal.block_len_max();
+    if max >= config.max_entry + BLOCK_OVERHEAD {
+        return Ok(());
+    }
+    Err(StartError::Segment {
+        segment_mb: settings.segment_size_mb,
+        message: settings.max_message_size,
+        largest: max.saturating_sub(BLOCK_OVERHEAD + FRAME_PADDING),
+    })
+}
+
+/// Reserves ledger ids for each shard, above all that its topics have. No id may be assigned before this returns.
+pub(super) fn reserve_ids(meta: &mut RedbMeta, shards: &mut [OpenShard]) -> Result<(), MetaError> {
+    let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
+    let mut marks = Vec::new();
+    for OpenShard {
+        number,
+        log: shard,
+        state,
+        ..
+    } in shards.iter_mut().filter(|shard| shard.wal.is_ok())
+    {
+        let key = Table::Ledgers.key(*number);
+        let stored = meta.get(&key)?;
+        let newest = state.last_ledger() + 1;
+        let floor = match stored {
+            Some(_) => newest,
+            None => newest.max(ledger_floor(meta, shard.epoch())?),
+        };
+        // Each topic opens a ledger with its first message after a start.
+        let reserve = RESERVED_MIN.max(2 * state.topic_count() as u64);
+        let stored = stored.as_ref().map(|stored| &stored.value[..]);
+        let (ids, mark) = LedgerIds::begin(*number, count, stored, floor, reserve);
+        marks.push((key, mark));
+        shard.ids = ids;
+    }
+    meta.put_all(marks)
+}
+
+/// Makes log writes slow, for tests of what a broker does on slow storage.
+struct SlowWrites {
+    delay: Duration,
+    until: Option<Instant>,
+    /// Writes wait while this file exists.
+    hold: Option<PathBuf>,
+}
+
+impl SlowWrites {
+    fn of(settings: &Settings) -> Option<Arc<dyn Faults>> {
+        let hold = &settings.fault_sync_hold_file;
+        if settings.fault_sync_delay_millis == 0 && hold.is_none() {
+            return None;
+        }
+        let seconds = settings.fault_sync_delay_seconds;
+        tracing::warn!(
+            "log writes are slowed down on purpose: faultSyncDelayMillis or faultSyncHoldFile is set"
+        );
+        Some(Arc::new(Self {
+            delay: Duration::from_millis(settings.fault_sync_delay_millis),
+            until: (seconds > 0).then(|| Instant::now() + Duration::from_secs(seconds)),
+            hold: hold.as_ref().map(PathBuf::from),
+        }))
+    }
+}
+
+impl Faults for SlowWrites {
+    fn before(&self, operation: Operation) -> std::io::Result<()> {
+        if !matches!(operation, Operation::Write { .. }) {
+            return Ok(());
+        }
+        if self.until.is_none_or(|until| Instant::now() < until) {
+            std::thread::sleep(self.delay);
+        }
+        while self.hold.as_ref().is_some_and(|file| file.exists()) {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        Ok(())
+    }
+}
+
+/// A part of the buffers' budget for each of `among`, within bounds; the upper one if there is no budget.
+pub(super) fn share(settings: &Settings, part: u64, among: u32, least: u64, most: u64) -> usize {
+    to_usize(match buffer_budget(settings) {
+        0 => most,
+        budget => (budget / part / u64::from(among.max(1))).clamp(least, most),
+    })
+}
+
+/// Extents that the index of a shard has in memory at most. All shards together take a sixteenth of the budget.
+fn index_extents(settings: &Settings, shards: u32) -> usize {
+    share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::Extent>()
+}
+
+/// Bytes of entries that a core's sort gathers. All cores together take an eighth of the budget.
+fn sort_bytes(settings: &Settings, cores: u16) -> usize {
+    share(settings, 8, cores.into(), 1 << 20, SORT_MAX)
+}
+
+/// Bytes of idle memory that a core keeps for its next blocks. All cores together keep at most a sixteenth of the
+/// buffers' budget.
+pub(super) fn idle_blocks(settings: &Settings, cores: u16) -> usize {
+    share(settings, 16, cores.into(), 0, 16 << 20)
+}

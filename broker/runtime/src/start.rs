@@ -1,0 +1,360 @@
+//! Starts a broker from its settings, and stops it.
+
+use super::backend::Backend;
+use super::cluster::{self, Member};
+use super::connection_limits::Limits;
+use super::cores::{Cores, CoresConfig};
+use super::disk::CoreParts;
+use super::dynamic::Dynamic;
+use super::error::StartError;
+use super::listen::{self, Acceptor, BinaryListener};
+use super::memory::Intake;
+use super::ports::Ports;
+use super::post::Post;
+use super::preflight;
+use super::reactor::Kind;
+use super::replication;
+use super::shards::OpenShard;
+use super::verifier::Verifier;
+use super::volume::Volume;
+use super::web::Web;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+use vela_backup::Service;
+use vela_config::Settings;
+use vela_config::record::Profile;
+use vela_engine::{EngineConfig, Message, SharedRates};
+use vela_http as admin;
+use vela_security::handshakes::Handshakes;
+use vela_store::lock::DataDir;
+use vela_store::reshard::staging;
+use vela_system::RateTable;
+
+/// Runs the broker until SIGTERM, SIGINT or SIGHUP, and returns whether it stopped cleanly.
+///
+/// `commit` names the build in the metrics. `announce` gets the broker's URLs when it accepts connections.
+///
+/// # Errors
+/// [`StartError`] if it cannot start; nothing is left running then.
+pub fn serve(
+    settings: &Settings,
+    commit: &'static str,
+    announce: &dyn Fn(&str),
+) -> Result<bool, StartError> {
+    preflight::settings(settings)?;
+    let stop = signals()?;
+    raise_open_files();
+    let cpus = preflight::cpus_of(settings)?;
+    let cores = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
+    let reactor = preflight::reactor(settings.io_uring)?;
+    let ip = listen::address(&settings.bind_address)?;
+    let source = Source::open(settings, cores, &stop)?;
+    // Bound now, so that a taken port is reported before the logs are read. They listen when all is ready.
+    let ports = Ports::bind(settings, ip, cores)?;
+    let post = Arc::new(Post::new(cores));
+    let verifier = Verifier::start(settings, &post)?;
+    let startup = source.startup(settings, commit, verifier.as_ref());
+    let mut backend = match &source {
+        Source::Directory(data) => {
+            Backend::of_directory(settings, &startup.profile, data, &post, reactor)?
+        }
+        Source::Cluster(found) => {
+            cluster::admit(settings, &startup.profile, &stop)?;
+            Backend::of_cluster(settings, found, &post, &ports)?
+        }
+    };
+    let (threads, acceptor, web) =
+        start_cores(&mut backend, post, &ports, cpus, reactor, verifier, startup)?;
+    let Backend {
+        gauge: _gauge,
+        dynamic,
+        bucket,
+        member,
+        epoch,
+        store,
+        ..
+    } = backend;
+    let (broker, clusters_changed) = (Arc::new(web), store.clusters_changed());
+    // The store closes with the last core.
+    drop(store);
+
+    let (shards, ready) = (broker.topology.routing.shards(), Arc::clone(&broker.ready));
+    let joined = member.iter().try_for_each(|it| it.wait_until_joined(&stop));
+    let opened = joined.and_then(|()| open_listeners(ports, acceptor.handshakes.as_ref(), &broker));
+    let (web, listeners, addresses) = match opened {
+        Ok(opened) => opened,
+        Err(error) => {
+            threads.stop();
+            return Err(error);
+        }
+    };
+    let replication = replication::start(broker, clusters_changed);
+    ready.store(true, Ordering::Release);
+    vela_security::authentication::warn_if_open(&dynamic.settings(), &addresses);
+    announce(&addresses);
+    source.log_ready(cores, shards, epoch, &addresses);
+
+    let accepted = accept(acceptor, &listeners, &dynamic, shards, &stop);
+    tracing::info!("stopping");
+    ready.store(false, Ordering::Release);
+    drop(listeners);
+    let clean = replication.stop() & member.iter().all(Member::leave) & threads.stop();
+    drop(web);
+    bucket.into_iter().for_each(Service::stop);
+    if clean {
+        tracing::info!("stopped");
+    }
+    Ok(clean && accepted)
+}
+
+/// Takes connections until a signal comes. False if that has failed.
+fn accept(
+    acceptor: Acceptor<Message>,
+    listeners: &[BinaryListener],
+    dynamic: &Dynamic,
+    shards: u32,
+    stop: &UnixStream,
+) -> bool {
+    let limits = || {
+        let settings = dynamic.settings();
+        Limits {
+            connections: settings.broker_max_connections,
+            per_address: settings.broker_max_connections_per_ip,
+            // Read each time: the limit can be raised while the broker runs.
+            descriptors: vela_system::connection_descriptors(shards),
+        }
+    };
+    let accepting = acceptor.run(listeners, &limits, stop);
+    accepting
+        .inspect_err(|error| tracing::error!("cannot wait for connections any more: {error}"))
+        .is_ok()
+}
+
+/// Where a broker's data is.
+enum Source {
+    Directory(DataDir),
+    Cluster(cluster::Found),
+}
+
+impl Source {
+    fn open(settings: &Settings, cores: u16, stop: &UnixStream) -> Result<Self, StartError> {
+        Ok(match settings.cluster().map_err(StartError::Cluster)? {
+            Some(cluster) => Self::Cluster(cluster::find(settings, cluster, stop)?),
+            None => Self::Directory(open_data_dir(settings, cores)?),
+        })
+    }
+
+    fn directory(&self) -> Option<&DataDir> {
+        match self {
+            Self::Directory(data) => Some(data),
+            Self::Cluster(_) => None,
+        }
+    }
+
+    fn startup(
+        &self,
+        settings: &Settings,
+        commit: &'static str,
+        verifier: Option<&Verifier>,
+    ) -> admin::Startup {
+        let trust = verifier.map(|it| it.authenticator.trust());
+        let had_backup = self.directory().is_some_and(DataDir::has_used_bucket);
+        admin::Startup {
+            commit,
+            profile: Profile::new(settings, &trust.unwrap_or_default()),
+            backup_off_since: (had_backup && settings.storage_url.is_none()).then(Instant::now),
+        }
+    }
+
+    fn log_ready(&self, cores: u16, shards: u32, epoch: Option<u64>, addresses: &str) {
+        let format = match self {
+            Self::Directory(data) => data.format(),
+            Self::Cluster(found) => found.record.format(),
+        };
+        tracing::info!("{}", format.describe());
+        let data = self.directory().map(|data| data.path().display());
+        let data = data.map(tracing::field::display);
+        tracing::info!(
+            cores,
+            shards,
+            epoch,
+            data,
+            "takes connections at {addresses}"
+        );
+    }
+}
+
+/// Starts the cores. Returns them, and what passes connections and HTTP requests to them.
+fn start_cores(
+    backend: &mut Backend,
+    post: Arc<Post<Message>>,
+    ports: &Ports,
+    cpus: Vec<Option<usize>>,
+    reactor: Kind,
+    verifier: Option<Verifier>,
+    startup: admin::Startup,
+) -> Result<(Cores<Message>, Acceptor<Message>, Web), StartError> {
+    let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
+    let (settings, cores) = (dynamic.settings(), routing.cores());
+    let intake = Arc::clone(&backend.intake);
+    let (service, topology) = ports.lookups(routing);
+    let handshakes = handshakes(ports, &intake, cores)?;
+    let acceptor = Acceptor::new(Arc::clone(&post), &settings, handshakes);
+    let rates: Arc<dyn SharedRates> = Arc::new(RateTable::default());
+    let cluster = backend.member.as_ref().map(|member| member.http.clone());
+    let metadata = std::mem::take(&mut backend.metadata);
+    let budget = super::disk::write_budget(&settings);
+    let parts = hosts
+        .iter()
+        .zip(backend.channels.drain(..))
+        .map(|(host, channel)| {
+            let is_hosted = |shard: &mut OpenShard| routing.owner(shard.number) == host.core;
+            let parts = CoreParts {
+                config: EngineConfig {
+                    core: host.core,
+                    routing: Arc::clone(routing),
+                    settings: dynamic.engine(),
+                    service: service.clone(),
+                    log_budget: mebibytes(settings.log_buffer_mb),
+                    rates: Arc::clone(&rates),
+                },
+                account: dynamic.account.clone(),
+                metadata: metadata.clone(),
+                shards: backend.shards.extract_if(.., is_hosted).collect(),
+                channel,
+                verifier: verifier.clone(),
+                host: Arc::clone(host),
+                hosts: hosts.clone(),
+                budget: budget.clone(),
+                cache_max: cluster
+                    .as_ref()
+                    .map(|_| cluster::cache_max(&settings, cores)),
+            };
+            move || parts.build()
+        });
+    let config = CoresConfig::new(cpus, reactor, settings.tick_us, &intake);
+    let threads = Cores::start(&config, Arc::clone(&post), parts.collect())?;
+    let web = Web {
+        ready: Arc::default(),
+        post,
+        metrics: threads.metrics.clone(),
+        authenticator: verifier.map(|verifier| verifier.authenticator),
+        intake,
+        dynamic: Arc::clone(dynamic),
+        startup: Arc::new(startup),
+        meta: Arc::downgrade(&backend.store),
+        bucket: backend.report.clone(),
+        format: backend.format.as_ref().map(Arc::downgrade),
+        cluster,
+        topology,
+        tls: ports.tls.clone(),
+        unauthenticated: Arc::clone(&acceptor.unauthenticated),
+        connection_limits: Arc::clone(&acceptor.connection_limits),
+    };
+    Ok((threads, acceptor, web))
+}
+
+/// The threads for TLS handshakes, if any port has TLS.
+fn handshakes(
+    ports: &Ports,
+    intake: &Intake,
+    cores: u16,
+) -> Result<Option<Handshakes>, StartError> {
+    let start = |tls| Handshakes::start(tls, Arc::clone(&intake.limiter), cores);
+    ports
+        .tls
+        .clone()
+        .map(start)
+        .transpose()
+        .map_err(|cause| StartError::System {
+            what: "cannot start the threads for TLS handshakes",
+            cause,
+        })
+}
+
+/// Starts HTTP and listens on all ports.
+fn open_listeners(
+    ports: Ports,
+    handshakes: Option<&Handshakes>,
+    web: &Arc<Web>,
+) -> Result<(admin::Server, Vec<BinaryListener>, String), StartError> {
+    let addresses = ports.addresses();
+    let (listeners, web_ports) = ports.open(handshakes)?;
+    let web = admin::start(web_ports, web.clone()).map_err(|cause| StartError::System {
+        what: "cannot start the HTTP server",
+        cause,
+    })?;
+    Ok((web, listeners, addresses))
+}
+
+/// The socket that becomes readable when the process is asked to end.
+fn signals() -> Result<UnixStream, StartError> {
+    let fail = |cause| StartError::System {
+        what: "cannot set up signal handling",
+        cause,
+    };
+    let (asked, stop) = UnixStream::pair().map_err(fail)?;
+    // As a JVM does: with `nohup` the broker outlives the terminal it was started in.
+    let hang_up = (!is_ignored(SIGHUP)).then_some(SIGHUP);
+    for signal in [SIGTERM, SIGINT].into_iter().chain(hang_up) {
+        let asked = asked.try_clone().map_err(fail)?;
+        signal_hook::low_level::pipe::register(signal, asked).map_err(fail)?;
+    }
+    Ok(stop)
+}
+
+/// Whether the parent process left a signal ignored.
+fn is_ignored(signal: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|l| l.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|m| u64::from_str_radix(m.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+}
+
+/// Each connection is an open file: takes as many as the system lets us.
+pub fn raise_open_files() {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum
+        && let Err(error) = setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: limit.maximum,
+                maximum: limit.maximum,
+            },
+        )
+    {
+        tracing::debug!("limit of open files stays as it is: {error}");
+    }
+}
+
+fn open_data_dir(settings: &Settings, cores: u16) -> Result<DataDir, StartError> {
+    let asked = (settings.shards > 0).then_some(settings.shards);
+    let dir = Path::new(&settings.data_dir);
+    let data = DataDir::open(dir, asked, Volume::of(dir).shards(cores))?;
+    let (shards, fit) = (data.shards(), Volume::of(dir).shards(u16::MAX));
+    if shards > fit {
+        tracing::warn!(
+            "the volume has room for {}, not {shards}: their segments may fill it, however few messages \
+             they hold. Use a larger volume, or `vela reshard`",
+            vela_base::counted(fit, "shard")
+        );
+    }
+    staging::discard(&data).map_err(|cause| StartError::System {
+        what: "cannot remove the copy of an unfinished `vela reshard`",
+        cause,
+    })?;
+    Ok(data)
+}
+
+pub(super) fn to_usize(value: u64) -> usize {
+    usize::try_from(value).unwrap_or(usize::MAX)
+}
+
+pub(super) fn mebibytes(value: u64) -> usize {
+    to_usize(value.saturating_mul(1 << 20))
+}

@@ -1,0 +1,252 @@
+//! A core that the test turns by hand.
+
+use super::echo::*;
+use super::network::eventually;
+use crate::clock::Clock;
+use crate::conn::Reading;
+use crate::connection_limits::{ConnectionLimits, Limits};
+use crate::contract::{CoreEngine, Output};
+use crate::core::{Core, Setup};
+use crate::post::{Accepted, Post};
+use crate::reactor::{Kind, Reactor};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+use vela_limiter::Mode;
+
+/// The core has taken the connection, whose key is 0, and read nothing yet.
+fn with_client(kind: Kind) -> (Core<Echo, NoStorage>, Client) {
+    let (mut core, post) = core(kind);
+    let client = connect(&mut core, &post);
+    (core, client)
+}
+
+type EchoPost = Post<<Echo as CoreEngine>::Message>;
+
+fn core(kind: Kind) -> (Core<Echo, NoStorage>, Arc<EchoPost>) {
+    let post = Arc::new(Post::new(1));
+    let setup = Setup {
+        id: 0,
+        clock: Clock::start(),
+        tick_us: 500,
+        spacing: None,
+        intake: Server::intake(Mode::Tracking, 0, 30_000),
+        metrics: Arc::default(),
+    };
+    let reactor = Reactor::new(kind).unwrap();
+    let core = Core::new(
+        setup,
+        Arc::clone(&post),
+        reactor,
+        Echo::new(0, 1),
+        NoStorage,
+    );
+    (core, post)
+}
+
+fn connect(core: &mut Core<Echo, NoStorage>, post: &EchoPost) -> Client {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    client.set_read_timeout(Some(LIMIT)).unwrap();
+    let (socket, peer) = listener.accept().unwrap();
+    let connection_limits = Arc::new(ConnectionLimits::default());
+    let ticket = connection_limits
+        .admit(peer.ip(), Limits::default())
+        .unwrap();
+    let accepted = Accepted {
+        socket: Arc::new(socket),
+        pending: None,
+        tls: None,
+        peer,
+        local: peer,
+        ticket,
+    };
+    assert!(post.send_socket(0, accepted).is_ok());
+    core.turn();
+    Client(client)
+}
+
+#[test]
+fn a_read_learns_the_size_of_frames() {
+    for kind in [Kind::Uring, Kind::Epoll] {
+        let (mut core, mut client) = with_client(kind);
+        let portion = |core: &Core<Echo, NoStorage>| core.conns[0].portion.bytes(true);
+        assert_eq!(portion(&core), 256 * 1024, "nothing is known yet");
+        let frame = encode(&[ECHO, 0], &[1; 90]);
+        client.0.write_all(&frame.repeat(200)).unwrap();
+        eventually("all of it is read", || {
+            core.turn_after(Duration::from_millis(10));
+            core.engine.frames == 200
+        });
+        assert_eq!(portion(&core), 32 * 1024, "small frames");
+    }
+}
+
+/// Sends frames of their own size and number, each after a turn, until a read has only peeked. Answers how many.
+fn until_peeked(core: &mut Core<Echo, NoStorage>, client: &mut Client, mut sent: u8) -> u8 {
+    client.0.set_nodelay(true).unwrap();
+    eventually("a tick peeks", || {
+        for _ in 0..100 {
+            sent = sent.wrapping_add(1);
+            let payload = vec![sent; usize::from(sent)];
+            let before = core.engine.frames;
+            client.0.write_all(&encode(&[ECHO, 0], &payload)).unwrap();
+            while core.engine.frames == before {
+                core.turn_after(Duration::from_micros(100));
+            }
+            assert_eq!(client.receive().1, payload);
+            if core.conns[0].peeked > 0 {
+                return true;
+            }
+        }
+        false
+    });
+    sent
+}
+
+#[test]
+fn bytes_that_were_peeked_at_count_once_whatever_follows() {
+    for kind in [Kind::Uring, Kind::Epoll] {
+        let (mut core, mut client) = with_client(kind);
+        // Further ticks.
+        let mut sent = 0;
+        for _ in 0..20 {
+            sent = until_peeked(&mut core, &mut client, sent);
+            assert!(!core.conns[0].has_unread());
+        }
+        // A frame that is read in place.
+        let (large, before) = (vec![7; 40_000], core.engine.frames);
+        client.0.write_all(&encode(&[ECHO, 0], &large)).unwrap();
+        eventually("it is read", || {
+            core.turn_after(Duration::from_millis(1));
+            core.engine.frames > before
+        });
+        assert_eq!(client.receive().1, large);
+        // Silence.
+        until_peeked(&mut core, &mut client, sent);
+        eventually("the socket is armed", || {
+            core.turn_after(Duration::from_millis(1));
+            core.conns[0].reading == Reading::Armed
+        });
+        assert!(!core.conns[0].has_unread() && core.conns[0].peeked == 0);
+        // The end, which is no reset.
+        until_peeked(&mut core, &mut client, sent);
+        core.drop_conn(0, Clock::at(core.clock.us()));
+        assert_eq!(client.0.read(&mut [0]).unwrap(), 0);
+    }
+}
+
+#[test]
+fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
+    const FLOODS: usize = 200;
+    let (mut core, post) = core(Kind::Uring);
+    let mut clients: Vec<Client> = (0..=FLOODS).map(|_| connect(&mut core, &post)).collect();
+    // Each flood stays within a frame, and within what its socket takes.
+    let flood = encode(&[ECHO, 0], &vec![1; 200_000]);
+    let (mut quiet, mut floods) = (clients.pop().unwrap(), clients);
+    for (key, client) in floods.iter_mut().enumerate() {
+        client.0.write_all(&flood[..1000]).unwrap();
+        while core.conns[key].decoder.announced().is_none() {
+            core.turn_after(Duration::from_millis(1));
+        }
+    }
+    eventually("all wait for more", || {
+        core.turn_after(Duration::from_millis(1));
+        core.conns
+            .iter()
+            .all(|(_, conn)| conn.reading == Reading::Armed)
+    });
+    for client in &mut floods {
+        client.0.write_all(&flood[1000..60_000]).unwrap();
+    }
+    quiet.0.write_all(&encode(&[ECHO, 0], b"me")).unwrap();
+    eventually("all have something to read", || {
+        core.reactor.wait(Some(Duration::ZERO), &mut core.ready);
+        core.ready.len() > FLOODS
+    });
+    let unread = |core: &Core<Echo, NoStorage>| {
+        let conns = core.conns.iter();
+        conns.filter(|(_, conn)| conn.has_unread()).count()
+    };
+    core.turn();
+    assert_eq!(quiet.receive().1, b"me");
+    assert!(
+        core.queues.due_bulk.len() > FLOODS / 4,
+        "{}",
+        core.queues.due_bulk.len()
+    );
+    // Each turn reads one at least.
+    for _ in 0..10 * FLOODS {
+        core.turn_after(Duration::ZERO);
+    }
+    assert_eq!(unread(&core), 0);
+}
+
+#[test]
+fn who_sends_little_is_answered_before_a_large_frame_is_read() {
+    let (mut core, post) = core(Kind::Uring);
+    let [mut flood, mut quiet] = [(); 2].map(|()| connect(&mut core, &post));
+    let large = encode(&[ECHO, 0], &vec![1; 140_000]);
+    let mut at = 0;
+    for part in large[..139_000].chunks(10_000) {
+        flood.0.write_all(part).unwrap();
+        at += part.len();
+        eventually("the part is read", || {
+            core.turn_after(Duration::from_millis(1));
+            core.conns[0].decoder.arrived() == Some(at - 4)
+        });
+    }
+    eventually("both wait for more", || {
+        core.turn_after(Duration::from_millis(1));
+        core.conns
+            .iter()
+            .all(|(_, conn)| conn.reading == Reading::Armed)
+    });
+    flood.0.write_all(&large[at..]).unwrap();
+    quiet.0.write_all(&encode(&[ECHO, 0], b"me")).unwrap();
+    eventually("both have something to read", || {
+        core.reactor.wait(Some(Duration::ZERO), &mut core.ready);
+        core.ready.len() == 2
+    });
+    core.turn();
+    assert_eq!(core.engine.frames_when_sent.first(), Some(&1));
+    assert_eq!(core.engine.frames, 2);
+    assert_eq!(quiet.receive().1, b"me");
+}
+
+#[test]
+fn doomed_connections_are_dropped_a_few_in_each_turn() {
+    const DOOMED: usize = 200;
+    let (mut core, post) = core(Kind::Uring);
+    let mut clients: Vec<Client> = (0..=DOOMED).map(|_| connect(&mut core, &post)).collect();
+    for key in (0..DOOMED).chain(0..DOOMED) {
+        core.close_later(key);
+    }
+    assert_eq!(core.queues.closing.len(), DOOMED);
+    core.turn();
+    assert!((DOOMED / 4..=DOOMED).contains(&core.conns.len()));
+    for _ in 0..DOOMED {
+        core.turn();
+    }
+    assert_eq!(core.conns.len(), 1);
+    assert_eq!(clients[DOOMED - 1].0.read(&mut [0]).unwrap(), 0);
+}
+
+#[test]
+fn a_connection_that_is_named_twice_sends_its_output_once() {
+    for kind in [Kind::Uring, Kind::Epoll] {
+        let (mut core, mut client) = with_client(kind);
+        let id = core.conns[0].id.unwrap();
+        for text in [b"once", b"more"] {
+            core.engine.answer(id, encode(&[ECHO, 0], text));
+            core.flush_all([id, id].into_iter(), Clock::at(core.clock.us()));
+            assert_eq!(core.engine.output(id).unwrap().queued(), 0);
+        }
+        assert_eq!(client.receive().1, b"once");
+        assert_eq!(client.receive().1, b"more");
+        core.engine.answer(id, encode(&[ECHO, 0], b"end"));
+        core.flush_all([id].into_iter(), Clock::at(core.clock.us()));
+        assert_eq!(client.receive().1, b"end");
+    }
+}

@@ -1,0 +1,318 @@
+//! The broker as HTTP sees it.
+
+use super::connection_limits::{ConnectionLimits, Limits};
+use super::contract::CoreMetrics;
+use super::dynamic::Dynamic;
+use super::memory::Intake;
+use super::metadata::SharedMeta;
+use super::post::{Accepted, Post};
+use super::upgrade::DirectoryFormat;
+use super::volume::disk_sample;
+use socket2::{Domain, Socket, Type};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use vela_engine::admin::{Request, Responder, replication, web_login};
+use vela_engine::message::CoreId;
+use vela_engine::{Message, ToCore};
+use vela_http::{Broker, Configuration, CoreSample, Dialer, MemorySample, Sample, Topology};
+use vela_limiter::{Holder, MemoryLimiter};
+use vela_security::authentication::Authenticator;
+use vela_security::tls::Tls;
+use vela_security::unauthenticated::Unauthenticated;
+use vela_store::meta::{MetaError, MetaRequest, MetaResult};
+
+/// Bytes that the kernel buffers for each direction and end of a connection between the HTTP server and a core.
+const SOCKET_BUFFER: usize = 128 << 10;
+/// The kernel completes a connection over loopback within the call. The HTTP thread waits no longer than this.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Implements [`Broker`] for the HTTP server.
+pub(super) struct Web {
+    pub(super) ready: Arc<AtomicBool>,
+    pub(super) post: Arc<Post<Message>>,
+    pub(super) metrics: Vec<Arc<Mutex<CoreMetrics>>>,
+    pub(super) authenticator: Option<Arc<Authenticator>>,
+    pub(super) intake: Arc<Intake>,
+    pub(super) dynamic: Arc<Dynamic>,
+    pub(super) startup: Arc<vela_http::Startup>,
+    /// Weak: the store closes with the last core, not with a connection of HTTP.
+    pub(super) meta: Weak<SharedMeta>,
+    pub(super) bucket: Option<vela_s3::Report>,
+    /// Weak, because the hosts close logs when they are dropped.
+    pub(super) format: Option<Weak<DirectoryFormat>>,
+    pub(super) cluster: Option<vela_http::Cluster>,
+    pub(super) topology: Topology,
+    pub(super) tls: Option<Arc<Tls>>,
+    pub(super) unauthenticated: Arc<Unauthenticated>,
+    pub(super) connection_limits: Arc<ConnectionLimits>,
+}
+
+impl Web {
+    pub(super) fn core_dialer(&self) -> CoreDialer {
+        CoreDialer {
+            post: Arc::clone(&self.post),
+            dynamic: Arc::clone(&self.dynamic),
+            shards: self.topology.routing.shards(),
+            connections: Arc::clone(&self.connection_limits),
+        }
+    }
+
+    fn core_sample(&self, core: CoreId, metrics: &Mutex<CoreMetrics>) -> CoreSample {
+        let mut metrics = metrics
+            .lock()
+            .map(|metrics| metrics.clone())
+            .unwrap_or_default();
+        // A core's metrics lag its work, and a shard that has just moved must not be listed by two cores.
+        let is_here = |shard| self.topology.routing.owner(shard) == core;
+        metrics.stats.shards.retain(|shard| is_here(shard.number));
+        metrics.writes.retain(|shard, _| is_here(*shard));
+        CoreSample {
+            turns: self.post.turns(core),
+            stalls: self.post.stalls(core),
+            stalled: self.post.is_stalled(core),
+            connections: self.post.connections(core),
+            mailbox_depth: self.post.depth(core),
+            turn_sample: metrics.turn_sample,
+            writes: metrics.writes.into_iter().collect(),
+            engine: metrics.stats,
+        }
+    }
+}
+
+impl Broker for Web {
+    fn sample(&self) -> Sample {
+        let cores: Vec<_> = (0..)
+            .zip(&self.metrics)
+            .map(|(core, metrics)| self.core_sample(core, metrics))
+            .collect();
+        let shards = cores.iter().flat_map(|core| &core.engine.shards);
+        let shards: Vec<_> = shards.copied().collect();
+        Sample {
+            commit: self.startup.commit,
+            ready: self.ready.load(Ordering::Acquire),
+            memory: memory_sample(&self.intake),
+            tls: self.tls.as_deref().map(Tls::counts).unwrap_or_default(),
+            unauthenticated: self.unauthenticated.counts(),
+            metadata: self
+                .meta
+                .upgrade()
+                .map(|meta| meta.service.status())
+                .unwrap_or_default(),
+            disk: (self.cluster.is_none())
+                .then(|| disk_sample(Path::new(&self.dynamic.settings().data_dir), &shards))
+                .flatten(),
+            bucket: self.bucket.as_ref().map(vela_s3::Report::status),
+            cores,
+        }
+    }
+
+    fn configuration(&self) -> Configuration {
+        self.dynamic.configuration()
+    }
+
+    fn startup(&self) -> Arc<vela_http::Startup> {
+        Arc::clone(&self.startup)
+    }
+
+    fn authenticator(&self) -> Option<&Authenticator> {
+        self.authenticator.as_deref()
+    }
+
+    fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>) {
+        match self.meta.upgrade() {
+            Some(meta) => meta.request(request, done),
+            None => done(Err(MetaError::Closed)),
+        }
+    }
+
+    fn metadata_keys(
+        &self,
+        prefix: String,
+        done: Box<dyn FnOnce(MetaResult) + Send>,
+    ) -> Result<(), MetaError> {
+        self.meta
+            .upgrade()
+            .ok_or(MetaError::Closed)?
+            .service
+            .list_keys(prefix, done)
+    }
+
+    fn topology(&self) -> Topology {
+        self.topology.clone()
+    }
+
+    fn cluster(&self) -> Option<vela_http::Cluster> {
+        self.cluster.clone()
+    }
+
+    fn directory(&self) -> Option<Arc<dyn vela_http::Directory>> {
+        Some(self.format.as_ref()?.upgrade()?)
+    }
+
+    fn limiter(&self) -> Arc<MemoryLimiter> {
+        Arc::clone(&self.intake.limiter)
+    }
+
+    fn account(&self) -> vela_limiter::Account {
+        self.dynamic.account.clone()
+    }
+
+    fn dialer(&self) -> Box<dyn Dialer> {
+        Box::new(self.core_dialer())
+    }
+
+    fn ask(
+        &self,
+        core: CoreId,
+        responder: Responder,
+        request: Box<Request>,
+    ) -> Result<(), (Responder, Box<Request>)> {
+        // A stopping core takes no requests; dropping the responder reports that.
+        if self.post.is_stopping() {
+            return Ok(());
+        }
+        let mail = vec![ToCore::Admin { responder, request }.into()];
+        match self.post.send(core, core, mail) {
+            Ok(()) => Ok(()),
+            Err(mut back) => match back.pop() {
+                Some(Message::Core(ToCore::Admin { responder, request })) => {
+                    Err((responder, request))
+                }
+                _ => Ok(()),
+            },
+        }
+    }
+}
+
+/// Connects the HTTP server, or the replicators, to the core that has the fewest connections.
+pub(super) struct CoreDialer {
+    post: Arc<Post<Message>>,
+    dynamic: Arc<Dynamic>,
+    shards: u32,
+    /// Shared with the binary port. A connection that is made here counts under the address of its HTTP client.
+    connections: Arc<ConnectionLimits>,
+}
+
+impl Dialer for CoreDialer {
+    fn dial(&self, peer: SocketAddr) -> io::Result<TcpStream> {
+        let settings = self.dynamic.settings();
+        let limits = Limits {
+            connections: settings.broker_max_connections,
+            per_address: settings.broker_max_connections_per_ip,
+            descriptors: vela_system::connection_descriptors(self.shards),
+        };
+        self.connect(peer, web_login::LOCAL_ADDRESS, limits)
+    }
+}
+
+impl CoreDialer {
+    /// The one session of all replicators. Clients cannot crowd it out.
+    pub(super) fn dial_for_replicators(&self) -> io::Result<TcpStream> {
+        let limits = Limits {
+            descriptors: u64::MAX,
+            ..Limits::default()
+        };
+        self.connect(
+            replication::LOCAL_ADDRESS,
+            replication::LOCAL_ADDRESS,
+            limits,
+        )
+    }
+
+    fn connect(
+        &self,
+        peer: SocketAddr,
+        local: SocketAddr,
+        limits: Limits,
+    ) -> io::Result<TcpStream> {
+        if self.post.is_stopping() {
+            return Err(io::Error::other("the broker is stopping"));
+        }
+        let reached = |(name, value)| {
+            io::Error::new(io::ErrorKind::QuotaExceeded, format!("{name} is {value}"))
+        };
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        let ticket = self.connections.admit(peer.ip(), limits).map_err(reached)?;
+        let (near, far) = loopback_pair()?;
+        if u64::try_from(far.as_raw_fd()).is_ok_and(|number| number >= limits.descriptors) {
+            let text =
+                "the remaining descriptors are kept for the log; raise the limit of open files";
+            return Err(io::Error::other(text));
+        }
+        let accepted = Accepted {
+            socket: Arc::new(far),
+            peer,
+            local,
+            ticket,
+            pending: None,
+            tls: None,
+        };
+        match self.post.send_socket(self.post.least_loaded(), accepted) {
+            Ok(()) => Ok(near),
+            Err(_) => Err(io::Error::other(
+                "a core is too busy to take new connections",
+            )),
+        }
+    }
+}
+
+/// Both ends of a new TCP connection. A Unix socket would not do: cores discard peeked bytes in a way that only TCP has.
+fn loopback_pair() -> io::Result<(TcpStream, TcpStream)> {
+    let socket = || {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.set_recv_buffer_size(SOCKET_BUFFER)?;
+        socket.set_send_buffer_size(SOCKET_BUFFER)?;
+        io::Result::Ok(socket)
+    };
+    let (listener, near) = (socket()?, socket()?);
+    listener.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+    listener.listen(1)?;
+    listener.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+    near.connect_timeout(&listener.local_addr()?, CONNECT_TIMEOUT)?;
+    let (far, from) = listener.accept()?;
+    // The core will trust this connection, so it must not be one that another process has made meanwhile.
+    if from.as_socket() != near.local_addr()?.as_socket() {
+        return Err(io::Error::other(
+            "another process connected to the loopback port first",
+        ));
+    }
+    // A reset leaves no port in TIME_WAIT, which a stream of REST requests would use up.
+    near.set_linger(Some(Duration::ZERO))?;
+    for end in [&near, &far] {
+        end.set_tcp_nodelay(true)?;
+        end.set_nonblocking(true)?;
+    }
+    Ok((near.into(), far.into()))
+}
+
+fn memory_sample(intake: &Intake) -> MemorySample {
+    let limiter = &intake.limiter;
+    let (transitions, state) = (limiter.transitions(), limiter.state());
+    let (stood, evicted) = intake.closed();
+    let (holds, releases) = intake.holds();
+    MemorySample {
+        retained: limiter.retained(),
+        throttled: state.throttled,
+        crowded: state.crowded,
+        active: state.active,
+        limit: u64::try_from(state.limit).unwrap_or(0),
+        budget: limiter.memory().budget(),
+        holders: Holder::ALL.map(|holder| (holder.name(), limiter.memory().held_by(holder))),
+        throttles: transitions.throttled,
+        clears: transitions.cleared,
+        activations: transitions.activated,
+        stand_downs: transitions.stood_down,
+        held_connections: intake.held(),
+        holds,
+        releases,
+        frames_stood: stood,
+        frames_evicted: evicted,
+        debts: intake.debts.load(std::sync::atomic::Ordering::Relaxed),
+        trickles: intake.trickles.load(std::sync::atomic::Ordering::Relaxed),
+    }
+}

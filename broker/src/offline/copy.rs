@@ -1,0 +1,160 @@
+//! `vela restore` to another layout: a cluster's point into a data directory, or any point into a new cluster.
+
+use std::error::Error;
+use std::path::Path;
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use vela_config::Settings;
+use vela_engine::name::shard_of_stored;
+use vela_metadata::keys::LEDGER_FLOOR;
+use vela_node::copy::{self, At, Copied, Destination, NewCluster, Source};
+use vela_runtime::Volume;
+use vela_store::file::FileWal;
+use vela_store::lock::Filling;
+use vela_store::meta::{self, Contents, Versioned};
+use vela_store::reshard::Progress;
+
+use super::migrate::{copied_keys, of_command, open_cluster};
+use super::reshard::copy_options;
+
+/// Makes the data directory from a point at `storageUrl`, or continues doing so. Returns lines for the operator.
+///
+/// # Errors
+/// If the directory has data, the point is not whole, or something cannot be read or written.
+pub fn copy_to_directory(
+    settings: &Settings,
+    at: Option<&At>,
+    progress: Progress<'_>,
+) -> Result<Vec<String>, Box<dyn Error>> {
+    let path = Path::new(&settings.data_dir);
+    let filling = Filling::lock(path)?;
+    let source = Source::open(settings, at, filling.token().unwrap_or_default())?;
+    let cores = u16::try_from(vela_runtime::cpus(settings.cores)?.len()).unwrap_or(u16::MAX);
+    let shards = match settings.shards {
+        0 => Volume::of(path).shards(cores),
+        asked => asked,
+    };
+    let copied = fill(settings, filling, &source, shards, &|_| true, progress)?;
+    let start = "Start a broker on it without metadataStoreUrl and journalUrl, and without storageUrl or with a new prefix.";
+    Ok(report(&source, &settings.data_dir, shards, &copied, start))
+}
+
+/// Fills the data directory with the metadata of a point, and with the wanted topics.
+pub(super) fn fill(
+    settings: &Settings,
+    filling: Filling,
+    source: &Source,
+    shards: u32,
+    is_wanted: &dyn Fn(&str) -> bool,
+    progress: Progress<'_>,
+) -> Result<Copied, Box<dyn Error>> {
+    let dir = filling.begin(&[&source.token, shards.to_string().as_bytes()].concat())?;
+    tracing::info!("copying the restore point of {}", time(source));
+    vela_runtime::raise_open_files();
+    let epochs = (0..shards).filter_map(|shard| FileWal::last_epoch(&dir, shard));
+    let epoch = epochs.fold(source.floors.epoch, u64::max) + 2;
+    let options = copy_options(settings, Path::new(&settings.data_dir), shards)?;
+    let to = Destination::Directory(&dir, source.format(), [epoch - 1, epoch], &options);
+    let copied = source.copy(
+        shards,
+        &|name| is_wanted(name).then(|| shard_of_stored(name, shards)),
+        to,
+        progress,
+    )?;
+
+    let mut keys = copied_keys(restored_keys(&source.metadata, source.floors.ledger), false);
+    keys.push((LEDGER_FLOOR.into(), source.floors.ledger.to_string().into()));
+    let entry = |(key, value)| (key, Versioned { value, version: 1 });
+    let contents = Contents {
+        entries: keys.into_iter().map(entry).collect(),
+        epoch,
+        revision: 0,
+    };
+    meta::rebuild(&dir.join("meta.redb"), &contents)?;
+    filling.finish(source.format(), shards)?;
+    Ok(copied)
+}
+
+/// Makes a cluster at the prefix `to` from a point at `storageUrl`, or continues doing so. `metadataStoreUrl`,
+/// `journalUrl` and `shards` are those of the new cluster. Returns lines for the operator.
+///
+/// # Errors
+/// If the new cluster's stores are in use, the point is not whole, or something cannot be read or written.
+pub fn copy_to_cluster(
+    settings: &Settings,
+    at: Option<&At>,
+    to: &str,
+    progress: Progress<'_>,
+) -> Result<Vec<String>, Box<dyn Error>> {
+    let new = &Settings {
+        storage_url: Some(to.into()),
+        ..of_command(settings)
+    };
+    if !new.is_cluster() {
+        return Err(
+            "--to makes a cluster: name its metadata store with --metadata-store-url".into(),
+        );
+    }
+    vela_s3::connect(new).map_err(|error| format!("--to: {error}"))?;
+    let source = Source::open(settings, at, &copy::unfinished_copy(new)?)?;
+    source.refuse_overlap(new)?;
+    copy::refuse_foreign_objects(new)?;
+    let metadata = &copied_keys(restored_keys(&source.metadata, source.floors.ledger), true);
+    let cluster = NewCluster {
+        settings: new,
+        record: open_cluster(new, source.format(), source.cluster_shards(), metadata)?,
+        token: source.token.clone(),
+        floors: source.floors,
+        metadata,
+    };
+    cluster.begin()?;
+    tracing::info!("copying the restore point of {}", time(&source));
+    let shards = cluster.record.shards;
+    let shard_of = |name: &str| Some(shard_of_stored(name, shards));
+    let copied = source.copy(shards, &shard_of, Destination::Cluster(&cluster), progress)?;
+    let start = format!("Start its brokers with --storage-url {to} and this --metadata-store-url.");
+    Ok(report(&source, to, shards, &copied, &start))
+}
+
+fn time(source: &Source) -> String {
+    let time = Timestamp::from_millisecond(source.id.wall_ms.cast_signed());
+    time.map_or_else(|_| source.id.to_string(), |time| format!("{time:.3}"))
+}
+
+fn report(
+    source: &Source,
+    target: &str,
+    shards: u32,
+    Copied { summary, .. }: &Copied,
+    start: &str,
+) -> Vec<String> {
+    let (time, entries, copied) = (time(source), summary.entries, summary.copied);
+    let rest = match source.has_everything() {
+        Ok(true) => "The source had stopped in order and has stored nothing since, so the copy has everything.".into(),
+        Ok(false) if source.cluster_shards().is_some() => {
+            "The source's journals and later points may hold more: the copy lacks all that happened after that time, and \
+             the messages and acknowledgments of up to about 30 s before it. For a copy of everything, stop all its \
+             brokers with SIGTERM (after a crash, start one first), and copy without --at."
+                .into()
+        }
+        Ok(false) => "The source may hold more: the copy lacks all that happened after that time.".into(),
+        Err(error) => format!("The source had stopped in order, but may hold more by now: {error}."),
+    };
+    let shards = vela_base::counted(shards, "shard");
+    vec![
+        format!("{target} is restored as of {time}: {entries} entries in {shards}, {copied} copied by this run."),
+        rest,
+        source.format().describe(),
+        start.into(),
+        "Give it the source's clusterName, keys and other settings, which are no part of a restore point.".into(),
+        "If the source still replicates, start the copy with --replication-enabled=false, or it sends to the same targets.".into(),
+    ]
+}
+
+fn restored_keys(keys: &[(String, Bytes)], floor: i64) -> impl Iterator<Item = (String, Bytes)> {
+    keys.iter().cloned().map(move |(key, value)| {
+        let changed = vela_metadata::restored::value(&key, &value, floor.unsigned_abs());
+        (key, changed.map_or(value, Into::into))
+    })
+}

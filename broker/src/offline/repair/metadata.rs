@@ -1,0 +1,228 @@
+//! The metadata store's part of a check and a repair: restored from its copy, or rebuilt from the names of the topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use serde_json::json;
+
+use super::scalable::ScalableLogs;
+use vela_config::record::Record;
+use vela_engine::metadata::PartitionedTopic;
+use vela_engine::metadata::grace::GRACE_OVER;
+use vela_engine::metadata::scalable::record_key;
+use vela_engine::name::TopicName;
+use vela_log::TopicState;
+use vela_metadata::keys::{LEDGER_FLOOR, Table};
+use vela_runtime::RECORD_COPY;
+use vela_store::file::keep;
+use vela_store::lock::AUTH_FOLDER;
+use vela_store::meta::{self, Contents, Inspection, MetaError, Versioned};
+use vela_store::repair::{Checked, LOST_AND_FOUND};
+
+/// Ledger ids that are left out after a store was lost: topics that are deleted by now may have had them.
+const LEDGERS_SKIPPED: i64 = 1 << 24;
+
+/// The store as it was found, and what the logs imply about it.
+#[derive(Debug)]
+pub(super) struct Metadata {
+    file: PathBuf,
+    found: Inspection,
+    cluster: String,
+    /// The highest epoch and the highest ledger id of any log.
+    epoch: u64,
+    ledger: i64,
+    namespaces: BTreeSet<String>,
+    /// The partitions of each partitioned topic, by its key.
+    partitions: BTreeMap<String, u32>,
+    scalable: ScalableLogs,
+}
+
+impl Metadata {
+    pub(super) fn inspect(data: &Path, cluster: &str) -> Result<Self, MetaError> {
+        let file = data.join("meta.redb");
+        Ok(Self {
+            found: meta::inspect(&file)?,
+            file,
+            cluster: cluster.to_owned(),
+            epoch: 0,
+            ledger: 0,
+            namespaces: BTreeSet::new(),
+            partitions: BTreeMap::new(),
+            scalable: ScalableLogs::default(),
+        })
+    }
+
+    /// False if no start has opened all shards yet.
+    pub(super) fn has_had_logs(&self) -> bool {
+        self.found.contents.is_none() || self.has(Table::Bootstrapped.all())
+    }
+
+    fn has(&self, key: &str) -> bool {
+        let contents = self.found.contents.as_ref();
+        contents.is_some_and(|contents| contents.entries.contains_key(key))
+    }
+
+    pub(super) fn learn(&mut self, shard: &Checked) {
+        self.epoch = self.epoch.max(shard.epoch());
+        for topic in shard.topics() {
+            self.ledger = self.ledger.max(topic.ledgers.end().ledger);
+            self.namespaces
+                .extend(served_name(&topic).map(|it| it.namespace().to_owned()));
+        }
+    }
+
+    /// Notes the partitioned and scalable topics of a shard. Only an incomplete store is worth the memory.
+    pub(super) fn learn_keys(&mut self, shard: &Checked) -> io::Result<()> {
+        shard.read_topics(|topic| {
+            let Some(name) = served_name(&topic) else {
+                return;
+            };
+            let has_record = self.has(&record_key(&name));
+            self.scalable.learn(&name, &topic, has_record);
+            if let Ok(index) = u32::try_from(name.partition()) {
+                let key = Table::Partitioned.topic_key(name.base());
+                let count = self.partitions.entry(key).or_default();
+                *count = (index + 1).max(*count);
+            }
+        })
+    }
+
+    /// Whether the store lacks changes that the logs rely on.
+    pub(super) fn is_incomplete(&self) -> bool {
+        let contents = self.found.contents.as_ref();
+        contents.is_none_or(|contents| contents.epoch < self.epoch)
+    }
+
+    pub(super) fn is_sound(&self) -> bool {
+        self.found.damage.is_empty() && !self.is_incomplete()
+    }
+
+    /// The record that keeps a start from opening or deleting the data of an incomplete store.
+    fn settings_record(&self) -> Option<Vec<u8>> {
+        let copy = self.file.with_file_name(RECORD_COPY);
+        if copy.is_file() {
+            // With a record that cannot be read, a start has the settings confirmed.
+            return Some(std::fs::read(copy).unwrap_or_default());
+        }
+        let has_keys = self.file.with_file_name(AUTH_FOLDER).is_dir();
+        (has_keys && !self.has(Table::Settings.all())).then(|| Record::of_bootstrap().encode())
+    }
+
+    /// The namespaces that a repair makes.
+    fn missing_namespaces(&self) -> impl Iterator<Item = &String> {
+        let wanted = |name: &&String| self.is_incomplete() || *name == LOST_AND_FOUND;
+        let namespaces = self.namespaces.iter().filter(wanted);
+        namespaces.filter(|name| !self.has(&Table::Namespace.key(name)))
+    }
+
+    pub(super) fn report(&self) -> Vec<String> {
+        let damage = self.found.damage.iter();
+        let mut lines: Vec<_> = damage
+            .map(|damage| format!("damaged: {}", damage.what))
+            .collect();
+        let file = self.file.display();
+        match &self.found.contents {
+            None => lines.push(format!(
+                "change: {file} is rebuilt from the names of the topics. Policies, permissions, schemas, settings that were changed \
+                 at run time, tenants and namespaces without topics, and scalable topics that no client has used are lost"
+            )),
+            Some(_) if self.is_incomplete() => lines.extend([
+                format!("damaged: {file} is older than the log"),
+                format!("change: {file} gets the namespaces and partitions that the names of the topics imply. Later changes of policies, permissions and schemas are lost"),
+            ]),
+            Some(_) if !lines.is_empty() => {
+                lines.push("change: the metadata is restored from its other file, with nothing lost".to_owned());
+            }
+            Some(_) => {}
+        }
+        if self.is_incomplete() {
+            lines.extend(self.scalable.report(self.found.contents.as_ref()));
+        }
+        if self.is_incomplete() && self.settings_record().is_none() {
+            lines.push("change: the record of the settings is lost or outdated, so the next start cannot check them: give it those for authentication and retention again".to_owned());
+        }
+        let made = |name| format!("change: the namespace {name} is made, with unlimited retention");
+        lines.extend(self.missing_namespaces().map(made));
+        lines
+    }
+
+    /// Writes the store anew, and returns an epoch for the repair of the logs.
+    pub(super) fn repair(&self, shards: u32, aside: &Path) -> Result<u64, Box<dyn Error>> {
+        let mut contents = self.found.contents.clone().unwrap_or_default();
+        contents.epoch = contents.epoch.max(self.epoch) + 1;
+        for namespace in self.missing_namespaces() {
+            for (key, value) in namespace_keys(namespace, &self.cluster) {
+                add(&mut contents, key, value);
+            }
+        }
+        if self.is_incomplete() {
+            self.complete(&mut contents, shards);
+        }
+        if !self.is_sound() {
+            for file in meta::files_of(&self.file) {
+                keep(&file, aside)?;
+            }
+        }
+        meta::rebuild(&self.file, &contents)?;
+        Ok(contents.epoch)
+    }
+
+    fn complete(&self, contents: &mut Contents, shards: u32) {
+        for (key, count) in &self.partitions {
+            let stored = contents.entries.remove(key);
+            let stored = stored.and_then(|stored| PartitionedTopic::read(&stored.value));
+            let mut topic = stored.unwrap_or_default();
+            topic.count = topic.count.max(*count);
+            add(contents, key.clone(), topic.write());
+        }
+        self.scalable.complete(contents, super::wall_ms());
+        if let Some(stored) = self.settings_record() {
+            contents.entries.remove(Table::Settings.all());
+            add(contents, Table::Settings.all().to_owned(), stored);
+        }
+        add(contents, Table::Grace.all().to_owned(), GRACE_OVER);
+        let mut take = |key: &str| {
+            let entry = contents.entries.remove(key)?;
+            std::str::from_utf8(&entry.value).ok()?.parse::<i64>().ok()
+        };
+        let mut floor = self.ledger.max(take(LEDGER_FLOOR).unwrap_or(0));
+        for reserved in (0..shards).filter_map(|shard| take(&Table::Ledgers.key(shard))) {
+            floor = floor.max(reserved.saturating_mul(shards.into()));
+        }
+        let floor = floor.saturating_add(LEDGERS_SKIPPED);
+        add(contents, LEDGER_FLOOR.to_owned(), floor.to_string());
+    }
+}
+
+/// `None` for a compacted view.
+fn served_name(topic: &TopicState) -> Option<TopicName> {
+    TopicName::parse(&topic.name)
+        .ok()
+        .filter(|_| topic.is_served())
+}
+
+/// The keys of a namespace that a repair makes, and of its tenant.
+pub(crate) fn namespace_keys(namespace: &str, cluster: &str) -> [(String, Bytes); 2] {
+    let (tenant, _) = namespace.split_once('/').unwrap_or_default();
+    let info = json!({ "adminRoles": [], "allowedClusters": [cluster] });
+    // The namespace's retention is unknown, and a shorter one would delete messages at the next start.
+    let keep_all =
+        json!({ "retention_policies": { "retentionTimeInMinutes": -1, "retentionSizeInMB": -1 } });
+    [
+        (Table::Tenant.key(tenant), info.to_string().into()),
+        (Table::Namespace.key(namespace), keep_all.to_string().into()),
+    ]
+}
+
+/// Adds a key unless it is there.
+pub(super) fn add(contents: &mut Contents, key: String, value: impl Into<Bytes>) {
+    contents.revision += 1;
+    let (value, version) = (value.into(), contents.revision);
+    contents
+        .entries
+        .entry(key)
+        .or_insert(Versioned { value, version });
+}

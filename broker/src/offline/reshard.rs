@@ -1,0 +1,103 @@
+//! `vela reshard`: the settings and the engine's placement of topics, applied to [`vela_store::reshard`].
+
+use std::cell::Cell;
+use std::error::Error;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use vela_config::Settings;
+use vela_engine::name::shard_of_stored;
+use vela_runtime::{check_epoch, segment_bytes, shard_config, wal_options};
+use vela_store::file::{DiskThreads, FileOptions};
+use vela_store::lock::{DataDir, DataDirError};
+use vela_store::meta::RedbMeta;
+use vela_store::reshard::{Plan, Summary, staging};
+
+/// The time between two log lines about progress.
+const REPORT: Duration = Duration::from_secs(5);
+
+/// Gives the data directory `settings.shards` shards, and says in one line what was done.
+///
+/// # Errors
+/// If there is no such directory, a broker uses it, or it cannot be read or written.
+pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
+    let (path, shards) = (Path::new(&settings.data_dir), settings.shards);
+    if shards == 0 {
+        return Err("--shards must say how many shards the data directory is to have".into());
+    }
+    let data = open_directory(path, shards)?;
+    let before = data.shards();
+    let number = vela_base::counted(shards, "shard");
+    if before == shards {
+        staging::discard(&data)?;
+        return Ok(format!("{} has {number}", path.display()));
+    }
+    let (mut meta, options) = (open_metadata(&data)?, copy_options(settings, path, shards)?);
+    let bucket = vela_backup::offloaded(settings, &data)?;
+    let shard_of = |name: &str| shard_of_stored(name, shards);
+    let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
+    let Summary { entries, copied } = plan.replace(data, &mut meta, &options, &log_progress())?;
+    Ok(format!(
+        "{} has {number} instead of {before}: {entries} entries, {copied} copied by this run",
+        path.display()
+    ))
+}
+
+/// Opens and locks a directory that exists.
+pub(super) fn open_directory(path: &Path, shards: u32) -> Result<DataDir, Box<dyn Error>> {
+    // Opening would make a new one.
+    if !DataDir::exists(path) {
+        return Err(DataDirError::NoData { dir: path.into() }.into());
+    }
+    check_owner(path)?;
+    vela_runtime::raise_open_files();
+    Ok(DataDir::open(path, None, shards)?)
+}
+
+pub(super) fn open_metadata(data: &DataDir) -> Result<RedbMeta, Box<dyn Error>> {
+    let meta = RedbMeta::open(&data.path().join("meta.redb"))?;
+    check_epoch(&meta, data)?;
+    Ok(meta)
+}
+
+pub(super) fn log_progress() -> impl Fn(&str, u64, u64) {
+    let due = Cell::new(Instant::now());
+    move |work, done, all| {
+        if Instant::now() >= due.get() {
+            due.set(Instant::now() + REPORT);
+            tracing::info!("{work}: {} of {} MiB", done >> 20, all.div_ceil(1 << 20));
+        }
+    }
+}
+
+/// The options for so many new logs in a directory.
+pub(super) fn copy_options(
+    settings: &Settings,
+    path: &Path,
+    shards: u32,
+) -> Result<FileOptions, Box<dyn Error>> {
+    let config = shard_config(settings, shards);
+    Ok(FileOptions {
+        segment_bytes: segment_bytes(settings, path, shards, &config),
+        threads: Some(DiskThreads::start(
+            || {},
+            vela_store::file::plain_threads(0),
+        )?),
+        ..wal_options(settings, &config)
+    })
+}
+
+/// Refuses any other user than the broker's, who has to own the files that a command writes.
+pub(crate) fn check_owner(data: &Path) -> Result<(), String> {
+    // The directory itself may be a volume of another user.
+    let mut files = ["lane-0", "meta.redb", "format"].iter();
+    match files
+        .find_map(|name| data.join(name).metadata().ok())
+        .map(|file| file.uid())
+    {
+        Some(owner) if owner != rustix::process::geteuid().as_raw() => Err(format!(
+            "run it as the broker's user (uid {owner}), who has to own the new files"
+        )),
+        _ => Ok(()),
+    }
+}
