@@ -9,6 +9,7 @@ use vela_proto::{self as proto, CompressionType, Exact, ServerError, Strings};
 use super::dedup::{one, open, receipts, with_named_producer};
 use vela_simulator::World;
 use vela_simulator::client::{Client, say};
+use vela_simulator::rng::{Rng, seeds};
 
 /// How clients name the ids of a batch: lowest and highest, the lowest alone (C++, Python, Node, Go), the highest in
 /// both places (Pulsar 5's new client).
@@ -203,7 +204,12 @@ fn each_message_has_its_own_id() {
         let stored = send_batches(&mut world, &mut client, &batches, naming, packed);
         assert_eq!(stored, [true; 4], "{naming:?}");
         let (texts, _) = unpacked(&mut world, &topic);
-        let expected = [10, 20, 30, 40, 41, 41, 41, 42, 43, 44].map(|id| format!("m{id}"));
+        let mut expected =
+            Vec::from([10, 20, 30, 40, 41, 41, 41, 42, 43, 44].map(|id| format!("m{id}")));
+        if matches!(naming, Naming::Highest) {
+            // The batches of this client may interleave, so one with gaps is not cut.
+            expected.insert(1, "m20".into());
+        }
         assert_eq!(texts, expected, "{naming:?}");
     }
 }
@@ -225,6 +231,52 @@ fn what_lies_between_the_ids_of_a_batch_by_key_is_new() {
         let (mut texts, _) = unpacked(&mut world, &topic);
         texts.sort_unstable();
         assert_eq!(texts, ["m0", "m1", "m2", "m3", "m4"], "{naming:?}");
+    }
+}
+
+/// Spreads each of some flushes over up to four batches, which leave in the order of their last ids.
+fn interleaved_batches(rng: &mut Rng) -> Vec<Vec<u64>> {
+    let (mut all, mut id) = (Vec::new(), 0);
+    for _ in 0..6 {
+        let buckets = rng.range(1, 4);
+        let mut flush = vec![Vec::new(); buckets as usize];
+        for _ in 0..rng.range(1, 20) {
+            flush[rng.below(buckets) as usize].push(id);
+            id += 1 + u64::from(rng.one_in(10));
+        }
+        all.extend(flush.into_iter().filter(|batch| !batch.is_empty()));
+    }
+    all.sort_by_key(|batch| batch.last().copied());
+    all
+}
+
+/// Pulsar 5's new client makes a batch for each bucket of keys, so the ids of its batches interleave.
+#[test]
+fn interleaved_batches_are_stored_exactly_once_through_crashes_and_resends() {
+    for seed in seeds(40) {
+        let mut rng = Rng::new(seed);
+        let packed = Packed {
+            compression: rng
+                .pick(&[CompressionType::None, CompressionType::Lz4])
+                .unwrap(),
+            encrypted: rng.one_in(4),
+            key: rng.one_in(4).then_some(0),
+        };
+        let batches = interleaved_batches(&mut rng);
+        let (mut world, topic, mut client) = with_named_producer();
+        let mut next = 0;
+        while let Some(ids) = batches.get(next) {
+            send_batches(&mut world, &mut client, &[ids], Naming::Highest, packed);
+            next += 1;
+            if rng.one_in(8) {
+                world.crash(|_, _| Kept::Nothing);
+                client = Client::connect(&mut world, 0);
+                open(&mut world, &mut client, &topic, 1, "p");
+                next = next.saturating_sub(rng.below(5) as usize);
+            }
+        }
+        let expected = Vec::from_iter(batches.iter().flatten().map(|id| format!("m{id}")));
+        assert_eq!(unpacked(&mut world, &topic).0, expected, "seed {seed}");
     }
 }
 

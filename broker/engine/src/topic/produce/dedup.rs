@@ -53,6 +53,9 @@ pub(super) enum Judgment {
 /// Pulsar 5's new one names the last in both fields: the other ids are only inside the batch. They cannot be derived
 /// from `messages`, since some clients give a whole batch one id. Pulsar uses the one id for all messages, so it takes
 /// new messages for duplicates and stores old ones again.
+///
+/// Pulsar 5's client makes a batch for each bucket of keys, and sends these in the order of their last ids. The ids that
+/// one lacks are in the others, so a lower id than the known one proves nothing. Only the named id counts for such a batch.
 fn ids(send: &SendId, messages: u32, data: &[u8], limit: usize) -> RangeInclusive<i64> {
     let lowest = send.sequence_id as i64;
     let highest = send.highest_sequence_id.unwrap_or(send.sequence_id) as i64;
@@ -60,8 +63,12 @@ fn ids(send: &SendId, messages: u32, data: &[u8], limit: usize) -> RangeInclusiv
     if messages <= 1 || highest > lowest || send.kind != SendKind::Message {
         return named;
     }
+    let may_interleave = |ids: &RangeInclusive<i64>| {
+        let has_gaps = ids.end().abs_diff(*ids.start()) >= u64::from(messages);
+        has_gaps && lowest > *ids.start()
+    };
     overlap::ids_inside(data, limit)
-        .filter(|ids| ids.contains(&lowest))
+        .filter(|ids| ids.contains(&lowest) && !may_interleave(ids))
         .unwrap_or(named)
 }
 

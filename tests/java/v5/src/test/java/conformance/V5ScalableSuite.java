@@ -14,6 +14,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
 import org.apache.pulsar.client.api.v5.Checkpoint;
 import org.apache.pulsar.client.api.v5.CheckpointConsumer;
 import org.apache.pulsar.client.api.v5.Message;
@@ -51,6 +52,19 @@ class V5ScalableSuite extends V5ScalableScenario {
         publish(0, 3);
         assertEquals(List.of(new Segment(0, 0, 65535)), layout().active());
         assertEquals(numbers(0, 3), values(queue(), 3));
+    }
+
+    /** The client makes a batch for each bucket of keys, so the sequence ids of its batches interleave. */
+    @Test
+    void deduplicationKeepsEveryMessageOfInterleavedBatches() throws Exception {
+        create(1);
+        admin("POST", "persistent/" + path() + "/deduplicationEnabled", "true");
+        QueueConsumer<String> consumer = queue();
+        Producer<String> producer = producer();
+        List<String> numbers = numbers(0, 2000);
+        var receipts = numbers.stream().map(number -> producer.async().newMessage().key(number).value(number).send()).toList();
+        receipts.forEach(CompletableFuture::join);
+        assertEquals(Set.copyOf(numbers), Set.copyOf(values(consumer, numbers.size())));
     }
 
     @Test
