@@ -1,4 +1,4 @@
-//! For the web page: the value that each policy has on a topic, its namespace and the broker.
+//! For the web page and `vela policies`: the value that each policy has on a topic, its namespace and the broker.
 
 use super::with_sources;
 use crate::target::{NamespacePath, TopicTarget};
@@ -24,11 +24,17 @@ pub(crate) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
     with_sources(&api, &target.name, &own, levels).await
 }
 
-/// `{"topic":...,"namespace":...,"broker":...}` by the name of the topic's policy.
+/// `{"topic":...,"namespace":...,"broker":...}` for each policy of a topic, and for those of a namespace that have members.
 fn levels(sources: &PolicySources<'_>) -> Response {
-    let policies = Policy::all(PolicyLevel::Topic).map(|(policy, place)| {
-        let levels = PolicyLevel::ALL.map(|level| (level.name(), json!(sources.at(level, policy))));
-        (place.name, Value::from_iter(levels))
+    let of_namespaces = Policy::all(PolicyLevel::Namespace).filter(|(policy, _)| {
+        policy.name(PolicyLevel::Topic).is_empty() && policy.members().is_some()
     });
+    let policies = Policy::all(PolicyLevel::Topic)
+        .chain(of_namespaces)
+        .map(|(policy, place)| {
+            let levels =
+                PolicyLevel::ALL.map(|level| (level.name(), json!(sources.at(level, policy))));
+            (place.name, Value::from_iter(levels))
+        });
     response::value(&policies.collect())
 }

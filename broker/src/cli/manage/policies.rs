@@ -1,14 +1,17 @@
 //! `vela policies`. Names, members and routes come from the table of policies.
 
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use vela_metadata::policy::{
-    EXPIRATION, OFFLOAD, Policy, PolicyError, PolicyLevel, PolicyPlace, QUOTAS, TTL,
+    AUTO_CREATION, DELAYED, EXPIRATION, OFFLOAD, Policy, PolicyError, PolicyLevel, PolicyPlace,
+    QUOTAS, SIZE_QUOTA, TTL,
 };
 
 use super::names::{Target, pair};
 use super::output::cell;
 use super::{Admin, Outcome, Output};
+
+const PARTITIONS: &str = "defaultNumPartitions";
 
 #[derive(Args)]
 pub(super) struct Named {
@@ -28,7 +31,7 @@ pub(super) enum Policies {
     Set {
         #[command(flatten)]
         it: Named,
-        /// A number, a word, JSON, or MEMBER=VALUE for each member that changes
+        /// A number, a word, the whole policy as JSON, or MEMBER=VALUE for each member that changes. The other members keep their effective values
         #[arg(required = true, allow_negative_numbers = true)]
         value: Vec<String>,
     },
@@ -105,10 +108,48 @@ impl Row<'_> {
             .into())
     }
 
-    /// The API ignores a member that it does not know, and resets one that is left out.
-    fn merged(&self, admin: &Admin, words: &[String]) -> Outcome<Value> {
+    /// The members that apply to the target now, whether it sets or inherits them.
+    fn effective(&self, admin: &Admin) -> Outcome<Map<String, Value>> {
+        let levels = admin.get(&format!("{}/policyLevels", self.target))?;
+        // The broker inherits each absent member of `offloadPolicies` by itself. 0.3.0 reports only the policies of topics.
+        let Some(levels) = levels
+            .get(self.place.name)
+            .filter(|_| !self.policy.is(&OFFLOAD))
+        else {
+            return Ok(self.get(admin)?.as_object().cloned().unwrap_or_default());
+        };
+        let set = PolicyLevel::ALL
+            .iter()
+            .filter_map(|it| levels.get(it.name())?.as_object());
+        let mut set = set.cloned();
+        Ok(match self.policy.is(&DELAYED) {
+            // Its absent members are inherited one by one.
+            true => set.rev().flatten().collect(),
+            false => set.next().unwrap_or_default(),
+        })
+    }
+
+    /// The API resets a member that is left out, so this adds those that do not change.
+    fn merged(&self, admin: &Admin, changes: Map<String, Value>) -> Outcome<Value> {
+        let mut members = self.effective(admin)?;
+        let sets_partitions = changes.contains_key(PARTITIONS);
+        members.extend(changes);
+        // The API refuses a number of partitions for topics that have none.
+        if self.policy.is(&AUTO_CREATION)
+            && !sets_partitions
+            && members
+                .get("topicType")
+                .is_some_and(|it| it == "non-partitioned")
+        {
+            members.remove(PARTITIONS);
+        }
+        Ok(members.into())
+    }
+
+    /// The members that the words name. The API would ignore one that it does not know.
+    fn changes(&self, words: &[String]) -> Outcome<Map<String, Value>> {
         let known = self.policy.members().map(Vec::from_iter);
-        let mut members = self.get(admin)?.as_object().cloned().unwrap_or_default();
+        let mut members = Map::new();
         for word in words {
             let member = pair(word);
             if let Some(known) = known
@@ -131,7 +172,7 @@ impl Row<'_> {
                 json_or_text(&value),
             );
         }
-        Ok(members.into())
+        Ok(members)
     }
 
     fn set(&self, admin: &Admin, words: &[String]) -> Outcome {
@@ -142,8 +183,13 @@ impl Row<'_> {
             {
                 json_or_text(word)
             }
-            _ => self.merged(admin, words)?,
+            _ => self.merged(admin, self.changes(words)?)?,
         };
+        let lacks = |name| value.get(name).is_none_or(Value::is_null);
+        if self.policy.is(&SIZE_QUOTA) && value.is_object() && lacks("limit") && lacks("limitSize")
+        {
+            return Err("this quota has no `limit`, which would mean 0 bytes: add one, or write MEMBER=VALUE to keep the effective limit".into());
+        }
         // The API takes a word that it does not know for the removal of the policy.
         let value = match self
             .policy
