@@ -99,6 +99,7 @@ impl Frame {
 
     /// The encoded `BaseCommand`.
     #[must_use]
+    #[inline]
     pub fn command(&self) -> &[u8] {
         self.buf
             .get(SIZE_FIELD..SIZE_FIELD + self.command_len)
@@ -107,6 +108,7 @@ impl Frame {
 
     /// Everything behind the command: of a SEND, the entry to store.
     #[must_use]
+    #[inline]
     pub fn rest(&self) -> &[u8] {
         self.buf
             .get(SIZE_FIELD + self.command_len..)

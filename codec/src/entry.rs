@@ -281,17 +281,20 @@ fn fields(message: &[u8], number: u32) -> impl Iterator<Item = &[u8]> {
     })
 }
 
+#[inline]
 fn split_magic(bytes: &[u8]) -> Option<(u16, &[u8])> {
     let (magic, rest) = bytes.split_first_chunk()?;
     Some((u16::from_be_bytes(*magic), rest))
 }
 
+#[inline]
 fn split_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
     let (value, rest) = bytes.split_first_chunk()?;
     Some((u32::from_be_bytes(*value), rest))
 }
 
 /// A size, as many bytes, and what follows.
+#[inline]
 fn split_sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (size, rest) = split_u32(bytes)?;
     rest.split_at_checked(size as usize)

@@ -63,6 +63,7 @@ impl<K: Ord + 'static, V: 'static> Sparse<BTreeMap<K, V>> {
 impl<T: Empty> Deref for Sparse<T> {
     type Target = T;
 
+    #[inline]
     fn deref(&self) -> &T {
         self.0.as_deref().unwrap_or(T::EMPTY)
     }

@@ -29,6 +29,7 @@ impl Interceptors {
 
     /// Whether entries get broker entry metadata.
     #[must_use]
+    #[inline]
     pub fn any(self) -> bool {
         self.timestamp | self.index
     }

@@ -60,6 +60,7 @@ pub type ClientKey = (SessionRef, u32);
 
 impl ClientRef {
     /// The client's identity.
+    #[inline]
     pub fn key(&self) -> ClientKey {
         (self.session, self.incarnation)
     }

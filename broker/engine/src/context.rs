@@ -407,6 +407,7 @@ impl Context {
     }
 
     /// Unanswered bytes above which a connection is held, so that the SENDs of others do not queue after its own.
+    #[inline]
     pub(super) fn publish_share(&self) -> u64 {
         match self.several_publish() {
             true => self.window.share(self.cluster.is_some()),

@@ -44,6 +44,7 @@ impl CoreEngine for Engine {
         self.cx.settings.max_message_size as usize + FRAME_PADDING
     }
 
+    #[inline]
     fn wants_frames(&mut self, conn: ConnId) -> bool {
         self.sessions.wants_frames(&self.cx, conn)
     }
@@ -89,6 +90,7 @@ impl CoreEngine for Engine {
         session::throttling::may_hide_life(frames)
     }
 
+    #[inline]
     fn frame(&mut self, conn: ConnId, frame: Frame, now: Now) {
         self.sessions.frame(&mut self.cx, conn, frame, now);
         // A rate must be able to hold the connection before its next frame. For a topic on another core, the session

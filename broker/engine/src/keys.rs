@@ -21,6 +21,7 @@ pub(crate) trait Key: Copy + Eq + Ord + Debug {
     fn slot(self) -> usize;
 
     /// The key of the item with this generation in the same slot.
+    #[inline]
     fn with_generation(self, _generation: u32) -> Self {
         self
     }
@@ -33,10 +34,12 @@ macro_rules! slot_keys {
         pub(crate) struct $name(u32);
 
         impl Key for $name {
+            #[inline]
             fn new(slot: u32) -> Self {
                 Self(slot)
             }
 
+            #[inline]
             fn slot(self) -> usize {
                 self.0 as usize
             }
@@ -54,14 +57,17 @@ macro_rules! generational_keys {
         }
 
         impl Key for $name {
+            #[inline]
             fn new(slot: u32) -> Self {
                 Self { slot, generation: 0 }
             }
 
+            #[inline]
             fn slot(self) -> usize {
                 self.slot as usize
             }
 
+            #[inline]
             fn with_generation(self, generation: u32) -> Self {
                 Self { generation, ..self }
             }

@@ -79,6 +79,7 @@ impl Times {
 }
 
 impl Meter {
+    #[inline]
     pub(crate) fn add(&mut self, n: u64, now_ms: u64) {
         self.turn(now_ms);
         self.count += n;
@@ -136,6 +137,7 @@ pub(crate) struct EntryMeter {
 
 impl EntryMeter {
     /// One entry.
+    #[inline]
     pub(crate) fn add(&mut self, bytes: u64, now_ms: u64) {
         self.turn(now_ms);
         self.counts[0] += bytes;
@@ -216,6 +218,7 @@ impl Sizes {
 
 impl Writes {
     /// Adds other statistics.
+    #[inline]
     pub fn add(&mut self, other: &Writes) {
         let sizes = self.sizes.iter_mut().zip(other.sizes);
         let times = self.times.iter_mut().zip(other.times);
@@ -328,6 +331,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
+    #[inline]
     pub(crate) fn add(&mut self, messages: u64, bytes: u64, now: Now) {
         self.messages.add(messages, now.ms);
         self.bytes.add(bytes, now.ms);

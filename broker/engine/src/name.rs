@@ -232,6 +232,7 @@ impl TopicName {
     }
 
     /// Persistent or not.
+    #[inline]
     pub fn domain(&self) -> Domain {
         self.domain
     }

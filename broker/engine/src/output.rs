@@ -149,6 +149,7 @@ impl Output for OutBuf {
         }
     }
 
+    #[inline]
     fn queued(&self) -> usize {
         self.len
     }

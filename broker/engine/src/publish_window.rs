@@ -98,6 +98,7 @@ impl PublishWindow {
         self.publishers.count() > 1
     }
 
+    #[inline]
     pub(crate) fn share(&self, in_cluster: bool) -> u64 {
         match in_cluster {
             true => SHARED_BYTES_OF_CLUSTER / self.publishers.count(),

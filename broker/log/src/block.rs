@@ -171,6 +171,7 @@ impl BlockBuilder {
     }
 
     /// Whether a record with a body of `body` bytes still fits.
+    #[inline]
     pub fn fits(&self, body: usize) -> bool {
         body.saturating_add(FRAME_LEN).saturating_add(self.len) <= self.max
     }
@@ -464,6 +465,7 @@ impl Block {
     }
 
     /// The whole block as it is on disk, padding included.
+    #[inline]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -479,6 +481,7 @@ impl Block {
     }
 
     /// Bytes of framed records.
+    #[inline]
     pub fn payload_len(&self) -> u32 {
         self.header.payload_len
     }
@@ -560,6 +563,7 @@ pub struct Records<'a> {
 impl Iterator for Records<'_> {
     type Item = (u32, Range<usize>);
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let body = self.block.frame(self.at)?;
         let offset = self.at as u32;

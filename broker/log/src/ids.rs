@@ -88,6 +88,7 @@ impl LedgerIds {
     }
 
     /// Whether this start has assigned the id.
+    #[inline]
     pub fn is_own(&self, id: i64) -> bool {
         u64::try_from(id).is_ok_and(|id| id / self.shards >= self.first)
     }

@@ -196,6 +196,7 @@ impl Ledgers {
     }
 
     /// The newest ledger, which takes the next entry.
+    #[inline]
     pub fn current(&self) -> Option<&LedgerInfo> {
         self.ledgers.back()
     }

@@ -29,6 +29,7 @@ impl Position {
     };
 
     /// The position `ledger:entry`.
+    #[inline]
     pub const fn new(ledger: i64, entry: i64) -> Self {
         Self { ledger, entry }
     }

@@ -297,6 +297,7 @@ impl ShardLog {
     }
 
     /// `max` is the largest payload.
+    #[inline]
     fn place(
         &mut self,
         head: &[u8],

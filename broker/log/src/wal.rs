@@ -108,6 +108,7 @@ pub enum Space {
 
 impl Space {
     /// Whether the log still takes blocks, but only those that lead to more room should be written.
+    #[inline]
     pub fn is_short(self) -> bool {
         matches!(self, Self::Low | Self::Scarce)
     }

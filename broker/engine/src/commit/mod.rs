@@ -467,6 +467,7 @@ impl CommitLog {
     }
 
     /// Why no entry can be stored at the moment.
+    #[inline]
     pub(crate) fn refusal(&self) -> Option<Refusal> {
         let text = match &self.failure {
             None if !self.is_short_of_room() => return None,

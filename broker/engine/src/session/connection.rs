@@ -26,6 +26,7 @@ pub(super) enum Stage {
 }
 
 impl Stage {
+    #[inline]
     pub(super) fn takes_frames(self) -> bool {
         matches!(self, Stage::Start | Stage::Connected)
     }

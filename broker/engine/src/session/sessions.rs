@@ -58,6 +58,7 @@ impl Sessions {
     }
 
     /// `None` if the session has ended, or is not on this core.
+    #[inline]
     pub(super) fn find(&mut self, session: SessionRef) -> Option<&mut Session> {
         let conn_id = self.moves.conn_of(session).unwrap_or(session.into());
         let found = self.sessions.find_mut(conn_id.key())?;
@@ -128,6 +129,7 @@ impl Sessions {
         conn_id
     }
 
+    #[inline]
     pub(crate) fn output(&mut self, conn_id: ConnId) -> Option<&mut OutBuf> {
         self.get(conn_id).map(|session| &mut session.conn.out)
     }

@@ -60,6 +60,7 @@ impl Holds {
     }
 
     /// Counts a SEND as unanswered, and holds the session if that reaches a limit.
+    #[inline]
     pub(super) fn send_begun(&mut self, cx: &mut Context, bytes: u32, now: Now) {
         self.pending_sends += 1;
         cx.pending_bytes += u64::from(bytes);
@@ -162,6 +163,7 @@ pub(super) struct Answered {
 }
 
 impl Answered {
+    #[inline]
     pub(super) fn all<'a>(sends: impl IntoIterator<Item = &'a SendId>) -> Self {
         let mut sum = Self::default();
         for send in sends {
@@ -189,6 +191,7 @@ impl Session {
     }
 
     /// Does the session take the next frame?
+    #[inline]
     pub(super) fn wants_frames(&self, pacing: PublishPacing) -> bool {
         self.conn.stage.takes_frames()
             && self.conn.held_frame.is_none()
@@ -219,6 +222,7 @@ impl Session {
     }
 
     /// Whether the socket may be read.
+    #[inline]
     pub(super) fn read_rule(&self) -> ReadRule {
         if !self.conn.stage.takes_frames() || self.conn.held_frame.is_some() || self.awaits_answer()
         {
@@ -262,6 +266,7 @@ impl Session {
 }
 
 impl Sessions {
+    #[inline]
     pub(crate) fn wants_frames(&mut self, cx: &Context, conn_id: ConnId) -> bool {
         self.get(conn_id)
             .is_some_and(|session| session.wants_frames(cx.settings.publish_pacing))
@@ -271,6 +276,7 @@ impl Sessions {
         self.get(conn_id)?.passing(frames)
     }
 
+    #[inline]
     pub(crate) fn read_rule(&mut self, conn_id: ConnId) -> ReadRule {
         self.get(conn_id)
             .map_or(ReadRule::Stop, |session| session.read_rule())
@@ -307,6 +313,7 @@ impl Sessions {
 
     /// Checks the bytes of unanswered SENDs. Above the core's share all connections of the core are held. They resume
     /// at half of it, or when the limit is raised or removed.
+    #[inline]
     pub(crate) fn reconsider_bytes(&mut self, cx: &mut Context, now: Now) {
         let limit = cx.pending_bytes_limit;
         if cx.bytes_held && (limit == 0 || cx.pending_bytes <= limit / 2) {

@@ -151,6 +151,7 @@ impl TopicLists {
     }
 
     /// Whether all frames wait for the list.
+    #[inline]
     pub(super) fn holds_frames(&self) -> bool {
         self.listing.as_ref().is_some_and(|it| !it.of_cluster)
     }

@@ -43,6 +43,7 @@ pub(super) fn has_had_its_turn(session: &mut Session, command_len: usize) -> boo
 }
 
 /// What a command costs, in units.
+#[inline]
 pub(super) fn cost(kind: Type) -> u32 {
     match kind {
         Type::Subscribe

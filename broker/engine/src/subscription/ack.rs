@@ -43,6 +43,7 @@ fn is_partial(sub: &Subscription, cx: &Context, ack_set: &[i64]) -> bool {
 }
 
 /// Whether two ids are of whole entries, and the second follows the first.
+#[inline]
 pub(super) fn continues(id: &AckedId, next: &AckedId) -> bool {
     id.position.ledger == next.position.ledger
         && id.position.entry.checked_add(1) == Some(next.position.entry)

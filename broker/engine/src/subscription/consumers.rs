@@ -145,6 +145,7 @@ impl Consumer {
     }
 
     /// Whether the consumer can receive an entry, permits aside.
+    #[inline]
     pub(crate) fn takes(&self) -> bool {
         self.opened
             && !self.blocked
@@ -154,6 +155,7 @@ impl Consumer {
     }
 
     /// Whether the consumer can receive an entry.
+    #[inline]
     pub(crate) fn available(&self) -> bool {
         self.takes() && self.account.balance() > 0
     }
@@ -207,6 +209,7 @@ pub(crate) struct Consumers {
 impl Index<ConsumerKey> for Consumers {
     type Output = Consumer;
 
+    #[inline]
     fn index(&self, consumer: ConsumerKey) -> &Consumer {
         &self.consumers[consumer]
     }
@@ -214,6 +217,7 @@ impl Index<ConsumerKey> for Consumers {
 
 /// Only for fields that do not affect who is served: the lists are not updated.
 impl IndexMut<ConsumerKey> for Consumers {
+    #[inline]
     fn index_mut(&mut self, consumer: ConsumerKey) -> &mut Consumer {
         &mut self.consumers[consumer]
     }
@@ -283,6 +287,7 @@ impl Consumers {
     }
 
     /// Changes a consumer and updates the total and the lists. `change` returns the change of the balance.
+    #[inline]
     fn change(&mut self, index: ConsumerKey, change: impl FnOnce(&mut Consumer) -> i64) {
         self.total += change(&mut self.consumers[index]);
         self.refresh(index);
@@ -390,6 +395,7 @@ impl Consumers {
     }
 
     /// A MESSAGE with these permits was posted.
+    #[inline]
     pub(crate) fn posted(&mut self, index: ConsumerKey, permits: u32) {
         self.consumers[index].delivered += u64::from(permits);
     }

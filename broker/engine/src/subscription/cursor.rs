@@ -16,6 +16,7 @@ impl Subscription {
         self.acks(state).mark_delete()
     }
 
+    #[inline]
     pub(crate) fn acks<'a>(&'a self, state: &'a TopicState) -> &'a AckState {
         self.cursor
             .and_then(|cursor| state.cursors.get(&cursor))

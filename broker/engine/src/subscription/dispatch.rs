@@ -512,6 +512,7 @@ impl DispatchPass<'_, '_> {
 
 impl Subscription {
     /// Whether a consumer's peer can read the entry. A peer that cannot is disconnected.
+    #[inline]
     pub(crate) fn can_read(&mut self, cx: &mut Context, index: ConsumerKey, batch: bool) -> bool {
         let consumer = &self.consumers[index];
         if !batch || consumer.version >= BATCH_VERSION {

@@ -107,6 +107,7 @@ impl Default for Account {
 
 impl Account {
     /// Messages the consumer may still be sent; below zero after a batch that was larger. Never clamped.
+    #[inline]
     pub(crate) fn balance(&self) -> i64 {
         self.balance
     }
@@ -151,6 +152,7 @@ impl Account {
     }
 
     /// Charges a delivery of `permits` out of a batch of `count`. Returns the change of the balance.
+    #[inline]
     pub(crate) fn debit(&mut self, permits: Permits, count: u32) -> i64 {
         let cost = i64::from(permits.get());
         self.balance -= cost;

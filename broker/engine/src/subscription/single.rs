@@ -161,6 +161,7 @@ impl Single {
     }
 
     /// Whether the active consumer can receive an entry.
+    #[inline]
     pub(crate) fn is_ready(&self, consumers: &Consumers) -> bool {
         self.active_consumer(consumers)
             .is_some_and(|(_, c)| c.available() || (self.run_left > 0 && c.takes()))

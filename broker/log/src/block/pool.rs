@@ -40,6 +40,7 @@ impl AlignedBuf {
             .unwrap_or_default()
     }
 
+    #[inline]
     pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
         self.memory
             .get_mut(self.start..self.start + self.capacity)
