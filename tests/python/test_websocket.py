@@ -325,6 +325,19 @@ def test_a_bad_command_closes_a_consumer_with_a_reason(web, topic):
         assert closed.code == 1011 and word in closed.reason, command
 
 
+def test_frames_of_any_length_may_be_cut_anywhere(web, topic):
+    consumer, producer = web.consumer(topic), web.producer(topic)
+    sent = [bytes(range(size % 256)) * (1 + size // 200) for size in [*range(75, 107), 65_535] for _ in range(2)]
+    frames = [frame(TEXT, json.dumps({"payload": encoded(data), "context": '"' + "c" * n}).encode()) for n, data in enumerate(sent)]
+    rest = frames[0]
+    for n, following in enumerate([*frames[1:], b""]):
+        # The answer shows that the broker has read the first part of the following frame.
+        producer.socket.sendall(rest + following[:n % 18])
+        assert producer.receive()["context"] == '"' + "c" * n
+        rest = following[n % 18:]
+    assert payloads(consumer, len(sent)) == sent
+
+
 def test_fragments_with_a_ping_in_between(web, topic):
     consumer, producer, payload = web.consumer(topic), web.producer(topic), os.urandom(200_000)
     text = json.dumps({"key": "é", "payload": encoded(payload)}, ensure_ascii=False).encode()

@@ -9,10 +9,14 @@ use crate::gateway::memory::{Account, Charge, SEND_OVERHEAD};
 use base64::Engine as _;
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
+use tokio::io::{
+    AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter,
+};
 use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
+/// The longest header of a frame.
+const HEADER_MAX: usize = 14;
 /// The longest payload of a control frame.
 const CONTROL_MAX: usize = 125;
 /// Bytes of a payload that are encoded as base64 at once: a multiple of 3, so that only the last piece is padded.
@@ -84,26 +88,34 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     async fn header(&mut self) -> Result<(FrameHeader, usize), End> {
+        // The start of a header that the buffer did not have whole.
         let mut bytes = Vec::new();
         loop {
-            bytes.push(self.stream.read_u8().await?);
-            let parsed = FrameHeader::parse(&mut Cursor::new(&bytes));
+            let (before, buffered) = (bytes.len(), self.stream.fill_buf().await?);
+            if buffered.is_empty() {
+                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+            }
+            bytes.extend_from_slice(buffered.get(..HEADER_MAX).unwrap_or(buffered));
+            let mut cursor = Cursor::new(&bytes);
+            let parsed = FrameHeader::parse(&mut cursor);
             if let Some((header, len)) = parsed.map_err(|error| violation(&error.to_string()))? {
+                self.stream.consume(cursor.position() as usize - before);
                 return Ok((header, usize::try_from(len).unwrap_or(usize::MAX)));
             }
+            self.stream.consume(bytes.len() - before);
         }
     }
 
     async fn payload(&mut self, len: usize, mask: [u8; 4], into: &mut Vec<u8>) -> io::Result<()> {
         let start = into.len();
-        into.resize(start + len, 0);
-        let (_, new) = into.split_at_mut(start);
-        self.stream.read_exact(new).await?;
-        for word in new.chunks_mut(mask.len()) {
-            word.iter_mut()
-                .zip(mask)
-                .for_each(|(byte, key)| *byte ^= key);
+        into.reserve_exact(len);
+        let mut rest = (&mut self.stream).take(len as u64);
+        while rest.limit() > 0 {
+            if rest.read_buf(into).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
         }
+        unmask(into.split_at_mut(start).1, mask);
         Ok(())
     }
 
@@ -167,6 +179,18 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
+fn unmask(payload: &mut [u8], mask: [u8; 4]) {
+    const FOUR_TIMES: u128 = 1 | 1 << 32 | 1 << 64 | 1 << 96;
+    let wide = u128::from(u32::from_le_bytes(mask)) * FOUR_TIMES;
+    let (words, rest) = payload.as_chunks_mut();
+    for word in words {
+        *word = (u128::from_le_bytes(*word) ^ wide).to_le_bytes();
+    }
+    for (byte, key) in rest.iter_mut().zip(&wide.to_le_bytes()) {
+        *byte ^= key;
+    }
+}
+
 /// The answer to a close frame repeats its code.
 fn answer_to_close(payload: &[u8]) -> End {
     let parts = payload.split_first_chunk();
@@ -202,6 +226,18 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         &mut self,
         opcode: OpCode,
         before: &[u8],
+        raw: (impl Read, usize),
+        after: &[u8],
+    ) -> io::Result<()> {
+        self.buffer_frame(opcode, before, raw, after).await?;
+        self.flush().await
+    }
+
+    /// Like [`frame`](Self::frame), but its end may stay in the buffer until [`flush`](Self::flush).
+    pub(super) async fn buffer_frame(
+        &mut self,
+        opcode: OpCode,
+        before: &[u8],
         (mut raw, size): (impl Read, usize),
         after: &[u8],
     ) -> io::Result<()> {
@@ -231,6 +267,10 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         }
         self.stream.write_all(after).await?;
         self.torn = false;
+        Ok(())
+    }
+
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
         self.stream.flush().await
     }
 

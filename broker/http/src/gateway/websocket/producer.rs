@@ -12,7 +12,7 @@ use crate::{ApiResult, ApiState, wall_ms};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use jiff::Timestamp;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::convert::Infallible;
 use tokio::sync::mpsc;
 use vela_client::{
@@ -245,15 +245,18 @@ impl Publisher {
                 context,
                 outcome,
                 _memory,
-            } = answers.recv().await.ok_or(Error::Closed("the socket"))?;
+            } = socket
+                .flush_unless_ready(answers.recv())
+                .await?
+                .ok_or(Error::Closed("the socket"))?;
             let stored = match outcome {
-                Ok(receipt) => receipt
-                    .stored()
-                    .await
+                Ok(receipt) => socket
+                    .flush_unless_ready(receipt.stored())
+                    .await?
                     .map_err(|error| Failure::Send(self.cause(error))),
                 Err(failure) => Err(failure),
             };
-            socket.send(&answer_text(context, &stored)).await?;
+            socket.send_buffered(&answer_text(context, &stored)).await?;
             // Without its permission or its topic the producer can never send again.
             if let Err(Failure::Send(error)) = stored
                 && matches!(
@@ -302,37 +305,25 @@ fn encryption(keys: &[EncryptionKeys], fields: &mut Fields) -> Result<Encryption
 }
 
 fn answer_text(context: Option<String>, stored: &Result<MessageId, Failure>) -> String {
-    let (result, name, value) = match stored {
-        Ok(id) => (
-            "ok".to_owned(),
-            "messageId",
-            wire::id_text(
+    let context = context
+        .map(|text| format!(r#""context":{},"#, Value::from(text)))
+        .unwrap_or_default();
+    let error =
+        |code: u8, text: Value| format!(r#""errorMsg":{text},"result":"send-error:{code}""#);
+    let outcome = match stored {
+        Ok(id) => {
+            // Base64 needs no escaping.
+            let id = wire::id_text(
                 MessageId {
                     batch_size: 0,
                     ..*id
                 },
                 None,
-            ),
-        ),
-        Err(Failure::Input(code, text)) => (format!("send-error:{code}"), "errorMsg", text.clone()),
-        Err(Failure::Send(error)) => (
-            format!("send-error:{SEND_FAILED}"),
-            "errorMsg",
-            reason_of(error),
-        ),
+            );
+            format!(r#""messageId":"{id}","result":"ok""#)
+        }
+        Err(Failure::Input(code, text)) => error(*code, text.as_str().into()),
+        Err(Failure::Send(cause)) => error(SEND_FAILED, reason_of(cause).into()),
     };
-    let mut fields = Map::new();
-    let texts = [
-        ("result", Some(result)),
-        (name, Some(value)),
-        ("context", context),
-    ];
-    fields.extend(
-        texts
-            .into_iter()
-            .filter_map(|(name, text)| Some((name.to_owned(), text?.into()))),
-    );
-    // Pulsar always has these two, and always 0.
-    fields.extend(["errorCode", "schemaVersion"].map(|name| (name.to_owned(), 0.into())));
-    Value::Object(fields).to_string()
+    format!(r#"{{{context}"errorCode":0,{outcome},"schemaVersion":0}}"#)
 }

@@ -15,11 +15,13 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use futures_util::future::poll_immediate;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io::Read;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -212,6 +214,30 @@ impl Socket {
 
     pub(super) async fn send(&self, text: &str) -> Result<(), End> {
         self.send_with_base64(text, NOTHING, "").await
+    }
+
+    /// Like [`send`](Self::send), so that several messages share a write. The caller must do all its further waiting
+    /// through [`flush_unless_ready`](Self::flush_unless_ready).
+    pub(super) async fn send_buffered(&self, text: &str) -> Result<(), End> {
+        let mut writer = self.writer.lock().await;
+        writer
+            .buffer_frame(OpCode::Data(Data::Text), text.as_bytes(), NOTHING, &[])
+            .await?;
+        self.touch();
+        Ok(())
+    }
+
+    /// Awaits `next`. If that has to wait, the buffered messages are written first.
+    pub(super) async fn flush_unless_ready<T>(
+        &self,
+        next: impl Future<Output = T>,
+    ) -> Result<T, End> {
+        let mut next = pin!(next);
+        if let Some(ready) = poll_immediate(&mut next).await {
+            return Ok(ready);
+        }
+        self.writer.lock().await.flush().await?;
+        Ok(next.await)
     }
 
     /// Sends the text `before`, `raw` as base64, and `after` as one message, without a copy of the whole.
