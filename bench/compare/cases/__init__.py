@@ -14,6 +14,7 @@ CASES = {
     "omb": "the shapes of the OpenMessaging Benchmark, beside the bare loop",
     "raw": "what a message, an idle connection and a start cost",
     "tls": "the CPU time of a message with TLS and without",
+    "builds": "the CPU time of a message in several builds of the broker",
     "deep-backlog": "memory, start, disk reads and writes with 100 million messages kept",
     "retention": "disk use with retention; publish latency beside policies",
     "scrape": "a scrape of 100,000 topics, and publish latency beside it",
