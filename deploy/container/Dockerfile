@@ -3,8 +3,8 @@
 #   deploy/container/build target/container/image PATH/vela
 #   docker build -f deploy/container/Dockerfile --build-context build=target/container -t vela deploy/container
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
-# For scripts/notices.py.
-RUN apt-get update && apt-get install --yes --no-install-recommends python3 && rm -rf /var/lib/apt/lists
+# git for glommio's build script, and Python for scripts/notices.py.
+RUN apt-get update && apt-get install --yes --no-install-recommends git python3 && rm -rf /var/lib/apt/lists
 WORKDIR /src
 COPY . .
 # For `vela --version`: --build-arg SOURCE_COMMIT=$(git rev-parse --short HEAD)
