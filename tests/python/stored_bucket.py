@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pulsar
 
+from harness.archives import extract
 from harness.broker import BrokerProcess
 from harness.polling import eventually
 from rawpulsar import RawConnection
@@ -64,7 +65,7 @@ def write(binary: Path, target: Path) -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         with tarfile.open(BEFORE / "data.tar.gz") as archive:
-            archive.extractall(folder, filter="data")
+            extract(archive, folder)
         left = json.loads((BEFORE / "expected.json").read_text())
         flags = ["--storage-url", (folder / "bucket").as_uri(), "--backup-interval-seconds", "1", "--offload-disk-percent", "0",
                  "--segment-size-mb", "8", *CLEANING, *UNLOADING]

@@ -13,6 +13,7 @@ import tempfile
 from base64 import b64encode
 from pathlib import Path
 
+from harness.archives import extract
 from harness.bucket_broker import environment
 from harness.cluster import PREFIX, Cluster, cluster_with_minio
 from harness.minio import Bucket
@@ -79,7 +80,7 @@ def write(binary: Path, target: Path) -> None:
     with tempfile.TemporaryDirectory() as name, cluster_with_minio(binary, Path(name), [*CLEANING, *POINTS, *UNLOADING]) as cluster:
         folder = Path(name)
         with tarfile.open(BEFORE / "data.tar.gz") as archive:
-            archive.extractall(folder, filter="data")
+            extract(archive, folder)
         left = json.loads((BEFORE / "expected.json").read_text())
         assert migration(cluster, folder / "data", "--shards", "4").wait() == 0
         rows = Bucket(cluster.bucket.port, ROWS)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pulsar
 import pytest
 
+from harness.archives import extract
 from harness.polling import LIMIT_SECONDS, eventually
 from numbered import offline
 from sorting import tables
@@ -33,7 +34,7 @@ SMALL = ["--segment-size-mb", "8"]
 
 def unpack(broker, stored):
     with tarfile.open(stored / "data.tar.gz") as archive:
-        archive.extractall(Path(broker.log_path).parent, filter="data")
+        extract(archive, Path(broker.log_path).parent)
     return Path(broker.log_path).parent / "data"
 
 

@@ -8,6 +8,7 @@ import pulsar
 import pytest
 
 from geo_topics import new_topic, publish, read_until
+from harness.archives import extract
 from harness.polling import LIMIT_MS, eventually
 from harness.regions import Region
 from stored_origins import FLAGS, assert_heritage, assert_origins
@@ -81,7 +82,7 @@ def test_the_flag_is_set_over_rest_and_outlasts_growth_consumers_and_a_crash(reg
 
 def test_stored_acknowledgments_by_origin_and_a_stored_heritage_open_whole(regions):
     with tarfile.open(Path(__file__).parents[1] / "data/regions-11/data.tar.gz") as archive:
-        archive.extractall(regions.folder, filter="data")
+        extract(archive, regions.folder)
     a, b = regions.vela("a", *FLAGS), regions.vela("b", *FLAGS)
     regions.join(a, b, method="POST")
     assert_origins(a, b)

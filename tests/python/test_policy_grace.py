@@ -15,6 +15,7 @@ from pathlib import Path
 import pulsar
 import pytest
 
+from harness.archives import extract
 from harness.broker import BrokerProcess
 from harness.polling import eventually
 from stored_directory import NAMESPACE, call, connect
@@ -46,7 +47,7 @@ def publish(broker):
 def test_stored_policies_are_announced_and_wait_once(make_broker):
     broker = make_broker(arguments=["--message-expiry-check-interval-in-minutes", "0"])
     with tarfile.open(FORMAT_1 / "policies.tar.gz") as archive:
-        archive.extractall(Path(broker.log_path).parent, filter="data")
+        extract(archive, Path(broker.log_path).parent)
     expected = json.loads((FORMAT_1 / "expected.json").read_text())
     broker.start()
     for topic in expected:
@@ -80,7 +81,7 @@ def test_stored_policies_are_announced_and_wait_once(make_broker):
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
         with tarfile.open(FORMAT_1 / "data.tar.gz") as source:
-            source.extractall(folder, filter="data")
+            extract(source, folder)
         data, small = Path(folder) / "data", ["--segment-size-mb", "8"]
         earlier = BrokerProcess(Path(sys.argv[1]), data, Path(folder) / "broker.log", arguments=small).start()
         for policy, value in STORED.items():

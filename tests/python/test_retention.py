@@ -8,6 +8,7 @@ from pathlib import Path
 import pulsar
 import pytest
 
+from harness.archives import extract
 from harness.polling import LIMIT_MS, eventually
 from stored_directory import CLEANING, call, connect, thin_out
 from waiting import drain
@@ -90,7 +91,7 @@ def test_a_topic_that_nobody_reads_does_not_keep_the_segments_of_others(make_bro
 def test_an_upgrade_names_the_topics_that_will_lose_messages(make_broker):
     broker = make_broker(arguments=["--managed-ledger-max-ledger-rollover-time-minutes", "30"])
     with tarfile.open(Path(__file__).parents[1] / "data/format-1/data.tar.gz") as archive:
-        archive.extractall(Path(broker.log_path).parent, filter="data")
+        extract(archive, Path(broker.log_path).parent)
     client = connect(broker.start())
     client.subscribe("backlog", "s").close()
     for name in ("backlog", "retained", "unclaimed"):
