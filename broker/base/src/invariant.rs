@@ -1,12 +1,15 @@
 //! Invariants: conditions that must hold whatever clients send and whatever files contain.
 //!
-//! With debug assertions (tests, the simulator, the `ci` profile) a broken invariant panics with its values. A release
-//! build logs it once per call site, counts it in `vela_invariant_broken_total`, and lets the caller fail the request
+//! Under test, or with debug assertions, a broken invariant panics with its values. Otherwise the
+//! broker logs it once per call site, counts it in `vela_invariant_broken_total`, and lets the caller fail the request
 //! or the shard, so it is never reported as a success. Bad input is not a broken invariant: it has its own errors.
 
 use std::fmt::Arguments;
 use std::panic::Location;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// The variable by which `tests/isolation/run` makes a build without debug assertions panic too.
+const UNDER_TEST: &str = "_VELA_UNDER_TEST";
 
 static BROKEN: AtomicU64 = AtomicU64::new(0);
 
@@ -56,9 +59,9 @@ pub use crate::{broken, invariant, subtract};
 #[cold]
 #[inline(never)]
 #[track_caller]
-#[allow(clippy::panic, reason = "only where debug assertions are on")]
+#[allow(clippy::panic, reason = "only under test")]
 pub fn report(logged: &AtomicBool, text: Arguments<'_>) {
-    if cfg!(debug_assertions) {
+    if cfg!(debug_assertions) || std::env::var_os(UNDER_TEST).is_some() {
         panic!("broken invariant: {text}");
     }
     count(logged, Location::caller(), text);

@@ -48,21 +48,23 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// The seeds of a randomized test: the one in `VELA_SIM_SEED`, or else those from `VELA_SIM_FROM` (0) on. Their number
-/// is `VELA_SIM_SEEDS`, or the usual number times `VELA_SIM_TIMES` (1).
+/// is `VELA_SIM_SEEDS`, or the usual number times `VELA_SIM_TIMES`. Without either it is a tenth of the usual number,
+/// so that a plain `cargo test` is quick.
 pub fn seeds(usual: u64) -> std::ops::Range<u64> {
     if let Some(seed) = number("VELA_SIM_SEED") {
         return seed..seed + 1;
     }
     let from = number("VELA_SIM_FROM").unwrap_or(0);
-    let times = number("VELA_SIM_TIMES").unwrap_or(1);
-    from..from + number("VELA_SIM_SEEDS").unwrap_or(usual * times)
+    let count = number("VELA_SIM_TIMES").map_or(usual.div_ceil(10), |times| usual * times);
+    from..from + number("VELA_SIM_SEEDS").unwrap_or(count)
 }
 
 /// [`seeds`], the `regressions` that once found a fault, and `fresh` seeds that differ in each run.
-/// With `VELA_SIM_SEED` or `VELA_SIM_SEEDS`, only [`seeds`].
+/// Only [`seeds`] unless `VELA_SIM_TIMES` decides their number.
 pub fn seeds_with_fresh(usual: u64, regressions: &[u64], fresh: u64) -> Vec<u64> {
     let mut all = Vec::from_iter(seeds(usual));
-    if number("VELA_SIM_SEED").is_none() && number("VELA_SIM_SEEDS").is_none() {
+    let is_set = |name| number(name).is_some();
+    if is_set("VELA_SIM_TIMES") && !is_set("VELA_SIM_SEED") && !is_set("VELA_SIM_SEEDS") {
         let from = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as u64;
         all.extend(regressions);
         all.extend(from..from + fresh);

@@ -9,7 +9,7 @@ from harness.broker import BrokerProcess
 from harness.minio import credentials
 
 #: All that is inherited. Any other variable could lead the client of the bucket to other credentials, hosts or proxies.
-INHERITED = ("VELA_IO_URING", "RUST_BACKTRACE")
+INHERITED = ("VELA_IO_URING", "RUST_BACKTRACE", "_VELA_UNDER_TEST")
 
 
 def environment(port: int) -> dict[str, str]:

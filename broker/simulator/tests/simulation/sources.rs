@@ -46,7 +46,9 @@ fn code(text: &str) -> String {
 }
 
 /// What one file may name all the same, and why.
-const ALLOWED: [(&str, &str); 5] = [
+const ALLOWED: [(&str, &str); 6] = [
+    // Read only after an invariant has broken, to decide whether that panics.
+    ("base/src/invariant.rs", "std::env::"),
     // Buffers of blocks return to their pool on whichever thread drops them last.
     ("log/src/block/pool.rs", "Mutex"),
     // The disk of tests, which outlives the log that a simulated crash ends.

@@ -384,7 +384,10 @@ fn in_fine_weather_everything_arrives_in_order() {
         }
         good += run.ends().0;
     }
-    assert!(good > 1_000, "{good} sends succeeded");
+    assert!(
+        good * 30 > 1_000 * seeds(30).count(),
+        "{good} sends succeeded"
+    );
 }
 
 #[test]
@@ -404,7 +407,8 @@ fn over_a_bad_network_nothing_is_lost_or_doubled() {
         crashed += run.network.crashed;
     }
     println!("{good} sends over {cut} cuts and {crashed} crashes");
-    assert!(good > 1_000 && cut > 60);
+    let runs = seeds(60).count();
+    assert!(good * 60 > 1_000 * runs && cut as usize > runs);
 }
 
 #[test]

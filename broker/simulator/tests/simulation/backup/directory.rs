@@ -16,8 +16,8 @@ pub(super) const SHARDS: u32 = 2;
 /// A file's identity is a random number and its kind; its version is its size.
 pub(super) fn content(file: &File, range: Range<u64>) -> Bytes {
     let word = |at: u64| (file.identity[0] ^ at).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let words = range.step_by(8).flat_map(|at| word(at).to_le_bytes());
-    words.collect::<Vec<_>>().into()
+    let words = range.step_by(8).map(|at| word(at).to_le_bytes());
+    words.collect::<Vec<_>>().into_flattened().into()
 }
 
 #[derive(Clone, Default)]
