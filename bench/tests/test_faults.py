@@ -1,6 +1,6 @@
 """Faults between load and broker, each of which `vela-bench run` has to notice. Without these a valid run would prove nothing.
 
-Needs the broker and the load generator: VELA_BIN and VELA_BENCH_BIN, else target/x86_64-unknown-linux-gnu/ci/{vela,vela-bench}.
+Needs the broker and the load generator: VELA_BIN and VELA_BENCH_BIN, else target/x86_64-unknown-linux-gnu/debug/{vela,vela-bench}.
 """
 
 import json
@@ -13,7 +13,7 @@ import unittest
 from compare.processes import Server
 
 HERE = pathlib.Path(__file__).resolve().parent
-BINARIES = HERE.parents[1] / "target" / "x86_64-unknown-linux-gnu" / "ci"
+BINARIES = HERE.parents[1] / "target" / "x86_64-unknown-linux-gnu" / "debug"
 VELA = os.environ.get("VELA_BIN", str(BINARIES / "vela"))
 BENCH = os.environ.get("VELA_BENCH_BIN", str(BINARIES / "vela-bench"))
 VALID, INVALID = 0, 3

@@ -584,7 +584,7 @@ mod loom_models {
 
     #[test]
     fn allocation_release_and_two_settings_at_once() {
-        // The third preemption takes minutes, so the default tier of scripts/test leaves it to `long`.
+        // The third preemption takes minutes, so the full tier of scripts/test leaves it to `long`.
         let is_short = std::env::var_os("VELA_LOOM_SHORT").is_some();
         model(if is_short { 2 } else { 3 }, || {
             let limiter = limiter(Mode::Auto, 10, 10);

@@ -45,7 +45,7 @@ func vela() (string, error) {
 		}
 		return named, nil
 	}
-	for _, profile := range []string{"ci", "release", "quick", "debug"} {
+	for _, profile := range []string{"debug", "ci", "release", "quick"} {
 		path := filepath.Join(checkout, "target", "x86_64-unknown-linux-gnu", profile, "vela")
 		if _, err := os.Stat(path); err == nil {
 			return path, nil

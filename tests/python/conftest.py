@@ -19,15 +19,12 @@ from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio
 from harness.load_balancer import round_robin
 from harness.minio import Bucket
 from harness.polling import eventually
+from harness.programs import newest_build
 from rawpulsar import RawConnection
 from rawpulsar.connection import ConnectionClosed
 from vocabulary import RELEASED_FORMAT
 from vocabulary.reader import Reader
 from vocabulary.stores import create_directory, read_directory, read_segments
-
-ROOT = Path(__file__).resolve().parents[2]
-BUILDS = [ROOT / "target/x86_64-unknown-linux-gnu" / profile / "vela" for profile in ("ci", "release", "quick", "debug")]
-
 
 # The official tools, which `tests/tools/run` fetches.
 collect_ignore = [] if "PULSAR_TOOLS" in os.environ else ["test_tools.py"]
@@ -74,11 +71,10 @@ def pytest_runtest_makereport(item, call):
 @pytest.fixture(scope="session")
 def vela_binary(pytestconfig):
     """The binary under test. A missing one is an error, not a skip: a suite that tests nothing must not be green."""
-    named = pytestconfig.getoption("--vela")
-    found = [path for path in ([Path(named)] if named else BUILDS) if path.is_file()]
-    if not found:
-        raise pytest.UsageError(f"no Vela binary at {named or BUILDS}: build it, or use --vela PATH, or --broker URL --admin URL")
-    return found[0]
+    binary = Path(pytestconfig.getoption("--vela") or newest_build() / "vela")
+    if not binary.is_file():
+        raise pytest.UsageError(f"no Vela binary at {binary}: build it, or use --vela PATH, or --broker URL --admin URL")
+    return binary
 
 
 @pytest.fixture(scope="session")

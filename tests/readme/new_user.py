@@ -13,7 +13,9 @@ from harness.postgres import NOBODY
 from harness.programs import ROOT
 
 #: The variables by which this machine reaches the registries.
-NETWORK = re.compile(r"(?i:\w+_proxy)|GOPROXY|PIP_(INDEX_URL|CERT|DEFAULT_TIMEOUT)|SSL_CERT_(FILE|DIR)|\w+_CA_BUNDLE")
+NETWORK = re.compile(r"(?i:\w+_proxy)|PIP_(INDEX_URL|CERT|DEFAULT_TIMEOUT)|SSL_CERT_(FILE|DIR)|\w+_CA_BUNDLE")
+#: Programs of the full tier, which the user lacks.
+ABSENT = re.compile(r"go|java.*|mvn|micromamba|node|npm|openssl|curl|jq|valgrind|psql|apt-get|make|cmake|protoc|kill|cargo-.*")
 #: The soft limit of a login shell.
 OPEN_FILES = 1024
 
@@ -30,16 +32,17 @@ class NewUser:
         # Copies, because the caller's programs may be in a home that is closed to other users.
         rust = subprocess.check_output(["rustc", "--print", "sysroot"], cwd=ROOT, env=caller, text=True).strip()
         shutil.copytree(rust, folder / "programs", symlinks=True, ignore=shutil.ignore_patterns("html"))
-        if micromamba := shutil.which("micromamba"):
-            shutil.copy(micromamba, folder / "programs/bin")
+        for system in "/usr/local/bin", "/usr/bin", "/bin":
+            for program in Path(system).glob("*"):
+                if not ABSENT.fullmatch(program.name) and not os.path.lexists(link := folder / "programs/bin" / program.name):
+                    link.symlink_to(program)
         # SIGTERM, so that scripts/test stops its servers even if this process is killed.
         self._prefix = ["prlimit", f"--nofile={OPEN_FILES}:", "setpriv", "--pdeathsig=TERM"]
         if os.geteuid() == 0:
             self._prefix += [f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
-            run("chown", "-R", f"{NOBODY}:{NOBODY}", folder)
+            run("chown", "-Rh", f"{NOBODY}:{NOBODY}", folder)
         self._variables = {name: value for name, value in caller.items() if NETWORK.fullmatch(name)} | {
-            "HOME": str(self.home), "LANG": "C.UTF-8", "PATH": f"{folder}/programs/bin:/usr/local/bin:/usr/bin:/bin",
-            "MAVEN_OPTS": f"-Duser.home={self.home}",  # Java ignores HOME.
+            "HOME": str(self.home), "LANG": "C.UTF-8", "PATH": f"{folder}/programs/bin",
         }
 
     def __enter__(self) -> "NewUser":

@@ -18,6 +18,8 @@ from harness.ready import parse_ready
 from new_user import NewUser
 
 PORTS = (6650, 8080)
+#: It depends on all other libraries of the broker.
+LIBRARIES = "target/*/*/deps/libvela_broker-*.rlib"
 
 
 def measure(line, user, has_ended):
@@ -75,6 +77,8 @@ def follow_the_readme(user):
     before = user.run("files", own_files)
     assert (own_connections := connections())
 
+    libraries = {path: path.stat().st_mtime_ns for path in user.clone.glob(LIBRARIES)}
+
     # What a user of the manual may have exported by now.
     testing = user.start(
         "test", second, VELA_DATA_DIR=str(user.clone / "data"), VELA_CORES="64", PULSAR_PREFIX_clusterName="mine", PULSAR_TOKEN="mine",
@@ -92,6 +96,7 @@ def follow_the_readme(user):
     finally:
         print(user.output("test"))
     assert testing.returncode == 0
+    assert libraries and {path: path.stat().st_mtime_ns for path in user.clone.glob(LIBRARIES)} == libraries, "the broker was built again"
 
     assert topics_by_namespace(broker) == expected
     assert seen - own_connections == set(), "something has connected to the user's broker"
@@ -112,5 +117,4 @@ def test_both_commands_pass_in_a_new_clone_and_the_tests_leave_its_broker_alone(
     print(f"the clone and the logs are in {folder}")
     with NewUser(folder) as user:
         follow_the_readme(user)
-    run("chmod", "-R", "u+w", folder)  # Go's modules are read-only.
     shutil.rmtree(folder)

@@ -22,6 +22,8 @@ GRACE_SECONDS = 20
 NICENESS = {Kind.COMPILES: 5, Kind.COMPUTES: 19}
 #: Between two looks for brokers in the checkout, and for steps that have ended.
 POLL_SECONDS = 0.05
+#: Between two reports of what the running steps do.
+PROGRESS_SECONDS = 20
 PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -73,6 +75,12 @@ def launch(step: Step, logs: Path, start: float) -> Running:
     return Running(step, process, Path(scratch), start)
 
 
+def last_line(log: Path) -> str:
+    with open(log, "rb") as file:
+        file.seek(max(0, log.stat().st_size - 4096))
+        return file.read().decode(errors="replace").strip().rpartition("\n")[2].strip()
+
+
 def signal_group(process: subprocess.Popen[bytes], number: signal.Signals) -> None:
     with suppress(ProcessLookupError):
         os.killpg(process.pid, number)
@@ -89,6 +97,7 @@ class Execution:
         return time.monotonic() - self._began
 
     def __iter__(self) -> Iterator[Result]:
+        progress_due: float = PROGRESS_SECONDS
         while True:
             while step := self._schedule.start_next():
                 print(f"== {step.name} starts", flush=True)
@@ -104,6 +113,14 @@ class Execution:
                 for owner, description in brokers.in_checkout(self._running):
                     self._running[owner].misplaced.add(description)
                 time.sleep(POLL_SECONDS)
+            if self.seconds() >= progress_due:
+                progress_due = self.seconds() + PROGRESS_SECONDS
+                self._show_progress()
+
+    def _show_progress(self) -> None:
+        minutes, seconds = divmod(int(self.seconds()), 60)
+        for step in self.unfinished():
+            print(f"   {minutes}:{seconds:02} {step.name}: {last_line(self._logs / step.name / 'log'):.100}", flush=True)
 
     def _end(self, pid: int, status: int, cpu: float) -> Result:
         ended = self._running.pop(pid)

@@ -1,21 +1,19 @@
-"""The steps of scripts/test, and its two tiers. Steps start in the order of their list, so long ones stand before short ones."""
+"""The steps of scripts/test, and its three tiers. Steps start in the order of their list, so long ones stand before short ones."""
 
-from .commands import COMPILED, REPORT, WORKSPACE, given, maven, nextest, pytest
-from .step import ROOT, Kind, Step
+from itertools import chain
+
+from .commands import COMPILED, REPORT, WORKSPACE, cargo_test, given, maven, nextest, pytest
+from .step import Kind, Step
 
 #: How many steps that mostly wait run at once.
 SLOTS = 3
-BUILT = ROOT / "target/x86_64-unknown-linux-gnu/ci"
-PROGRAMS = {"VELA_BIN": str(BUILT / "vela"), "VELA_BENCH_BIN": str(BUILT / "vela-bench"), "VELA_MANUAL_BIN": str(BUILT / "vela-manual")}
 
 AFTER_SETUP = ("setup",)
 AFTER_COMPILE = ("setup", "compile")
+AFTER_LIST = ("setup", "list")
 AFTER_DOWNLOADS = ("setup", "binary", "downloads")
 
 SIMULATED = "package(vela-simulator) | test(/^client_simulation::/)"
-#: Rust tests without a clock, which no load on the machine can disturb.
-PURE = (f"{SIMULATED} | package(/^vela-(base|bucket|cluster|codec|config|engine|input|log|objects|selector)$/) | "
-        "package(vela-client) & test(/^core::/)")
 LOOM = "RUSTFLAGS='--cfg loom' tests/runner/nextest -p vela-limiter --locked --cargo-profile ci --target-dir target/loom --lib loom"
 
 # Each test of tests/python is in one of these five suites, or in that of tests/tools/run.
@@ -27,38 +25,69 @@ CLUSTER = "tests/python/test_cluster*.py"
 GEO = "tests/python/test_geo*.py"
 POSTGRES = "tests/python/test_cluster_postgres*.py"
 
-DEFAULT = [
+#: The parts of CONFORMANCE and CRASH that are in the basic tier. They start no program but the broker.
+MESSAGING = ("tests/python/test_{acknowledging,delayed,dispatch,failover,key_shared,producers,publishing,reading_positions,subscribing,"
+             "websocket}.py")
+KILLS = "tests/python/test_crash.py"
+FIRST_MESSAGE = "tests/python/test_readme_example.py"
+NOT_BASIC = f"--ignore={MESSAGING} --ignore={KILLS} --ignore={FIRST_MESSAGE}"
+
+#: Parts of the names of simulations that take minutes together with an unoptimised simulator. The profile `ci` runs them.
+SLOW_SIMULATIONS = ("cluster::", "planted_faults", "holes_survive", "what_comes_twice", "storing_keeps_up", "questions_that_wait")
+#: In both tiers: the full one runs them with debug assertions, and with all seeds.
+RUST = [
+    Step("simulation", "whole brokers in one thread, from seeds, and in the profile ci also clusters; the house rules",
+         cargo_test("--test simulation", in_dev=" ".join(f"--skip {name}" for name in SLOW_SIMULATIONS)),
+         Kind.COMPUTES, after=AFTER_COMPILE),
+    Step("unit", "the other Rust tests that need no server",
+         cargo_test("--exclude vela-simulator --tests", "--test-threads 3"), Kind.TIMED, after=AFTER_COMPILE),
+]
+
+#: Needs only Rust, a C compiler, git and Python.
+BASIC = [
     Step("setup", "checks and installs the programs that the other steps need",
          'scripts/setup $SETUP_GROUPS >"$REPORTS/variables"', after=()),
+    Step("binary", "builds the broker, the client and the load generator",
+         f"cargo build {WORKSPACE} --profile $TEST_PROFILE --bins", Kind.COMPILES, "binary", after=()),
+    Step("compile", "builds the tests that are written in Rust",
+         f'cargo test {WORKSPACE} --profile $TEST_PROFILE --no-run --message-format json-render-diagnostics >"$REPORTS/artifacts.json"',
+         Kind.COMPILES),
+    Step("first-message", "the README's example", pytest(FIRST_MESSAGE), needs="pytest"),
+    *RUST,
+    Step("messaging", "publishing and consuming with the official Python client, raw frames and WebSocket",
+         pytest(f"--cores 2 {MESSAGING}", 2), Kind.TIMED, "pytest"),
+    Step("kills", "kill -9 while publishing, acknowledging and sorting", given(pytest(KILLS), VELA_CRASH_ROUNDS=4), Kind.TIMED, "pytest"),
+]
+
+FULL = [
+    *RUST,
     Step("downloads", "fetches and builds the clients in Go and Java, and Pulsar's tools",
          "tests/go/run -vet=off -run '^$' -exec true; tests/java/run -DskipTests; tests/java/run --v5 -DskipTests; "
          "tests/tools/run --download", needs="go java tools", after=AFTER_SETUP),
     Step("fmt", "the format of the Rust code", "cargo fmt --all --check", needs="fmt", after=AFTER_SETUP),
     Step("python", "ruff and mypy", "scripts/lint-python", needs="python", after=AFTER_SETUP),
 
-    Step("binary", "builds the broker, the client and the load generator",
-         f"cargo build {WORKSPACE} --profile ci --bins --examples", Kind.COMPILES, "binary", after=()),
-    Step("compile", "builds the tests that are written in Rust",
-         f"cargo-nextest nextest list {WORKSPACE} --cargo-profile ci --list-type binaries-only -T json >{COMPILED}/binaries.json; "
-         f"cargo metadata --locked --no-deps --format-version 1 >{COMPILED}/cargo.json", Kind.COMPILES, "compile"),
+    Step("list", "lists the test programs for cargo-nextest",
+         f"cargo-nextest nextest list {WORKSPACE} --cargo-profile $TEST_PROFILE --list-type binaries-only -T json "
+         f">{COMPILED}/binaries.json; "
+         f"cargo metadata --locked --no-deps --format-version 1 >{COMPILED}/cargo.json", Kind.COMPILES, "compile", AFTER_COMPILE),
     Step("clippy", "the lints of the Rust code; whether the programs of earlier releases compile",
-         f"cargo clippy {WORKSPACE} --profile ci --all-targets --features vela-fuzz/programs,vela-released/programs -- -D warnings",
+         f"cargo clippy {WORKSPACE} --profile $TEST_PROFILE --all-targets "
+         "--features vela-fuzz/programs,vela-released/programs -- -D warnings",
          Kind.COMPILES, "clippy", AFTER_SETUP),
     Step("compile-loom", "builds the limiter for loom", f"{LOOM} --no-run", Kind.COMPILES, "loom", AFTER_SETUP),
-    Step("examples", "the examples in the crates' documentation", f"cargo test {WORKSPACE} --profile ci --doc", Kind.COMPILES),
+    Step("examples", "the examples in the crates' documentation", f"cargo test {WORKSPACE} --profile $TEST_PROFILE --doc", Kind.COMPILES),
     Step("instructions", "what a message costs on its way through the broker", "scripts/count-instructions", Kind.COMPUTES, "instructions"),
-    Step("simulation", "simulations, and the unit tests of code without IO", nextest(PURE), Kind.COMPUTES, after=AFTER_COMPILE),
 
-    Step("conformance", "the official Python client and raw frames, on two cores",
-         given(pytest(f"--cores 2 --skip-long {CONFORMANCE}", 4), VELA_VOLUME_MESSAGES=20_000, VELA_BAD_FRAMES=20_000),
+    Step("conformance", "the rest of the protocol, the admin API and security, on two cores",
+         given(pytest(f"--cores 2 {NOT_BASIC} --skip-long {CONFORMANCE}", 4), VELA_VOLUME_MESSAGES=20_000, VELA_BAD_FRAMES=20_000),
          Kind.TIMED, "conformance"),
-    Step("crash", "kill -9, check and repair; as root, a disk that loses power or fails",
-         given(pytest(f"--skip-long {CRASH}", 3), VELA_CRASH_ROUNDS=4), Kind.TIMED, "crash"),
+    Step("crash", "restarts, check and repair; as root, a disk that loses power or fails",
+         given(pytest(f"{NOT_BASIC} --skip-long {CRASH}", 3), VELA_CRASH_ROUNDS=4), Kind.TIMED, "crash"),
     Step("cluster", "three brokers with MinIO, etcd and PostgreSQL: admin calls, a take-over, a fence, a migration",
          pytest(f"--skip-long {CLUSTER}"), Kind.TIMED, "cluster"),
     Step("bucket", "backup, restore and offload, with MinIO", pytest(f"--skip-long {BUCKET}", 3), needs="bucket"),
     Step("geo", "replication between regions of single brokers and clusters", pytest(f"--skip-long {GEO}", 2), Kind.TIMED, "geo"),
-    Step("unit", "the Rust tests of code with IO", nextest(f"not ({PURE})", "-j 3"), Kind.TIMED, after=AFTER_COMPILE),
     Step("loom", "lock-free code under every interleaving", given(LOOM, VELA_LOOM_SHORT=1), after=("setup", "compile-loom")),
     Step("model", "the fence and the take-over under every interleaving", "tests/model/run", needs="model", after=AFTER_SETUP),
     Step("page", "the broker's page in headless Chromium", pytest("--skip-long tests/page"), needs="page"),
@@ -70,25 +99,27 @@ DEFAULT = [
     # `go vet` would go through all packages of the client. `long` has it.
     Step("go", "the official Go client", "tests/go/run -v -vet=off", after=AFTER_DOWNLOADS, lock="go"),
     Step("client", "the Rust client against a broker",
-         nextest("package(vela-client)", "--run-ignored only -j 6"), Kind.TIMED, after=AFTER_COMPILE),
+         nextest("package(vela-client)", "--run-ignored only -j 6"), Kind.TIMED, after=AFTER_LIST),
     Step("fallback", "the runtime and a part of `conformance` on epoll",
          given(nextest("package(vela-runtime)", "-j 3") + "; " + pytest("tests/python/test_publishing.py --cores 2"),
-               TEST_ENV_VELA_IO_URING="off"), Kind.TIMED, "conformance", AFTER_COMPILE),
+               TEST_ENV_VELA_IO_URING="off"), Kind.TIMED, "conformance", AFTER_LIST),
     Step("faults", "vela-bench notices each fault between it and the broker",
          pytest("bench/tests/test_faults.py"), Kind.TIMED, "faults"),
     Step("mixed", "memory, disk and progress in three drawn installations, with a kill, a start and a check",
          'tests/isolation/run scripts/overload mixed --seed 15 49 459 --time-scale 25 --patience 120 --logs "$REPORTS"',
          Kind.TIMED, "compare"),
     Step("etcd", "the client of etcd against real members",
-         nextest("package(vela-node)", "--run-ignored only"), Kind.TIMED, "servers", AFTER_COMPILE),
+         nextest("package(vela-node)", "--run-ignored only"), Kind.TIMED, "servers", AFTER_LIST),
     Step("postgres", "journals and metadata against real servers: fail-overs, PgBouncer, TLS, privileges",
-         nextest("package(vela-postgres)", "--run-ignored only"), Kind.TIMED, "pooler", AFTER_COMPILE),
+         nextest("package(vela-postgres)", "--run-ignored only"), Kind.TIMED, "pooler", AFTER_LIST),
     Step("compare", "what scripts/compare decides and calculates",
          pytest("bench/tests/test_compare*.py"), needs="compare", after=AFTER_SETUP),
     Step("dependencies", "licenses, bans and sources of the crates", "scripts/check-dependencies", needs="dependencies", after=AFTER_SETUP),
     Step("runner", "the code of scripts/test, the isolation of tests, the checksums of the released programs",
          pytest("tests/runner"), needs="compare"),
 ]
+
+TIERS = {"basic": BASIC, "full": FULL}
 
 BY_NAME = [
     # In the profile `dev`, which builds incrementally.
@@ -122,7 +153,7 @@ LONG = {
              faults(200, "test_disk_faults.py -k 'not power_cut'", 3), Kind.TIMED, "crash"),
         Step("flipped-bits", "200 flipped bits", faults(200, "test_repair.py -k flipped_bit"), needs="crash"),
         Step("small-disk", "a log on a file system that is really full",
-             "tests/runner/small-disk " + nextest("test(a_really_full_disk)", "--run-ignored only"), after=AFTER_COMPILE,
+             "tests/runner/small-disk " + nextest("test(a_really_full_disk)", "--run-ignored only"), after=AFTER_LIST,
              only_here=("broker/store/src/file/tests/faults.rs::a_really_full_disk",)),
     ],
     "crashes": [
@@ -191,12 +222,12 @@ LONG = {
     "seeds": [
         Step("loom-whole", "`loom`, with a third preemption in its largest model", LOOM, after=("setup", "compile-loom")),
         Step("fresh-seeds", "the simulations, with five times as many seeds, all fresh",
-             given(nextest(SIMULATED), VELA_SIM_FROM=FRESH_SEED, VELA_SIM_TIMES=5), Kind.COMPUTES, after=AFTER_COMPILE),
+             given(nextest(SIMULATED), VELA_SIM_FROM=FRESH_SEED, VELA_SIM_TIMES=5), Kind.COMPUTES, after=AFTER_LIST),
         Step("model-seeds", "2,000 fresh programs against the model of a topic",
-             given(nextest("test(/^topic_model::/)"), VELA_SIM_FROM=FRESH_SEED, VELA_SIM_SEEDS=2000), Kind.COMPUTES, after=AFTER_COMPILE),
+             given(nextest("test(/^topic_model::/)"), VELA_SIM_FROM=FRESH_SEED, VELA_SIM_SEEDS=2000), Kind.COMPUTES, after=AFTER_LIST),
         Step("control-seeds", "admin calls among the faults of 1,000 fresh simulated clusters",
              given(nextest("test(admin_calls_among_faults)"), VELA_SIM_FROM=FRESH_SEED, VELA_SIM_SEEDS=1000),
-             Kind.COMPUTES, after=AFTER_COMPILE),
+             Kind.COMPUTES, after=AFTER_LIST),
     ],
     "repeats": [
         Step("one-core", "all of `conformance`, on one core", pytest(f"--cores 1 {CONFORMANCE}", 3), Kind.TIMED, "conformance"),
@@ -217,7 +248,7 @@ LONG = {
     ],
     "memory": [
         # The tests' build takes minutes to fill its memory with JSON.
-        Step("quick-build", "builds the broker as scripts/run does", "cargo build --profile quick --locked -p vela-broker", Kind.COMPILES,
+        Step("quick-build", "builds an optimised broker", "cargo build --profile quick --locked -p vela-broker", Kind.COMPILES,
              "binary", AFTER_SETUP),
         Step("growth", "each command and route that creates something, repeated against a broker with 128 MiB",
              f"tests/isolation/run scripts/overload growth --vela {QUICK_BUILD}",
@@ -276,9 +307,10 @@ LONG = {
     ],
 }
 
-STEPS = {step.name: step for steps in (DEFAULT, BY_NAME, *LONG.values()) for step in steps}
+#: Compilers stand first, because the timed steps wait for the last of them.
+STEPS = {step.name: step for step in sorted(chain(BASIC, FULL, BY_NAME, *LONG.values()), key=lambda step: step.kind is not Kind.COMPILES)}
 
 #: Other tests start these as processes, so no report has them.
 STARTED_BY_TESTS = ("broker/store/src/file/tests/crash.rs::crash_child", "tests/ecosystem/flink/", "tests/ecosystem/spring/",
                     "tests/ecosystem/rust/")
-NOT_IN_DEFAULT = STARTED_BY_TESTS + tuple(name for step in STEPS.values() for name in step.only_here)
+ONLY_IN_LONG = STARTED_BY_TESTS + tuple(name for step in STEPS.values() for name in step.only_here)

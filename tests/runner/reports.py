@@ -1,10 +1,13 @@
 """Reads which tests a step ran, and makes the tables at the end of a run."""
 
+import json
 import re
+import tomllib
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 from xml.etree import ElementTree
 
 from .execute import Result
@@ -12,6 +15,8 @@ from .step import Step
 
 SLOWEST = 20
 GO_RESULT = re.compile(r"^(?: +\S+\.go:\d+: (.*)\n)?--- (PASS|FAIL|SKIP): (\w+) \(([\d.]+)s\)", re.MULTILINE)
+#: A test program that Cargo starts, or a test of it that is not ignored.
+CARGO_LINE = re.compile(r"^ +Running .*/deps/([\w-]+)\)$|\btest ([\w:]+)(?: - should panic)? \.\.\. (?!ignored)", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -39,11 +44,36 @@ def read_junit(report: Path) -> Iterator[Case]:
         yield Case(report.parent.name, case.get("classname", ""), case.get("name", ""), float(case.get("time", "0")), reason)
 
 
+def read_cargo(folder: Path, log: str) -> Iterator[Case]:
+    """`cargo test` reports no times, and names only its programs. The step `compile` has their packages."""
+    artifacts = map(json.loads, (folder.parent / "compile/artifacts.json").read_text().splitlines())
+    places = {Path(each["executable"]).name: nextest_place(each) for each in artifacts if each.get("executable")}
+    place = ""
+    for program, name in CARGO_LINE.findall(log):
+        if program:
+            place = places.get(program, program)
+        else:
+            yield Case(folder.name, place, name, 0)
+
+
+def nextest_place(artifact: Mapping[str, Any]) -> str:
+    """cargo-nextest's name of a test program, so that a test which both tools run counts once."""
+    package, target = package_name(Path(artifact["manifest_path"])), artifact["target"]
+    return package if target["kind"] == ["lib"] else f"{package}::{target['name']}"
+
+
+def package_name(manifest: Path) -> str:
+    return str(tomllib.loads(manifest.read_text()).get("package", {}).get("name"))
+
+
 def read_cases(folder: Path) -> Iterator[Case]:
-    """pytest, nextest and Maven write JUnit reports. Go's results are in the log."""
+    """pytest, nextest and Maven write JUnit reports. The results of Go and Cargo are in the log."""
     for report in sorted(folder.glob("*.xml")):
         yield from read_junit(report)
-    for reason, verdict, name, seconds in GO_RESULT.findall((folder / "log").read_text(errors="replace")):
+    log = (folder / "log").read_text(errors="replace")
+    if any(program for program, _ in CARGO_LINE.findall(log)) and (folder.parent / "compile/artifacts.json").exists():
+        yield from read_cargo(folder, log)
+    for reason, verdict, name, seconds in GO_RESULT.findall(log):
         yield Case(folder.name, "go", name, float(seconds), reason if verdict == "SKIP" else None)
 
 

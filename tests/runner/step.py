@@ -23,7 +23,7 @@ class Kind(Enum):
 class Step:
     name: str
     summary: str
-    #: For bash, at the root of the repository. JUnit reports go into the folder $REPORTS.
+    #: For bash, at the root of the repository. JUnit reports go into the folder $REPORTS, and $TEST_PROFILE is Cargo's profile.
     command: str
     kind: Kind = Kind.WAITS
     #: Groups of scripts/setup.
@@ -32,7 +32,7 @@ class Step:
     after: tuple[str, ...] = ("setup", "binary")
     #: Steps with the same lock run one at a time: they share a build folder or ports, or would overload the machine.
     lock: str = ""
-    #: Tests that cannot run in the default tier, by the beginning of PATH::CLASS::NAME. The run fails unless this step runs them.
+    #: Tests that cannot run in `basic` or `full`, by the beginning of PATH::CLASS::NAME. The run fails unless this step runs them.
     only_here: tuple[str, ...] = ()
 
     @property

@@ -1,5 +1,6 @@
 """The order of steps, their results, and the check of the tiers."""
 
+import json
 import sys
 from pathlib import Path
 
@@ -8,11 +9,11 @@ import pytest
 from harness.polling import eventually
 
 from . import __main__ as command_line
-from . import plan, tiers
+from . import execute, plan, tiers
 from .execute import Execution
 from .reports import Case, read_cases
 from .schedule import Schedule
-from .step import Kind, Step
+from .step import ROOT, Kind, Step
 
 
 def step(name, kind=Kind.WAITS, command="true", after=(), lock=""):
@@ -71,10 +72,10 @@ def test_an_abandoned_run_ends_its_processes(tmp_path):
 ])
 def test_a_run_passes_only_if_every_step_does(tmp_path, monkeypatch, command, passes):
     monkeypatch.setattr(command_line, "LOGS", tmp_path)
-    assert command_line.run([step("a", command=command), step("b")], is_default_tier=False) is passes
+    assert command_line.run([step("a", command=command), step("b")]) is passes
 
 
-@pytest.mark.parametrize("names", [[], ["long"], *([name] for name in plan.STEPS)], ids=" ".join)
+@pytest.mark.parametrize("names", [[], ["full"], ["basic", "full"], ["long"], *([name] for name in plan.STEPS)], ids=" ".join)
 def test_every_chosen_step_of_the_plan_gets_to_start(names):
     for steps in command_line.rounds(names):
         schedule, ended = Schedule(steps, plan.SLOTS), set()
@@ -85,11 +86,11 @@ def test_every_chosen_step_of_the_plan_gets_to_start(names):
 
 
 def test_the_names_of_steps_are_unique():
-    assert len(plan.STEPS) == sum(map(len, [plan.DEFAULT, plan.BY_NAME, *plan.LONG.values()]))
+    assert len(plan.STEPS) == sum(map(len, [{*plan.BASIC, *plan.FULL}, plan.BY_NAME, *plan.LONG.values()]))
 
 
-def test_long_runs_each_suite_whole_of_which_the_default_tier_skips_a_part():
-    suites = [each.command.split("--skip-long ")[1] for each in plan.DEFAULT if "--skip-long" in each.command]
+def test_long_runs_each_suite_whole_of_which_the_full_tier_skips_a_part():
+    suites = [each.command.split("--skip-long ")[1] for each in plan.BASIC + plan.FULL if "--skip-long" in each.command]
     whole = [each.command for steps in plan.LONG.values() for each in steps if "--skip-long" not in each.command]
     assert suites and [suite for suite in suites if not any(command.endswith(suite) for command in whole)] == []
 
@@ -99,6 +100,40 @@ def test_reports_give_times_and_the_reasons_of_skips(tmp_path):
     (tmp_path / "a.xml").write_text('<testsuite><testcase classname="m" name="t" time="2"><skipped message="why"/></testcase></testsuite>')
     found = [(case.place, case.name, case.seconds, case.skipped) for case in read_cases(tmp_path)]
     assert found == [("m", "t", 2, "why"), ("go", "TestOne", 1.5, None), ("go", "TestTwo", 0, "so")]
+
+
+def test_the_log_of_cargo_gives_each_test_that_ran_its_package(tmp_path):
+    programs = [("codec", "lib", "vela_codec", "a1"), ("bench", "test", "integration", "b2"), ("broker", "test", "integration", "c3")]
+    folder = tmp_path / "compile"
+    folder.mkdir()
+    (folder / "artifacts.json").write_text("\n".join(
+        json.dumps({"manifest_path": str(ROOT / crate / "Cargo.toml"), "target": {"kind": [kind], "name": name},
+                    "executable": f"/my vela/deps/{name}-{digest}"}) for crate, kind, name, digest in programs))
+    (folder / "log").write_text(
+        "     Running unittests src/lib.rs (t/deps/vela_codec-a1)\ntest a::one ... ok\ntest two - should panic ... ok\n"
+        "test three ... ignored, needs etcd\ntest result: ok.\n     Running tests/main.rs (t/deps/integration-c3)\ntest four ... FAILED\n")
+    assert [(case.place, case.name) for case in read_cases(folder)] == [
+        ("vela-codec", "a::one"), ("vela-codec", "two"), ("vela-broker::integration", "four")]
+
+
+def test_progress_shows_the_last_line_of_each_running_step(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(execute, "PROGRESS_SECONDS", 0)
+    steps = [step("a", command="echo one; echo two; exec sleep 600"), step("b", command=f"until grep two '{tmp_path}/a/log'; do :; done"),
+             step("c", after=("b",))]
+    with Execution(Schedule(steps, slots=2), tmp_path) as execution:
+        next(result for result in execution if result.step.name == "c")
+    assert " a: two\n" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("names", "profile"), [("", "dev"), ("binary", "dev"), ("basic full", "ci"), ("go", "ci"), ("long jobs", "ci")])
+def test_only_basic_steps_use_the_build_of_scripts_run(names, profile):
+    assert command_line.default_profile(command_line.rounds(names.split())) == profile
+
+
+def test_the_basic_tier_needs_no_further_step_or_program():
+    [steps] = command_line.rounds([])
+    assert set(steps) == set(plan.BASIC)
+    assert {group for each in steps for group in each.needs.split()} == {"binary", "pytest"}
 
 
 SOURCES = {
@@ -127,10 +162,10 @@ def declared(tmp_path):
 
 
 @pytest.mark.parametrize("left_out", RAN, ids=lambda case: case.name)
-def test_a_test_that_did_not_run_is_in_neither_tier(declared, left_out):
+def test_a_test_that_did_not_run_is_in_no_tier(declared, left_out):
     assert tiers.not_run(declared, RAN) == []
     found = tiers.not_run(declared, [case for case in RAN * 2 if case != left_out])
-    assert found and all(line.endswith(f"::{tiers.key(left_out)[1]} is in neither tier") for line in found)
+    assert found and all(line.endswith(f"::{tiers.key(left_out)[1]} is in no tier") for line in found)
 
 
 @pytest.mark.parametrize(("reason", "count"), [("needs root", 0), ("needs a variable that no script sets", 1)])

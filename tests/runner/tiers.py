@@ -1,18 +1,17 @@
-"""Finds the tests that are in neither tier: those in the sources that the default tier did not run and `long` does not name.
+"""Finds the tests that are in no tier: those in the sources that `basic` and `full` did not run and `long` does not name.
 
 It reads the sources itself, so it also finds a file that no test framework looks at."""
 
 import ast
 import os
 import re
-import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
-from .reports import Case
+from .reports import Case, package_name
 
 #: A test may be skipped because it is marked `long` or `later`, or because the machine lacks something. Otherwise it never runs.
 GOOD_REASON = re.compile(r"left to scripts/test long|not served by Vela yet|\broot\b|\bmount\b|IPv6|two processors")
@@ -53,7 +52,7 @@ def python_tests(body: list[ast.stmt]) -> Iterator[list[str]]:
 def place(path: Path) -> str:
     if path.suffix == ".rs":
         manifest = next(folder / "Cargo.toml" for folder in path.parents if (folder / "Cargo.toml").exists())
-        return str(tomllib.loads(manifest.read_text()).get("package", {}).get("name"))
+        return package_name(manifest)
     return f"{path.parent.name}.{path.stem}" if path.suffix == ".java" else "go"
 
 
@@ -75,10 +74,10 @@ def not_run(tests: Sequence[Declared], cases: Iterable[Case]) -> list[str]:
     # Several modules of a crate may have tests of one name, so these are counted.
     ran = Counter({(case.place, without_parameters(case.name)): key(case) for case in counted}.values())
     missing = Counter(test.key for test in tests) - ran
-    return [f"{test.id} is in neither tier" for test in tests if test.key in missing]
+    return [f"{test.id} is in no tier" for test in tests if test.key in missing]
 
 
 def check_all_but(left_out: tuple[str, ...], tests: Sequence[Declared], cases: Iterable[Case]) -> list[str]:
-    """What is wrong with a run of the default tier. `left_out` has beginnings of ids."""
+    """What is wrong with a run of `basic` and `full`. `left_out` has beginnings of ids."""
     stale = [f"{name} names no test" for name in left_out if not any(test.id.startswith(name) for test in tests)]
     return stale + not_run([test for test in tests if not test.id.startswith(left_out)], cases)

@@ -3,7 +3,7 @@ description: Prepares an Ubuntu runner, runs scripts/test as root, and keeps the
 inputs:
   arguments:
     description: The arguments of scripts/test, separated by spaces.
-    default: ""
+    default: basic full
 runs:
   using: composite
   steps:
@@ -27,13 +27,14 @@ runs:
     - uses: Swatinem/rust-cache@v2
       with:
         shared-key: test
-        # Only the default tier builds everything.
-        save-if: ${{ github.ref == 'refs/heads/main' && inputs.arguments == '' }}
+        # Only these tiers build everything.
+        save-if: ${{ github.ref == 'refs/heads/main' && inputs.arguments == 'basic full' }}
     # The tests of disk faults and containers are skipped for other users.
     - name: Run scripts/test as root
       shell: bash
       env:
         ARGUMENTS: ${{ inputs.arguments }}
+        CARGO_INCREMENTAL: "0"
         CHROMIUM: google-chrome
       run: |
         read -ra arguments <<<"$ARGUMENTS"
@@ -45,6 +46,6 @@ runs:
     - uses: actions/upload-artifact@v4
       if: failure() || cancelled()
       with:
-        name: logs ${{ inputs.arguments || 'default' }} ${{ github.run_attempt }}
+        name: logs ${{ inputs.arguments }} ${{ github.run_attempt }}
         path: target/test-logs/
         retention-days: 14

@@ -4,7 +4,7 @@
     scripts/compare overload growth [--help]      repeats each command and route that creates something, in 128 MiB
     scripts/compare overload mixed [--help]       whole installations, drawn from seeds, in 128 and 512 MiB
 
-Without names: all of them. VELA_BIN names the broker's binary (default: the ci build, which is too little optimised for figures of latency).
+Without names: all of them. VELA_BIN names the broker's binary (default: the newest build; figures of latency need a release build).
 
   overload  256 MiB of memory, L of 4 MiB, log writes slowed by 500 ms, 64 connections that publish 1 MiB messages as fast as they can and 2,000
             with unfinished frames; the limiter enabled, and fair shares off, so that it has to do all the work. Alive; retained at most 1.5 L and a buffer and a frame per core; every SEND gets its
@@ -51,6 +51,7 @@ import time
 
 from certificates import RSA, Authority
 from harness.broker import BrokerProcess
+from harness.programs import newest_build
 from rawpulsar import frames
 from tokens import SecretKey
 
@@ -66,7 +67,7 @@ from ..processes import Unable, allow_open_files, cpu_seconds
 # What a round of a flood writes, about. Some GiB more fill the cache behind a virtual disk, and then any write takes tens of milliseconds.
 FLOOD_BYTES = 2048 * MIB
 FLOOD_WARM_UP = 0.5
-BINARY = os.environ.get("VELA_BIN", str(ROOT / "target/x86_64-unknown-linux-gnu/ci/vela"))
+BINARY = os.environ.get("VELA_BIN") or str(newest_build() / "vela")
 USAGE = "pulsar_broker_publish_in_progress_buffer_memory_usage"
 THROTTLED = "pulsar_broker_publish_in_progress_buffer_memory_throttled"
 

@@ -50,7 +50,7 @@ fn binary() -> PathBuf {
     }
     let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/x86_64-unknown-linux-gnu");
     let built =
-        ["ci", "release", "quick", "debug"].map(|profile| target.join(profile).join("vela"));
+        ["debug", "ci", "release", "quick"].map(|profile| target.join(profile).join("vela"));
     let found = built.into_iter().find(|path| path.is_file());
     found.unwrap_or_else(|| panic!("no broker in {}: build one with scripts/test binary, or set TEST_ENV_PULSAR_URL and TEST_ENV_PULSAR_WEB_URL", target.display()))
 }

@@ -1,4 +1,4 @@
-"""Finding the servers that scripts/setup provides."""
+"""Finding the broker, and the servers that scripts/setup provides."""
 
 import functools
 import os
@@ -10,6 +10,11 @@ from harness.isolation import build_environment
 
 ROOT = Path(__file__).resolve().parents[3]
 TOOLS = str(ROOT / "target/tools/bin")
+
+
+def newest_build() -> Path:
+    """The folder of the broker that was built last."""
+    return Path(subprocess.check_output([ROOT / "tests/runner/newest-build"], text=True).removesuffix("\n"))
 
 
 @functools.cache

@@ -69,7 +69,7 @@ class Broker implements AutoCloseable {
             }
             throw new IllegalStateException("no broker binary at VELA_BIN=" + named);
         }
-        for (String profile : List.of("ci", "release", "quick", "debug")) {
+        for (String profile : List.of("debug", "ci", "release", "quick")) {
             Path path = Path.of(CHECKOUT, "target/x86_64-unknown-linux-gnu", profile, "vela");
             if (Files.isExecutable(path)) {
                 return path.toString();
