@@ -1,4 +1,4 @@
-"""The programs of earlier releases stay as they are, and the default tier compiles them."""
+"""The programs of earlier releases stay as they are, and the full tier compiles them."""
 
 import re
 from hashlib import sha256
@@ -20,7 +20,7 @@ def test_no_released_program_has_changed():
     assert found == recorded(), "released programs never change: restore the file, and the API that it uses"
 
 
-def test_the_default_tier_compiles_the_released_programs():
+def test_the_full_tier_compiles_the_released_programs():
     modules = re.findall(r'^#\[path = "\.\./programs/(.+)"\]\nmod ', (ROOT / "tests/released/src/lib.rs").read_text(), re.MULTILINE)
     assert set(modules) == recorded().keys() - NOT_COMPILED
-    assert any("vela-released/programs" in step.command for step in plan.DEFAULT)
+    assert any("vela-released/programs" in step.command for step in plan.FULL)
