@@ -56,6 +56,7 @@ pub fn run<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> 
     let builder = builder.enable_all().thread_name("vela-bucket-io");
     let runtime = builder.max_blocking_threads(BLOCKING_THREADS).build();
     let runtime = runtime.map_err(local)?;
+    runtime.spawn(vela_system::stalls::heartbeat());
     let outcome = tokio::task::LocalSet::new().block_on(&runtime, work);
     // A call that hangs on a network file system must not keep the process.
     runtime.shutdown_background();

@@ -61,6 +61,7 @@ impl Handshakes {
             .enable_io()
             .enable_time()
             .build()?;
+        runtime.spawn(vela_system::stalls::heartbeat());
         runtime.spawn(refresh(Arc::clone(&tls)));
         let handshaker = Arc::new(Handshaker {
             runtime: runtime.handle().clone(),

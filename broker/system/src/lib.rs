@@ -1,5 +1,5 @@
 //! Services for the broker's threads that depend on the operating system: memory, CPU and descriptor limits, thread
-//! priorities, rate-limited warnings, and the table of shared rate limiters.
+//! priorities, socket buffers, stall detection, rate-limited warnings, and the table of shared rate limiters.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -7,6 +7,8 @@ pub mod capacity;
 mod descriptors;
 mod priority;
 mod rates;
+pub mod sockets;
+pub mod stalls;
 pub mod usage;
 mod warning;
 

@@ -161,6 +161,7 @@ impl Shared {
         while !self.state().is_stopping {
             match builder.build() {
                 Ok(runtime) => {
+                    runtime.spawn(vela_system::stalls::heartbeat());
                     LocalSet::new().block_on(&runtime, Driver::run(Arc::clone(&self)));
                     // A request for a token must not delay the stop.
                     runtime.shutdown_background();

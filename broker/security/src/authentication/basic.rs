@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use vela_config::Settings;
+use vela_system::stalls::{STALLS, Subject};
 
 /// Passwords that wait to be checked, in all and from one address. Further clients are told to try again.
 const QUEUE: usize = 256;
@@ -126,6 +127,7 @@ fn check_all(
 ) {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     for check in checks {
+        let _activity = STALLS.watch(Subject::this_thread());
         let began = cpu_time();
         // Meanwhile the same login may have been verified, or the client may have given up.
         let known = lock(state).verified.contains(&check.fingerprint);

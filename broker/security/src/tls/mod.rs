@@ -10,7 +10,7 @@ mod tests;
 mod validity;
 mod verifier;
 
-pub use self::session::{Scratch, TlsSession};
+pub use self::session::{MAX_WRITE, Scratch, TlsSession};
 pub use self::signatures::provider;
 pub use self::stream::TlsStream;
 

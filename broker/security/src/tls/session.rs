@@ -19,7 +19,7 @@ pub(super) const FRAGMENT: usize = 16 * 1024;
 /// The largest record on the wire (RFC 5246, 6.2.3). A read fetches at most this much more than its caller takes.
 const MAX_RECORD: usize = 18 * 1024 + 5;
 /// Plaintext that is encrypted at once. No more is encrypted until the socket has accepted it.
-const MAX_WRITE: usize = 64 * 1024;
+pub const MAX_WRITE: usize = 64 * 1024;
 /// Additional room for headers, tags and a key update.
 const WRITE_OVERHEAD: usize = 1024;
 /// Bytes that a client may send for its handshake, certificates included. Beyond, the connection is closed.

@@ -12,6 +12,8 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use vela_system::stalls::{STALLS, Subject};
+
 /// Threads that stay without work.
 const IDLE_MAX: usize = 2;
 /// Further ones stay for so long after the last was started.
@@ -89,9 +91,16 @@ impl Threads {
 
     fn serve(self: Arc<Self>) {
         (self.prepare)();
+        let (activity, mut calls) = (
+            STALLS.watch_counter(Subject::this_thread(), Arc::default()),
+            0,
+        );
         let mut state = self.lock();
         while let Some((lane, call)) = self.next(state) {
+            calls += 1;
+            activity.set(calls);
             call();
+            activity.set(0);
             state = self.lock();
             state.idle += 1;
             state.advance(lane, None);

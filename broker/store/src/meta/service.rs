@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
+use vela_system::stalls::{STALLS, Subject};
 
 use super::{Meta, MetaError, Versioned};
 use vela_system::RateLimitedWarning;
@@ -181,6 +182,7 @@ impl Worker {
                 Some(due) => jobs.recv_deadline(due),
                 None => jobs.recv().map_err(RecvTimeoutError::from),
             };
+            let _activity = STALLS.watch(Subject::this_thread());
             lock(&self.status).busy_since = Some(Instant::now());
             if recovery_due.take_if(|due| *due <= Instant::now()).is_some() {
                 self.recover();

@@ -1,0 +1,212 @@
+//! Sizes the receive buffer of one socket, in place of the kernel's own tuning.
+//!
+//! A buffer must not shrink below the window that its peer was offered. The kernel would drop packets, and the peer would repeat
+//! them at ever longer intervals. So the window is lowered first, and the buffer follows as the peer uses up the old one.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use super::{SocketBudget, kernel};
+
+/// The buffer of a new socket while memory is plentiful, in bytes. It is enough for a short link.
+const USUAL: usize = 256 << 10;
+/// A socket is busy if it receives a quarter of its buffer within this time.
+const BUSY_TIME: Duration = Duration::from_secs(2);
+/// An idle peer never uses up its window. After this time, it loses a large one if others need the memory.
+const ABANDONED_TIME: Duration = Duration::from_secs(60);
+/// The round trip from which a link counts as long. A shorter one still waits about as long for its thread's next turn.
+const LONG_LINK: Duration = Duration::from_millis(2);
+
+/// Sizes are bytes.
+pub(super) struct ReceiveBuffer {
+    /// The size that the socket should have, and the size that it has and is charged for.
+    target: u32,
+    size: u32,
+    /// While the buffer shrinks: a bound of the window that the peer may still use.
+    offered: u32,
+    is_busy: bool,
+    /// The bytes that were read since that time.
+    received: u32,
+    since: Instant,
+}
+
+impl ReceiveBuffer {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            target: 0,
+            size: 0,
+            offered: 0,
+            is_busy: false,
+            received: 0,
+            since: now,
+        }
+    }
+
+    pub(super) fn open(&mut self, budget: &SocketBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
+        // An old kernel cannot exceed `net.core.rmem_max` once a size is set. So it tunes those whose worst case fits.
+        if !budget.can_unlock && budget.receiving.get() + budget.receive_max <= budget.pool() / 3 {
+            self.set_size(budget, budget.receive_max);
+            self.target = self.size;
+            return Ok(());
+        }
+        self.enlarge(budget, socket, USUAL.min(equal_share(budget)), false)
+    }
+
+    /// A third of the pool is divided among all sockets, and a third among the busy ones.
+    fn share(&self, budget: &SocketBudget) -> usize {
+        equal_share(budget)
+            + usize::from(self.is_busy) * (budget.pool() / 3 / budget.busy.load(Relaxed).max(1))
+    }
+
+    fn set_size(&mut self, budget: &SocketBudget, size: usize) {
+        let excess = |size: usize| size.saturating_sub(budget.receive_min);
+        budget
+            .receiving
+            .replace(excess(self.size as usize), excess(size));
+        self.size = size as u32;
+    }
+
+    fn set_busy(&mut self, budget: &SocketBudget, is_busy: bool) {
+        match (std::mem::replace(&mut self.is_busy, is_busy), is_busy) {
+            (false, true) => _ = budget.busy.fetch_add(1, Relaxed),
+            (true, false) => _ = budget.busy.fetch_sub(1, Relaxed),
+            _ => {}
+        }
+    }
+
+    /// Counts bytes that were read, and enlarges the buffer if a quarter of it has arrived within two round trips.
+    pub(super) fn note_read(
+        &mut self,
+        budget: &SocketBudget,
+        socket: BorrowedFd<'_>,
+        bytes: u32,
+    ) -> io::Result<()> {
+        self.received += bytes;
+        if self.received < self.target / 4 {
+            return Ok(());
+        }
+        let (now, target) = (Instant::now(), self.target as usize);
+        let took = now - std::mem::replace(&mut self.since, now);
+        self.offered = self
+            .offered
+            .saturating_sub(std::mem::take(&mut self.received));
+        self.set_busy(budget, took < BUSY_TIME);
+        if self.size > self.target {
+            return self.follow_window(budget, socket);
+        }
+        if !self.is_busy || target >= budget.receive_max {
+            return Ok(());
+        }
+        let round_trip = kernel::path(socket)?.round_trip;
+        let wanted = match took < 2 * round_trip.max(LONG_LINK) {
+            true if round_trip >= LONG_LINK => 4 * target,
+            true => equal_share(budget).min(4 * target),
+            false => 0,
+        };
+        self.enlarge(budget, socket, wanted.max(USUAL), round_trip >= LONG_LINK)
+    }
+
+    /// Short links leave half of the pool to long ones, whose throughput depends on it.
+    fn enlarge(
+        &mut self,
+        budget: &SocketBudget,
+        socket: BorrowedFd<'_>,
+        wanted: usize,
+        is_long: bool,
+    ) -> io::Result<()> {
+        let (wanted, before) = (wanted.min(budget.receive_max), self.size as usize);
+        let free =
+            (budget.pool() / if is_long { 1 } else { 2 }).saturating_sub(budget.receiving.get());
+        let size = wanted
+            .min(self.share(budget))
+            .min(before.max(budget.receive_min) + free / 2);
+        if size.max(before) < wanted {
+            budget.is_short.store(true, Relaxed);
+        }
+        if size <= before || size < budget.receive_max.min(before + before / 4) {
+            return Ok(());
+        }
+        if before < budget.settable_max {
+            kernel::set_receive_buffer(socket, size)?;
+        }
+        if size > budget.settable_max && budget.can_unlock {
+            kernel::enlarge_receive_buffer(socket, size)?;
+        }
+        let mut granted = kernel::receive_buffer(socket)?;
+        kernel::limit_window(socket, granted)?;
+        // A low-water mark reaches only half of the kernel's maximum. Its own tuning does the rest.
+        if size == budget.receive_max && granted < size && budget.can_unlock {
+            kernel::unlock_both(socket)?;
+            granted = size;
+        }
+        self.set_size(budget, granted);
+        self.target = self.size;
+        Ok(())
+    }
+
+    /// Shrinks the buffer towards its target, as far as the queue and the offered window allow.
+    fn follow_window(&mut self, budget: &SocketBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
+        let (target, queued) = (self.target as usize, kernel::received_memory(socket)?);
+        // The kernel may have raised the limit since the last call.
+        kernel::limit_window(socket, target / 2)?;
+        let window = kernel::path(socket)?
+            .receive_window
+            .unwrap_or(self.offered as usize);
+        // Packets take up to twice their payload.
+        let needed = queued + target.max(2 * window);
+        if needed < self.size as usize && needed <= budget.settable_max {
+            kernel::set_receive_buffer(socket, needed)?;
+            self.set_size(budget, needed);
+        }
+        if self.size <= self.target + self.target / 4 {
+            self.target = self.size;
+            kernel::limit_window(socket, self.size as usize)?;
+        }
+        Ok(())
+    }
+
+    /// Begins to shrink a buffer that is well above its share, unless most of the pool is free.
+    pub(super) fn rebalance(
+        &mut self,
+        budget: &SocketBudget,
+        socket: BorrowedFd<'_>,
+        now: Instant,
+    ) -> io::Result<()> {
+        if now >= self.since + BUSY_TIME {
+            self.set_busy(budget, false);
+        }
+        let (share, pool, charged) = (self.share(budget), budget.pool(), budget.receiving.get());
+        if charged > pool / 3 && self.target as usize > share + share / 2 {
+            let in_queue = kernel::received_memory(socket)?;
+            self.offered = self
+                .offered
+                .max((in_queue + kernel::path(socket)?.receive_window_bound) as u32);
+            (self.target, self.received) = (share.min(USUAL) as u32, 0);
+            self.follow_window(budget, socket)?;
+        }
+        let is_abandoned = now >= self.since + ABANDONED_TIME
+            && self.size as usize > USUAL
+            && charged > pool / 4 * 3;
+        // The pool has shrunk so far that the promised windows could overflow the memory.
+        let is_dangerous = charged.saturating_sub(pool) as u64 > budget.account.headroom() / 2;
+        if self.size > self.target
+            && (is_abandoned || is_dangerous)
+            && kernel::received_memory(socket)? == 0
+        {
+            kernel::set_receive_buffer(socket, self.target as usize)?;
+            self.set_size(budget, self.target as usize);
+        }
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self, budget: &SocketBudget) {
+        self.set_busy(budget, false);
+        self.set_size(budget, 0);
+    }
+}
+
+fn equal_share(budget: &SocketBudget) -> usize {
+    budget.receive_min + budget.pool() / 3 / budget.count.load(Relaxed).max(1)
+}

@@ -1,0 +1,150 @@
+#![allow(clippy::unwrap_used)]
+
+use std::io::{IoSlice, Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::*;
+
+static CHUNK: [u8; 256 << 10] = [7; 256 << 10];
+
+struct Connection {
+    share: SocketShare,
+    near: Arc<TcpStream>,
+    peer: TcpStream,
+}
+
+fn connections(limit_mib: u64, count: usize) -> (Arc<SocketBudget>, Vec<Connection>) {
+    let budget = SocketBudget::new(Account::new(limit_mib << 20));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    budget.prepare(listener.as_fd());
+    let connect = |_| {
+        let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let near = Arc::new(listener.accept().unwrap().0);
+        near.set_nonblocking(true).unwrap();
+        near.set_nodelay(true).unwrap();
+        let share = budget.register(near.clone());
+        Connection { share, near, peer }
+    };
+    let all = (0..count).map(connect).collect();
+    (budget, all)
+}
+
+impl Connection {
+    /// Writes until the socket blocks, and returns the bytes.
+    fn fill(&mut self) -> usize {
+        let mut write = || {
+            let write = |slices: &[IoSlice<'_>]| (&*self.near).write_vectored(slices);
+            self.share.send(&[IoSlice::new(&CHUNK)], write)
+        };
+        std::iter::from_fn(|| write().ok()).sum()
+    }
+
+    /// The peer sends a burst, and all that has arrived is read.
+    fn transfer(&mut self) {
+        self.flood();
+        let mut buffer = vec![0; CHUNK.len()];
+        while let Ok(bytes) = (&*self.near).read(&mut buffer) {
+            self.share.received(bytes);
+        }
+    }
+
+    fn flood(&mut self) {
+        self.peer.set_nonblocking(true).unwrap();
+        while self.peer.write(&CHUNK).is_ok() {}
+    }
+}
+
+fn in_kernel(all: &[Connection]) -> usize {
+    let queued = |it: &Connection| kernel::queued_memory(it.near.as_fd()).unwrap();
+    all.iter().map(queued).sum()
+}
+
+#[test]
+fn peers_that_flood_and_do_not_read_stay_within_the_budget() {
+    let (budget, mut all) = connections(16, 100);
+    for connection in &mut all {
+        connection.share.received(1 << 20);
+        connection.flood();
+        connection.fill();
+    }
+    // An old kernel offers 64 KiB in the handshake.
+    let each = if budget.can_unlock {
+        24 << 10
+    } else {
+        96 << 10
+    };
+    assert!(in_kernel(&all) <= 2 * budget.pool() + all.len() * each);
+    drop(all);
+    assert_eq!((budget.receiving.get(), budget.sending.get()), (0, 0));
+    assert_eq!(
+        (budget.count.load(Relaxed), budget.busy.load(Relaxed)),
+        (0, 0)
+    );
+}
+
+#[test]
+fn a_blocked_writer_is_woken_when_the_peer_reads() {
+    let (_budget, mut all) = connections(1, 1);
+    let connection = all.first_mut().unwrap();
+    let (mut written, mut peer) = (connection.fill(), connection.peer.try_clone().unwrap());
+    let reader = std::thread::spawn(move || io::copy(&mut peer, &mut io::sink()).unwrap());
+    let patience = Timespec::try_from(Duration::from_secs(60)).unwrap();
+    while written < 4 << 20 {
+        let mut polled = [PollFd::new(&connection.near, PollFlags::OUT)];
+        assert_eq!(poll(&mut polled, Some(&patience)).unwrap(), 1);
+        let write = |slices: &[IoSlice<'_>]| (&*connection.near).write_vectored(slices);
+        written += connection
+            .share
+            .send(&[IoSlice::new(&CHUNK)], write)
+            .unwrap_or(0);
+    }
+    connection.near.shutdown(std::net::Shutdown::Write).unwrap();
+    assert_eq!(reader.join().unwrap(), written as u64);
+}
+
+#[test]
+fn a_buffer_shrinks_only_as_its_window_is_used_up() {
+    let (budget, mut all) = connections(128, 1);
+    let connection = all.first_mut().unwrap();
+    let size = |it: &Connection| kernel::receive_buffer(it.near.as_fd()).unwrap();
+    (0..20).for_each(|_| connection.transfer());
+    let before = size(connection);
+    // Other sockets take the pool.
+    budget.count.fetch_add(1000, Relaxed);
+    budget.busy.fetch_add(1000, Relaxed);
+    budget.receiving.replace(0, budget.pool());
+    budget.rebalance(Instant::now());
+    let window = kernel::path(connection.near.as_fd())
+        .unwrap()
+        .receive_window;
+    assert!(before >= 256 << 10 && size(connection) >= window.unwrap_or(64 << 10));
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while size(connection) > 32 << 10 {
+        assert!(Instant::now() < deadline);
+        connection.transfer();
+    }
+}
+
+#[test]
+fn a_close_with_unsent_bytes_resets_the_connection() {
+    let mut connection = connections(128, 1).1.remove(0);
+    while kernel::unsent(connection.near.as_fd()).unwrap() < 64 << 10 {
+        connection.fill();
+    }
+    drop((connection.share, connection.near));
+    let error = connection.peer.read_to_end(&mut Vec::new()).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+}
+
+#[test]
+fn the_last_resort_spares_connections_with_empty_buffers() {
+    let (budget, mut all) = connections(1, 60);
+    let quiet = all.pop().unwrap();
+    all.iter_mut().for_each(Connection::flood);
+    let before = in_kernel(&all);
+    assert!(budget.reset_fullest(usize::MAX) > 0);
+    assert!(in_kernel(&all) < before);
+    assert!(kernel::is_writable(quiet.near.as_fd()).unwrap());
+}
