@@ -4,18 +4,15 @@
 //! time. The thread has a lower priority than its core. It makes the executor when its first task arrives, and hands its
 //! tasks to threads with plain file calls where io_uring is forbidden or the executor cannot be made.
 
-use std::cell::{Cell, RefCell};
-use std::fs::{self, File};
+use std::cell::Cell;
+use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use glommio::io::{DmaFile, OpenOptions};
+use glommio::io::BufferedFile;
 use glommio::sync::Semaphore;
 use glommio::timer::sleep;
 use glommio::{
@@ -23,9 +20,13 @@ use glommio::{
 };
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use vela_log::block::{PAGE, padded};
-use vela_store::file::{Dispatch, FileIo, OPEN_FOR, Task, TaskKind, Worker, plain_threads};
+use vela_store::file::{
+    Dispatch, FileIo, OPEN_FOR, Task, TaskKind, Worker, enable_direct_io, plain_threads,
+};
+use vela_system::stalls::{STALLS, Subject};
 use vela_system::{Niceness, give_way_to_cores};
 
+use super::raw;
 use super::reactor::Kind;
 use super::read_window::{PIECE, PublishCount, ReadWindow};
 
@@ -167,8 +168,9 @@ fn serve_on(
     while let Some(task) = next.take().or_else(|| tasks.blocking_recv()) {
         executor.run(async {
             spawn(task);
-            let mut is_open = true;
+            let (mut is_open, activity) = (true, STALLS.watch(Subject::this_thread()));
             loop {
+                activity.step();
                 tokio::select! {
                     biased;
                     task = tasks.recv(), if is_open => match task {
@@ -202,82 +204,21 @@ fn io_error(error: GlommioError<()>) -> io::Error {
         .map_or_else(|| error.into(), io::Error::from_raw_os_error)
 }
 
-/// Whether glommio can describe the file's device. It reads these files of the first device with the same major number,
-/// and panics if it cannot, as where that device is a partition.
-fn is_known_device(file: &File) -> bool {
-    const NUMBERS: [&str; 7] = [
-        "rotational",
-        "minimum_io_size",
-        "optimal_io_size",
-        "logical_block_size",
-        "physical_block_size",
-        "max_sectors_kb",
-        "max_segment_size",
-    ];
-    thread_local!(static LAST: Cell<Option<(u32, bool)>> = const { Cell::new(None) });
-    let describes = |device: &Path| {
-        let read =
-            |name: &str| fs::read_to_string(device.join("queue").join(name)).unwrap_or_default();
-        NUMBERS
-            .iter()
-            .all(|name| read(name).trim().parse::<isize>().is_ok())
-            && matches!(read("write_cache").trim(), "write back" | "write through")
-            && fs::read_dir(device.join("slaves")).is_ok()
-    };
-    // Reading them takes a descriptor, and glommio has opened the file once more by then.
-    let has_descriptors = || [(); 4].map(|()| file.try_clone()).iter().all(Result::is_ok);
-    let Ok(major) = file.metadata().map(|it| rustix::fs::major(it.dev())) else {
-        return false;
-    };
-    let known = LAST
-        .get()
-        .filter(|(last, _)| *last == major)
-        .map(|(_, known)| known);
-    if known.is_none() && !has_descriptors() {
-        return false;
-    }
-    let known =
-        known.unwrap_or_else(
-            || match fs::canonicalize(format!("/sys/dev/block/{major}:0")) {
-                Ok(device) => describes(&device),
-                Err(error) => error.kind() == io::ErrorKind::NotFound,
-            },
-        );
-    LAST.set(Some((major, known)));
-    known
-}
-
+/// glommio's `DmaFile` prefers a polled ring, on which Linux 5.15 and 6.1 repeat a request forever if it has to be split
+/// (DataDog/glommio#635). A `BufferedFile` uses the ordinary ring, and reads into the same aligned buffers.
 impl FileIo for DirectIo {
-    type Direct = DmaFile;
+    type Direct = BufferedFile;
 
-    async fn direct(&self, file: &File, write: bool) -> Option<DmaFile> {
-        if !is_known_device(file) {
-            return None;
+    const WRITES_DIRECTLY: bool = true;
+
+    fn direct(&self, file: File) -> Result<BufferedFile, File> {
+        match enable_direct_io(&file) {
+            true => Ok(raw::on_executor(file)),
+            false => Err(file),
         }
-        thread_local!(static PROBED: RefCell<Vec<u64>> = const { RefCell::new(Vec::new()) });
-        let device = file.metadata().ok()?.dev();
-        let is_probed = PROBED.with_borrow(|probed| probed.contains(&device));
-        // glommio reads the first file of a device to learn whether it can poll it. That read succeeds in an empty file
-        // whatever the device, and then all later ones fail.
-        if write && !is_probed {
-            file.write_all_at(&[0; PAGE], 0).ok()?;
-        }
-        // By the descriptor, because glommio panics if a file is removed while it opens it by name.
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let opened = OpenOptions::new()
-            .read(true)
-            .write(write)
-            .dma_open(path)
-            .await;
-        let opened = opened.inspect_err(|error| tracing::debug!("no direct IO: {error}"));
-        if opened.is_ok() && !is_probed {
-            PROBED.with_borrow_mut(|probed| probed.push(device));
-        }
-        opened.ok().filter(|file| file.alignment() <= PAGE as u64)
     }
 
-    async fn read(&self, file: &DmaFile, offset: u64, len: usize) -> io::Result<Bytes> {
-        // Whole pages: glommio may have taken the alignment from another device.
+    async fn read(&self, file: &BufferedFile, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut skip = (offset % PAGE as u64) as usize;
         let (start, all) = (offset - skip as u64, padded(skip + len));
         let is_for_consumer = self
@@ -288,7 +229,7 @@ impl FileIo for DirectIo {
             self.window.run(
                 bytes,
                 is_for_consumer,
-                file.read_at_aligned(start + at as u64, bytes),
+                file.read_at(start + at as u64, bytes),
             )
         };
         let mut pieces = stream::iter((0..all).step_by(PIECE)).map(read).buffered(8);
@@ -307,21 +248,6 @@ impl FileIo for DirectIo {
         Ok(data.into())
     }
 
-    async fn write(&self, file: &DmaFile, mut offset: u64, mut data: &[u8]) -> io::Result<()> {
-        // After a short write, the next one has the error.
-        while !data.is_empty() {
-            let mut buffer = file.alloc_dma_buffer(data.len());
-            buffer.as_bytes_mut().copy_from_slice(data);
-            let written = file.write_at(buffer, offset).await.map_err(io_error)?;
-            let rest = data.get(written..).filter(|_| written > 0);
-            (offset, data) = (
-                offset + written as u64,
-                rest.ok_or(io::ErrorKind::WriteZero)?,
-            );
-        }
-        Ok(())
-    }
-
     async fn pause(&self, time: Duration) {
         match time.is_zero() {
             true => glommio::yield_if_needed().await,
@@ -335,6 +261,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+    use std::os::unix::fs::FileExt;
 
     #[test]
     fn a_long_read_is_joined_from_its_pieces_and_ends_with_the_file() {
@@ -343,7 +270,7 @@ mod tests {
         let bytes = Vec::from_iter((0..6 * PIECE).map(|n| (n % 251) as u8));
         file.as_file().write_all_at(&bytes, 0).unwrap();
         executor.run(async {
-            let Some(direct) = io.direct(file.as_file(), false).await else {
+            let Ok(direct) = io.direct(file.reopen().unwrap()) else {
                 return;
             };
             for (at, len) in [
@@ -357,23 +284,6 @@ mod tests {
                 assert!(
                     bytes.get(at..bytes.len().min(at + len)) == Some(&read),
                     "{len} at {at}"
-                );
-            }
-        });
-    }
-
-    /// After a restore, a merge reads from the bucket and writes before anything is read from the disk.
-    #[test]
-    fn direct_io_works_if_the_first_file_is_a_new_one() {
-        let Some(executor) = executor(0) else { return };
-        let file = tempfile::NamedTempFile::new().unwrap();
-        executor.run(async {
-            let io = DirectIo::default();
-            if let Some(direct) = io.direct(file.as_file(), true).await {
-                io.write(&direct, 0, &[7; 2 * PAGE]).await.unwrap();
-                assert_eq!(
-                    io.read(&direct, 0, 3 * PAGE).await.unwrap().as_ref(),
-                    [7; 2 * PAGE]
                 );
             }
         });

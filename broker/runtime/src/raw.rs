@@ -3,7 +3,13 @@
 
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd};
+
+/// Hands an open file to the glommio executor of this thread.
+pub(super) fn on_executor(file: std::fs::File) -> glommio::io::BufferedFile {
+    // SAFETY: the descriptor is open, and has no other owner.
+    unsafe { glommio::io::BufferedFile::from_raw_fd(file.into_raw_fd()) }
+}
 
 /// Sets how many bytes must have arrived before the socket counts as readable (`SO_RCVLOWAT`); the end of the stream
 /// always counts. A read still takes whatever is there. False if the option could not be set.

@@ -74,7 +74,9 @@ use self::spares::{BUSY_AFTER, Demand, Spares};
 pub use self::stored::{Offloaded, StoredFiles};
 pub use self::stored_snapshot::StoredSnapshot;
 pub use self::stub::offloaded_files;
-pub use self::table_files::{FileIo, OPEN_FOR, PlainIo, TableFiles, Worker, table_files};
+pub use self::table_files::{
+    FileIo, OPEN_FOR, PlainIo, TableFiles, Worker, enable_direct_io, table_files,
+};
 pub use self::threads::DiskThreads;
 use self::threads::Job;
 use vela_base::invariant::{broken, invariant};

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::join_all;
+use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_setfl, statx};
+use vela_log::block::{AlignedBuf, PAGE};
 use vela_log::sorted::{Disk, FileId, JobLimits, PageCache};
 use vela_log::wal::WalError;
 
@@ -48,17 +50,20 @@ const HURRIED_RATE: u64 = 128 << 20;
 /// How a background thread waits: with blocking calls, or on an executor with direct IO.
 #[allow(async_fn_in_trait)] // The futures stay on their thread.
 pub trait FileIo {
-    /// A file that is open for direct IO.
+    /// A file that is open for direct reads.
     type Direct;
 
-    /// Opens a file once more, for direct IO. `None` where that is not possible.
-    async fn direct(&self, file: &File, write: bool) -> Option<Self::Direct>;
+    /// Whether new files are written with direct IO. The disk threads do that, so this thread never blocks.
+    const WRITES_DIRECTLY: bool;
+
+    /// Prepares a file for direct reads.
+    ///
+    /// # Errors
+    /// Returns the file where that is not possible.
+    fn direct(&self, file: File) -> Result<Self::Direct, File>;
 
     /// Up to `len` bytes at any offset: fewer only at the end of the file.
     async fn read(&self, file: &Self::Direct, offset: u64, len: usize) -> io::Result<Bytes>;
-
-    /// Writes whole pages.
-    async fn write(&self, file: &Self::Direct, offset: u64, data: &[u8]) -> io::Result<()>;
 
     /// Waits for another thread.
     async fn wait<T>(&self, answer: impl Future<Output = T>) -> T {
@@ -76,15 +81,13 @@ pub struct PlainIo;
 impl FileIo for PlainIo {
     type Direct = Infallible;
 
-    async fn direct(&self, _: &File, _: bool) -> Option<Infallible> {
-        None
+    const WRITES_DIRECTLY: bool = false;
+
+    fn direct(&self, file: File) -> Result<Infallible, File> {
+        Err(file)
     }
 
     async fn read(&self, file: &Infallible, _: u64, _: usize) -> io::Result<Bytes> {
-        match *file {}
-    }
-
-    async fn write(&self, file: &Infallible, _: u64, _: &[u8]) -> io::Result<()> {
         match *file {}
     }
 
@@ -97,6 +100,18 @@ impl FileIo for PlainIo {
     }
 }
 
+/// Switches a file to direct IO. False if its file system lacks that, or needs more alignment than a page.
+pub fn enable_direct_io(file: &File) -> bool {
+    // Kernels that cannot tell the alignment have no larger sectors.
+    let alignment = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
+        .map_or(0, |it| it.stx_dio_offset_align);
+    let enabled = || {
+        fcntl_setfl(file, OFlags::DIRECT)
+            .inspect_err(|error| tracing::debug!("no direct IO: {error}"))
+    };
+    alignment as usize <= PAGE && enabled().is_ok()
+}
+
 enum Reading<D> {
     Direct(D),
     Plain(File),
@@ -104,10 +119,10 @@ enum Reading<D> {
 
 /// A file that is open for reading: its shard and id, and when it was opened.
 type OpenFile<D> = ((u32, FileId), Instant, Rc<Reading<D>>);
-/// A new file, and the same for direct IO.
-type NewFile<D> = Rc<(Arc<File>, Option<D>)>;
+/// A new file, and whether it has direct IO.
+type NewFile = (Arc<File>, bool);
 /// A file that was created; `None` once it is finished.
-type Created<D> = (FileId, Option<NewFile<D>>);
+type Created = (FileId, Option<NewFile>);
 
 /// What one background thread keeps from one piece of work to the next.
 pub struct Worker<F: FileIo> {
@@ -116,8 +131,6 @@ pub struct Worker<F: FileIo> {
     pub pages: PageCache,
     /// The file that was read last is last.
     open: RefCell<VecDeque<OpenFile<F::Direct>>>,
-    /// Reads that begin together must not each open their file.
-    opening: futures_util::lock::Mutex<()>,
 }
 
 impl<F: FileIo> std::fmt::Debug for Worker<F> {
@@ -133,7 +146,6 @@ impl<F: FileIo> Worker<F> {
             io,
             pages: PageCache::new(PAGES_BYTES),
             open: RefCell::default(),
-            opening: ().into(),
         }
     }
 
@@ -163,8 +175,7 @@ impl<F: FileIo> Worker<F> {
         files
     }
 
-    async fn open(&self, key: (u32, FileId), dir: &Path) -> io::Result<Rc<Reading<F::Direct>>> {
-        let _turn = self.opening.lock().await;
+    fn open(&self, key: (u32, FileId), dir: &Path) -> io::Result<Rc<Reading<F::Direct>>> {
         let known = {
             let (mut open, now) = (self.open.borrow_mut(), Instant::now());
             open.retain(|(_, since, _)| now < *since + OPEN_FOR);
@@ -175,8 +186,10 @@ impl<F: FileIo> Worker<F> {
             Some((_, since, file)) => (since, file),
             None => {
                 let file = regular::open(&dir.join(key.1.to_string()))?;
-                let direct = self.io.direct(&file, false).await;
-                let file = direct.map_or(Reading::Plain(file), Reading::Direct);
+                let file = self
+                    .io
+                    .direct(file)
+                    .map_or_else(Reading::Plain, Reading::Direct);
                 (Instant::now(), Rc::new(file))
             }
         };
@@ -200,7 +213,7 @@ pub struct TableFiles<'a, F: FileIo> {
     is_fitted: Cell<bool>,
     /// When the rate allows the next read.
     read_at: Cell<Instant>,
-    new: RefCell<Vec<Created<F::Direct>>>,
+    new: RefCell<Vec<Created>>,
 }
 
 impl<F: FileIo> std::fmt::Debug for TableFiles<'_, F> {
@@ -316,7 +329,7 @@ impl<F: FileIo> TableFiles<'_, F> {
             .map_err(io::Error::other)?
     }
 
-    async fn new_file(&self, file: FileId) -> io::Result<NewFile<F::Direct>> {
+    fn new_file(&self, file: FileId) -> io::Result<NewFile> {
         let known = self
             .new
             .borrow()
@@ -332,27 +345,34 @@ impl<F: FileIo> TableFiles<'_, F> {
             .write(true)
             .create_new(true)
             .open(self.path(file))?;
-        let direct = self.worker.io.direct(&plain, true).await;
-        let open = Rc::new((Arc::new(plain), direct));
-        self.new.borrow_mut().push((file, Some(Rc::clone(&open))));
+        let is_direct = F::WRITES_DIRECTLY && self.log.is_some() && enable_direct_io(&plain);
+        let open = (Arc::new(plain), is_direct);
+        self.new.borrow_mut().push((file, Some(open.clone())));
         Ok(open)
     }
 
     async fn write(&self, file: FileId, offset: u64, data: &[u8]) -> io::Result<()> {
-        let open = self.new_file(file).await?;
-        let (plain, direct) = &*open;
-        if let Some(direct) = direct {
-            return self.worker.io.write(direct, offset, data).await;
+        let (plain, is_direct) = self.new_file(file)?;
+        if let Some(log) = self.log.as_ref().filter(|_| is_direct) {
+            let (mut pages, (reply, outcome)) = (AlignedBuf::new(data.len()), oneshot::channel());
+            pages.put(0, data);
+            log.send(Job::Append(plain, offset, pages, reply));
+            return self
+                .worker
+                .io
+                .wait(outcome)
+                .await
+                .map_err(io::Error::other)?;
         }
         plain.write_all_at(data, offset)?;
         match (offset + data.len() as u64) / SYNC_STEP > offset / SYNC_STEP {
-            true => self.sync(Arc::clone(plain)).await,
+            true => self.sync(plain).await,
             false => Ok(()),
         }
     }
 
     async fn sync_new(&self, file: FileId) -> io::Result<()> {
-        let open = self.new_file(file).await?;
+        let open = self.new_file(file)?;
         self.sync(Arc::clone(&open.0)).await?;
         for (_, open) in self
             .new
@@ -383,7 +403,7 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
             return read;
         }
         let read = async {
-            match &*self.worker.open((self.shard, file), &self.dir).await? {
+            match &*self.worker.open((self.shard, file), &self.dir)? {
                 Reading::Direct(direct) => self.worker.io.read(direct, offset, len).await,
                 Reading::Plain(plain) => read_at(plain, offset, len),
             }

@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
@@ -17,10 +18,13 @@ use super::chores::{Chores, Priority};
 use super::pool::{Lane, Pool};
 use super::reader::{BlockReader, ReadJob};
 use super::shared::{Shared, WriteJob};
+use vela_log::block::AlignedBuf;
 use vela_log::wal::WalError;
 
 /// Writes of a core that threads do at a time.
 const WRITERS: usize = 16;
+/// The same for its sort and its merge.
+const APPENDERS: usize = 2;
 
 /// Jobs that wait for a time hold their log weakly, so that closing it does not wait for them.
 pub(super) enum Job {
@@ -30,6 +34,8 @@ pub(super) enum Job {
     Forget(PathBuf),
     /// The periodic sync of `--sync interval`.
     Sync(Weak<Shared>),
+    /// Writes pages at this offset to a file of a sort or a merge.
+    Append(Arc<File>, u64, AlignedBuf, oneshot::Sender<io::Result<()>>),
     /// Syncs a file of a sort or a merge.
     Flush(Arc<Shared>, Arc<File>, oneshot::Sender<io::Result<()>>),
     Housekeep(Arc<Chores>, Priority),
@@ -45,6 +51,9 @@ impl Job {
             Self::Read(log, job) => reader().read(&log, &job),
             Self::Forget(path) => reader().forget(&path),
             Self::Sync(log) => log.upgrade().iter().for_each(|log| log.sync_on_timer()),
+            Self::Append(file, offset, pages, reply) => {
+                drop(reply.send(file.write_all_at(pages.bytes(), offset)))
+            }
             Self::Flush(log, file, reply) => drop(reply.send(log.flush(&file))),
             Self::Housekeep(chores, priority) => chores.take_turn(priority),
             Self::Timer(chores, at) => chores
@@ -60,6 +69,7 @@ pub struct DiskThreads {
     writes: Lane,
     reads: Lane,
     syncs: Lane,
+    appends: Lane,
     flushes: Lane,
     openings: Lane,
     housekeeping: Lane,
@@ -96,6 +106,7 @@ impl DiskThreads {
             writes: writers.lane(WRITERS),
             reads: others.lane(1),
             syncs: others.lane(1),
+            appends: others.lane(APPENDERS),
             flushes: others.lane(1),
             openings: others.lane(1),
             housekeeping: others.lane(1),
@@ -109,6 +120,7 @@ impl DiskThreads {
             Job::Write(..) => &self.writes,
             Job::Read(..) | Job::Forget(_) => &self.reads,
             Job::Sync(_) => &self.syncs,
+            Job::Append(..) => &self.appends,
             Job::Flush(..) => &self.flushes,
             Job::Housekeep(_, Priority::Opening) => &self.openings,
             Job::Housekeep(_, Priority::Background) | Job::Timer(..) => &self.housekeeping,
