@@ -102,6 +102,7 @@ struct Counters {
     /// The sum of the kinds that are stored.
     stored: Counter,
     promised: Counter,
+    output: Counter,
     kinds: [Counter; Kind::ALL.len()],
     refusals: [Counter; Kind::ALL.len()],
     owners: Holdings,
@@ -319,6 +320,15 @@ impl Account {
     /// Takes back what was [added](Self::add).
     pub fn remove(&self, kind: Kind, owner: Owner, bytes: u64) {
         self.change(kind, owner, -signed(bytes));
+    }
+
+    /// Replaces one thread's part in the sum of unsent deliveries, and returns that sum. It is no charge: [`Kind::Buffers`] has
+    /// those bytes.
+    pub fn replace_output(&self, before: u64, now: u64) -> u64 {
+        if before != now {
+            self.0.output.add(signed(now) - signed(before));
+        }
+        self.0.output.get()
     }
 
     /// Sets what the process has beyond all charges. Only one thread may call this.

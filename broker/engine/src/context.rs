@@ -216,6 +216,8 @@ pub struct Context {
     pub(super) turn_units: u32,
     /// What dispatch has done in this turn.
     pub(super) work: usize,
+    /// The part of it that stands for the size of dispatched entries. They are passed by reference, so it takes no time.
+    pub(crate) size_work: usize,
     /// Keeps time stamps in statistics steady.
     pub(super) wall_offset: WallOffset,
     last_id: u64,
@@ -263,11 +265,13 @@ impl Context {
                 ..Effects::default()
             },
             accounting: None,
+            output: OutputPool::new(account.clone()),
             account,
             counters: Counters::default(),
             refusals: Refusals::default(),
             turn_units: 0,
             work: 0,
+            size_work: 0,
             wall_offset: WallOffset::default(),
             last_id: 0,
             key_writes: KeyWrites::default(),
@@ -276,7 +280,6 @@ impl Context {
             places: Places::default(),
             local: VecDeque::new(),
             runs: Runs::default(),
-            output: OutputPool::default(),
         };
         cx.configure(settings);
         cx
@@ -446,7 +449,7 @@ impl Context {
     pub(super) fn limit_buffers(&mut self) {
         let most = self.settings.output_pool_max_bytes;
         self.output
-            .resize(self.pool_size(OutputPool::PARTS).min(most));
+            .resize(self.pool_size(OutputPool::PARTS).min(most), self.cores);
         let bytes = u64::try_from(self.settings.max_message_publish_buffer_bytes).unwrap_or(0);
         self.pending_bytes_limit = match bytes {
             0 => 0,

@@ -132,6 +132,10 @@ pub trait CoreEngine: 'static {
 
     /// Sets the accounting that copies of receive memory are counted in.
     fn count_in(&mut self, _accounting: Option<&Arc<dyn Accounting>>) {}
+    /// The work since the last call: one unit for each internal message, and for each entry or KiB that was examined.
+    fn take_work(&mut self) -> usize {
+        0
+    }
     /// A connection was accepted.
     fn accept(&mut self, peer: SocketAddr, local: SocketAddr, now: Now) -> ConnId;
     /// The peer showed this certificate in its TLS handshake. Called before the connection's first frame.

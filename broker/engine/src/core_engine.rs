@@ -24,6 +24,10 @@ impl CoreEngine for Engine {
         self.cx.accounting = accounting.cloned();
     }
 
+    fn take_work(&mut self) -> usize {
+        std::mem::take(&mut self.work)
+    }
+
     fn accept(&mut self, peer: SocketAddr, local: SocketAddr, now: Now) -> ConnId {
         let conn = self.sessions.accept(&mut self.cx, peer, local, now);
         if self.cx.settings.authentication_enabled && local != admin::replication::LOCAL_ADDRESS {
@@ -174,7 +178,7 @@ impl CoreEngine for Engine {
             self.cx.window.end_turn(unanswered, limit, now.ms);
         }
         let has_work = self.host.end_turn(&mut self.cx, now);
-        self.cx.work = 0;
+        self.work += std::mem::take(&mut self.cx.work) - std::mem::take(&mut self.cx.size_work);
         has_work || waits || !self.cx.local.is_empty()
     }
 

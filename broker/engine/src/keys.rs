@@ -84,6 +84,8 @@ slot_keys! {
     GroupKey;
     /// A connection in the pool of output. It stays for as long as it has consumers on the core.
     OutletKey;
+    /// A tenant in the pool of output, for as long as it has consumers on the core.
+    TenantKey;
     /// The consumers of a subscription that have equal filters.
     FilterKey;
 }

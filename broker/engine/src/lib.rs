@@ -99,6 +99,8 @@ pub struct Engine {
     peers: Box<Peers>,
     /// When the engine next looks at the account of memory, monotonic milliseconds.
     memory_check: u64,
+    /// See [`CoreEngine::take_work`].
+    work: usize,
 }
 
 /// The least time between two looks at the account of memory, milliseconds.
@@ -324,15 +326,16 @@ impl Engine {
     fn give_way(&mut self, now: Now) {
         self.memory_check = now.ms + MEMORY_CHECK_MS;
         self.cx.limit_buffers();
-        self.host.follow_account(&self.cx);
+        self.host.follow_account(&self.cx, now);
         self.sessions.reconsider_bytes(&mut self.cx, now);
         self.schemas.shrink(&self.cx);
-        session::memory::shed_output(&mut self.sessions, &mut self.cx);
+        session::memory::shed_output(&mut self.sessions, &mut self.cx, now);
     }
 
     fn run_messages(&mut self, now: Now) {
         // Bounded by what the turn's events brought: a message leads to answers, never to itself.
         while let Some(message) = self.cx.local.pop_front() {
+            self.work += 1;
             match message {
                 Message::Topic(shard, command) => {
                     self.host.command(&mut self.cx, shard, command, now)
@@ -368,7 +371,7 @@ impl Engine {
                 namespace,
                 tally,
             } => namespaces.set_count(from, &namespace, tally),
-            ToCore::HolderEvicted => cx.output.plan_roll_call(),
+            ToCore::PeerAnswered(outlet) => cx.output.answered(outlet.0),
             ToCore::ShardsChanged => self.review_waiting(now),
             ToCore::Peers(message) => self.for_peers(*message, now),
             ToCore::Schema(request) => self.schemas.ask(cx, *request, now),

@@ -7,6 +7,7 @@
 mod moves;
 mod open;
 mod peers;
+mod prober;
 mod transactions;
 
 use std::sync::Arc;
@@ -20,6 +21,7 @@ pub use self::moves::{Move, Parcel};
 pub use self::open::{KeySharedMeta, OpenConsumer, OpenProducer, OpenSchema, Replicator};
 pub(crate) use self::open::{MAX_NAME, is_reserved_subscription};
 pub use self::peers::{ForPeers, OwnerLookup};
+pub use self::prober::{OutletRef, Prober};
 pub use self::transactions::{NamedTransaction, TopicAnswer, TransactionalAck};
 use super::admin::{Answer, DefiningLookup, Request, Responder};
 use super::authentication::{AuthError, Identity};
@@ -359,14 +361,10 @@ pub enum ToSession {
     },
     /// The peer cannot be served: close its connection.
     Disconnect { session: SessionRef },
-    /// Other connections wait for the memory of the session's output, in the pool of this core.
-    OutputWanted { session: SessionRef, core: CoreId },
-    /// Send a PING, and close the connection unless the peer shows a sign of life in time.
-    Probe {
-        session: SessionRef,
-        /// The id and the route for [`ToShard::Probed`], if a topic wants the outcome.
-        asker: Option<(u64, Route)>,
-    },
+    /// Other connections wait for the memory of the session's output.
+    OutputWanted { session: SessionRef },
+    /// Send a PING, and report whether the peer shows a sign of life.
+    Probe { session: SessionRef, asker: Prober },
     /// Hold the connection for a reason, until as many [`ToSession::Release`]s.
     Hold { session: SessionRef, reason: Reason },
     /// Takes one [`ToSession::Hold`] back.
@@ -564,8 +562,8 @@ pub enum ToCore {
     },
     /// A shard has come to this broker of a cluster, or has left it. What waits for that is tried again.
     ShardsChanged,
-    /// A connection that held memory of the pool of output was closed, because its peer did not read.
-    HolderEvicted,
+    /// The answer to [`Prober::OutputPool`].
+    PeerAnswered(OutletRef),
     /// A step in the move of a session.
     Move(Move),
     /// From a part of this core, to its part in the cluster.

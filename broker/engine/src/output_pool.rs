@@ -1,135 +1,169 @@
-//! Admits the deliveries of a core's topics to memory, fairly between connections.
+//! Admits deliveries to memory. All cores share one pool.
 //!
-//! A delivery counts from its dispatch until its session has written it. A connection may hold a *share* of the common
-//! part, which falls as that fills. An entry that exceeds the share goes alone, on a *claim* to the part for its size.
-//! Consumers wait in the order of their connection, and connections in the order of that part. A consumer whose turn
-//! has come has a *grant*, which keeps the memory while its entry is read.
+//! A delivery counts from its dispatch until its socket has taken it. It needs two things:
+//!
+//! - An open *window*: its connection holds less than its share. This only keeps output from running ahead of a link.
+//! - *Room*: afterwards the pool still has the entry's size free, plus half of what its tenant holds. So a large entry leaves room
+//!   for smaller ones, and a tenant for other tenants.
+//!
+//! A consumer that lacks either waits. Tenants take turns, and within a tenant, entries of similar size keep their order. One
+//! connection of a core may *overdraw* the pool, so that no entry waits forever. A consumer whose turn has come has a *grant*,
+//! which keeps the memory while its entry is read.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod review;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use rustc_hash::FxHashMap;
 use vela_base::invariant::subtract;
-use vela_limiter::{Admission, Budget};
+use vela_limiter::{Account, Owner};
 
 use crate::client::SessionRef;
-use crate::keys::{ConsumerKey, Key, OutletKey, SubscriptionKey, Table, TopicKey};
-use crate::name::Domain;
+use crate::keys::{ConsumerKey, Key, OutletKey, SubscriptionKey, Table, TenantKey, TopicKey};
+use crate::name::{Domain, TopicName};
 
-/// The largest share of a connection, in bytes.
+/// The largest window of a connection, in bytes.
 const SHARE_MAX: usize = 4 << 20;
-/// What a consumer that has waited may deliver at once, so that reading its entries pays. Shares fall below it only
+/// What a consumer that has waited may deliver at once, so that reading its entries pays. Windows fall below it only
 /// when very many connections hold output.
 const PORTION: usize = 64 << 10;
-/// The common part, in sixteenths of the pool.
-const COMMON_PARTS: usize = 4;
-/// The parts for claims: the largest entry of each, and its sixteenths. So small entries never wait for large ones.
-const CLASSES: [(usize, u64); 3] = [(128 << 10, 2), (1088 << 10, 3), (usize::MAX, 7)];
-/// The time between two reviews while consumers wait or have grants, in milliseconds.
-const REVIEW_MS: u64 = 1000;
 
 /// A consumer of this core.
 pub(crate) type Recipient = (TopicKey, SubscriptionKey, ConsumerKey);
 
-/// A place in the queue of a connection.
+/// The place of a waiting consumer.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct Ticket(OutletKey, u64);
+struct Ticket {
+    outlet: OutletKey,
+    class: u8,
+    number: u64,
+}
 
-/// The consumers that a connection has in one domain. Non-persistent messages cannot wait, so a steady flow of them
-/// would keep the others from ever making a claim.
+impl Ticket {
+    /// All tickets of a connection, from this size class on.
+    fn from_class(outlet: OutletKey, class: u8) -> RangeInclusive<Self> {
+        let ticket = |class| Self {
+            outlet,
+            class,
+            number: 0,
+        };
+        ticket(class)..=ticket(u8::MAX)
+    }
+}
+
+/// The entries of a size class differ by less than a factor of four, or have less than a KiB.
+fn size_class(bytes: usize) -> u8 {
+    ((bytes >> 8).max(1).ilog2() / 2) as u8
+}
+
+/// A ticket in the order of its tenant and size class.
+type Candidate = (TenantKey, u8, u64, OutletKey);
+
+/// The consumers that one connection has in one tenant and domain.
 #[derive(Debug)]
 struct Outlet {
     session: SessionRef,
+    tenant: TenantKey,
     domain: Domain,
     consumers: u32,
     /// Its consumers that wait or have a grant.
     queued: u32,
     /// Bytes that are granted, or delivered and not written.
     held: usize,
-    claim: Option<Claim>,
+    /// Its window is closed until the peer shows a sign of life.
+    is_silent: bool,
 }
 
-#[derive(Copy, Clone, Debug)]
-struct Claim {
-    class: u8,
-    is_granted: bool,
+#[derive(Debug)]
+struct Tenant {
+    owner: Owner,
+    outlets: u32,
+    held: usize,
+    last_turn: u64,
 }
 
 #[derive(Debug)]
 struct Grant {
-    ticket: Ticket,
+    outlet: OutletKey,
     bytes: usize,
-    is_used: bool,
-    /// Its consumer is still to be resumed. Until then no pass can use it, and so none may take it back.
-    is_unannounced: bool,
+    /// Until the grant is used: the consumer's place, which it keeps if its entry is larger than expected.
+    number: Option<u64>,
     /// It was there at the last review.
     is_old: bool,
 }
 
-/// See the module. A consumer is in each map at most once.
-#[derive(Debug)]
+/// One core's view of the pool. A consumer is in each map at most once.
+#[derive(Debug, Default)]
 pub(crate) struct OutputPool {
-    outlets: Table<OutletKey, Outlet>,
-    by_session: FxHashMap<(SessionRef, Domain), OutletKey>,
-    /// The size of the common part, and the bytes that connections without a claim hold.
-    common: usize,
+    account: Account,
+    /// The size of the whole pool, and an equal part of it for this core.
+    size: usize,
+    part: usize,
+    /// The bytes that this core holds, and those that the account knows of.
     used: usize,
+    reported: usize,
     /// Connections that hold anything.
     holders: usize,
-    classes: [Budget<OutletKey>; CLASSES.len()],
-    /// Connections with a granted claim.
-    claimants: BTreeSet<OutletKey>,
+    overdrafts: Vec<OutletKey>,
+    outlets: Table<OutletKey, Outlet>,
+    by_session: FxHashMap<(SessionRef, TenantKey, Domain), OutletKey>,
+    tenants: Table<TenantKey, Tenant>,
+    by_owner: FxHashMap<Owner, TenantKey>,
     /// The consumers that wait, each with the size of its next entry.
     waiting: BTreeMap<Ticket, (Recipient, usize)>,
     tickets: BTreeMap<Recipient, Ticket>,
-    last_ticket: u64,
+    /// The first ticket of each size class of each connection with an open window. It may have closed since.
+    candidates: BTreeSet<Candidate>,
+    /// No candidate had room at the last search, and nothing has changed since.
+    is_settled: bool,
+    /// Numbers both tickets and turns.
+    serial: u64,
     grants: BTreeMap<Recipient, Grant>,
-    /// Connections whose first waiting consumer may fit now.
-    changed: BTreeSet<OutletKey>,
-    woken: VecDeque<Recipient>,
     review_at: u64,
-    wants_roll_call: bool,
+    /// The serial number at the last two reviews.
+    reviewed_serials: [u64; 2],
 }
 
-impl Default for OutputPool {
-    fn default() -> Self {
-        Self {
-            outlets: Table::default(),
-            by_session: FxHashMap::default(),
-            common: 0,
-            used: 0,
-            holders: 0,
-            classes: CLASSES.map(|_| Budget::new(0)),
-            claimants: BTreeSet::new(),
-            waiting: BTreeMap::new(),
-            tickets: BTreeMap::new(),
-            last_ticket: 0,
-            grants: BTreeMap::new(),
-            changed: BTreeSet::new(),
-            woken: VecDeque::new(),
-            review_at: 0,
-            wants_roll_call: false,
-        }
+impl Drop for OutputPool {
+    fn drop(&mut self) {
+        self.account.replace_output(self.reported as u64, 0);
     }
 }
 
 impl OutputPool {
-    /// The pools of all cores, in 32nds of the working size.
-    pub(crate) const PARTS: u64 = 6;
+    /// The size of the pool, in 32nds of the working size.
+    pub(crate) const PARTS: u64 = 8;
 
-    pub(crate) fn resize(&mut self, bytes: u64) {
-        let common = (bytes / 16) as usize * COMMON_PARTS;
-        if std::mem::replace(&mut self.common, common) != common {
-            for (class, (_, parts)) in self.classes.iter_mut().zip(CLASSES) {
-                class.set_limit(bytes / 16 * parts);
-            }
-            self.serve_claims();
-        }
+    pub(crate) fn new(account: Account) -> Self {
+        let mut pool = Self::default();
+        pool.account = account;
+        pool
     }
 
-    /// Bytes that are held, and the size of the pool.
+    /// Sets this core's part, and takes note of what the other cores have freed.
+    pub(crate) fn resize(&mut self, part: u64, cores: u16) {
+        (self.part, self.is_settled) = (part as usize, false);
+        self.size = self.part * usize::from(cores.max(1));
+        self.report();
+    }
+
+    /// Tells the other cores what this one holds. Returns the bytes that are free for it: always half of its part, so that
+    /// it never waits only for connections that it cannot close.
+    fn report(&mut self) -> usize {
+        let before = std::mem::replace(&mut self.reported, self.used);
+        let all = self.account.replace_output(before as u64, self.used as u64) as usize;
+        (self.size.saturating_sub(all)).max((self.part / 2).saturating_sub(self.used))
+    }
+
+    /// The bytes that this core holds, and its part of the pool.
     pub(crate) fn usage(&self) -> (u64, u64) {
-        let own = (self.used as u64, self.common as u64);
-        (self.classes.iter()).fold(own, |sum, it| (sum.0 + it.used(), sum.1 + it.limit()))
+        let overdrawn: usize = self
+            .overdrafts
+            .iter()
+            .map(|key| self.outlets[*key].held)
+            .sum();
+        ((self.used + overdrawn) as u64, self.part as u64)
     }
 
     /// The number of consumers that wait.
@@ -137,36 +171,46 @@ impl OutputPool {
         self.waiting.len()
     }
 
-    /// What a connection holds, and its share.
-    pub(crate) fn usage_of(&self, key: OutletKey) -> (usize, usize) {
-        (self.outlets[key].held, self.share())
+    /// What a connection holds and its window, if that is full.
+    pub(crate) fn full_window(&self, key: OutletKey) -> Option<(usize, usize)> {
+        let held = self.outlets[key].held;
+        (held > 0 && !self.is_open(key)).then(|| (held, self.window()))
     }
 
     /// Adds a consumer of this session.
-    pub(crate) fn join(&mut self, session: SessionRef, domain: Domain) -> OutletKey {
-        let key = *self.by_session.entry((session, domain)).or_insert_with(|| {
-            self.outlets.insert(Outlet {
-                session,
-                domain,
-                consumers: 0,
-                queued: 0,
+    pub(crate) fn join(&mut self, session: SessionRef, topic: &TopicName) -> OutletKey {
+        let (owner, domain) = (Owner::tenant(topic.tenant()), topic.domain());
+        let tenant = *self.by_owner.entry(owner).or_insert_with(|| {
+            self.tenants.insert(Tenant {
+                owner,
+                outlets: 0,
                 held: 0,
-                claim: None,
+                last_turn: 0,
             })
         });
+        let key = *self
+            .by_session
+            .entry((session, tenant, domain))
+            .or_insert_with(|| {
+                self.tenants[tenant].outlets += 1;
+                self.outlets.insert(Outlet {
+                    session,
+                    tenant,
+                    domain,
+                    consumers: 0,
+                    queued: 0,
+                    held: 0,
+                    is_silent: false,
+                })
+            });
         self.outlets[key].consumers += 1;
         key
     }
 
     /// Removes a consumer, with what it holds or waits for.
     pub(crate) fn leave(&mut self, key: OutletKey, who: Recipient, unwritten: usize) {
-        if let Some(ticket) = self.tickets.remove(&who) {
-            let is_first = self.first_waiting(key).is_some_and(|it| it.0 == ticket);
-            if is_first && self.outlets[key].claim.is_some_and(|it| !it.is_granted) {
-                self.end_claim(key);
-            }
-            self.waiting.remove(&ticket);
-            self.outlets[key].queued -= 1;
+        if let Some(ticket) = self.tickets.get(&who) {
+            self.end_wait(*ticket);
         }
         self.end_grant(who);
         self.release(key, unwritten);
@@ -174,39 +218,55 @@ impl OutputPool {
         if self.outlets[key].consumers == 0
             && let Some(gone) = self.outlets.remove(key)
         {
-            self.by_session.remove(&(gone.session, gone.domain));
-            self.changed.remove(&key);
+            self.by_session
+                .remove(&(gone.session, gone.tenant, gone.domain));
+            self.tenants[gone.tenant].outlets -= 1;
+            if self.tenants[gone.tenant].outlets == 0
+                && let Some(tenant) = self.tenants.remove(gone.tenant)
+            {
+                self.by_owner.remove(&tenant.owner);
+            }
         }
     }
 
+    /// The window while the core holds less than a quarter of its part. An entry within it always has room.
     #[inline]
-    fn half_of_free(&self) -> usize {
-        (self.common.saturating_sub(self.used) / 2).min(SHARE_MAX)
+    fn wide_window(&self) -> usize {
+        ((self.part / 4).saturating_sub(self.used) / 2).min(SHARE_MAX)
     }
 
-    /// Half of what is free, but at least an equal part of a quarter. The sum of those parts grows with the logarithm
-    /// of the connections.
-    fn share(&self) -> usize {
-        let equal = self.common / 4 / self.holders.max(1);
-        self.half_of_free().max(equal.min(PORTION))
+    /// What a connection may hold even if the pool is full. The sum grows with the logarithm of the connections.
+    fn minimum(&self) -> usize {
+        (self.part / 16 / self.holders.max(1)).clamp(1, PORTION)
     }
 
-    fn fits(&self, key: OutletKey, bytes: usize) -> bool {
+    fn window(&self) -> usize {
+        self.wide_window().max(self.minimum())
+    }
+
+    fn is_open(&self, key: OutletKey) -> bool {
         let outlet = &self.outlets[key];
-        outlet.claim.is_none() && outlet.held + bytes <= self.share()
+        outlet.held < self.window() && !outlet.is_silent && !self.overdrafts.contains(&key)
+    }
+
+    fn has_room(&self, key: OutletKey, bytes: usize, free: usize) -> bool {
+        let outlet = &self.outlets[key];
+        // A tenant that holds less than the entry leaves less, so that its first entry needs only its own size.
+        let held = self.tenants[outlet.tenant].held;
+        outlet.held + bytes <= self.window() || bytes + bytes.min(held) + held / 2 <= free
     }
 
     /// Counts a delivery if it is admitted. If not, the consumer waits until it is [woken](Self::next_woken).
     #[inline]
     pub(crate) fn admit(&mut self, key: OutletKey, who: Recipient, bytes: usize) -> bool {
-        let share = self.half_of_free();
-        let outlet = &mut self.outlets[key];
-        if outlet.queued > 0 || outlet.claim.is_some() || outlet.held + bytes > share {
+        let outlet = &self.outlets[key];
+        if outlet.queued > 0
+            || outlet.held + bytes > self.wide_window()
+            || self.overdrafts.contains(&key)
+        {
             return self.admit_in_turn(key, who, bytes);
         }
-        self.holders += usize::from(outlet.held == 0);
-        outlet.held += bytes;
-        self.used += bytes;
+        self.add(key, bytes);
         true
     }
 
@@ -217,17 +277,13 @@ impl OutputPool {
             && bytes <= grant.bytes + grant.bytes / 8
         {
             let covered = bytes.min(grant.bytes);
-            (grant.bytes, grant.is_used) = (grant.bytes - covered, true);
+            (grant.bytes, grant.number) = (grant.bytes - covered, None);
             self.add(key, bytes - covered);
             return true;
         }
-        let unused = self.end_grant(who).filter(|it| !it.is_used);
-        let ticket = unused.map_or_else(|| self.next_ticket(key), |it| it.ticket);
-        let is_admitted = self.enter(ticket, who, bytes);
-        if is_admitted {
-            self.add(key, bytes);
-        }
-        is_admitted
+        let number = self.end_grant(who).and_then(|it| it.number);
+        let number = number.unwrap_or_else(|| self.next_serial());
+        self.enter(key, number, who, bytes)
     }
 
     /// [`Self::admit`] for an entry of about this size that has to be read first: the consumer gets a grant.
@@ -235,102 +291,102 @@ impl OutputPool {
         if self.grants.contains_key(&who) {
             return true;
         }
-        let ticket = self.next_ticket(key);
-        let is_admitted = self.enter(ticket, who, bytes);
+        let number = self.next_serial();
+        let is_admitted = self.enter(key, number, who, bytes);
         if is_admitted {
-            self.grant(ticket, who, bytes, false);
+            self.grant(key, number, who, bytes);
         }
         is_admitted
     }
 
-    fn next_ticket(&mut self, key: OutletKey) -> Ticket {
-        self.last_ticket += 1;
-        Ticket(key, self.last_ticket)
+    fn next_serial(&mut self) -> u64 {
+        self.serial += 1;
+        self.serial
     }
 
-    /// True if it is the consumer's turn and there is room. Otherwise queues it.
-    fn enter(&mut self, ticket: Ticket, who: Recipient, bytes: usize) -> bool {
-        let key = ticket.0;
-        let is_first = self.first_waiting(key).is_none_or(|it| ticket < it.0);
-        if is_first && (self.fits(key, bytes) || self.claim(key, bytes)) {
+    /// Counts the bytes if no consumer is ahead of this one and they fit. Otherwise queues the consumer.
+    fn enter(&mut self, outlet: OutletKey, number: u64, who: Recipient, bytes: usize) -> bool {
+        let (tenant, class, free) = (
+            self.outlets[outlet].tenant,
+            size_class(bytes),
+            self.report(),
+        );
+        let is_first = self.first_waiting(outlet, 0).is_none()
+            && (self.first_candidate(tenant, class))
+                .is_none_or(|it| (it.0, it.1) != (tenant, class));
+        if is_first && self.is_open(outlet) && self.has_room(outlet, bytes, free) {
+            self.add(outlet, bytes);
+            self.report();
             return true;
         }
+        let ticket = Ticket {
+            outlet,
+            class,
+            number,
+        };
         self.waiting.insert(ticket, (who, bytes));
         self.tickets.insert(who, ticket);
-        self.outlets[key].queued += 1;
+        self.outlets[outlet].queued += 1;
+        self.nominate(outlet);
         false
     }
 
-    fn first_waiting(&self, key: OutletKey) -> Option<(Ticket, usize)> {
-        let mut queue = self.waiting.range(Ticket(key, 0)..=Ticket(key, u64::MAX));
-        queue.next().map(|(ticket, (_, bytes))| (*ticket, *bytes))
+    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<Ticket> {
+        let mut queue = self.waiting.range(Ticket::from_class(key, class));
+        queue.next().map(|(ticket, _)| *ticket)
     }
 
-    /// Makes a claim for a connection that holds nothing. True if that is granted at once.
-    fn claim(&mut self, key: OutletKey, bytes: usize) -> bool {
-        let outlet = &mut self.outlets[key];
-        let class = CLASSES.partition_point(|(largest, _)| *largest < bytes);
-        let is_free = outlet.held == 0 && outlet.claim.is_none();
-        let Some(part) = self.classes.get_mut(class).filter(|_| is_free) else {
-            return false;
-        };
-        let is_granted = part.admit(key, bytes as u64) == Admission::Granted;
-        let class = class as u8;
-        outlet.claim = Some(Claim { class, is_granted });
-        self.claimants.extend(is_granted.then_some(key));
-        is_granted
+    /// The first candidate of this tenant and size class, or else of the next that has one.
+    fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<Candidate> {
+        let from = (tenant, class, 0, OutletKey::new(0));
+        self.candidates.range(from..).next().copied()
     }
 
-    fn end_claim(&mut self, key: OutletKey) {
-        let outlet = &mut self.outlets[key];
-        let class = outlet.claim.take().map(|it| usize::from(it.class));
-        if let Some(part) = class.and_then(|it| self.classes.get_mut(it)) {
-            part.release(key);
-            self.claimants.remove(&key);
-            self.serve_claims();
+    fn candidate(&self, it: Ticket) -> Candidate {
+        (
+            self.outlets[it.outlet].tenant,
+            it.class,
+            it.number,
+            it.outlet,
+        )
+    }
+
+    /// Makes candidates of a connection's first tickets, if its window is open.
+    fn nominate(&mut self, key: OutletKey) {
+        let mut next = self.first_waiting(key, 0).filter(|_| self.is_open(key));
+        while let Some(ticket) = next {
+            self.is_settled &= !self.candidates.insert(self.candidate(ticket));
+            next = self.first_waiting(key, ticket.class + 1);
         }
     }
 
-    fn serve_claims(&mut self) {
-        while let Some(key) = self.classes.iter_mut().find_map(Budget::next_granted) {
-            let outlet = &mut self.outlets[key];
-            outlet.claim.iter_mut().for_each(|it| it.is_granted = true);
-            self.claimants.insert(key);
-            if let Some((ticket, bytes)) = self.first_waiting(key) {
-                self.wake(ticket, bytes);
-            }
-        }
+    fn end_wait(&mut self, ticket: Ticket) -> Option<(Recipient, usize)> {
+        let (who, bytes) = self.waiting.remove(&ticket)?;
+        self.tickets.remove(&who);
+        self.candidates.remove(&self.candidate(ticket));
+        self.outlets[ticket.outlet].queued -= 1;
+        Some((who, bytes))
     }
 
-    /// Ends a wait, with a grant unless that is of no bytes.
-    fn wake(&mut self, ticket: Ticket, bytes: usize) {
-        if let Some((who, _)) = self.waiting.remove(&ticket) {
-            self.tickets.remove(&who);
-            self.outlets[ticket.0].queued -= 1;
-            if bytes > 0 {
-                self.grant(ticket, who, bytes, true);
-            }
-            self.woken.push_back(who);
-        }
-    }
-
-    fn grant(&mut self, ticket: Ticket, who: Recipient, bytes: usize, is_unannounced: bool) {
-        let grant = Grant {
-            ticket,
-            bytes,
-            is_used: false,
-            is_unannounced,
-            is_old: false,
-        };
-        self.grants.insert(who, grant);
-        self.outlets[ticket.0].queued += 1;
-        self.add(ticket.0, bytes);
+    /// Sets bytes aside that are counted already.
+    fn grant(&mut self, outlet: OutletKey, number: u64, who: Recipient, bytes: usize) {
+        let (number, is_old) = (Some(number), false);
+        self.grants.insert(
+            who,
+            Grant {
+                outlet,
+                bytes,
+                number,
+                is_old,
+            },
+        );
+        self.outlets[outlet].queued += 1;
     }
 
     fn end_grant(&mut self, who: Recipient) -> Option<Grant> {
         let grant = self.grants.remove(&who)?;
-        self.outlets[grant.ticket.0].queued -= 1;
-        self.release(grant.ticket.0, grant.bytes);
+        self.outlets[grant.outlet].queued -= 1;
+        self.release(grant.outlet, grant.bytes);
         Some(grant)
     }
 
@@ -344,14 +400,10 @@ impl OutputPool {
 
     fn trim_grants(&mut self, (topic, sub): (TopicKey, SubscriptionKey), kept: usize) {
         let [first, last] = [0, u32::MAX].map(|it| (topic, sub, ConsumerKey::new(it)));
-        let grants = self
-            .grants
-            .range(first..=last)
-            .filter(|(_, it)| !it.is_unannounced);
-        for who in Vec::from_iter(grants.map(|(who, _)| *who)) {
+        for who in Vec::from_iter(self.grants.range(first..=last).map(|(who, _)| *who)) {
             match self.grants.get_mut(&who).filter(|_| kept > 0) {
                 Some(grant) => {
-                    let (key, excess) = (grant.ticket.0, grant.bytes.saturating_sub(kept));
+                    let (key, excess) = (grant.outlet, grant.bytes.saturating_sub(kept));
                     grant.bytes -= excess;
                     self.release(key, excess);
                 }
@@ -360,7 +412,7 @@ impl OutputPool {
         }
     }
 
-    /// Counts a delivery that cannot wait, unless its connection has the largest share already.
+    /// Counts a delivery that cannot wait, unless its connection has the largest window already.
     pub(crate) fn admit_at_once(&mut self, key: OutletKey, bytes: usize) -> bool {
         let has_room = self.outlets[key].held < SHARE_MAX;
         if has_room {
@@ -369,13 +421,15 @@ impl OutputPool {
         has_room
     }
 
-    /// Counts bytes, whatever the pool holds.
+    /// Counts bytes, whatever the pool holds. An overdraft and non-persistent messages take no room from others.
+    #[inline]
     pub(crate) fn add(&mut self, key: OutletKey, bytes: usize) {
         let outlet = &mut self.outlets[key];
         self.holders += usize::from(outlet.held == 0 && bytes > 0);
         outlet.held += bytes;
-        if !outlet.has_claim() {
+        if outlet.domain != Domain::NonPersistent && !self.overdrafts.contains(&key) {
             self.used += bytes;
+            self.tenants[outlet.tenant].held += bytes;
         }
     }
 
@@ -385,123 +439,89 @@ impl OutputPool {
         let outlet = &mut self.outlets[key];
         subtract!(outlet.held, bytes, "output of a connection");
         self.holders -= usize::from(outlet.held == 0 && bytes > 0);
-        if outlet.queued > 0 {
-            self.changed.insert(key);
+        if self.overdrafts.contains(&key) {
+            self.overdrafts.retain(|it| *it != key || outlet.held > 0);
+        } else if outlet.domain != Domain::NonPersistent {
+            subtract!(self.used, bytes, "output of a core");
+            subtract!(
+                self.tenants[outlet.tenant].held,
+                bytes,
+                "output of a tenant"
+            );
         }
-        if !outlet.has_claim() {
-            subtract!(self.used, bytes, "bytes of the common output");
-        } else if outlet.held == 0 {
-            self.end_claim(key);
+        self.is_settled = false;
+        if outlet.queued > 0 {
+            self.nominate(key);
+        }
+        if self.reported > self.used {
+            self.report();
         }
     }
 
     /// Whether [`Self::next_woken`] may have a consumer.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        !self.woken.is_empty() || !self.changed.is_empty()
+        !self.candidates.is_empty() && !self.is_settled
     }
 
-    /// The next consumer that has ceased to wait. It may have left since.
+    /// A slow link can keep an overdraft for minutes, so another tenant gets a second one if the broker can afford it.
+    fn may_overdraw(&self, tenant: TenantKey) -> bool {
+        let account = &self.account;
+        match self.overdrafts.as_slice() {
+            [] => true,
+            [first] => {
+                self.outlets[*first].tenant != tenant
+                    && account.used() < account.full_mark() + account.headroom() / 4
+            }
+            _ => false,
+        }
+    }
+
+    /// The ticket whose turn it is, and whether it has to overdraw the pool.
+    fn choose(&mut self, free: usize) -> Option<(Ticket, bool)> {
+        let (mut next, mut best) = (self.candidates.first().copied(), None);
+        while let Some(candidate @ (tenant, class, number, outlet)) = next {
+            if !self.is_open(outlet) {
+                self.candidates.remove(&candidate);
+                next = self.first_candidate(tenant, class);
+                continue;
+            }
+            let ticket = Ticket {
+                outlet,
+                class,
+                number,
+            };
+            let overdraws = !self.has_room(outlet, self.waiting.get(&ticket)?.1, free);
+            if !overdraws || self.may_overdraw(tenant) {
+                let rank = (self.tenants[tenant].last_turn, number, ticket, overdraws);
+                best = Some(best.map_or(rank, |best| rank.min(best)));
+            }
+            next = self.first_candidate(tenant, class + 1);
+        }
+        best.map(|(_, _, ticket, overdraws)| (ticket, overdraws))
+    }
+
+    /// Ends the wait of the next consumer, which is to be served at once.
     pub(crate) fn next_woken(&mut self) -> Option<Recipient> {
-        while self.woken.is_empty() {
-            let key = self.changed.pop_first()?;
-            while let Some((ticket, bytes)) = self.first_waiting(key) {
-                let portion = bytes.max(PORTION.min(self.share()));
-                if self.fits(key, portion) {
-                    self.wake(ticket, portion);
-                } else if self.claim(key, bytes) {
-                    self.wake(ticket, bytes);
-                } else {
-                    break;
-                }
-            }
+        let free = self.has_work().then(|| self.report())?;
+        let chosen = self.choose(free);
+        self.is_settled = chosen.is_none();
+        let (ticket, overdraws) = chosen?;
+        let ((who, bytes), key) = (self.end_wait(ticket)?, ticket.outlet);
+        let Outlet { tenant, held, .. } = self.outlets[key];
+        self.tenants[tenant].last_turn = self.next_serial();
+        if overdraws {
+            self.release(key, held);
+            self.overdrafts.push(key);
+            self.add(key, held);
         }
-        let who = self.woken.pop_front()?;
-        if let Some(grant) = self.grants.get_mut(&who) {
-            grant.is_unannounced = false;
+        if bytes > 0 {
+            let portion = bytes.max(PORTION.min(self.window()));
+            self.add(key, portion);
+            self.grant(key, ticket.number, who, portion);
+            self.report();
         }
+        self.nominate(key);
         Some(who)
-    }
-
-    /// Whether a consumer is in a queue.
-    pub(crate) fn keeps_waiting(&self, who: Recipient) -> bool {
-        self.tickets.contains_key(&who)
-    }
-
-    /// When [`Self::review`] is due, in monotonic milliseconds.
-    #[inline]
-    pub(crate) fn next_deadline(&self) -> Option<u64> {
-        (!self.grants.is_empty() || !self.waiting.is_empty()).then_some(self.review_at)
-    }
-
-    /// A holder did not read. Those that wait may not either, and finding that out one by one would take seconds for each.
-    pub(crate) fn plan_roll_call(&mut self) {
-        self.wants_roll_call = true;
-    }
-
-    /// The sessions whose claims wait, if they are to show a sign of life.
-    pub(crate) fn take_roll_call(&mut self) -> Vec<SessionRef> {
-        if !std::mem::take(&mut self.wants_roll_call) {
-            return Vec::new();
-        }
-        let waits = |it: &&Outlet| it.claim.is_some_and(|claim| !claim.is_granted);
-        Vec::from_iter(self.outlets.values().filter(waits).map(|it| it.session))
-    }
-
-    /// Takes back the grants whose reads take long. Returns the sessions for whose memory other connections wait.
-    pub(crate) fn review(&mut self, now_ms: u64) -> Vec<SessionRef> {
-        self.review_at = now_ms + REVIEW_MS;
-        let grants = self.grants.iter_mut();
-        let old =
-            grants.filter_map(|(who, it)| std::mem::replace(&mut it.is_old, true).then_some(*who));
-        for who in Vec::from_iter(old) {
-            // The next reads may hang too, so all ask anew. Only those whose entries are there will queue again.
-            let key = self
-                .end_grant(who)
-                .filter(|it| it.bytes > 0)
-                .map(|it| it.ticket.0);
-            while let Some((ticket, _)) = key.and_then(|key| self.first_waiting(key)) {
-                self.wake(ticket, 0);
-            }
-        }
-        let wanted = self.claimants.iter().filter_map(|key| {
-            let outlet = &self.outlets[*key];
-            let part = self.classes.get(usize::from(outlet.claim?.class))?;
-            (part.waiting() > 0).then_some(outlet.session)
-        });
-        wanted.collect()
-    }
-
-    /// Checks the counts against the consumers' unwritten bytes, and that nobody waits for nothing.
-    pub(crate) fn audit(&self, consumers: usize, unwritten: usize) -> Result<(), String> {
-        let sum = |of: fn(&Outlet) -> usize| self.outlets.values().map(of).sum::<usize>();
-        let granted: usize = self.grants.values().map(|it| it.bytes).sum();
-        let is_forgotten = |(key, it): (OutletKey, &Outlet)| {
-            let waits = self.first_waiting(key).is_some();
-            match it.claim {
-                None => waits && it.held == 0 && !self.changed.contains(&key),
-                Some(claim) if claim.is_granted => it.held == 0,
-                Some(_) => !waits || it.held > 0,
-            }
-        };
-        let agrees = sum(|it| it.consumers as usize) == consumers
-            && sum(|it| it.held) == unwritten + granted
-            && sum(|it| if it.has_claim() { 0 } else { it.held }) == self.used
-            && sum(|it| usize::from(it.held > 0)) == self.holders
-            && sum(|it| it.queued as usize) == self.waiting.len() + self.grants.len()
-            && !self.outlets.iter().any(is_forgotten);
-        match agrees {
-            true => Ok(()),
-            false => Err(format!(
-                "{consumers} consumers have {unwritten} bytes unwritten: {self:?}"
-            )),
-        }
-    }
-}
-
-impl Outlet {
-    #[inline]
-    fn has_claim(&self) -> bool {
-        self.claim.is_some_and(|it| it.is_granted)
     }
 }

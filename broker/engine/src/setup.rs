@@ -65,6 +65,7 @@ impl Engine {
             groups: Groups::default(),
             peers: Box::default(),
             memory_check: 0,
+            work: 0,
         }
     }
 }

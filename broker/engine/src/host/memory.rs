@@ -2,18 +2,25 @@
 
 use super::Host;
 use crate::context::{Context, POLL_WORK};
-use crate::message::ToSession;
+use crate::message::{OutletRef, Prober, ToSession};
 use crate::subscription::{delayed, memory};
 use crate::time::Now;
+use vela_log::block::BufferPool;
 
 /// Consumers that the pool of output resumes in one round of a turn.
 const RESUMED_PER_ROUND: usize = 32;
 /// Subscriptions that give up delayed entries in one turn.
 const RECLAIMED_PER_TURN: usize = 8;
+/// The time after which an idle buffer of the log is freed, in milliseconds.
+const UNUSED_BUFFER_MS: u64 = 10_000;
 
 impl Host {
     /// Adapts to what the account of memory has left.
-    pub(crate) fn follow_account(&mut self, engine: &Context) {
+    pub(crate) fn follow_account(&mut self, engine: &Context, now: Now) {
+        if now.ms >= self.buffers_checked_ms + UNUSED_BUFFER_MS {
+            self.buffers_checked_ms = now.ms;
+            self.buffers.iter().for_each(BufferPool::free_unused);
+        }
         self.reads.resize(engine);
         self.common.limits.is_memory_pressed = memory::is_pressed(&engine.account);
         self.reclaims = !self.common.limits.dispensable.is_empty();
@@ -49,18 +56,13 @@ impl Host {
 /// Reviews the pool of output, if that is due.
 pub(super) fn review_output(engine: &mut Context, now: Now) {
     if engine.output.next_deadline().is_some_and(|at| at <= now.ms) {
-        for session in engine.output.review(now.ms) {
-            let core = engine.core;
-            engine.post_to_session(session, ToSession::OutputWanted { session, core });
+        let shortage = engine.output.review(now.ms);
+        for session in shortage.holders {
+            engine.post_to_session(session, ToSession::OutputWanted { session });
         }
-        for session in engine.output.take_roll_call() {
-            engine.post_to_session(
-                session,
-                ToSession::Probe {
-                    session,
-                    asker: None,
-                },
-            );
+        for (session, outlet) in shortage.to_probe {
+            let asker = Prober::OutputPool(engine.core, OutletRef(outlet));
+            engine.post_to_session(session, ToSession::Probe { session, asker });
         }
     }
 }

@@ -59,6 +59,7 @@ pub(crate) struct Host {
     resting_load: Load,
     /// The idle buffers that all shards share. A buffer may become idle while its shard rests, so no load counts it.
     buffers: Option<BufferPool>,
+    buffers_checked_ms: u64,
     pub(crate) common: Common,
     reads: ReadPools,
     /// Subscriptions may have to give memory back.
@@ -85,6 +86,7 @@ impl Host {
             wakeups: BTreeSet::new(),
             resting_load: Load::default(),
             buffers: None,
+            buffers_checked_ms: 0,
             reads: ReadPools::default(),
             reclaims: false,
             common: Common {

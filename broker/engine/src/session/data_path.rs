@@ -294,15 +294,43 @@ impl Session {
         }
     }
 
-    /// Reports to the topics that the bytes delivered to their consumers are written, which opens the windows.
+    /// The bytes of the output that the pool has admitted.
+    pub(super) fn pooled_bytes(&self) -> u64 {
+        let consumers = self
+            .unwritten
+            .iter()
+            .filter_map(|id| self.consumers.get(id));
+        let admitted = consumers
+            .filter(|it| !it.non_persistent)
+            .map(|it| u64::from(it.unwritten));
+        admitted.sum::<u64>().min(self.conn.out.len() as u64)
+    }
+
+    /// Reports to the topics that the bytes delivered to their consumers are written, which opens the windows. Those that
+    /// are still in the output stay with the consumers that were served last.
     pub(super) fn report_written(&mut self, cx: &mut Context) {
-        for id in self.unwritten.drain(..) {
+        let mut written = match self.conn.out.len() as u64 {
+            0 => u64::MAX,
+            left => {
+                let consumers = self
+                    .unwritten
+                    .iter()
+                    .filter_map(|id| self.consumers.get(id));
+                consumers
+                    .map(|it| u64::from(it.unwritten))
+                    .sum::<u64>()
+                    .saturating_sub(left)
+            }
+        };
+        self.unwritten.retain(|&id| {
             // The consumer may have been closed.
             let Some(consumer) = self.consumers.get_mut(&id) else {
-                continue;
+                return false;
             };
-            let bytes = std::mem::take(&mut consumer.unwritten);
+            let bytes = written.min(consumer.unwritten.into()) as u32;
             if bytes > 0 {
+                written -= u64::from(bytes);
+                consumer.unwritten -= bytes;
                 let client = ClientRef {
                     session: self.conn.me,
                     incarnation: consumer.incarnation,
@@ -310,7 +338,8 @@ impl Session {
                 };
                 cx.post_to_topic(consumer.route, ToTopic::Written { client, bytes });
             }
-        }
+            consumer.unwritten > 0
+        });
     }
 }
 

@@ -17,7 +17,7 @@ use vela_codec::encode;
 use super::{Connection, Session, Stage};
 use crate::context::Context;
 use crate::contract::ReadRule;
-use crate::message::{Route, ToShard};
+use crate::message::{Prober, ToCore, ToShard};
 use crate::time::Now;
 use vela_base::sparse::Sparse;
 
@@ -46,16 +46,16 @@ pub(super) struct Liveness {
 /// A request to check that the peer is alive.
 #[derive(Debug)]
 struct Probe {
-    /// The id and the route of the answer, if a topic wants one.
-    asker: Option<(u64, Route)>,
+    asker: Prober,
     started: u64,
     deadline: u64,
 }
 
 impl Probe {
     fn answer(&self, cx: &mut Context, alive: bool) {
-        if let Some((probe, from)) = self.asker {
-            cx.post_to_shard(from, ToShard::Probed { probe, alive });
+        match self.asker {
+            Prober::Topic(probe, from) => cx.post_to_shard(from, ToShard::Probed { probe, alive }),
+            Prober::OutputPool(core, outlet) => cx.post(core, ToCore::PeerAnswered(outlet)),
         }
     }
 }
@@ -70,7 +70,7 @@ pub(super) fn interval_ms(cx: &Context) -> Option<u64> {
 pub(super) fn probe(
     session: Option<&mut Session>,
     cx: &mut Context,
-    asker: Option<(u64, Route)>,
+    asker: Prober,
     now: Now,
 ) -> Option<u64> {
     let timeout = u64::from(cx.settings.connection_liveness_check_timeout_millis);
@@ -84,9 +84,6 @@ pub(super) fn probe(
         probe.answer(cx, false);
         return None;
     };
-    if asker.is_none() && !liveness.probes.is_empty() {
-        return None;
-    }
     if conn.stage == Stage::Closing {
         // The end of the session answers it.
         liveness.probes.change(|probes| probes.push(probe));
@@ -141,7 +138,7 @@ impl Liveness {
     }
 
     /// Handles the probes whose deadline has passed. Unless the peer's silence is excused or its socket is `unread`,
-    /// the connection is closed. Otherwise the peer counts as alive, and the next newcomer probes again.
+    /// a topic's probe closes the connection. Otherwise the peer counts as alive, and the next newcomer probes again.
     pub(super) fn expire_probes(
         &mut self,
         conn: &mut Connection,
@@ -154,12 +151,17 @@ impl Liveness {
             return;
         }
         let excused_until = self.excused.map(|at| at.saturating_add(EXCUSES_MS));
-        let fails = |probe: &Probe| probe.deadline <= now.ms && excused_until < Some(probe.started);
-        if !unread && self.probes.iter().any(fails) {
+        let is_due = |probe: &Probe| probe.deadline <= now.ms;
+        let fails = |probe: &Probe| is_due(probe) && !unread && excused_until < Some(probe.started);
+        if self
+            .probes
+            .iter()
+            .any(|it| fails(it) && matches!(it.asker, Prober::Topic(..)))
+        {
             return conn.close(cx);
         }
         self.probes.change(|probes| {
-            for probe in probes.extract_if(.., |probe| probe.deadline <= now.ms) {
+            for probe in probes.extract_if(.., |probe| is_due(probe) && !fails(probe)) {
                 probe.answer(cx, true);
             }
         });

@@ -8,7 +8,6 @@ use crate::context::Context;
 use crate::cost;
 use crate::message::{OpenConsumer, OpenProducer};
 use crate::time::Now;
-use crate::{CoreId, ToCore};
 
 /// Bytes of a command that are decoded whatever the account says.
 const SHORT_COMMAND: usize = 64 << 10;
@@ -115,7 +114,7 @@ pub(super) fn of_consumer(
 }
 
 /// Closes a connection for whose memory others wait, if its peer has stopped reading.
-pub(super) fn evict(session: &mut Session, cx: &mut Context, pool: CoreId, now: Now) {
+pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
     let conn = &mut session.conn;
     let has_stopped =
         !conn.out.is_empty() && session.holds.outbound.blocked_for(now) >= PATIENCE_MS;
@@ -123,7 +122,6 @@ pub(super) fn evict(session: &mut Session, cx: &mut Context, pool: CoreId, now: 
         let (peer, bytes) = (conn.peer.address, conn.out.len());
         tracing::warn!(%peer, bytes, "others wait for memory and the peer does not read: the connection is closed");
         conn.close(cx);
-        cx.post(pool, ToCore::HolderEvicted);
     }
 }
 
@@ -131,20 +129,25 @@ pub(super) fn evict(session: &mut Session, cx: &mut Context, pool: CoreId, now: 
 ///
 /// Responses and non-persistent messages cannot wait for the pool of output, so their sum has no other bound. The cores
 /// together leave them a quarter of the headroom, and each spares one connection, so that a large message still passes.
-pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context) {
+pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context, now: Now) {
     let (account, spared) = (&cx.account, cx.account.headroom() / 4);
     if account.held(Kind::Buffers) <= spared || account.used() <= account.full_mark() {
         return;
     }
     let cores = u64::from(cx.cores.max(1));
     let excess = account.used().saturating_sub(account.full_mark());
-    let unread = |session: &Session| session.conn.out.len() as u64;
+    let unread = |session: &Session| match session.holds.outbound.blocked_for(now) {
+        // A peer that still reads keeps what the pool has admitted.
+        ..PATIENCE_MS => session.conn.out.len() as u64 - session.pooled_bytes(),
+        _ => session.conn.out.len() as u64,
+    };
+    let least = (spared / cores / sessions.len().max(1) as u64).min(WRITTEN_BELOW as u64);
     let all = sessions.sessions.values_mut();
     let mut stalled: Vec<_> = all
-        .filter(|it| it.holds.outbound.blocked && it.conn.out.len() > WRITTEN_BELOW)
+        .filter(|it| it.holds.outbound.blocked && unread(it) > least)
         .collect();
     // Those that are closing already count first.
-    stalled.sort_by_key(|it| (it.conn.stage == Stage::Closing, unread(it)));
+    stalled.sort_by_cached_key(|it| (it.conn.stage == Stage::Closing, unread(it)));
     let total: u64 = stalled.iter().map(|it| unread(it)).sum();
     let mut wanted = excess.min(total.saturating_sub(spared / cores));
     for session in stalled.into_iter().skip(1).rev() {

@@ -9,7 +9,7 @@ use super::throttling::Answered;
 use super::{Session, Sessions, liveness, transactions};
 use crate::admin::Answer;
 use crate::context::Context;
-use crate::message::{ClientRef, Receipt, Route, SendId, SessionRef, ToSession};
+use crate::message::{ClientRef, Prober, Receipt, SendId, SessionRef, ToSession};
 use crate::time::Now;
 
 impl Sessions {
@@ -68,9 +68,7 @@ impl Sessions {
             ToSession::Disconnect { session } => {
                 self.with(session, |it| it.conn.protocol_error(cx))
             }
-            ToSession::OutputWanted { session, core } => {
-                self.with(session, |it| evict(it, cx, core, now))
-            }
+            ToSession::OutputWanted { session } => self.with(session, |it| evict(it, cx, now)),
             ToSession::Reply { session, command } => self.reply(cx, session, &command, now),
             ToSession::Transaction {
                 session,
@@ -92,13 +90,7 @@ impl Sessions {
         }
     }
 
-    fn probe(
-        &mut self,
-        cx: &mut Context,
-        target: SessionRef,
-        asker: Option<(u64, Route)>,
-        now: Now,
-    ) {
+    fn probe(&mut self, cx: &mut Context, target: SessionRef, asker: Prober, now: Now) {
         let session = self.find_or_ending(target);
         let conn_id = session.as_ref().map(|session| session.conn.id);
         if let Some((at, conn_id)) = liveness::probe(session, cx, asker, now).zip(conn_id) {

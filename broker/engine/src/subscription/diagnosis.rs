@@ -274,9 +274,9 @@ impl Subscription {
                 Wait::since(Cause::DeliveryWindow, since, now).with(usage)
             }
             _ if consumer.awaits_pool() => {
-                let (cause, (used, limit)) = match cx.output.usage_of(consumer.outlet) {
-                    (0, _) => (Cause::OutputPool, cx.output.usage()),
-                    (held, share) => (Cause::DeliveryWindow, (held as u64, share as u64)),
+                let (cause, (used, limit)) = match cx.output.full_window(consumer.outlet) {
+                    None => (Cause::OutputPool, cx.output.usage()),
+                    Some((held, share)) => (Cause::DeliveryWindow, (held as u64, share as u64)),
                 };
                 Wait::since(cause, since, now).with(Usage::bytes(used, limit))
             }

@@ -321,6 +321,7 @@ impl DispatchPass<'_, '_> {
             return self.pass(position, source);
         };
         cx.work += 1 + (data.len() >> 10);
+        cx.size_work += data.len() >> 10;
         let content = match content(&data, self.sub.dispatcher.hashed()) {
             Content::Messages(content) => content,
             Content::Hidden(why) => {

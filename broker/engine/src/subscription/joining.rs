@@ -107,10 +107,7 @@ impl Subscription {
         cx: &mut Context,
         now: Now,
     ) -> ConsumerKey {
-        let (outlet, settings) = (
-            cx.output.join(client.session, open.topic.domain()),
-            &cx.settings,
-        );
+        let (outlet, settings) = (cx.output.join(client.session, &open.topic), &cx.settings);
         let keyed = open.sub_type == SubType::KeyShared;
         if self.consumers.is_empty() && (keyed || self.sub_type() != open.sub_type) {
             self.dispatcher = dispatcher;

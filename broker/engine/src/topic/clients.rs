@@ -15,8 +15,8 @@ use vela_proto::ServerError;
 use crate::context::Context;
 use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey, TopicKey};
 use crate::message::{
-    ClientEvent, ClientKey, ClientRef, OpenConsumer, OpenProducer, Publish, SendId, SessionRef,
-    ToSession, ToShard, ToTopic,
+    ClientEvent, ClientKey, ClientRef, OpenConsumer, OpenProducer, Prober, Publish, SendId,
+    SessionRef, ToSession, ToShard, ToTopic,
 };
 use crate::name::TopicName;
 use crate::reply;
@@ -201,7 +201,7 @@ impl Clients {
                 holder,
                 ToSession::Probe {
                     session: holder,
-                    asker: Some((probe, from)),
+                    asker: Prober::Topic(probe, from),
                 },
             ),
             false => cx.post_to_shard(from, ToShard::Probed { probe, alive: true }),

@@ -13,6 +13,8 @@ pub struct AlignedBuf {
     memory: Vec<u8>,
     start: usize,
     pub(super) capacity: usize,
+    /// It has been idle since the last [`BufferPool::free_unused`].
+    is_unused: bool,
 }
 
 impl AlignedBuf {
@@ -25,6 +27,7 @@ impl AlignedBuf {
             memory,
             start,
             capacity,
+            is_unused: false,
         }
     }
 
@@ -161,6 +164,15 @@ impl BufferPool {
         sum
     }
 
+    /// Frees the buffers that no block has used since the last call.
+    pub fn free_unused(&self) {
+        let unused = |buf: &mut AlignedBuf| {
+            std::mem::replace(&mut buf.is_unused, true).then(|| buf.footprint())
+        };
+        let bytes = self.idle().iter_mut().filter_map(unused).sum();
+        self.shrink(bytes);
+    }
+
     /// Subtracts from the idle bytes. To be called under the lock.
     fn taken(&self, bytes: usize) {
         let before = self.inner.idle.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -201,7 +213,8 @@ impl BufferPool {
         AlignedBuf::new(capacity)
     }
 
-    pub(super) fn give(&self, buf: AlignedBuf) {
+    pub(super) fn give(&self, mut buf: AlignedBuf) {
+        buf.is_unused = false;
         let Some(others_max) = self.inner.idle.bytes_max.checked_sub(buf.footprint()) else {
             return;
         };

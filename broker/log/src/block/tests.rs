@@ -165,6 +165,18 @@ fn pools_that_share_their_buffers_keep_their_salts() {
 }
 
 #[test]
+fn only_buffers_that_stay_idle_are_freed() {
+    let pool = BufferPool::new(1, 20 * PAGE);
+    pool.give(AlignedBuf::new(PAGE));
+    pool.give(AlignedBuf::new(7 * PAGE));
+    pool.free_unused();
+    assert_eq!(pool.idle_bytes(), 10 * PAGE);
+    pool.give(pool.take(PAGE));
+    pool.free_unused();
+    assert_eq!(pool.idle_bytes(), 2 * PAGE);
+}
+
+#[test]
 fn a_full_pool_makes_room_for_the_sizes_of_a_new_load() {
     let pool = BufferPool::new(1, 20 * PAGE);
     for _ in 0..10 {

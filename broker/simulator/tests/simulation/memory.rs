@@ -335,9 +335,9 @@ fn peers_that_do_not_read_are_closed_only_when_their_output_fills_the_memory() {
     producer.publish(&mut world, 1, 0, &"x".repeat(400_000));
     let account = world.account();
     let _output = account.charge(Kind::Buffers, Owner::BROKER, world.totals_output() as u64);
-    for (limit, open) in [(2 * LIMIT, 3), (LIMIT, 1)] {
+    for (limit, ms, open) in [(LIMIT, 100, 3), (2 * LIMIT, 6000, 3), (LIMIT, 100, 1)] {
         account.set_limit(limit);
-        world.advance(100);
+        world.advance(ms);
         world.wake_all();
         world.run_until_idle();
         assert_eq!(

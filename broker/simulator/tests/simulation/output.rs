@@ -7,7 +7,7 @@ use vela_engine::admin::diagnosis::{Cause, Filter};
 use vela_simulator::client::Client;
 use vela_simulator::{Step, World, WorldConfig};
 
-/// Its pool of output has 3 MiB, and that of reads 512 KiB.
+/// Its pool of output has 4 MiB, and that of reads 512 KiB.
 const LIMIT: u64 = 16 << 20;
 const LARGE: usize = 400_000;
 
@@ -87,44 +87,91 @@ fn a_small_message_passes_connections_that_do_not_read() {
         quiet.consume(&mut world, &topic(99), "s", false, 1, 1);
         quiet.publish(&mut world, 1, 0, "small");
         assert_eq!(quiet.texts(&mut world), ["small"]);
-        assert!(world.totals_output() < 3 << 20);
+        assert!(world.totals_output() < 4 << 20);
+    }
+}
+
+/// So many connections that have each asked for one entry of the backlog.
+fn crowd(world: &mut World, count: u64) -> Vec<Client> {
+    let clients = Vec::from_iter((0..count).map(|id| stalled(world, id..id + 1)));
+    world.run_until_idle();
+    clients
+}
+
+#[test]
+fn nobody_waits_or_is_closed_while_memory_is_free() {
+    let mut world = backlog(5, LARGE);
+    let holders = crowd(&mut world, 5);
+    assert!(holders.iter().all(|it| world.output_len(it.peer) > LARGE));
+    world.pass(20_000, 1000);
+    assert!(holders.iter().all(|it| world.is_open(it.peer)));
+}
+
+#[test]
+fn another_tenant_does_not_wait_for_slow_links() {
+    let (mut world, near) = (backlog(30, LARGE), "persistent://near/default/t");
+    world.apply_metadata("namespace/near/default", "{}");
+    crowd(&mut world, 30);
+    assert!(world.engine(0).stats().consumers_awaiting_output > 0);
+    let mut client = Client::producing(&mut world, 0, near);
+    client.consume(&mut world, near, "s", false, 1, 10);
+    for (sequence, size) in (0..).zip([LARGE, 8, 5 * LARGE, 8]) {
+        client.publish(&mut world, 1, sequence, &"x".repeat(size));
+        assert_eq!(client.messages(&mut world).len(), 1, "{size} bytes");
     }
 }
 
 #[test]
-fn a_holder_is_closed_only_if_it_reads_nothing_while_another_waits() {
-    let mut world = backlog(2, LARGE);
-    let holder = stalled(&mut world, 0..1);
-    world.pass(20_000, 1000);
-    read(&mut world, &holder, 100);
-    let mut other = Client::connect(&mut world, 0);
-    other.consume(&mut world, &topic(1), "s", true, 1, 1);
-    for _ in 0..10 {
-        world.pass(3000, 1000);
-        read(&mut world, &holder, 100);
-    }
-    assert!(world.is_open(holder.peer) && other.messages(&mut world).is_empty());
+fn a_small_entry_passes_a_large_one_for_which_its_connection_waits() {
+    let mut world = backlog(21, LARGE);
+    crowd(&mut world, 20);
+    let mut client = Client::producing(&mut world, 0, &topic(99));
+    client.consume(&mut world, &topic(20), "s", true, 2, 1);
+    client.consume(&mut world, &topic(99), "s", false, 1, 1);
+    client.publish(&mut world, 1, 0, "small");
+    assert_eq!(client.texts(&mut world), ["small"]);
     let causes = super::diagnosis::causes_of(&mut world, Filter::default());
     assert!(causes.contains(&Cause::OutputPool), "{causes:?}");
-    world.pass(7000, 1000);
-    assert!(!world.is_open(holder.peer));
-    assert_eq!(other.messages(&mut world).len(), 1);
 }
 
 #[test]
-fn connections_that_do_not_read_delay_another_together_and_not_one_after_the_other() {
-    let mut world = backlog(21, LARGE);
-    for id in 0..20 {
-        stalled(&mut world, id..id + 1);
-    }
-    world.run_until_idle();
+fn only_holders_that_read_nothing_are_closed_and_the_others_wait_for_them_once() {
+    let mut world = backlog(41, LARGE);
+    let mut clients = crowd(&mut world, 40);
+    let slow = clients.remove(0);
+    let holds = Vec::from_iter(clients.iter().map(|it| world.output_len(it.peer) > 0));
+    assert!(holds.contains(&true) && holds.contains(&false));
     let mut other = Client::connect(&mut world, 0);
-    other.consume(&mut world, &topic(20), "s", true, 1, 1);
-    for _ in 0..20 {
+    other.consume(&mut world, &topic(40), "s", true, 1, 1);
+    for second in 1..=20 {
         world.pass(1000, 1000);
+        read(&mut world, &slow, 100);
         other.flow(&mut world, 1, 1);
+        if second == 8 {
+            assert_eq!(other.messages(&mut world).len(), 1);
+        }
     }
-    assert_eq!(other.messages(&mut world).len(), 1);
+    assert!(world.is_open(slow.peer));
+    assert_eq!(
+        Vec::from_iter(clients.iter().map(|it| !world.is_open(it.peer))),
+        holds
+    );
+    // A peer that was only paused gets its message.
+    let mut paused = clients.pop().unwrap();
+    world.conns[paused.peer.0].stuck = false;
+    paused.flow(&mut world, 39, 1);
+    assert_eq!(paused.messages(&mut world).len(), 1);
+}
+
+#[test]
+fn output_counts_until_its_last_byte_is_taken() {
+    let mut world = backlog(1, 100_000);
+    let client = crowd(&mut world, 1).remove(0);
+    read(&mut world, &client, 10_000);
+    assert_eq!(
+        world.engine(0).stats().output.0,
+        world.output_len(client.peer) as u64
+    );
 }
 
 #[test]

@@ -227,7 +227,6 @@ impl Topic {
         let (_, key, consumer) = who;
         if let Some(sub) = self.subs.find_mut(key)
             && sub.consumers.find(consumer).is_some()
-            && !cx.engine.output.keeps_waiting(who)
         {
             sub.consumers.await_pool(consumer, false);
             self.dispatch(cx, |each| each == key);

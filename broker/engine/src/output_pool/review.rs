@@ -1,0 +1,128 @@
+//! Takes memory back from reads that hang and from peers that have stopped, and checks the pool's counts.
+
+use std::collections::BTreeSet;
+
+use super::{Outlet, OutputPool, Ticket};
+use crate::client::SessionRef;
+use crate::keys::OutletKey;
+use crate::name::Domain;
+
+/// The time between two reviews while consumers wait or have grants, in milliseconds.
+const REVIEW_MS: u64 = 1000;
+
+/// The outcome of a review. Both lists are empty while memory is free.
+#[derive(Default)]
+pub(crate) struct Shortage {
+    /// The sessions that cause it. They are closed if their peers have stopped reading.
+    pub(crate) holders: Vec<SessionRef>,
+    /// The sessions that have waited since the last review, and get no memory until their peers [answer](OutputPool::answered).
+    /// Otherwise each stopped peer among them would cost the others some seconds.
+    pub(crate) to_probe: Vec<(SessionRef, OutletKey)>,
+}
+
+impl OutputPool {
+    /// When [`Self::review`] is due, in monotonic milliseconds.
+    #[inline]
+    pub(crate) fn next_deadline(&self) -> Option<u64> {
+        (!self.grants.is_empty() || !self.waiting.is_empty()).then_some(self.review_at)
+    }
+
+    pub(crate) fn review(&mut self, now_ms: u64) -> Shortage {
+        (self.review_at, self.is_settled) = (now_ms + REVIEW_MS, false);
+        self.end_old_grants();
+        let [before_last, last] = self.reviewed_serials;
+        self.reviewed_serials = [last, self.serial];
+        let free = self.report();
+        let tickets = self
+            .candidates
+            .iter()
+            .map(|&(_, class, number, outlet)| Ticket {
+                outlet,
+                class,
+                number,
+            });
+        let lacks_room = |it: &Ticket| {
+            self.is_open(it.outlet)
+                && self
+                    .waiting
+                    .get(it)
+                    .is_some_and(|(_, bytes)| !self.has_room(it.outlet, *bytes, free))
+        };
+        let short = Vec::from_iter(tickets.filter(|it| it.number <= last).filter(lacks_room));
+        let of_tenant = |outlet: &Outlet| self.tenants[outlet.tenant].held;
+        let Some(least) = short
+            .iter()
+            .map(|it| of_tenant(&self.outlets[it.outlet]))
+            .min()
+        else {
+            return Shortage::default();
+        };
+        let causes = |(key, it): &(OutletKey, &Outlet)| {
+            self.overdrafts.contains(key)
+                || it.domain != Domain::NonPersistent
+                    && it.held > self.minimum()
+                    && of_tenant(it) >= least
+        };
+        let holders = Vec::from_iter(self.outlets.iter().filter(causes).map(|(_, it)| it.session));
+        let unprobed = short.iter().filter(|it| it.number > before_last);
+        let to_probe = BTreeSet::from_iter(unprobed.map(|it| it.outlet))
+            .into_iter()
+            .map(|key| {
+                self.outlets[key].is_silent = true;
+                (self.outlets[key].session, key)
+            });
+        let to_probe = to_probe.collect();
+        Shortage { holders, to_probe }
+    }
+
+    /// A probed peer has shown a sign of life. Its consumers may have left since.
+    pub(crate) fn answered(&mut self, key: OutletKey) {
+        if let Some(outlet) = self.outlets.find_mut(key) {
+            outlet.is_silent = false;
+            self.is_settled = false;
+            self.nominate(key);
+        }
+    }
+
+    fn end_old_grants(&mut self) {
+        let grants = self.grants.iter_mut();
+        let old =
+            grants.filter_map(|(who, it)| std::mem::replace(&mut it.is_old, true).then_some(*who));
+        let ended = Vec::from_iter(old)
+            .into_iter()
+            .filter_map(|who| self.end_grant(who));
+        for key in BTreeSet::from_iter(ended.filter(|it| it.bytes > 0).map(|it| it.outlet)) {
+            // The connection's next reads may hang too, so they get no grant. Consumers whose entries are there queue again.
+            for (_, (_, bytes)) in self.waiting.range_mut(Ticket::from_class(key, 0)) {
+                *bytes = 0;
+            }
+        }
+    }
+
+    /// Checks the counts against the consumers' unwritten bytes, and that nobody waits for nothing.
+    pub(crate) fn audit(&self, consumers: usize, unwritten: usize) -> Result<(), String> {
+        let sum = |of: fn(&Outlet) -> usize| self.outlets.values().map(of).sum::<usize>();
+        let granted: usize = self.grants.values().map(|it| it.bytes).sum();
+        let is_forgotten = |(key, it): (OutletKey, &Outlet)| {
+            let first = self
+                .first_waiting(key, 0)
+                .filter(|_| it.held == 0 && !it.is_silent);
+            first.is_some_and(|ticket| !self.candidates.contains(&self.candidate(ticket)))
+                || self.overdrafts.contains(&key) && it.held == 0
+        };
+        let agrees = sum(|it| it.consumers as usize) == consumers
+            && sum(|it| it.held) == unwritten + granted
+            && sum(|it| it.held * usize::from(it.domain != Domain::NonPersistent)) as u64
+                == self.usage().0
+            && self.tenants.values().map(|it| it.held).sum::<usize>() == self.used
+            && sum(|it| usize::from(it.held > 0)) == self.holders
+            && sum(|it| it.queued as usize) == self.waiting.len() + self.grants.len()
+            && !self.outlets.iter().any(is_forgotten);
+        match agrees {
+            true => Ok(()),
+            false => Err(format!(
+                "{consumers} consumers have {unwritten} bytes unwritten: {self:?}"
+            )),
+        }
+    }
+}
