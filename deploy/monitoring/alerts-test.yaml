@@ -8,6 +8,7 @@ tests:
       - &up {series: 'up{job="vela", instance="a"}', values: "1x240"}
       - {series: 'vela_core_turns_total{job="vela", instance="a", core="0"}', values: "0+9x30 0+9x30"}
       - {series: 'vela_core_stalled{job="vela", instance="a", core="0"}', values: "0x60"}
+      - {series: 'vela_stalled_operations{job="vela", instance="a"}', values: "0x60"}
       - {series: 'vela_invariant_broken_total{job="vela", instance="a"}', values: "0x60"}
       - {series: 'vela_publish_errors_total{job="vela", instance="a", core="0"}', values: "7x60"}
       - {series: 'vela_protocol_errors_total{job="vela", instance="a", core="0"}', values: "7x60"}
@@ -108,6 +109,7 @@ tests:
       - {series: 'up{job="vela-broker", instance="a"}', values: "0x60"}
       - {series: 'vela_core_turns_total{job="vela", instance="a", core="0"}', values: "9 9 9 1 9 9 9 1 9 9 9 1 9x48"}
       - {series: 'vela_core_stalled{job="vela", instance="a", core="0"}', values: "1x60"}
+      - {series: 'vela_stalled_operations{job="vela", instance="a"}', values: "1x60"}
       - {series: 'vela_invariant_broken_total{job="vela", instance="a"}', values: "1x60"}
       - {series: 'vela_publish_errors_total{job="vela", instance="a", core="0"}', values: "0+30x60"}
       - {series: 'vela_protocol_errors_total{job="vela", instance="a", core="0"}', values: "0+30x60"}
@@ -126,6 +128,7 @@ tests:
           - {labels: '{alertname="VelaRestarts"}', value: 1}
           - {labels: '{alertname="VelaInvariantBroken"}', value: 1}
           - {labels: '{alertname="VelaCoreStalled"}', value: 1}
+          - {labels: '{alertname="VelaOperationStalled"}', value: 1}
           - {labels: '{alertname="VelaPublishesRefused"}', value: 1}
           - {labels: '{alertname="VelaMemoryFull"}', value: 2}
           - {labels: '{alertname="VelaBufferMemoryShort"}', value: 1}

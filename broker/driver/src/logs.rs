@@ -112,7 +112,7 @@ impl<W: Wal, M: Meter> Logs<W, M> {
             self.with_log(shard, |log| log.wal.offloadable(files));
         }
         for (shard, work) in work {
-            self.with_log(shard, |log| log.wal.begin(work));
+            self.with_log(shard, |log| log.begin(work));
         }
         true
     }

@@ -4,17 +4,28 @@ use bytes::Bytes;
 use vela_base::invariant::invariant;
 use vela_engine::{Engine, Now};
 use vela_log::block::Block;
+use vela_log::sorted::Work;
 use vela_log::wal::{Space, Wal, WalError, WalEvent};
 
-/// Measures the writes of one log. An implementation may read a clock, which this crate must not.
-pub trait Meter: Default {
+/// Observes the requests to one log. An implementation may read a clock, which this crate must not.
+pub trait Meter {
+    /// A meter for this shard.
+    fn new(shard: u32) -> Self;
+    /// The log has begun to read this block.
+    fn reading(&mut self, _seq: u64) {}
+    /// The log has begun to write a checkpoint.
+    fn checkpointing(&mut self) {}
+    /// The log is about to begin work in the background.
+    fn beginning(&mut self, _work: &mut Work) {}
+    /// The log has reported an event.
+    fn event(&mut self, _event: &WalEvent) {}
     /// A block is about to be submitted.
     fn submitted(&mut self, _block: &Block) {}
-    /// All blocks up to this number are committed.
-    fn committed(&mut self, _upto: u64) {}
 }
 
-impl Meter for () {}
+impl Meter for () {
+    fn new(_: u32) {}
+}
 
 /// The writes of one log that were committed within some time.
 #[derive(Copy, Clone, Debug, Default)]
@@ -50,8 +61,8 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
         Self {
             shard: wal.shard(),
             synced: wal.synced(),
+            meter: M::new(wal.shard()),
             wal,
-            meter: M::default(),
             space: Space::Ok,
             failed: false,
         }
@@ -105,6 +116,8 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
                 self.shard
             );
             engine.block_read(self.shard, seq, Err(error), now);
+        } else {
+            self.meter.reading(seq);
         }
     }
 
@@ -117,7 +130,14 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
                 self.shard
             );
             self.checkpoint_failed(engine, &error, now);
+        } else {
+            self.meter.checkpointing();
         }
+    }
+
+    pub(crate) fn begin(&mut self, mut work: Work) {
+        self.meter.beginning(&mut work);
+        self.wal.begin(work);
     }
 
     pub(crate) fn drop_segments(&mut self, segments: Vec<u64>) {
@@ -157,9 +177,9 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
     }
 
     fn event(&mut self, event: WalEvent, engine: &mut Engine, now: Now) {
+        self.meter.event(&event);
         match event {
             WalEvent::Committed { upto } => {
-                self.meter.committed(upto);
                 self.synced = self.wal.synced();
                 engine.committed(self.shard, upto, self.synced, now);
             }

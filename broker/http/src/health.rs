@@ -28,7 +28,7 @@ pub struct DiskSample {
 #[derive(Clone, Copy, PartialEq)]
 enum CheckScope {
     All,
-    /// All but the bucket and a damaged shard: a restart repairs neither, and interrupts the other shards.
+    /// All but the bucket and damaged data: a restart repairs neither, and interrupts the other shards.
     Restartable,
     None,
 }
@@ -68,6 +68,11 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
     if scope == CheckScope::None {
         return None;
     }
+    if let Some(stall) =
+        (sample.stalls.iter()).find(|it| scope == CheckScope::All || it.is_of_thread())
+    {
+        return Some(stall.to_string());
+    }
     for core in &sample.cores {
         for shard in &core.engine.shards {
             // Only the journal knows whether a write to the bucket hangs or is slow.
@@ -84,6 +89,11 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
             Ok(status) => node_failure(&status, scope),
             Err(why) => Some(format!("The broker cannot store messages: {why}")),
         },
+        None if scope != CheckScope::All
+            && matches!(sample.metadata.failure, Some(MetaError::Damaged(_))) =>
+        {
+            None
+        }
         None => {
             metadata_failure(sample).map(|why| format!("The metadata store takes no writes: {why}"))
         }
@@ -146,7 +156,8 @@ pub(super) async fn health(api: ApiState) -> Response {
 pub(super) async fn status(api: ApiState, params: Params) -> Response {
     let settings = api.settings();
     let file = settings.status_file_path.as_deref();
-    if file.is_some_and(|file| !Path::new(file).exists()) {
+    if params.get("probe") != Some("liveness") && file.is_some_and(|file| !Path::new(file).exists())
+    {
         return response::bare(StatusCode::NOT_FOUND);
     }
     if let Some(peers) = api
@@ -246,6 +257,30 @@ mod tests {
     }
 
     #[test]
+    fn a_stall_fails_health_and_only_that_of_a_thread_fails_liveness() {
+        use vela_system::stalls::{Stall, Subject};
+        let http = Http::new();
+        for (subject, expected) in [
+            (Subject::Shard(3, "A read"), [500, 500, 200, 200, 200]),
+            (Subject::Thread("vela-disk".into()), FAILING),
+        ] {
+            http.fake.change(|sample| {
+                sample.stalls = vec![Stall {
+                    subject,
+                    seconds: 61,
+                }]
+            });
+            assert_eq!(statuses(&http), expected);
+            assert_metric(&http, "vela_stalled_operations 1");
+        }
+        let why = http.get("/admin/v2/brokers/why").body;
+        assert!(
+            why.contains("vela-disk is stopped because it has made no progress for 61 s"),
+            "{why}"
+        );
+    }
+
+    #[test]
     fn an_outage_of_a_shared_service_is_no_reason_to_restart() {
         let fails = |change: fn(&mut Status)| {
             let mut status = Status::default();
@@ -277,7 +312,11 @@ mod tests {
             (Some(MetaError::Full(String::new())), None, HEALTHY),
             (None, Instant::now().checked_sub(HUNG), FAILING),
             (Some(MetaError::Unavailable(String::new())), None, FAILING),
-            (Some(MetaError::Damaged(String::new())), None, FAILING),
+            (
+                Some(MetaError::Damaged(String::new())),
+                None,
+                [500, 500, 200, 200, 200],
+            ),
             (Some(MetaError::Closed), None, FAILING),
         ] {
             http.fake.change(|sample| {

@@ -60,6 +60,8 @@ mod schemas;
 mod server;
 mod shards;
 mod skip_by_id;
+mod socket;
+mod spare;
 mod stats;
 mod subscriptions;
 mod target;
@@ -107,6 +109,7 @@ use vela_limiter::{Account, MemoryLimiter};
 use vela_security::authentication::Authenticator;
 use vela_security::handshakes::Handshaker;
 use vela_store::meta::{MetaError, MetaRequest, MetaResult};
+use vela_system::sockets::SocketBudget;
 
 pub use self::cluster::Cluster;
 pub use self::gateway::Dialer;
@@ -169,6 +172,10 @@ pub trait Broker: Send + Sync + 'static {
     /// The account of all memory.
     fn account(&self) -> Account {
         Account::default()
+    }
+    /// The budget for the kernel's buffers of sockets.
+    fn sockets(&self) -> Arc<SocketBudget> {
+        SocketBudget::new(self.account())
     }
     /// What makes connections of the binary protocol to the cores. Called once.
     fn dialer(&self) -> Box<dyn Dialer>;
@@ -347,6 +354,7 @@ fn start_with(
             vela_system::give_way_to_cores(vela_system::Niceness::Http);
             runtime.block_on(async {
                 tokio::spawn(cluster::settings::watch(api.clone()));
+                tokio::spawn(vela_system::stalls::heartbeat());
                 vela_control::jobs::start(&api);
                 tokio::spawn(cluster::group_rates::share(api.clone()));
                 tokio::spawn(diagnosis::events::watch(api.clone()));
@@ -431,7 +439,8 @@ fn router(api: ApiState) -> Router {
             authentication::authenticate,
         ))
         .layer(from_fn(framework::wrap))
-        .layer(from_fn_with_state(api.clone(), cross_site::refuse));
+        .layer(from_fn_with_state(api.clone(), cross_site::refuse))
+        .layer(from_fn(spare::admit));
     match api.peers {
         Some(_) => router.layer(from_fn_with_state(api, cluster::calls::accept)),
         None => router,

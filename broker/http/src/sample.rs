@@ -87,6 +87,8 @@ pub struct Sample {
     pub disk: Option<DiskSample>,
     /// The backup and offloading, if the broker has a bucket.
     pub bucket: Option<vela_objects::Status>,
+    /// The reads, writes, jobs and threads that have made no progress for a minute.
+    pub stalls: Vec<vela_system::stalls::Stall>,
     /// All cores, by number.
     pub cores: Vec<CoreSample>,
 }

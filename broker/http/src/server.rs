@@ -1,10 +1,12 @@
 //! HTTP connections and their limits.
 //!
-//! At most `maxHttpServerConnections` are served at once; further ones wait to be accepted. A client that is idle,
+//! At most `maxHttpServerConnections` are served at once; further ones are [spare](crate::spare). A client that is idle,
 //! sends its headers or body slowly, or does not read its response is disconnected after `httpServerIdleTimeout`.
 
 use crate::ApiState;
 use crate::pool::{Permit, Pool};
+use crate::socket::BudgetedSocket;
+use crate::spare::{SILENT_SPARES, SPARE_CONNECTIONS, Spare, WAITING_SPARES};
 use crate::write_timeout::WriteTimeout;
 use axum::Router;
 use axum::extract::{ConnectInfo, Request};
@@ -29,6 +31,7 @@ use vela_limiter::{Account, Charge, Kind, Level, Owner};
 use vela_security::handshakes::Handshaker;
 use vela_security::tls::TlsStream;
 use vela_security::unauthenticated::{Pending, TIMEOUT as HANDSHAKE_TIMEOUT, Unauthenticated};
+use vela_system::sockets::SocketBudget;
 
 /// Bytes that a connection is charged for its buffers and its task, and for TLS on top.
 const CONNECTION_BYTES: u64 = 32 << 10;
@@ -39,9 +42,8 @@ const SCARCE_CONNECTIONS: usize = 96;
 const SCARCE_UNAUTHENTICATED: usize = 64;
 /// Seconds after which such a connection, or one beyond its role's share, is closed, if no other can be accepted.
 const OVER_SHARE_SECONDS: u64 = 5;
-/// In a cluster: connections that are accepted beyond `maxHttpServerConnections`, so that peers get through when
-/// clients have all the others. A client on one of them gets 503.
-const SPARE_CONNECTIONS: usize = 64;
+/// Descriptors of those that are kept for the log which probes may use for a moment. A further connection closes a silent one.
+const BORROWED_DESCRIPTORS: usize = 4;
 /// The pause after a failed accept, which most likely means that descriptors have run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// How long requests in flight may take when the broker stops.
@@ -54,6 +56,13 @@ pub(super) struct HttpLimits {
     /// A permit for each connection, shared by all ports.
     permits: Arc<Semaphore>,
     spare: Arc<Semaphore>,
+    waiting_spares: Arc<Semaphore>,
+    silent_spares: Arc<Unauthenticated>,
+    borrowed: Arc<Semaphore>,
+    silent_borrowers: Arc<Unauthenticated>,
+    /// A permit for each closed connection whose client still reads the end of a response.
+    lingering: Arc<Semaphore>,
+    sockets: Arc<SocketBudget>,
     scarce: Arc<Semaphore>,
     /// The authenticated connections, by the role of their first request.
     roles: Pool,
@@ -64,13 +73,13 @@ pub(super) struct HttpLimits {
     authentication: bool,
     header: usize,
     idle: Duration,
-    /// Sockets with this descriptor number or a higher one are closed.
+    /// Sockets with this descriptor number or a higher one serve only probes.
     descriptors: u64,
 }
 
 impl HttpLimits {
     pub(super) fn of(api: &ApiState, shards: u32) -> Self {
-        let (settings, has_peers) = (&api.settings(), api.peers.is_some());
+        let settings = &api.settings();
         let connections = usize::try_from(settings.max_http_server_connections);
         let connections = connections
             .unwrap_or(Semaphore::MAX_PERMITS)
@@ -78,11 +87,17 @@ impl HttpLimits {
         Self {
             connections,
             permits: Arc::new(Semaphore::new(connections)),
-            spare: Arc::new(Semaphore::new(if has_peers {
-                SPARE_CONNECTIONS
-            } else {
+            spare: Arc::new(Semaphore::new(SPARE_CONNECTIONS)),
+            waiting_spares: Arc::new(Semaphore::new(if api.peers.is_some() {
                 0
+            } else {
+                WAITING_SPARES
             })),
+            silent_spares: Unauthenticated::new(settings, SILENT_SPARES),
+            borrowed: Arc::new(Semaphore::new(BORROWED_DESCRIPTORS)),
+            silent_borrowers: Unauthenticated::new(settings, BORROWED_DESCRIPTORS - 1),
+            lingering: Arc::new(Semaphore::new(connections)),
+            sockets: api.broker.sockets(),
             scarce: Arc::new(Semaphore::new(SCARCE_CONNECTIONS)),
             roles: Pool::within(connections as u64),
             account: api.account.clone(),
@@ -109,6 +124,17 @@ impl HttpLimits {
         None
     }
 
+    fn budgeted(&self, socket: TcpStream) -> BudgetedSocket {
+        BudgetedSocket::new(socket, &self.sockets).lingering(&self.lingering, self.idle)
+    }
+
+    fn silent(&self, spare: &Spare) -> &Arc<Unauthenticated> {
+        match spare.is_borrowed {
+            true => &self.silent_borrowers,
+            false => &self.silent_spares,
+        }
+    }
+
     fn unauthenticated(&self, is_scarce: bool) -> &Arc<Unauthenticated> {
         match is_scarce {
             true => &self.scarce_unauthenticated,
@@ -121,19 +147,27 @@ impl HttpLimits {
         &self,
         listener: &TcpListener,
     ) -> Option<(TcpStream, SocketAddr, OwnedSemaphorePermit, Option<Spare>)> {
-        let (permit, spare) = tokio::select! {
+        let (permit, is_spare) = tokio::select! {
             biased;
-            permit = Arc::clone(&self.permits).acquire_owned() => (permit.ok()?, None),
-            permit = Arc::clone(&self.spare).acquire_owned() => (permit.ok()?, Some(Spare)),
+            permit = Arc::clone(&self.permits).acquire_owned() => (permit.ok()?, false),
+            permit = Arc::clone(&self.spare).acquire_owned() => (permit.ok()?, true),
         };
         let (socket, peer) = listener.accept().await.ok()?;
-        // A permit may have become free meanwhile.
-        Some(
-            match spare.and_then(|_| Arc::clone(&self.permits).try_acquire_owned().ok()) {
-                Some(permit) => (socket, peer, permit, None),
-                None => (socket, peer, permit, spare),
-            },
-        )
+        let is_borrowed =
+            u64::try_from(socket.as_raw_fd()).is_ok_and(|number| number >= self.descriptors);
+        let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
+        let (permit, is_spare) = match is_borrowed {
+            true => (Arc::clone(&self.borrowed).acquire_owned().await.ok()?, true),
+            // A permit may have become free meanwhile.
+            false if is_spare => take(&self.permits).map_or((permit, true), |it| (it, false)),
+            false => (permit, false),
+        };
+        let spare = is_spare.then(|| Spare {
+            regular: Arc::clone(&self.permits),
+            waiting: Arc::clone(&self.waiting_spares),
+            is_borrowed,
+        });
+        Some((socket, peer, permit, spare))
     }
 }
 
@@ -158,18 +192,14 @@ pub(super) async fn serve(
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
-        if u64::try_from(socket.as_raw_fd()).is_ok_and(|number| number >= limits.descriptors) {
-            // The log needs the remaining descriptors. The connection is closed, and accepting pauses.
-            drop((socket, permit));
-            tokio::time::sleep(ACCEPT_RETRY).await;
-            continue;
-        }
         let evicted = Arc::new(Notify::new());
-        let pending = (tls.is_some() || limits.authentication).then(|| {
+        let register = |others: &Arc<Unauthenticated>| {
             let evicted = Arc::clone(&evicted);
-            let others = limits.unauthenticated(scarce.is_some());
             others.admit(peer.ip(), move || evicted.notify_one())
-        });
+        };
+        let pending = (tls.is_some() || limits.authentication)
+            .then(|| register(limits.unauthenticated(scarce.is_some())));
+        let silent = spare.as_ref().map(|it| register(limits.silent(it)));
         let requested = Arc::new(Notify::new());
         let must_authenticate = limits.authentication || spare.is_some();
         let permit = ConnectionPermit::new(&limits, permit, tls.is_some());
@@ -185,16 +215,26 @@ pub(super) async fn serve(
             ended: ended.clone(),
         };
         let tls = tls.clone();
+        let is_spare = silent.is_some();
+        let first_request = async move {
+            let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, requested.notified()).await;
+            drop(silent);
+            outcome
+        };
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = evicted.notified() => {}
                 () = permit.overstayed() => {}
                 () = keeps_others_out(scarce.as_ref()) => {}
-                Err(_) = tokio::time::timeout(HANDSHAKE_TIMEOUT, requested.notified()), if must_authenticate => {}
+                Err(_) = first_request, if must_authenticate => {}
                 () = connection.run(socket, tls) => {}
             }
         });
+        if is_spare {
+            // Its request is read before a burst of further connections can close it.
+            tokio::task::yield_now().await;
+        }
     }
     drop((listener, ending));
     let all = u32::try_from(limits.connections).unwrap_or(u32::MAX);
@@ -206,7 +246,7 @@ pub(super) async fn serve(
 pub(super) struct ConnectionPermit(Arc<Place>);
 
 struct Place {
-    permit: Arc<OwnedSemaphorePermit>,
+    permit: Mutex<Arc<OwnedSemaphorePermit>>,
     _charge: Charge,
     roles: Pool,
     /// Set by the first authenticated request; to `None` if its role has used up its share.
@@ -218,12 +258,21 @@ impl ConnectionPermit {
     fn new(limits: &HttpLimits, permit: OwnedSemaphorePermit, has_tls: bool) -> Self {
         let bytes = CONNECTION_BYTES + if has_tls { TLS_BYTES } else { 0 };
         Self(Arc::new(Place {
-            permit: Arc::new(permit),
+            permit: Mutex::new(Arc::new(permit)),
             _charge: limits.account.charge(Kind::Web, Owner::BROKER, bytes),
             roles: limits.roles.clone(),
             share: OnceLock::new(),
             exceeded: Notify::new(),
         }))
+    }
+
+    fn permit(&self) -> Arc<OwnedSemaphorePermit> {
+        Arc::clone(&self.0.permit.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Exchanges the permit of a spare connection for a regular one.
+    pub(super) fn replace(&self, permit: OwnedSemaphorePermit) {
+        *self.0.permit.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(permit);
     }
 
     /// Counts the connection for a role. Beyond the role's share, it serves only this request.
@@ -245,7 +294,7 @@ impl ConnectionPermit {
     /// Returns when a connection beyond its role's share has kept others out for [`OVER_SHARE_SECONDS`].
     async fn overstayed(&self) {
         self.0.exceeded.notified().await;
-        keeps_others_out(Some(&*self.0.permit)).await;
+        keeps_others_out(Some(&*self.permit())).await;
     }
 }
 
@@ -261,10 +310,6 @@ async fn keeps_others_out(permit: Option<&OwnedSemaphorePermit>) {
         }
     }
 }
-
-/// An extension of a request on one of the [`SPARE_CONNECTIONS`].
-#[derive(Clone, Copy)]
-pub(super) struct Spare;
 
 /// An extension of each request: its connection's entry among the unauthenticated ones.
 #[derive(Clone)]
@@ -309,14 +354,16 @@ impl HttpConnection {
             return tracing::debug!(peer = %self.peer, %error, "HTTP connection lost");
         }
         let Some(tls) = tls else {
+            let socket = self.limits.budgeted(socket);
             return self.serve(WriteTimeout::new(socket, &idle), None).await;
         };
         let handshake = async {
-            let permit = Arc::clone(&self.permit.0.permit);
+            let permit = self.permit.permit();
             let (socket, session) = tls
                 .https(socket.into_std().ok()?, self.peer, permit)
                 .await?;
-            let socket = WriteTimeout::new(TcpStream::from_std(socket).ok()?, &idle);
+            let socket = self.limits.budgeted(TcpStream::from_std(socket).ok()?);
+            let socket = WriteTimeout::new(socket, &idle);
             Some(TlsStream { socket, session })
         };
         if let Ok(Some(stream)) =
@@ -342,17 +389,18 @@ impl HttpConnection {
             extensions.insert(ConnectInfo(self.peer));
             extensions.insert(self.pending.clone());
             extensions.insert(self.permit.clone());
-            if let Some(spare) = self.spare {
-                extensions.insert(spare);
+            if let Some(spare) = &self.spare {
+                extensions.insert(spare.clone());
             }
             if let Some(certificate) = &certificate {
                 extensions.insert(certificate.clone());
             }
             let (response, login) = (app.call(request), self.pending.clone());
-            let permit = self.permit.clone();
+            let (permit, serves_once) =
+                (self.permit.clone(), self.is_scarce || self.spare.is_some());
             async move {
                 let mut response = response.await?;
-                let is_needed = (self.is_scarce || permit.is_over_share())
+                let is_needed = (serves_once || permit.is_over_share())
                     && response.status() != StatusCode::SWITCHING_PROTOCOLS;
                 // Otherwise an unauthenticated client could keep a connection for ever by repeating requests.
                 if is_needed || !login.is_complete() {
@@ -382,146 +430,4 @@ impl HttpConnection {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, clippy::indexing_slicing)]
-mod tests {
-    use super::*;
-    use crate::tests::Http;
-    use std::io::{self, Read, Write};
-    use std::net::TcpStream;
-    use vela_config::Settings;
-
-    const HEALTH: &[u8] = b"GET /admin/v2/brokers/health HTTP/1.1\r\nHost: x\r\n\r\n";
-
-    fn http(change: impl FnOnce(&mut Settings)) -> Http {
-        let mut settings = Settings::default();
-        change(&mut settings);
-        Http::configured(settings)
-    }
-
-    /// Reads until the server closes the connection.
-    fn rest(mut stream: TcpStream) -> String {
-        stream
-            .set_read_timeout(Some(Duration::from_secs(30)))
-            .unwrap();
-        let mut text = String::new();
-        // A reset is an end as well.
-        let _ = stream.read_to_string(&mut text);
-        text
-    }
-
-    #[test]
-    fn an_idle_or_slow_client_is_disconnected() {
-        let http = http(|settings| settings.http_server_idle_timeout = 200);
-        for sent in [
-            "",
-            "GET /admin/v2/clus",
-            "GET /metrics HTTP/1.1\r\nHost: x\r\n",
-        ] {
-            let mut stream = http.connect();
-            stream.write_all(sent.as_bytes()).unwrap();
-            rest(stream);
-        }
-        let mut stream = http.connect();
-        stream
-            .write_all(b"PUT /admin/v2/clusters/c HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n{")
-            .unwrap();
-        let text = rest(stream);
-        assert!(text.starts_with("HTTP/1.1 408 "), "{text}");
-        assert!(text.contains("httpServerIdleTimeout"), "{text}");
-        // An idle connection that has had its answer.
-        let mut stream = http.connect();
-        stream.write_all(HEALTH).unwrap();
-        assert!(rest(stream).starts_with("HTTP/1.1 200 "));
-    }
-
-    /// The answer never fits into the socket's buffers.
-    #[test]
-    fn a_client_that_does_not_read_is_disconnected() {
-        let http = http(|settings| {
-            settings.http_server_idle_timeout = 200;
-            settings.max_http_server_connections = 1;
-        });
-        let mut stream = http.connect();
-        let request = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(200);
-        stream
-            .set_write_timeout(Some(Duration::from_millis(200)))
-            .unwrap();
-        // Until the server takes no more, or has given up.
-        while stream.write_all(&request).is_ok() {}
-        // Its permit is eventually free for another client.
-        http.is_served();
-    }
-
-    #[test]
-    fn connections_are_bounded() {
-        let http = http(|settings| settings.max_http_server_connections = 2);
-        let held: Vec<TcpStream> = (0..2)
-            .map(|_| {
-                let mut stream = http.connect();
-                stream.write_all(HEALTH).unwrap();
-                assert_eq!(stream.read(&mut [0; 16]).unwrap(), 16);
-                stream
-            })
-            .collect();
-        let mut third = http.connect();
-        third
-            .write_all(
-                b"GET /admin/v2/brokers/health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",
-            )
-            .unwrap();
-        third.set_nonblocking(true).unwrap();
-        let none = third.read(&mut [0; 16]).unwrap_err();
-        assert_eq!(none.kind(), io::ErrorKind::WouldBlock);
-        third.set_nonblocking(false).unwrap();
-        drop(held);
-        assert!(rest(third).starts_with("HTTP/1.1 200 "));
-    }
-
-    #[test]
-    fn silent_connections_give_way_while_memory_is_full() {
-        let http = http(|settings| settings.authentication_enabled = true);
-        http.fake.account.set_limit(128 << 20);
-        http.fake.account.set_other(100 << 20);
-        let silent = Vec::from_iter((0..SCARCE_CONNECTIONS).map(|_| http.connect()));
-        http.is_served();
-        for mut stream in &silent[..SCARCE_CONNECTIONS - SCARCE_UNAUTHENTICATED] {
-            stream
-                .set_read_timeout(Some(HANDSHAKE_TIMEOUT / 4))
-                .unwrap();
-            assert_eq!(stream.read(&mut [0]).unwrap(), 0);
-        }
-    }
-
-    #[test]
-    fn bodies_and_headers_are_bounded() {
-        let http = http(|settings| settings.http_max_request_size = 2000);
-        let put = |size: usize| format!("{{\"serviceUrl\":\"http://{}\"}}", "x".repeat(size - 24));
-        assert_eq!(
-            http.json("PUT", "/admin/v2/clusters/a", &put(2000)).status,
-            200
-        );
-        let got = http.json("PUT", "/admin/v2/clusters/b", &put(2001));
-        assert_eq!(got.status, 413);
-        assert!(got.body.contains("httpMaxRequestSize"), "{}", got.body);
-        // Without a length, too.
-        let mut stream = http.connect();
-        let chunk = format!("3e8\r\n{}\r\n", "x".repeat(1000));
-        let head =
-            "PUT /admin/v2/clusters/c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n";
-        stream.write_all(head.as_bytes()).unwrap();
-        for _ in 0..3 {
-            stream.write_all(chunk.as_bytes()).unwrap();
-        }
-        stream.write_all(b"0\r\n\r\n").unwrap();
-        let mut start = [0; 12];
-        stream.read_exact(&mut start).unwrap();
-        assert_eq!(&start, b"HTTP/1.1 413");
-        let mut stream = http.connect();
-        let head = format!(
-            "GET /metrics HTTP/1.1\r\nHost: x\r\nA: {}\r\n\r\n",
-            "x".repeat(9000)
-        );
-        let _ = stream.write_all(head.as_bytes());
-        assert!(rest(stream).starts_with("HTTP/1.1 431 "));
-    }
-}
+mod tests;

@@ -169,12 +169,9 @@ fn intake(dynamic: &Dynamic, cores: u16) -> Result<(Arc<Intake>, Gauge), StartEr
         settings,
     ));
     dynamic.follow(Box::new(Targets::new(Arc::clone(&limits), cores, settings)));
-    let gauge = Gauge::start(limits).map_err(|cause| StartError::System {
-        what: "cannot start the thread that measures memory",
-        cause,
-    })?;
     let intake = Intake::new(
         limiter,
+        dynamic.account.clone(),
         Sizes {
             min: to_usize(settings.broker_adaptive_recv_byte_buf_allocator_minimum_size),
             initial: to_usize(settings.broker_adaptive_recv_byte_buf_allocator_initial_size),
@@ -183,5 +180,10 @@ fn intake(dynamic: &Dynamic, cores: u16) -> Result<(Arc<Intake>, Gauge), StartEr
         settings.memory_fairness == Switch::On,
         settings.frame_timeout.saturating_mul(1000),
     );
+    let gauge =
+        Gauge::start(limits, Arc::clone(&intake.sockets)).map_err(|cause| StartError::System {
+            what: "cannot start the thread that measures memory",
+            cause,
+        })?;
     Ok((Arc::new(intake), gauge))
 }

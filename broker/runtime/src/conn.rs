@@ -20,6 +20,7 @@ use vela_base::sparse::Sparse;
 use vela_codec::{Accounting, Cumulation, Frame, FrameDecoder};
 use vela_security::tls::{Scratch, TlsSession};
 use vela_security::unauthenticated::Pending;
+use vela_system::sockets::SocketShare;
 
 /// Bytes that a connection may send, or announce in a frame, before it has authenticated. Beyond, it is closed. With
 /// one more read and one TLS record it holds less than 64 KiB.
@@ -55,6 +56,8 @@ pub(super) struct Conn {
     /// The reactor's id of the connection.
     pub(super) token: Token,
     pub(super) stream: Arc<TcpStream>,
+    /// The socket's part of the budget for the kernel's buffers.
+    pub(super) share: SocketShare,
     pub(super) tls: Option<Box<TlsSession>>,
     /// Until the peer has authenticated: its slot among the unauthenticated connections, and the bytes it has sent.
     pub(super) unauthenticated: Option<Box<(Pending, usize)>>,
@@ -139,11 +142,18 @@ pub(super) enum Fed {
 }
 
 impl Conn {
-    pub(super) fn new(id: ConnId, token: Token, accepted: Accepted, max_frame: usize) -> Self {
+    pub(super) fn new(
+        id: ConnId,
+        token: Token,
+        accepted: Accepted,
+        share: SocketShare,
+        max_frame: usize,
+    ) -> Self {
         Self {
             id: Some(id),
             token,
             stream: accepted.socket,
+            share,
             tls: accepted.tls,
             unauthenticated: accepted.pending.map(|pending| Box::new((pending, 0))),
             state: State::Open,
@@ -223,6 +233,7 @@ impl Conn {
                 (read, read.bytes())
             }
         };
+        self.share.received(read.bytes());
         if n > 0 {
             self.portion.begin(n);
             if in_place {

@@ -229,6 +229,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.settle_memory();
         let us = self.clock.us();
         let ReadCounts { frames, bytes } = mem::take(&mut self.read_counts);
+        let work = self.engine.take_work() + frames + (bytes >> 10);
+        self.turns.largest_work = self.turns.largest_work.max(work as u64);
         self.turns.micros.record(us - began_us);
         self.longest_turn.record(us - began_us, thread_cpu_us);
         self.post.worked(self.id, us - began_us);
@@ -351,7 +353,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             .pending
             .take_if(|_| self.engine.is_authenticated(id));
         let max_frame = self.engine.max_frame();
-        self.link(id, |token| Conn::new(id, token, accepted, max_frame));
+        let share = self.memory.intake.sockets.register(accepted.socket.clone());
+        self.link(id, |token| Conn::new(id, token, accepted, share, max_frame));
     }
 
     /// Adds a connection that the engine knows as `id`, and queues it to be read. Returns its key.

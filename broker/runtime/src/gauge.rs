@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use vela_config::Settings;
 use vela_limiter::{Account, Charge, Kind, Level, MemoryLimiter, Owner};
+use vela_system::sockets::SocketBudget;
+use vela_system::stalls::{STALLS, Subject};
 use vela_system::usage::Usage;
 
 use super::allocator;
@@ -25,6 +27,11 @@ const NOISE: u64 = 64 << 10;
 const TRIM_PAUSE: u32 = 50;
 /// The same once a quarter of the headroom is in use.
 const URGENT_TRIM_PAUSE: u32 = 4;
+/// While memory is plentiful: the least time between two trims, and the freed bytes that are worth one.
+const ROOMY_TRIM_PAUSE: Duration = Duration::from_secs(20);
+const ROOMY_TRIM_BYTES: u64 = 1 << 20;
+/// The pause after a pass over all sockets, as a multiple of its duration.
+const REBALANCE_PAUSE: u32 = 20;
 /// The least time between two warnings that memory is full.
 const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
@@ -89,12 +96,20 @@ pub(super) struct Gauge {
 }
 
 impl Gauge {
-    pub(super) fn start(limits: Arc<BufferLimits>) -> std::io::Result<Self> {
+    pub(super) fn start(
+        limits: Arc<BufferLimits>,
+        sockets: Arc<SocketBudget>,
+    ) -> std::io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::Builder::new().name("vela-memory".to_owned());
         thread.spawn(move || {
-            let mut meter = Meter::new(limits);
-            while stopped.recv_timeout(meter.measure()) == Err(RecvTimeoutError::Timeout) {}
+            let (mut meter, activity) = (
+                Meter::new(limits, sockets),
+                STALLS.watch(Subject::this_thread()),
+            );
+            while stopped.recv_timeout(meter.measure()) == Err(RecvTimeoutError::Timeout) {
+                activity.step();
+            }
         })?;
         Ok(Self { _stop: stop })
     }
@@ -104,7 +119,9 @@ struct Meter {
     limits: Arc<BufferLimits>,
     usage: Usage,
     buffers: Charge,
-    sockets: Charge,
+    kernel: Charge,
+    sockets: Arc<SocketBudget>,
+    next_rebalance: Instant,
     remainder: Remainder,
     trims: Trims,
     /// Memory was full, and has stayed near that.
@@ -115,12 +132,14 @@ struct Meter {
 }
 
 impl Meter {
-    fn new(limits: Arc<BufferLimits>) -> Self {
+    fn new(limits: Arc<BufferLimits>, sockets: Arc<SocketBudget>) -> Self {
         let account = &limits.account;
         Self {
             usage: Usage::open(account.limit()),
             buffers: account.charge(Kind::Buffers, Owner::BROKER, 0),
-            sockets: account.charge(Kind::Kernel, Owner::BROKER, 0),
+            sockets,
+            next_rebalance: Instant::now(),
+            kernel: account.charge(Kind::Kernel, Owner::BROKER, 0),
             remainder: Remainder::default(),
             trims: Trims::after(Instant::now(), Duration::ZERO, 0),
             returns_buffers: false,
@@ -134,8 +153,9 @@ impl Meter {
     /// Measures once, and returns the time until the next measurement.
     fn measure(&mut self) -> Duration {
         let account = self.limits.account.clone();
-        self.sockets.set(self.usage.sockets());
+        let in_sockets = self.measure_kernel(&account);
         let other = self.settle(&account);
+        self.bound_sockets(&account, in_sockets);
         self.tune_allocator(&account);
         let now = Instant::now();
         if self.trims.is_due(&account, other, now) {
@@ -148,6 +168,38 @@ impl Meter {
             warn(&account);
         }
         self.next_pause(&account)
+    }
+
+    /// Charges what the kernel keeps for the process. Returns the bytes in sockets.
+    fn measure_kernel(&mut self, account: &Account) -> u64 {
+        let measured = self.usage.kernel();
+        // Each connection is charged an estimate for its objects.
+        let estimated = account
+            .held(Kind::Kernel)
+            .saturating_sub(self.kernel.bytes());
+        // The kernel writes pages back before it kills, so they alone must not fill the account.
+        let dirty = measured.dirty.min(account.headroom());
+        self.kernel
+            .set(measured.sockets + dirty + measured.objects.saturating_sub(estimated));
+        measured.sockets
+    }
+
+    fn bound_sockets(&mut self, account: &Account, in_sockets: u64) {
+        let (now, headroom) = (Instant::now(), account.headroom());
+        if now >= self.next_rebalance {
+            self.sockets.rebalance(now);
+            self.next_rebalance = now + (now.elapsed() * REBALANCE_PAUSE).clamp(CALM, 4 * SLOW);
+        }
+        let excess = account.used().saturating_sub(account.full_mark());
+        if excess > headroom / 2
+            && in_sockets > headroom
+            && let connections @ 1.. = self.sockets.reset_fullest(excess as usize)
+        {
+            tracing::warn!(
+                connections,
+                "socket buffers fill the memory: the fullest connections are reset. Give the broker more memory"
+            );
+        }
     }
 
     /// Together, the freed buffers in the heaps of all threads could fill the headroom.
@@ -220,7 +272,9 @@ impl Trims {
         let is_overdue = level == Level::Full && now >= self.next + 2 * SLOW;
         let is_urgent = account.used() >= account.full_mark() + account.headroom() / 4;
         let has_paused = now >= self.next || is_urgent && now >= self.next_urgent;
-        level > Level::Roomy && is_worth_it && has_paused || is_overdue
+        let is_routine =
+            now >= self.next + ROOMY_TRIM_PAUSE && other - self.least_other >= ROOMY_TRIM_BYTES;
+        level > Level::Roomy && is_worth_it && has_paused || is_overdue || is_routine
     }
 }
 
@@ -263,7 +317,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn a_slow_trim_does_not_put_off_the_next_while_the_headroom_fills() {
+    fn trims_are_rare_while_memory_is_plentiful_and_prompt_while_the_headroom_fills() {
         let (account, began) = (Account::new(128 * MIB), Instant::now());
         let mut trims = Trims::after(began, Duration::from_millis(20), 90 * MIB);
         for (other, ms, is_due) in [
@@ -271,6 +325,9 @@ mod tests {
             (100, 1000, true),
             (104, 79, false),
             (104, 80, true),
+            (10, 60_000, false),
+            (12, 10_000, false),
+            (12, 60_000, true),
         ] {
             account.set_other(other * MIB);
             let now = began + Duration::from_millis(ms);

@@ -44,6 +44,7 @@ mod reactor;
 mod read_window;
 mod reading;
 mod replication;
+mod shard_stalls;
 mod shards;
 mod spacing;
 mod start;

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io::{self, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,6 +24,7 @@ use vela_proto::ServerError;
 use vela_security::handshakes::Handshakes;
 use vela_security::unauthenticated::{Pending, Unauthenticated};
 use vela_system::RateLimitedWarning;
+use vela_system::sockets::SocketBudget;
 
 /// Connections the kernel keeps for us to accept.
 const BACKLOG: i32 = 1024;
@@ -100,7 +101,9 @@ pub(super) fn open(
     ip: IpAddr,
     port: u16,
     setting: Setting,
+    budget: &SocketBudget,
 ) -> Result<TcpListener, StartError> {
+    budget.prepare(socket.as_fd());
     socket
         .listen(BACKLOG)
         .and_then(|()| socket.set_nonblocking(true))
@@ -138,7 +141,13 @@ fn refused(ip: IpAddr, port: u16, (setting, flag): Setting, cause: io::Error) ->
 pub(super) fn listen(ip: IpAddr, port: u16) -> Result<TcpListener, StartError> {
     let setting = ("brokerServicePort", "--port");
     let (socket, port) = bind(ip, port, setting)?;
-    open(socket, ip, port, setting)
+    open(
+        socket,
+        ip,
+        port,
+        setting,
+        &SocketBudget::new(Default::default()),
+    )
 }
 
 /// A listening socket of the binary protocol, and the core that gets its connections; `None`: the least loaded one.

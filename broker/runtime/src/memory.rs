@@ -148,7 +148,7 @@ struct Claim {
 
 /// The inbound memory state of one core.
 pub(super) struct Memory {
-    intake: Arc<Intake>,
+    pub(super) intake: Arc<Intake>,
     cores: u16,
     listener: Listener,
     /// What new roots are counted in; none in `disabled`.

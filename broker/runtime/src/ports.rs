@@ -182,10 +182,11 @@ impl Ports {
     pub(super) fn open(
         self,
         handshakes: Option<&Handshakes>,
+        budget: &vela_system::sockets::SocketBudget,
     ) -> Result<(Vec<BinaryListener>, Vec<WebPort>), StartError> {
         let (mut listeners, mut web) = (Vec::new(), Vec::new());
         for port in self.ports {
-            let listener = listen::open(port.socket, port.ip, port.number, port.setting)?;
+            let listener = listen::open(port.socket, port.ip, port.number, port.setting, budget)?;
             if matches!(port.scheme, HTTP | HTTPS) {
                 let tls = handshakes
                     .filter(|_| port.scheme == HTTPS)

@@ -354,6 +354,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         conn.large_reads = read == Read::Full(SLOT);
         conn.portion.begin(done.bytes.len());
         if !done.bytes.is_empty() {
+            conn.share.received(done.bytes.len());
             conn.inbound.moved(now);
         }
         if done.operation == Operation::Peek {

@@ -93,6 +93,7 @@ pub fn serve(
             return Err(error);
         }
     };
+    let sockets = Arc::clone(&broker.intake.sockets);
     let replication = replication::start(broker, clusters_changed);
     ready.store(true, Ordering::Release);
     vela_security::authentication::warn_if_open(&dynamic.settings(), &addresses);
@@ -103,6 +104,7 @@ pub fn serve(
     tracing::info!("stopping");
     ready.store(false, Ordering::Release);
     drop(listeners);
+    sockets.stop();
     let clean = replication.stop() & member.iter().all(Member::leave) & threads.stop();
     drop(web);
     bucket.into_iter().for_each(Service::stop);
@@ -284,7 +286,7 @@ fn open_listeners(
     web: &Arc<Web>,
 ) -> Result<(admin::Server, Vec<BinaryListener>, String), StartError> {
     let addresses = ports.addresses();
-    let (listeners, web_ports) = ports.open(handshakes)?;
+    let (listeners, web_ports) = ports.open(handshakes, &web.intake.sockets)?;
     let web = admin::start(web_ports, web.clone()).map_err(|cause| StartError::System {
         what: "cannot start the HTTP server",
         cause,

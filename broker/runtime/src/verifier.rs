@@ -58,7 +58,7 @@ impl Verifier {
             .name("vela-auth".to_owned())
             .spawn(move || {
                 vela_system::give_way_to_cores(vela_system::Niceness::Unauthenticated);
-                runtime.block_on(std::future::pending::<()>());
+                runtime.block_on(vela_system::stalls::heartbeat());
             })
             .map_err(fail)?;
         Ok(Some(verifier))

@@ -1,4 +1,4 @@
-//! A thread that detects stalled cores: stuck in code, or starved of their CPU. It only logs and counts stalls.
+//! A thread that detects stalls: of a core after a second, and of any other work after a minute. It only logs and counts them.
 
 use super::contract::CoreId;
 use super::post::Post;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use vela_system::stalls::{STALLS, Subject};
 
 /// How often the watchdog checks.
 const CHECK: Duration = Duration::from_millis(250);
@@ -36,13 +37,19 @@ pub(super) fn spawn<M: Send + 'static>(
     std::thread::Builder::new()
         .name("vela-watchdog".to_owned())
         .spawn(move || {
-            let mut heartbeat: Vec<(CoreId, Heartbeat)> = (0..post.cores())
-                .map(|core| (core, Heartbeat::new(post.turns(core))))
+            let mut heartbeat: Vec<_> = (0..post.cores())
+                .map(|core| {
+                    let activity =
+                        STALLS.watch(Subject::Thread(format!("vela-core-{core}").into()));
+                    (core, Heartbeat::new(post.turns(core)), activity)
+                })
                 .collect();
             while over.recv_timeout(CHECK) == Err(RecvTimeoutError::Timeout) {
-                for (core, heartbeat) in &mut heartbeat {
+                for (core, heartbeat, activity) in &mut heartbeat {
                     check(&post, *core, heartbeat);
+                    activity.set(heartbeat.reported.into());
                 }
+                STALLS.check(Instant::now());
             }
         })
 }

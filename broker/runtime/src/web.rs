@@ -11,7 +11,7 @@ use super::volume::disk_sample;
 use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -25,9 +25,9 @@ use vela_security::authentication::Authenticator;
 use vela_security::tls::Tls;
 use vela_security::unauthenticated::Unauthenticated;
 use vela_store::meta::{MetaError, MetaRequest, MetaResult};
+use vela_system::sockets::SocketBudget;
+use vela_system::stalls::STALLS;
 
-/// Bytes that the kernel buffers for each direction and end of a connection between the HTTP server and a core.
-const SOCKET_BUFFER: usize = 128 << 10;
 /// The kernel completes a connection over loopback within the call. The HTTP thread waits no longer than this.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -58,6 +58,7 @@ impl Web {
             post: Arc::clone(&self.post),
             dynamic: Arc::clone(&self.dynamic),
             shards: self.topology.routing.shards(),
+            sockets: self.sockets(),
             connections: Arc::clone(&self.connection_limits),
         }
     }
@@ -107,6 +108,7 @@ impl Broker for Web {
                 .then(|| disk_sample(Path::new(&self.dynamic.settings().data_dir), &shards))
                 .flatten(),
             bucket: self.bucket.as_ref().map(vela_s3::Report::status),
+            stalls: STALLS.current(),
             cores,
         }
     }
@@ -162,6 +164,10 @@ impl Broker for Web {
         self.dynamic.account.clone()
     }
 
+    fn sockets(&self) -> Arc<SocketBudget> {
+        Arc::clone(&self.intake.sockets)
+    }
+
     fn dialer(&self) -> Box<dyn Dialer> {
         Box::new(self.core_dialer())
     }
@@ -194,6 +200,7 @@ pub(super) struct CoreDialer {
     post: Arc<Post<Message>>,
     dynamic: Arc<Dynamic>,
     shards: u32,
+    sockets: Arc<SocketBudget>,
     /// Shared with the binary port. A connection that is made here counts under the address of its HTTP client.
     connections: Arc<ConnectionLimits>,
 }
@@ -238,7 +245,7 @@ impl CoreDialer {
         };
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let ticket = self.connections.admit(peer.ip(), limits).map_err(reached)?;
-        let (near, far) = loopback_pair()?;
+        let (near, far) = loopback_pair(&self.sockets)?;
         if u64::try_from(far.as_raw_fd()).is_ok_and(|number| number >= limits.descriptors) {
             let text =
                 "the remaining descriptors are kept for the log; raise the limit of open files";
@@ -262,11 +269,10 @@ impl CoreDialer {
 }
 
 /// Both ends of a new TCP connection. A Unix socket would not do: cores discard peeked bytes in a way that only TCP has.
-fn loopback_pair() -> io::Result<(TcpStream, TcpStream)> {
+fn loopback_pair(budget: &SocketBudget) -> io::Result<(TcpStream, TcpStream)> {
     let socket = || {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-        socket.set_recv_buffer_size(SOCKET_BUFFER)?;
-        socket.set_send_buffer_size(SOCKET_BUFFER)?;
+        budget.prepare(socket.as_fd());
         io::Result::Ok(socket)
     };
     let (listener, near) = (socket()?, socket()?);

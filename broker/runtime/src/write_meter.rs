@@ -1,5 +1,6 @@
-//! Measures the writes of one shard's log.
+//! Measures the writes of one shard's log, and passes its requests on to the watchdog.
 
+use super::shard_stalls::{Request, ShardStalls};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -7,30 +8,21 @@ use vela_driver::{Meter, Writes};
 use vela_http::WriteSample;
 use vela_log::block::Block;
 use vela_log::shard::WORTH_A_WRITE;
+use vela_log::sorted::Work;
+use vela_log::wal::WalEvent;
 
-#[derive(Default)]
 pub(super) struct WriteMeter {
     /// The blocks in flight, each with the time of its submission and its bytes. The shard bounds their number.
     in_flight: VecDeque<(u64, Instant, usize)>,
     pub(super) sample: WriteSample,
     recent: Cell<Writes>,
+    stalls: ShardStalls,
 }
 
 impl WriteMeter {
     /// The writes that have ended since the last call.
     pub(super) fn take_recent(&self) -> Writes {
         self.recent.take()
-    }
-}
-
-impl Meter for WriteMeter {
-    fn submitted(&mut self, block: &Block) {
-        let now = Instant::now();
-        self.in_flight
-            .push_back((block.seq(), now, block.bytes().len()));
-        self.sample.waiting_since.get_or_insert(now);
-        self.sample.records.record(block.header().records.into());
-        self.sample.bytes.record(block.bytes().len() as u64);
     }
 
     fn committed(&mut self, upto: u64) {
@@ -46,5 +38,46 @@ impl Meter for WriteMeter {
             recent.slowest_us = recent.slowest_us.max(Some(us));
         }
         self.sample.waiting_since = (!self.in_flight.is_empty()).then_some(now);
+    }
+}
+
+impl Meter for WriteMeter {
+    fn new(shard: u32) -> Self {
+        Self {
+            in_flight: VecDeque::new(),
+            sample: WriteSample::default(),
+            recent: Cell::default(),
+            stalls: ShardStalls::new(shard),
+        }
+    }
+
+    fn submitted(&mut self, block: &Block) {
+        let now = Instant::now();
+        self.in_flight
+            .push_back((block.seq(), now, block.bytes().len()));
+        self.sample.waiting_since.get_or_insert(now);
+        self.stalls.writing(self.in_flight.front().map(|it| it.0));
+        self.sample.records.record(block.header().records.into());
+        self.sample.bytes.record(block.bytes().len() as u64);
+    }
+
+    fn reading(&mut self, seq: u64) {
+        self.stalls.requested(Request::Block(seq));
+    }
+
+    fn checkpointing(&mut self) {
+        self.stalls.requested(Request::Checkpoint);
+    }
+
+    fn beginning(&mut self, work: &mut Work) {
+        self.stalls.began(work);
+    }
+
+    fn event(&mut self, event: &WalEvent) {
+        match event {
+            WalEvent::Committed { upto } => self.committed(*upto),
+            _ => self.stalls.answered(event),
+        }
+        self.stalls.writing(self.in_flight.front().map(|it| it.0));
     }
 }

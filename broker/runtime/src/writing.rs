@@ -7,9 +7,10 @@ use super::queues::STRETCH_US;
 use super::reactor::{Calls, SLOT};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags};
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, Write};
 use std::net::TcpStream;
-use vela_security::tls::{Scratch, TlsSession};
+use vela_security::tls::{MAX_WRITE, Scratch, TlsSession};
+use vela_system::sockets::{SocketShare, first_bytes};
 
 /// Bytes one connection may send before others get their turn.
 const SEND_BUDGET: usize = 1024 * 1024;
@@ -27,6 +28,34 @@ enum Sent {
     More,
     /// The socket failed.
     End,
+}
+
+/// A socket that takes no more than its share allows.
+struct Writer<'a> {
+    stream: &'a TcpStream,
+    share: &'a mut SocketShare,
+}
+
+impl Write for Writer<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        self.share.send(slices, |slices| {
+            Ok(rustix::net::sendmsg(
+                self.stream,
+                slices,
+                &mut SendAncillaryBuffer::default(),
+                flags,
+            )?)
+        })
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Copies all output into `slot`. Returns its length; 0 if it does not fit.
@@ -49,10 +78,16 @@ fn send<E: CoreEngine>(conn: &mut Conn, engine: &mut E, scratch: &mut Scratch, n
     let Some((id, output)) = conn.id.and_then(|id| Some((id, engine.output(id)?))) else {
         return Sent::End;
     };
-    let mut total = 0;
+    let (mut total, socket) = (
+        0,
+        &mut Writer {
+            stream: &conn.stream,
+            share: &mut conn.share,
+        },
+    );
     let outcome = match &mut conn.tls {
-        Some(tls) => send_tls(tls, &conn.stream, scratch, output, &mut total),
-        None => send_plain(&conn.stream, output, &mut total),
+        Some(tls) => send_tls(tls, socket, scratch, output, &mut total),
+        None => send_plain(socket, output, &mut total),
     };
     if total > 0 {
         engine.sent(id, now);
@@ -64,27 +99,26 @@ fn send<E: CoreEngine>(conn: &mut Conn, engine: &mut E, scratch: &mut Scratch, n
 }
 
 /// Sends in as few calls as the pieces of the output allow, and adds the bytes to `total`.
-fn send_plain(stream: &TcpStream, output: &mut impl Output, total: &mut usize) -> io::Result<Sent> {
+fn send_plain(
+    socket: &mut Writer<'_>,
+    output: &mut impl Output,
+    total: &mut usize,
+) -> io::Result<Sent> {
     while *total < SEND_BUDGET {
         let mut slices = [IoSlice::new(&[]); SLICES];
         let count = output.io_slices(&mut slices);
         if count == 0 {
             return Ok(Sent::All);
         }
-        match rustix::net::sendmsg(
-            stream,
-            slices.get(..count).unwrap_or_default(),
-            &mut SendAncillaryBuffer::default(),
-            SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
-        ) {
+        match socket.write_vectored(slices.get(..count).unwrap_or_default()) {
             Ok(n) if n > 0 => {
                 output.consume(n);
                 *total += n;
             }
             // No bytes sent and no error: treated like a full buffer.
             Ok(_) => return Ok(Sent::Blocked),
-            Err(Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(Sent::More)
@@ -93,18 +127,26 @@ fn send_plain(stream: &TcpStream, output: &mut impl Output, total: &mut usize) -
 /// Sends output through TLS. Output counts as sent once it is encrypted.
 fn send_tls(
     tls: &mut TlsSession,
-    stream: &TcpStream,
+    socket: &mut Writer<'_>,
     scratch: &mut Scratch,
     output: &mut impl Output,
     total: &mut usize,
 ) -> io::Result<Sent> {
-    *total += tls.flush(stream)?;
+    *total += tls.flush(&mut *socket)?;
     while !tls.wants_write() {
         let mut slices = [IoSlice::new(&[]); SLICES];
         let taken = match output.io_slices(&mut slices) {
             0 => return Ok(Sent::All),
             _ if *total >= SEND_BUDGET => return Ok(Sent::More),
-            count => tls.write(stream, scratch, slices.get(..count).unwrap_or_default())?,
+            count => {
+                // Records that the socket does not take would wait outside the pool of output.
+                let room = socket.share.send_room(output.queued().min(MAX_WRITE))?;
+                let slices = slices.get(..count).unwrap_or_default();
+                match room < output.queued().min(MAX_WRITE) {
+                    true => tls.write(&mut *socket, scratch, &first_bytes(slices, room))?,
+                    false => tls.write(&mut *socket, scratch, slices)?,
+                }
+            }
         };
         output.consume(taken);
         *total += taken;
@@ -140,7 +182,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 // Records may wait although the engine has nothing more.
                 _ if conn.tls.is_some() => self.flush(key, now),
                 0 => {}
-                1..=SLOT => {
+                // An unbatched send reports why there is no room.
+                bytes @ 1..=SLOT if conn.share.send_room(bytes).is_ok_and(|room| room == bytes) => {
                     conn.sending = true;
                     calls.send(key, conn.socket(), |slot| gather(output, slot));
                     if calls.is_full() {
@@ -165,6 +208,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 continue;
             };
             conn.sending = false;
+            conn.share.sent(done.bytes.len());
             if let Some(output) = conn.id.and_then(|id| self.engine.output(id)) {
                 output.consume(done.bytes.len());
             }

@@ -10,6 +10,8 @@ use super::capacity::{bytes_of, statistics_of_group};
 pub struct Usage {
     status: Option<File>,
     group: Option<File>,
+    /// A control group of version 1 counts sockets apart, if at all.
+    sockets: Option<File>,
 }
 
 impl Usage {
@@ -19,10 +21,13 @@ impl Usage {
         let status = status.inspect_err(|error| {
             tracing::warn!("cannot read /proc/self/status, so memory is only estimated: {error}");
         });
-        let group = statistics_of_group(limit).and_then(|path| File::open(path).ok());
+        let path = statistics_of_group(limit);
+        let open = |name| File::open(path.as_ref()?.with_file_name(name)).ok();
+        let group = open("memory.stat");
         Self {
+            sockets: open("memory.kmem.tcp.usage_in_bytes"),
             status: status.ok(),
-            group: group.filter(|file| read(file, sockets_in).is_some()),
+            group: group.filter(|file| read(file, kernel_memory).is_some()),
         }
     }
 
@@ -32,25 +37,59 @@ impl Usage {
         self.status.as_ref().and_then(anonymous).unwrap_or(0)
     }
 
-    /// Bytes in the buffers of sockets, where they count against the limit: in a control group of version 2.
-    pub fn sockets(&self) -> u64 {
-        self.group
-            .as_ref()
-            .and_then(|file| read(file, sockets_in))
-            .unwrap_or(0)
+    /// What the control group charges beside that. All 0 without a group.
+    pub fn kernel(&self) -> KernelMemory {
+        if let Some(file) = &self.sockets {
+            let sockets = read(file, |text| text.trim().parse().ok()).unwrap_or(0);
+            return KernelMemory {
+                sockets,
+                ..KernelMemory::default()
+            };
+        }
+        let group = self.group.as_ref();
+        group
+            .and_then(|file| read(file, kernel_memory))
+            .unwrap_or_default()
     }
 }
 
-fn read(file: &File, find: impl Fn(&str) -> Option<u64>) -> Option<u64> {
+/// Bytes that the kernel keeps for the process, and cannot free at once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KernelMemory {
+    /// The buffers of sockets.
+    pub sockets: u64,
+    /// Pages of files that are not written to the disk yet.
+    pub dirty: u64,
+    /// Rings, page tables, stacks and other objects.
+    pub objects: u64,
+}
+
+fn read<T>(file: &File, find: impl Fn(&str) -> Option<T>) -> Option<T> {
     let mut text = [0; 8192];
     let length = file.read_at(&mut text, 0).ok()?;
     find(&String::from_utf8_lossy(text.get(..length)?))
 }
 
-fn sockets_in(statistics: &str) -> Option<u64> {
-    statistics
-        .lines()
-        .find_map(|line| line.strip_prefix("sock ")?.parse().ok())
+fn kernel_memory(statistics: &str) -> Option<KernelMemory> {
+    let find = |name: &str| {
+        let value = |line: &str| {
+            line.strip_prefix(name)?
+                .strip_prefix(' ')?
+                .parse::<u64>()
+                .ok()
+        };
+        statistics.lines().find_map(value)
+    };
+    let sum = |names: &[&str]| names.iter().copied().filter_map(find).sum();
+    Some(KernelMemory {
+        sockets: find("sock")?,
+        dirty: sum(&["file_dirty", "file_writeback"]),
+        objects: match find("kernel") {
+            Some(all) => all.saturating_sub(sum(&["slab_reclaimable"])),
+            // Before Linux 5.18.
+            None => sum(&["slab_unreclaimable", "kernel_stack", "pagetables", "percpu"]),
+        },
+    })
 }
 
 #[cfg(test)]
@@ -66,11 +105,36 @@ mod tests {
     }
 
     #[test]
-    fn only_version_2_counts_sockets() {
+    fn only_version_2_counts_the_memory_of_the_kernel() {
+        let old = "kernel_stack 5
+sock_throttled 3
+sock 4096
+file_dirty 1
+file_writeback 2
+slab_reclaimable 10
+";
+        let expected = |objects| {
+            Some(KernelMemory {
+                sockets: 4096,
+                dirty: 3,
+                objects,
+            })
+        };
+        assert_eq!(kernel_memory(old), expected(5));
         assert_eq!(
-            sockets_in("anon 1\nsock 4096\nsock_throttled 3\n"),
-            Some(4096)
+            kernel_memory(&format!(
+                "{old}kernel 100
+"
+            )),
+            expected(90)
         );
-        assert_eq!(sockets_in("cache 1\nrss 2\n"), None);
+        assert_eq!(
+            kernel_memory(
+                "cache 1
+rss 2
+"
+            ),
+            None
+        );
     }
 }

@@ -9,7 +9,7 @@ macro_rules! network { ($($before:tt)*) => { settings! { $($before)*
     web_service_port: Option<u16> = Some(8080),
     "webServicePort" in 0..=65535 aka "web-port";
 
-    /// HTTP connections that are served at once. Further ones wait to be accepted.
+    /// HTTP connections that are served at once. Further clients wait or get 503; probes are still answered.
     max_http_server_connections: u64 = 2048,
     "maxHttpServerConnections" in 1..=1000000 as "connections";
 

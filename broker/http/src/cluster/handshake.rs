@@ -10,7 +10,7 @@
 
 use super::Cluster;
 use super::peers::Peers;
-use crate::server::{ConnectionPermit, PendingLogin, Spare};
+use crate::server::{ConnectionPermit, PendingLogin};
 use crate::{ApiState, response};
 use axum::body::Body;
 use axum::extract::Request;
@@ -197,10 +197,6 @@ pub(super) async fn accept(
         let text = "This path is for the brokers of the cluster";
         return admit(api, &peers, request, serve)
             .unwrap_or_else(|| refuse(StatusCode::FORBIDDEN, text));
-    }
-    if request.extensions().get::<Spare>().is_some() {
-        let text = "The broker has maxHttpServerConnections connections; try again";
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, text);
     }
     next.run(request).await
 }

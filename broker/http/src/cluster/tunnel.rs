@@ -5,13 +5,13 @@
 
 use super::handshake::Fault;
 use super::peers::{PeerStream, Peers};
+use crate::socket::BudgetedSocket;
 use crate::{ApiResult, ApiState, response};
 use axum::http::{Request, StatusCode};
 use axum::response::IntoResponse;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 use vela_control::host::CallError;
 use vela_engine::cluster::BrokerId;
@@ -49,10 +49,10 @@ pub(super) fn accept(api: &ApiState, request: Request<Incoming>) -> ApiResult {
 }
 
 /// Copies both ways until one side ends. The socket is reset and not shut down, like every one to a core.
-async fn pass(mut core: TcpStream, request: Request<Incoming>) -> Result<u64, Fault> {
+async fn pass(core: BudgetedSocket, request: Request<Incoming>) -> Result<u64, Fault> {
     let stream = TokioIo::new(hyper::upgrade::on(request).await?);
     let ((mut from_peer, mut to_peer), (mut from_core, mut to_core)) =
-        (tokio::io::split(stream), core.split());
+        (tokio::io::split(stream), tokio::io::split(core));
     Ok(tokio::select! {
         copied = tokio::io::copy(&mut from_peer, &mut to_core) => copied?,
         copied = tokio::io::copy(&mut from_core, &mut to_peer) => copied?,

@@ -15,6 +15,7 @@ mod rows;
 mod scalable;
 mod sentences;
 pub(crate) mod settings;
+mod stalls;
 mod survey;
 pub(crate) mod tally;
 mod transactions;
@@ -47,6 +48,7 @@ use vela_engine::admin::diagnosis::{
 use vela_engine::admin::{Answer, Request, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
+use vela_system::stalls::Stall;
 
 /// The call for a peer's [`Report`].
 pub(crate) const WHY: &str = "why";
@@ -194,6 +196,16 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
 
 /// Diagnoses this broker alone.
 pub(crate) async fn own_report(api: &ApiState, question: Question) -> Result<Report, ApiError> {
+    // The rest of a diagnosis could wait for a thread that is stalled.
+    let sample = question.tenant.is_none().then(|| api.broker.sample());
+    if let Some(sample) = sample.filter(|it| it.stalls.iter().any(Stall::is_of_thread)) {
+        let json = cluster::join(stalls::findings(&sample), Vec::new(), FINDINGS);
+        return Ok(Report {
+            matches: true,
+            complete: true,
+            json,
+        });
+    }
     let permit =
         tokio::time::timeout(api.cores.timeout, api.diagnostics.running.take(api.owner())).await;
     let _permit = permit.map_err(|_| busy())?;
@@ -296,6 +308,7 @@ impl Diagnosis {
             None => Vec::new(),
         };
         mistakes.extend(sample.and_then(|_| account::finding(&api.account)));
+        mistakes.extend(sample.into_iter().flat_map(stalls::findings));
         if sample.is_some() && api.is_leader() {
             mistakes.extend(replication::of_leader(api));
         }

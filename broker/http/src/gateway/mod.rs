@@ -21,6 +21,7 @@ use crate::authentication::Expiry;
 use crate::cluster::peers::Peers;
 use crate::response::{self, ApiError};
 use crate::routes::Routes;
+use crate::socket::BudgetedSocket;
 use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
@@ -39,6 +40,7 @@ use vela_engine::admin::web_login;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;
 use vela_proto::ServerError;
+use vela_system::sockets::SocketBudget;
 
 pub(crate) use self::own_producer::OwnProducer;
 pub(crate) use self::rest::NAME_LOCK;
@@ -66,6 +68,7 @@ pub trait Dialer: Send + Sync {
 /// What all sockets and requests share.
 pub(crate) struct Gateway {
     dialer: Box<dyn Dialer>,
+    socket_budget: Arc<SocketBudget>,
     peers: Option<Arc<Peers>>,
     /// Messages on their way to a topic. They have a pool of their own, so that stalled consumers hold up no producer.
     inbound: Pool,
@@ -90,6 +93,7 @@ impl Gateway {
         let connections = broker.configuration().settings.max_http_server_connections;
         Self {
             dialer: broker.dialer(),
+            socket_budget: broker.sockets(),
             inbound: Pool::new(broker.limiter(), broker.account()),
             outbound: Pool::new(broker.limiter(), broker.account()),
             incomplete: Pool::new(broker.limiter(), broker.account()),
@@ -101,8 +105,9 @@ impl Gateway {
     }
 
     /// A connection to a core of this broker, which takes it for one from `peer`.
-    pub(crate) fn dial(&self, peer: SocketAddr) -> io::Result<tokio::net::TcpStream> {
-        tokio::net::TcpStream::from_std(self.dialer.dial(peer)?)
+    pub(crate) fn dial(&self, peer: SocketAddr) -> io::Result<BudgetedSocket> {
+        let stream = tokio::net::TcpStream::from_std(self.dialer.dial(peer)?)?;
+        Ok(BudgetedSocket::new(stream, &self.socket_budget))
     }
 
     /// Connects to a core on behalf of `caller`. `kind` names the client in statistics.
@@ -152,7 +157,7 @@ impl Drop for Link {
 }
 
 /// The output to a core, which is never shut down. A FIN before the reset would leave the port in TIME_WAIT.
-struct ResetOnDrop(WriteHalf<tokio::net::TcpStream>);
+struct ResetOnDrop(WriteHalf<BudgetedSocket>);
 
 impl AsyncWrite for ResetOnDrop {
     fn poll_write(

@@ -17,6 +17,8 @@ pub struct TurnSample {
     pub bytes: Histogram,
     /// The CPU time of the longest turn, in microseconds.
     pub longest_cpu_micros: u64,
+    /// The most frames, internal messages, entries and KiB that one turn has handled.
+    pub largest_work: u64,
 }
 
 /// The blocks of one shard since the start.
@@ -135,7 +137,13 @@ fn write_longest_turns(out: &mut String, turns: &[(String, &TurnSample)]) -> fmt
     turns.iter().try_for_each(|(labels, sample)| {
         let seconds = sample.longest_cpu_micros as f64 / 1e6;
         writeln!(out, "{name}{{{labels}}} {seconds}")
-    })
+    })?;
+    let name = "vela_core_largest_turn_work";
+    let help =
+        "The most frames, internal messages, entries and KiB that one turn of the core has handled";
+    writeln!(out, "# HELP {name} {help}\n# TYPE {name} gauge")?;
+    (turns.iter())
+        .try_for_each(|(labels, it)| writeln!(out, "{name}{{{labels}}} {}", it.largest_work))
 }
 
 impl<T> HistogramFamily<T> {

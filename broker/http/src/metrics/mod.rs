@@ -96,6 +96,11 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
         if let Some(since) = api.broker.startup().backup_off_since {
             bucket::record_backup_off(since, api.settings().backup_interval_seconds);
         }
+        describe_gauge!(
+            "vela_stalled_operations",
+            "Kinds of reads, writes, jobs and threads that have made no progress for a minute"
+        );
+        gauge!("vela_stalled_operations").set(sample.stalls.len() as f64);
         account::record(&api.account);
         api.diagnostics.tally.record();
         storage::record(sample);
@@ -157,7 +162,7 @@ const GAUGES: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_output_pool_limit_bytes",
-        help: "Bytes that such deliveries may take, by core",
+        help: "The core's part of the bytes that such deliveries may take; it may borrow from other cores",
         value: |core| core.engine.output.1,
     },
     Metric {

@@ -27,8 +27,8 @@ pub struct RangeRead {
 }
 
 impl RangeRead {
-    /// The topic and its first entry.
-    pub(crate) fn from(&self) -> (TopicId, Position) {
+    /// The topic, and the first entry that is wanted.
+    pub fn from(&self) -> (TopicId, Position) {
         (self.entries.topic, self.entries.start())
     }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
@@ -136,6 +137,50 @@ pub trait Disk {
 
     /// The error for damage in a file.
     fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError;
+}
+
+/// A disk that counts the reads and writes that are begun.
+pub(super) struct Counting<'a, D>(pub(super) &'a D, pub(super) &'a AtomicU64);
+
+impl<D> Counting<'_, D> {
+    fn step(&self) -> &D {
+        self.1.fetch_add(1, Ordering::Relaxed);
+        self.0
+    }
+}
+
+impl<D: Disk> Disk for Counting<'_, D> {
+    fn shard(&self) -> u32 {
+        self.0.shard()
+    }
+
+    async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
+        self.step().read(file, offset, len).await
+    }
+
+    async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
+        self.step().read_all(ranges).await
+    }
+
+    async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
+        self.step().append(file, offset, data).await
+    }
+
+    async fn finish(&self, file: FileId) -> Result<(), WalError> {
+        self.step().finish(file).await
+    }
+
+    async fn room_for_sort(&self) -> u64 {
+        self.step().room_for_sort().await
+    }
+
+    fn is_hurried(&self) -> bool {
+        self.0.is_hurried()
+    }
+
+    fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError {
+        self.0.damage(file, offset, what)
+    }
 }
 
 /// The output of a future over a [`Disk`] whose calls block, so that it is never pending.

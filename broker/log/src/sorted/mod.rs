@@ -31,6 +31,7 @@ pub(crate) mod tests;
 mod writer;
 
 pub use self::cache::{COLD_READS_MAX, ColdCache};
+use self::disk::Counting;
 pub use self::disk::{Disk, FileId, complete};
 pub use self::entries::Entries;
 pub(crate) use self::entry_cache::EntryCache;
@@ -93,6 +94,8 @@ pub struct JobLimits {
     pub rate: Arc<AtomicU64>,
     /// The job frees room, so it may use the headroom of the disk.
     pub frees_room: bool,
+    /// Counts the calls that the job has begun on its disk, so that a stall can be detected.
+    pub steps: Arc<AtomicU64>,
 }
 
 /// What a job has made.
@@ -196,10 +199,19 @@ impl Work {
                 load: load.clone(),
                 result: load.run(disk).await,
             },
-            Self::Job(Job::Catalog(job), _) => Done::Merged(job.run(disk, output).await),
-            Self::Job(Job::Sort(job), _) => Done::Sorted(job.run(disk, output, segments).await),
-            Self::Job(Job::Merge(job), _) => Done::Merged(job.run(disk, output).await),
-            Self::Job(Job::Count(job), _) => Done::Merged(job.run(disk).await),
+            Self::Job(Job::Catalog(job), limits) => {
+                Done::Merged(job.run(&Counting(disk, &limits.steps), output).await)
+            }
+            Self::Job(Job::Sort(job), limits) => Done::Sorted(
+                job.run(&Counting(disk, &limits.steps), output, segments)
+                    .await,
+            ),
+            Self::Job(Job::Merge(job), limits) => {
+                Done::Merged(job.run(&Counting(disk, &limits.steps), output).await)
+            }
+            Self::Job(Job::Count(job), limits) => {
+                Done::Merged(job.run(&Counting(disk, &limits.steps)).await)
+            }
         }
     }
 

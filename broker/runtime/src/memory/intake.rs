@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use vela_base::invariant::invariant;
 use vela_codec::Sizes;
-use vela_limiter::MemoryLimiter;
+use vela_limiter::{Account, MemoryLimiter};
+use vela_system::sockets::SocketBudget;
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Intake {
     pub(crate) limiter: Arc<MemoryLimiter>,
+    pub(crate) sockets: Arc<SocketBudget>,
     /// Sizes of the receive buffer.
     pub(crate) sizes: Sizes,
     /// Whether heavy connections stop before the others.
@@ -36,12 +38,14 @@ pub(crate) struct Intake {
 impl Intake {
     pub(crate) fn new(
         limiter: Arc<MemoryLimiter>,
+        account: Account,
         sizes: Sizes,
         fairness: bool,
         frame_timeout_ms: u64,
     ) -> Self {
         Self {
             limiter,
+            sockets: SocketBudget::new(account),
             sizes,
             fairness,
             frame_timeout_ms,
@@ -121,7 +125,7 @@ mod tests {
             initial: 64,
             max: 64,
         };
-        let intake = Intake::new(limiter, sizes, true, 1);
+        let intake = Intake::new(limiter, Account::default(), sizes, true, 1);
         intake.hold();
         intake.release();
         intake.release();

@@ -342,7 +342,13 @@ impl Server {
         let memory = Arc::new(BufferMemory::new(0));
         let limiter = Arc::new(MemoryLimiter::new(mode, limit, memory));
         let sizes = Sizes::default();
-        Arc::new(Intake::new(limiter, sizes, true, frame_timeout_ms))
+        Arc::new(Intake::new(
+            limiter,
+            Default::default(),
+            sizes,
+            true,
+            frame_timeout_ms,
+        ))
     }
 
     pub(super) fn with(cores: u16, tick_us: u64, intake: Arc<Intake>) -> Self {

@@ -87,6 +87,7 @@ fn caches_give_way_and_never_keep_auto_active() {
     let limiter = MemoryLimiter::new(Mode::Auto, 100, Arc::clone(&memory));
     let intake = Arc::new(Intake::new(
         Arc::new(limiter),
+        Default::default(),
         Sizes::default(),
         true,
         30_000,

@@ -65,9 +65,9 @@ const NAMES: [&str; 7] = ["client", "cost", "keys", "meter", "murmur", "name", "
 
 /// The layers of `http`. A module names only those of its own layer and of earlier ones, and the state in the crate's root.
 const HTTP_LAYERS: [&str; 9] = [
-    "clock given header_case job_status params publish_time pulsar_paths response sample urls write_timeout",
+    "clock given header_case job_status params publish_time pulsar_paths response sample socket urls write_timeout",
     "cluster path_encoding pool target",
-    "answer body health message_headers reports server topic_list",
+    "answer body health message_headers reports server spare topic_list",
     "admission audit authentication authorization cross_site intents",
     "routes cluster::call_back cluster::handshake cluster::peers cluster::tunnel",
     "clusters compaction configuration gateway partitioned permissions policies publish_rates scheduled schemas \

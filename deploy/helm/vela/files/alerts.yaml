@@ -49,6 +49,14 @@ groups:
           summary: "Core {{ $labels.core }} of {{ $labels.instance }} stands still"
           description: The clients of this core are not served. The log says what its thread does.
 
+      - alert: VelaOperationStalled
+        expr: vela_stalled_operations > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "A read, write, job or thread of {{ $labels.instance }} has made no progress for a minute"
+          description: Run `vela why`. Check the disk or the bucket, and restart the broker if they work.
+
       - alert: VelaShardFailed
         expr: vela_shard_failed == 1
         for: 30s

@@ -12,7 +12,7 @@ fn a_job_reads_no_faster_than_its_rate() {
     put(&mut wal, &[vec![1; 100]]);
     let limits = JobLimits {
         rate: Arc::new(AtomicU64::new(20 * PAGE as u64)),
-        frees_room: false,
+        ..JobLimits::default()
     };
     let (worker, began) = (Worker::new(PlainIo), Instant::now());
     let files = worker.online(Arc::clone(&wal.shared), limits);

@@ -1,0 +1,103 @@
+//! Shows the watchdog which reads, writes and jobs of one shard are under way.
+
+use std::sync::Arc;
+use vela_log::TopicId;
+use vela_log::sorted::{Done, Job, Work};
+use vela_log::wal::{Space, WalEvent};
+use vela_system::stalls::{Activity, STALLS, Subject};
+
+/// What a request to the log and its answer have in common.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Request {
+    Block(u64),
+    Sorted(TopicId),
+    Unsorted(TopicId),
+    Load,
+    Checkpoint,
+    Sort,
+    Merge,
+}
+
+pub(super) struct ShardStalls {
+    shard: u32,
+    /// The unanswered requests, oldest first. The shard bounds their number.
+    requests: Vec<(Request, Activity)>,
+    writing: Activity,
+    /// The log has reported why it does not write, such as a full disk.
+    is_excused: bool,
+}
+
+impl ShardStalls {
+    pub(super) fn new(shard: u32) -> Self {
+        Self {
+            shard,
+            requests: Vec::new(),
+            writing: STALLS.watch_counter(Subject::Shard(shard, "A write"), Arc::default()),
+            is_excused: false,
+        }
+    }
+
+    /// Notes the oldest block that is not committed.
+    pub(super) fn writing(&self, oldest: Option<u64>) {
+        let oldest = oldest.filter(|_| !self.is_excused);
+        self.writing.set(oldest.map_or(0, |seq| seq + 1));
+    }
+
+    fn subject(&self, request: Request) -> Subject {
+        let work = match request {
+            Request::Block(_) | Request::Sorted(_) | Request::Unsorted(_) | Request::Load => {
+                "A read"
+            }
+            Request::Checkpoint => "A checkpoint",
+            Request::Sort => "A sort",
+            Request::Merge => "A merge",
+        };
+        Subject::Shard(self.shard, work)
+    }
+
+    pub(super) fn requested(&mut self, request: Request) {
+        self.requests
+            .push((request, STALLS.watch(self.subject(request))));
+    }
+
+    pub(super) fn began(&mut self, work: &mut Work) {
+        match work {
+            Work::Read(query) => self.requested(Request::Sorted(query.topic)),
+            Work::Ranges(read) => self.requested(Request::Unsorted(read.from().0)),
+            Work::Load(_) => self.requested(Request::Load),
+            Work::Job(job, limits) => {
+                let request = match job {
+                    Job::Sort(_) => Request::Sort,
+                    Job::Merge(_) | Job::Count(_) | Job::Catalog(_) => Request::Merge,
+                };
+                // The count stays 0 while the job waits for those of other shards.
+                limits.steps = Arc::default();
+                let activity =
+                    STALLS.watch_counter(self.subject(request), Arc::clone(&limits.steps));
+                self.requests.push((request, activity));
+            }
+        }
+    }
+
+    pub(super) fn answered(&mut self, event: &WalEvent) {
+        let request = match event {
+            WalEvent::Read { seq, .. } => Request::Block(*seq),
+            WalEvent::Checkpoint { .. } => Request::Checkpoint,
+            WalEvent::Done(done) => match **done {
+                Done::Read { topic, .. } => Request::Sorted(topic),
+                Done::Ranges { from, .. } => Request::Unsorted(from.0),
+                Done::Loaded { .. } => Request::Load,
+                Done::Sorted(_) => Request::Sort,
+                Done::Merged(_) => Request::Merge,
+            },
+            WalEvent::Failed { .. } | WalEvent::Space(Space::Full) => {
+                return self.is_excused = true;
+            }
+            WalEvent::Space(_) => return self.is_excused = false,
+            WalEvent::Committed { .. } | WalEvent::Offload(_) | WalEvent::CheckpointDue => return,
+        };
+        if let Some(at) = self.requests.iter().position(|it| it.0 == request) {
+            self.requests.remove(at);
+        }
+    }
+}
