@@ -9,6 +9,7 @@ from typing import Self
 from harness.polling import eventually
 
 GROUPS = Path("/sys/fs/cgroup")
+PREFIX = "vela-compare-"
 _NUMBERS = itertools.count()
 
 
@@ -19,6 +20,15 @@ def own_group(memberships: str) -> tuple[Path, str, str] | None:
     if "memory" in paths:
         return GROUPS / "memory" / paths["memory"], "memory.limit_in_bytes", "memory.swappiness"
     return (GROUPS / paths[""], "memory.max", "memory.swap.max") if "" in paths else None
+
+
+def charged_bytes(group: Path) -> int:
+    """What a group is charged and cannot free at once: private memory, sockets, dirty pages, and in version 2 objects such as rings."""
+    stat = {name: int(value) for name, value in map(str.split, (group / "memory.stat").read_text().splitlines())}
+    if "sock" not in stat:
+        return stat["rss"] + stat["dirty"] + stat["writeback"] + int((group / "memory.kmem.tcp.usage_in_bytes").read_text())
+    objects = stat["kernel"] - stat["slab_reclaimable"] if "kernel" in stat else stat["slab_unreclaimable"] + stat["kernel_stack"]
+    return stat["anon"] + stat["sock"] + stat["file_dirty"] + stat["file_writeback"] + objects
 
 
 class ControlGroup:
@@ -34,7 +44,7 @@ class ControlGroup:
         if not own or not (own[0] / "cgroup.procs").exists():
             return None
         parent, limit, swap = own
-        folder = parent / f"vela-compare-{os.getpid()}-{next(_NUMBERS)}"
+        folder = parent / f"{PREFIX}{os.getpid()}-{next(_NUMBERS)}"
         try:
             folder.mkdir()
         except OSError:
@@ -43,6 +53,9 @@ class ControlGroup:
             (folder / limit).write_text(str(limit_bytes))
             if (folder / swap).exists():
                 (folder / swap).write_text("0")
+            # Version 1 counts sockets only if they have a limit of their own.
+            if (sockets := folder / "memory.kmem.tcp.limit_in_bytes").exists():
+                sockets.write_text(str(1 << 40))
         except OSError:
             folder.rmdir()
             return None

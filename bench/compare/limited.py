@@ -13,7 +13,7 @@ from harness.broker import BrokerProcess
 
 from . import options
 from .case import MIB, Case, Parser
-from .control_group import ControlGroup
+from .control_group import PREFIX, ControlGroup, charged_bytes, own_group
 from .processes import Unable, proc_figure, require
 from .servers import BROKER_CPU, PATIENCE, new_folder, on_cpus, running
 
@@ -24,25 +24,30 @@ WATCH_SECONDS = 0.02
 
 
 class MemoryWatch(threading.Thread):
-    """Samples the private memory of a process until it ends."""
+    """Samples the memory of a process until it ends: all that its group is charged, if it has one of ours, or else its private memory."""
 
     def __init__(self, child: subprocess.Popen[bytes], kill_above_mib: float) -> None:
         super().__init__(daemon=True)
         self.child, self.peak_mib, self._kill_above_mib = child, 0.0, kill_above_mib
         self.start()
 
+    def _sample_mib(self) -> float:
+        private = proc_figure(self.child.pid, "status", "RssAnon") / 1024
+        group = own_group(Path(f"/proc/{self.child.pid}/cgroup").read_text())
+        return charged_bytes(group[0]) / MIB if group and group[0].name.startswith(PREFIX) else private
+
     def run(self) -> None:
         # Each of these errors means that the process has ended.
-        with suppress(Unable, FileNotFoundError, ProcessLookupError):
+        with suppress(Unable, OSError):
             while self.child.returncode is None:
-                self.peak_mib = max(self.peak_mib, proc_figure(self.child.pid, "status", "RssAnon") / 1024)
+                self.peak_mib = max(self.peak_mib, self._sample_mib())
                 if self.peak_mib > self._kill_above_mib:
                     self.child.kill()
                 time.sleep(WATCH_SECONDS)
 
 
 class LimitedBroker(BrokerProcess):
-    """`peak_mib` is the highest sample of its private memory since its last start. `enforcement` says what limits it."""
+    """`peak_mib` is the highest sample of its memory since its last start. `enforcement` says what limits it."""
 
     def __init__(self, vela: Path, folder: Path, flags: Sequence[str], limit_mib: int, group: ControlGroup | None) -> None:
         super().__init__(vela, folder / "data", folder / "log", arguments=[*SETTINGS, *flags])
@@ -126,7 +131,7 @@ class LimitedCase(Case):
     def limit_rows(self, broker: LimitedBroker, phase: str) -> None:
         """The peak of memory and the longest turn since the broker's last start."""
         seconds = broker.metric(LONGEST_TURN)
-        self.row(f"{phase}: peak of private memory", broker.enforcement, f"{broker.peak_mib:.0f} MiB", broker.running)
+        self.row(f"{phase}: peak of memory", broker.enforcement, f"{broker.peak_mib:.0f} MiB", broker.running)
         self.row(f"{phase}: longest turn", f"at most {TURN_MS_MAX} ms of CPU",
                  "this build does not tell" if seconds is None else f"{seconds * 1000:.1f} ms",
                  None if seconds is None else seconds * 1000 <= TURN_MS_MAX)

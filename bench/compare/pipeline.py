@@ -73,9 +73,9 @@ class Pipeline:
 
     def __init__(self, broker: Broker, token: str | None = None, patience: float = 120, client_version: str = "compare") -> None:
         self.patience = patience
-        self._socket = socket.create_connection((broker.host, broker.port), patience)
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket.setblocking(False)
+        self.socket = socket.create_connection((broker.host, broker.port), patience)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket.setblocking(False)
         self._poll = select.poll()
         self._output, self._input = bytearray(), b""
         self._frames: list[bytes] = []
@@ -93,7 +93,7 @@ class Pipeline:
         self.close()
 
     def close(self) -> None:
-        self._socket.close()
+        self.socket.close()
 
     def queue(self, data: bytes) -> None:
         """It is sent while the next answers are awaited."""
@@ -102,14 +102,14 @@ class Pipeline:
     def read(self) -> bytes:
         """The next bytes, for a caller that finds its frames by itself."""
         while True:
-            self._poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._output else 0))
+            self._poll.register(self.socket, select.POLLIN | (select.POLLOUT if self._output else 0))
             ready = self._poll.poll(self.patience * 1000)
             if not ready:
                 raise TimeoutError(f"no answer for {self.patience:g} s")
             if ready[0][1] & select.POLLOUT:
-                del self._output[: self._socket.send(self._output)]
+                del self._output[: self.socket.send(self._output)]
             if ready[0][1] != select.POLLOUT:
-                if not (data := self._socket.recv(1 << 18)):
+                if not (data := self.socket.recv(1 << 18)):
                     raise ConnectionError("the broker has closed the connection")
                 return data
 

@@ -19,7 +19,7 @@ DRAWS = [draw(seed) for seed in range(500)]
 APPLICATIONS = [each for it in DRAWS for each in it.applications]
 
 
-def sample(refusals=0, cache=0, deliveries=0, topics=0, turn=0.001, full=0, use=None):
+def sample(refusals=0, cache=0, deliveries=0, topics=0, turn=0.001, work=100, full=0, use=None):
     return Sample(f"""# HELP vela_memory_used_bytes Memory
 vela_memory_refusals_total{{kind="topics"}} {refusals}
 vela_memory_refusals_total{{kind="web"}} 0
@@ -28,6 +28,7 @@ vela_memory_used_bytes{{kind="deliveries"}} {deliveries * MIB}
 vela_memory_used_bytes{{kind="topics"}} {topics * MIB}
 vela_core_longest_turn_cpu_seconds{{core="0"}} 0.015
 vela_core_longest_turn_cpu_seconds{{core="1"}} {turn}
+vela_core_largest_turn_work{{core="0"}} {work}
 vela_shard_disk_full{{shard="0"}} {full}
 """, "now", use or Use())
 
@@ -94,8 +95,9 @@ def test_the_disk_fails_beyond_a_bound_and_if_it_was_ever_full():
 
 def test_the_rules_of_time_follow_the_scale():
     assert [rules.quiet(9, 1.1, [], scale).holds for scale in (1, 2)] == [False, True]
-    assert [rules.turns([sample(turn=0.021), sample()], scale).holds for scale in (1, 2)] == [False, True]
-    assert rules.turns([sample(turn=0.015)], 1).holds
+    assert [rules.turns([sample(turn=0.21), sample()], scale).holds for scale in (1, 2)] == [False, True]
+    assert rules.turns([sample(turn=0.05)], 1).holds
+    assert not rules.turns([sample(work=rules.TURN_WORK + 1), sample()], 25).holds
 
 
 def test_a_quiet_tenant_that_is_refused_fails_at_any_scale():

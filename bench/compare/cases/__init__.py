@@ -15,6 +15,7 @@ CASES = {
     "raw": "what a message, an idle connection and a start cost",
     "tls": "the CPU time of a message with TLS and without",
     "builds": "the CPU time of a message in several builds of the broker",
+    "long-link": "the throughput of one connection with a long round trip",
     "deep-backlog": "memory, start, disk reads and writes with 100 million messages kept",
     "retention": "disk use with retention; publish latency beside policies",
     "scrape": "a scrape of 100,000 topics, and publish latency beside it",

@@ -2,16 +2,17 @@
 
 A seed makes three or four of these large at once: connections, bytes, messages, backlogs, topics, subscriptions, history. It takes half
 of these features: many tenants, partitions, fan-out, readers, idle readers, catching up, slow uplinks, slow downlinks, publish rates,
-dispatch rates, quotas, delays, TLS, two cores, two brokers, early sorting. Rates and slow links end after two to five seconds.
+dispatch rates, quotas, delays, TLS, two cores, two brokers, early sorting. These rates and speeds end after two to five seconds.
+Half of the seeds add hundreds of readers on links from 100 kbit/s, which stay slow for the whole run, beside frozen ones.
 After the load come kill -9, a start or a take-over, some more use, and `vela check`, all under the same limit. The rules:
 
-  memory    no process is killed at the limit.
+  memory    no process is killed, or exceeds the limit together with its sockets and dirty pages.
   disk      the volume is never full, and topics and files come down to what their policies keep.
   quiet     a tenant with a topic in each shard has each receipt and delivery within 1 s.
   progress  each send gets a receipt; each consumer that reads stays connected and gets all that is due; the check finds no damage.
   refusals  nothing is refused while caches, copies of scheduled messages and loaded idle topics take over an eighth of the limit.
             A client that is refused for memory eight times gives up, and is owed nothing.
-  turns     no turn of a core takes over 20 ms of CPU.
+  turns     no turn of a core handles over 20,000 frames, internal messages, entries and KiB, or takes over 200 ms of CPU.
 
 As root, each process has a control group and a single broker a small volume. The output says if not.
 A seed repeats the installation, not the order of events.
@@ -69,7 +70,7 @@ def read_options(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--show", action="store_true", help="print the installations, and run nothing")
     parser.add_argument("--logs", type=Path, help="keep each seed's logs and a timeline of its memory below this directory")
     parser.add_argument("--time-scale", type=options.positive, default=1,
-                        help="multiplies the 1 s and the 20 ms, for a busy machine or a build with little optimisation")
+                        help="multiplies the 1 s and the 200 ms, for a busy machine or a build with little optimisation")
     parser.add_argument("--patience", type=options.seconds, default=30, help="seconds without progress after which a wait fails")
     parser.add_argument("--no-control-group", action="store_true", help="use --memory-limit and watch the process")
     if "--show" in arguments:

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import itertools
+import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
@@ -16,8 +17,8 @@ from rawpulsar.frames import base_command, entry_bytes, frame
 
 from ..pipeline import selecting
 from ..processes import Unable, require
-from .draw import WEEK, Application
-from .link import CHUNK, Arrivals, Link, Pace, acknowledgment, permits
+from .draw import SLOW_SPEEDS, WEEK, Application
+from .link import CHUNK, Arrivals, Link, Pace, acknowledgment, dial, permits
 from .policies import lift_rate
 from .site import Site
 
@@ -179,7 +180,9 @@ class Clients:
             try:
                 async with self._handshakes:
                     host, port, tls = self._site.address(broker, self.application.tls and next(self._dialed) < MOST_TLS)
-                    _, link = await asyncio.get_running_loop().create_connection(Link, host, port, ssl=tls)
+                    _, link = await asyncio.get_running_loop().create_connection(
+                        Link, sock=await dial(host, port, bool(self.application.slow_readers)), ssl=tls,
+                        server_hostname=host if tls else None)
                     self._links.append(link)
                     await link.until(functools.partial(getattr, link, "is_connected"))
                 return link
@@ -236,19 +239,27 @@ class Clients:
                 link.write(b"".join(permits(number, it.permits) for number in consumers))
                 link.transport.pause_reading()
 
+        async def crawl(number: int) -> None:
+            if link := await self._attach(broker, topics, [f"slow{number}"], False):
+                self._consumers[link] = {}
+                link.read_at(Pace(SLOW_SPEEDS[number % len(SLOW_SPEEDS)], math.inf))
+                link.write(b"".join(permits(wire.varint(each), it.permits) for each in range(len(topics))))
+
         names = [f"s{self._first_subscription + number}" for number in range(it.subscriptions + it.absent)]
         if it.absent and (away := await self._attach(broker, topics, names[it.subscriptions :], True)):
             away.close()
         await together([*(attend(name, True, True) for name in names[: it.subscriptions]),
-                        *(attend(f"reader{number}", False, number < it.readers) for number in range(it.readers + it.idle_readers))])
+                        *(attend(f"reader{number}", False, number < it.readers) for number in range(it.readers + it.idle_readers)),
+                        *map(crawl, range(it.slow_readers))])
 
     async def _consume(self, work: asyncio.Future[None]) -> None:
         it = self.application
         if it.catches_up:
             await self._has_backlog.wait()
         for link, consumers in self._consumers.items():
-            link.read_at(Pace(it.downlink, it.slow_seconds))
-            link.write(b"".join(permits(number, it.permits) for number in consumers))
+            if consumers:
+                link.read_at(Pace(it.downlink, it.slow_seconds))
+                link.write(b"".join(permits(number, it.permits) for number in consumers))
         await self._lift("subscriptionDispatchRate", it.dispatch_rate, work)
 
     def _receive(self, link: Link, consumers: dict[bytes, Consumer], arrivals: Arrivals) -> None:

@@ -16,6 +16,8 @@ LIMITS = {128: 1, 512: 2}
 MOST_DELIVERIES, MOST_DELIVERED_BYTES, MOST_CONSUMERS = 150_000, 400 * MIB, 8000
 #: What one may publish to a cluster, where the bucket takes its CPU time from the same machine.
 MOST_CLUSTER_BYTES = 80 * MIB
+#: The speeds of slow readers in bytes a second: 100 kbit/s to 1.6 Mbit/s.
+SLOW_SPEEDS = (12_500, 25_000, 50_000, 100_000, 200_000)
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,8 @@ class Application:
     #: Subscriptions whose consumers are away, and readers that give permits and never read their socket.
     absent: int = 0
     idle_readers: int = 0
+    #: Readers whose links stay slow for the whole run. They have to stay connected, but need not get everything.
+    slow_readers: int = 0
     #: Its subscriptions' consumers select only the last message of each producer, and "drop" or "keep" the others.
     selector: str = ""
     permits: int = 1000
@@ -207,6 +211,12 @@ def with_selector(random: Random, it: Application) -> Application:
     return replace(it, selector="drop" if it.holding_quota or it.retention_mib else random.choice(["drop", "keep"]))
 
 
+def slow_links(random: Random) -> Application:
+    size = between(random, 20 * KIB, 3 * MIB)
+    return Application("links", "devices", size=size, messages=8 * MIB // size, subscriptions=0, absent=1,
+                       slow_readers=between(random, 100, 400), idle_readers=between(random, 10, 100))
+
+
 def draw(seed: int) -> Installation:
     random = Random(seed)
     limit, factor = random.choice(list(LIMITS.items()))
@@ -224,4 +234,7 @@ def draw(seed: int) -> Installation:
     if random.random() < 0.5:
         features.append("selectors")
         applications = [with_selector(random, each) for each in applications]
+    if random.random() < 0.5:
+        features.append("slow links")
+        applications.append(slow_links(random))
     return Installation(seed, limit, frozenset(features), brokers, cores, shards, 2 if "sorting" in features else 30, tuple(applications))

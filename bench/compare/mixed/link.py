@@ -70,6 +70,22 @@ class Pace:
         return max(0, min(size / self._speed, self._end - time.monotonic())) if self._speed else 0
 
 
+async def dial(host: str, port: int, is_slow: bool) -> socket.socket:
+    """Loopback would buffer tens of megabytes, and so hide a slow reader. A slow link also makes its progress in small steps."""
+    link = socket.socket()
+    try:
+        link.setblocking(False)
+        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8192 if is_slow else CHUNK)
+        if is_slow:
+            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1460)
+        await asyncio.get_running_loop().sock_connect(link, (host, port))
+    except BaseException:
+        link.close()
+        raise
+    return link
+
+
 class Link(asyncio.Protocol):
     """`ending` says why it has ended. A wait then raises ConnectionError. `consumers` counts the accepted SUBSCRIBEs."""
 
@@ -84,8 +100,6 @@ class Link(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        # Loopback would buffer tens of megabytes, and so hide a slow reader.
-        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK)
         self.write(CONNECT)
 
     def connection_lost(self, error: Exception | None) -> None:

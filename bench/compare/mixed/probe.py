@@ -1,6 +1,7 @@
 """The quiet tenant. It is a process of its own, so that the delays of the load's event loop are not counted."""
 
 import asyncio
+import itertools
 import os
 import subprocess
 import sys
@@ -19,12 +20,12 @@ PAUSE_SECONDS = 0.05
 class Probe(threading.Thread):
     """`longest` is the longest time from a send to its receipt and delivery, also of one that still waits."""
 
-    def __init__(self, broker: Broker, topics: list[str]) -> None:
+    def __init__(self, broker: Broker, topics: list[str], size: int) -> None:
         super().__init__(daemon=True)
         self.rounds, self.longest, self.error = 0, 0.0, ""
         #: "served", or what was awaited for another 0.2 s.
         self.states: list[str] = []
-        self._child = spawn([sys.executable, "-m", __name__, broker.url, *topics], stdout=subprocess.PIPE, text=True,
+        self._child = spawn([sys.executable, "-m", __name__, broker.url, str(size), *topics], stdout=subprocess.PIPE, text=True,
                             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)})
         self.start()
 
@@ -66,14 +67,17 @@ def take(link: Pipeline, count: int, began: float, what: str) -> list[bytes]:
             report(what, time.monotonic() - began)
 
 
-def main(url: str, *topics: str) -> None:
+def main(url: str, size: str, *topics: str) -> None:
     sender, receiver = Pipeline(Broker(url, "")), Pipeline(Broker(url, ""))
-    receiver.ask([subscribe(topic, number) for number, topic in enumerate(topics)])
+    # A message that an earlier probe has left would be taken for the delivery of a later one.
+    receiver.ask([subscribe(topic, number, subscription=str(os.getpid()), initialPosition="Latest") for number, topic in enumerate(topics)])
     sender.ask([producer(topic, number) for number, topic in enumerate(topics)])
     receiver.queue(b"".join(flow(1 << 20, number) for number in range(len(topics))))
-    sends = b"".join(send(b"quiet", number) for number in range(len(topics)))
+    # One topic after the other gets the message of that size.
+    rounds = [b"".join(send(bytes(int(size) if number == large else 8), number) for number in range(len(topics)))
+              for large in range(len(topics))]
     sender.patience = receiver.patience = 0.2
-    while True:
+    for sends in itertools.cycle(rounds):
         began = time.monotonic()
         sender.queue(sends)
         take(sender, len(topics), began, "receipts")

@@ -12,7 +12,8 @@ from ..servers import ENTRY_OVERHEAD
 from .draw import KIB, Application, Installation
 
 QUIET_SECONDS = 1.0
-TURN_SECONDS = 0.020
+#: About 20 ms on a quiet machine. The CPU time finds work that the broker does not count, and is too long for noise to reach.
+TURN_WORK, TURN_SECONDS = 20_000, 0.2
 SEGMENT_MIB, LEDGER_MIB = 16, 2
 #: A broker that refuses may still hold this part of its limit in dispensable memory: its buffers alone have a floor of 8 MiB.
 DISPENSABLE_PART = 1 / 8
@@ -77,6 +78,10 @@ class Sample:
     @property
     def longest_turn(self) -> float:
         return max(self.series[LONGEST_TURN].values())
+
+    @property
+    def largest_turn(self) -> float:
+        return max(self.series["vela_core_largest_turn_work"].values())
 
     @property
     def dispensable(self) -> dict[str, float]:
@@ -161,5 +166,7 @@ def refusals(histories: Sequence[Sequence[Sample]], given_up: int, limit_mib: in
 def turns(samples: Sequence[Sample], scale: float) -> Verdict:
     if not samples:
         return NOT_REACHED
-    worst, most = max(samples, key=lambda each: each.longest_turn), TURN_SECONDS * scale
-    return Verdict(worst.longest_turn <= most, f"{worst.longest_turn * 1000:.1f} ms of {most * 1000:g}, seen at {worst.moment}")
+    largest, longest = max(samples, key=lambda each: each.largest_turn), max(samples, key=lambda each: each.longest_turn)
+    return Verdict(largest.largest_turn <= TURN_WORK and longest.longest_turn <= TURN_SECONDS * scale,
+                   f"{largest.largest_turn:.0f} of {TURN_WORK} units at {largest.moment}; "
+                   f"{longest.longest_turn * 1000:.1f} ms at {longest.moment}")

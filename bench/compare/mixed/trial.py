@@ -70,12 +70,25 @@ class Trial:
         self._stage = "the admin calls"
         await self._start_probes()
         await asyncio.to_thread(furnish, self._site.brokers[0], self._installation)
+        for links in (each for each in self._clients if each.application.slow_readers):
+            await self._slow_links(links)
         self._stage = "the load"
+        others = [each for each in self._clients if not each.application.slow_readers]
         for is_late in (False, True):
-            await together(each.run() for each in self._clients if each.application.is_late == is_late)
+            await together(each.run() for each in others if each.application.is_late == is_late)
         self._stage = "the trimming"
         await self._await_policies()
         await self._quiet_round()
+
+    async def _slow_links(self, links: Clients) -> None:
+        """They start first, and keep reading. While they are the only load, the quiet tenant also gets messages of their size."""
+        self._stage = "the slow links"
+        await links.run()
+        self._stop_probes()
+        await self._start_probes(links.application.size)
+        await self._quiet_round()
+        self._stop_probes()
+        await self._start_probes()
 
     async def _recovery(self) -> None:
         deadline = time.monotonic() + self._args.patience
@@ -149,7 +162,7 @@ class Trial:
     def _use(self) -> Use:
         used = [(each.topics_in_use, each.application) for each in self._clients]
         return Use(sum(count for count, _ in used),
-                   sum(count * (it.subscriptions + it.absent + it.readers + it.idle_readers) for count, it in used),
+                   sum(count * (it.subscriptions + it.absent + it.readers + it.idle_readers + it.slow_readers) for count, it in used),
                    sum(it.published_bytes * it.subscriptions for _, it in used if it.delay_seconds),
                    sum(each.selectors for each in self._clients))
 
@@ -160,8 +173,8 @@ class Trial:
     def _moment(self) -> str:
         return f"{time.monotonic() - self._began:.1f} s, {self._activity()}"
 
-    async def _start_probes(self) -> None:
-        self._running_probes = [Probe(broker, self._site.quiet_topics(broker)) for broker in self._site.brokers]
+    async def _start_probes(self, size: int = 8) -> None:
+        self._running_probes = [Probe(broker, self._site.quiet_topics(broker), size) for broker in self._site.brokers]
         self._probes += self._running_probes
         await self._quiet_round()
 
