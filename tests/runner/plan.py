@@ -86,6 +86,8 @@ FULL = [
          given(pytest(f"{NOT_BASIC} --skip-long {CRASH}", 3), VELA_CRASH_ROUNDS=4), Kind.TIMED, "crash"),
     Step("cluster", "three brokers with MinIO, etcd and PostgreSQL: admin calls, a take-over, a fence, a migration",
          pytest(f"--skip-long {CLUSTER}"), Kind.TIMED, "cluster"),
+    Step("guest", "sorting, cold reads and overload on Debian 12's kernel in QEMU, in a control group of version 2",
+         pytest("--skip-long tests/kernels"), Kind.TIMED, "guest"),
     Step("bucket", "backup, restore and offload, with MinIO", pytest(f"--skip-long {BUCKET}", 3), needs="bucket"),
     Step("geo", "replication between regions of single brokers and clusters", pytest(f"--skip-long {GEO}", 2), Kind.TIMED, "geo"),
     Step("loom", "lock-free code under every interleaving", given(LOOM, VELA_LOOM_SHORT=1), after=("setup", "compile-loom")),
@@ -262,6 +264,10 @@ LONG = {
         Step("limiter-modes", "floods against slow storage and rates, with the memory limiter enabled, disabled and in mode auto",
              f"VELA_BIN={QUICK_BUILD} tests/isolation/run scripts/overload overload overload-default disabled auto",
              Kind.TIMED, "compare", ("setup", "quick-build"), "memory"),
+    ],
+    "kernels": [
+        Step("guests", "`guest` on Linux 5.10, 6.1 and 6.12, with other disks and limits and 1,000 connections; a volume that hangs",
+             pytest("-raP -m long tests/kernels"), Kind.TIMED, "guests"),
     ],
     "three-brokers": [
         Step("python-cluster", "a part of `conformance` against a cluster",
