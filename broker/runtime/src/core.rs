@@ -512,6 +512,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     fn advance_stage(&mut self, now: Now) {
         match self.stage {
             Stage::Running if self.post.is_stopping() => {
+                self.memory.intake.sockets.stop();
                 self.engine.shutdown();
                 self.stage = Stage::Finishing(now.ms);
                 self.more = true;

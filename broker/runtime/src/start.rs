@@ -93,7 +93,6 @@ pub fn serve(
             return Err(error);
         }
     };
-    let sockets = Arc::clone(&broker.intake.sockets);
     let replication = replication::start(broker, clusters_changed);
     ready.store(true, Ordering::Release);
     vela_security::authentication::warn_if_open(&dynamic.settings(), &addresses);
@@ -104,7 +103,6 @@ pub fn serve(
     tracing::info!("stopping");
     ready.store(false, Ordering::Release);
     drop(listeners);
-    sockets.stop();
     let clean = replication.stop() & member.iter().all(Member::leave) & threads.stop();
     drop(web);
     bucket.into_iter().for_each(Service::stop);
