@@ -361,11 +361,12 @@ def test_a_broker_whose_connections_are_all_taken_serves_a_new_peer(three):
     with ExitStack() as stack:
         for _ in range(2 * CONNECTIONS):
             connection = stack.enter_context(closing(http.client.HTTPConnection(full.host, full.web_port, timeout=LIMIT_SECONDS)))
-            connection.request("GET", "/status.html")
+            connection.request("GET", "/admin/v2/brokers/ready")
             answer = connection.getresponse()
             if answer.status == 503:
                 break
         assert "maxHttpServerConnections" in json.load(answer)["reason"]
+        assert full.http("/status.html?probe=liveness") == "OK"
         new.start()
         eventually(lambda: WebPort(new).call("GET", f"/admin/v2/brokers/standalone/{full.name}/ownedNamespaces")[0] == 200)
     three.settle()
