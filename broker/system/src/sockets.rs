@@ -73,8 +73,14 @@ pub struct SocketBudget {
 impl SocketBudget {
     /// A budget within the limit of `account`.
     pub fn new(account: Account) -> Arc<Self> {
-        let receive_min =
-            (account.limit() / MINIMUM_PART).clamp(MINIMUM_LOW, MINIMUM_HIGH) as usize;
+        let can_unlock = kernel::can_unlock();
+        // An older kernel offers its default window in each handshake, and the buffer has to hold that.
+        let lowest = if can_unlock {
+            MINIMUM_LOW
+        } else {
+            MINIMUM_HIGH
+        };
+        let receive_min = (account.limit() / MINIMUM_PART).clamp(lowest, MINIMUM_HIGH) as usize;
         Arc::new(Self {
             account,
             sockets: Mutex::default(),
@@ -87,7 +93,7 @@ impl SocketBudget {
             receive_max: kernel::largest_receive_buffer().max(receive_min),
             settable_max: kernel::largest_settable_buffer(),
             is_stopping: AtomicBool::new(false),
-            can_unlock: kernel::can_unlock(),
+            can_unlock,
         })
     }
 
@@ -101,12 +107,9 @@ impl SocketBudget {
     fn narrow(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         // A peer whose segments are larger than the window sends only when a timer of 200 ms expires.
         kernel::limit_segments(socket, self.receive_min / 4)?;
+        kernel::set_receive_buffer(socket, self.receive_min)?;
         // A handshake with a locked size would rule out window scaling.
-        if self.can_unlock {
-            kernel::set_receive_buffer(socket, self.receive_min)?;
-            kernel::unlock_both(socket)?;
-        }
-        Ok(())
+        kernel::unlock_both(socket)
     }
 
     /// Adds a connected socket. All its reads and writes must be reported to the returned value.

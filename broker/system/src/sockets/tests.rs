@@ -69,12 +69,7 @@ fn peers_that_flood_and_do_not_read_stay_within_the_budget() {
         connection.flood();
         connection.fill();
     }
-    // An old kernel offers 64 KiB in the handshake.
-    let each = if budget.can_unlock {
-        24 << 10
-    } else {
-        96 << 10
-    };
+    let each = 3 * budget.receive_min;
     assert!(in_kernel(&all) <= 2 * budget.pool() + all.len() * each);
     drop(all);
     assert_eq!((budget.receiving.get(), budget.sending.get()), (0, 0));
@@ -121,7 +116,7 @@ fn a_buffer_shrinks_only_as_its_window_is_used_up() {
         .receive_window;
     assert!(before >= 256 << 10 && size(connection) >= window.unwrap_or(64 << 10));
     let deadline = Instant::now() + Duration::from_secs(60);
-    while size(connection) > 32 << 10 {
+    while size(connection) > 4 * budget.receive_min {
         assert!(Instant::now() < deadline);
         connection.transfer();
     }
