@@ -1,7 +1,7 @@
 """Measures the throughput of one producer and of one consumer over a link with a long round trip, for several builds by turns.
 
 The link is a TUN device in a network namespace of its own, whose packets a process delays. So TCP's real windows apply.
-The sockets' limits are those of Linux 6.1. It needs root. Ratios are to the first build.
+net.ipv4.tcp_rmem is that of Linux 6.1, but net.core.rmem_max is the machine's. It needs root. Ratios are to the first build.
 """
 
 import argparse

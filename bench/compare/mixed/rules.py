@@ -12,7 +12,7 @@ from ..servers import ENTRY_OVERHEAD
 from .draw import KIB, Application, Installation
 
 QUIET_SECONDS = 1.0
-#: About 20 ms on a quiet machine. The CPU time finds work that the broker does not count, and is too long for noise to reach.
+#: The CPU time finds work that the broker does not count, and is too long for noise to reach.
 TURN_WORK, TURN_SECONDS = 20_000, 0.2
 SEGMENT_MIB, LEDGER_MIB = 16, 2
 #: A broker that refuses may still hold this part of its limit in dispensable memory: its buffers alone have a floor of 8 MiB.
