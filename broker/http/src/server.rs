@@ -38,7 +38,8 @@ const CONNECTION_BYTES: u64 = 32 << 10;
 const TLS_BYTES: u64 = 48 << 10;
 /// Connections that are accepted while the account is full, each for one request. Further ones wait to be accepted.
 const SCARCE_CONNECTIONS: usize = 96;
-/// Those of them that have not authenticated. A further one closes an older one, so they cannot keep a client waiting.
+/// Those of them that have not authenticated or, without authentication, sent a request. A further one closes an older one, so they
+/// cannot keep a client waiting.
 const SCARCE_UNAUTHENTICATED: usize = 64;
 /// Seconds after which such a connection, or one beyond its role's share, is closed, if no other can be accepted.
 const OVER_SHARE_SECONDS: u64 = 5;
@@ -199,9 +200,13 @@ pub(super) async fn serve(
         };
         let pending = (tls.is_some() || limits.authentication)
             .then(|| register(limits.unauthenticated(scarce.is_some())));
-        let silent = spare.as_ref().map(|it| register(limits.silent(it)));
+        let silent = match (&spare, &scarce, &pending) {
+            (Some(spare), ..) => Some(register(limits.silent(spare))),
+            (None, Some(_), None) => Some(register(&limits.scarce_unauthenticated)),
+            _ => None,
+        };
         let requested = Arc::new(Notify::new());
-        let must_authenticate = limits.authentication || spare.is_some();
+        let must_authenticate = limits.authentication || silent.is_some();
         let permit = ConnectionPermit::new(&limits, permit, tls.is_some());
         let connection = HttpConnection {
             is_scarce: scarce.is_some(),
@@ -215,7 +220,7 @@ pub(super) async fn serve(
             ended: ended.clone(),
         };
         let tls = tls.clone();
-        let is_spare = silent.is_some();
+        let may_give_way = silent.is_some();
         let first_request = async move {
             let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, requested.notified()).await;
             drop(silent);
@@ -231,7 +236,7 @@ pub(super) async fn serve(
                 () = connection.run(socket, tls) => {}
             }
         });
-        if is_spare {
+        if may_give_way {
             // Its request is read before a burst of further connections can close it.
             tokio::task::yield_now().await;
         }

@@ -132,16 +132,18 @@ fn a_probe_passes_clients_that_hold_all_connections() {
 
 #[test]
 fn silent_connections_give_way_while_memory_is_full() {
-    let http = http(|settings| settings.authentication_enabled = true);
-    http.fake.account.set_limit(128 << 20);
-    http.fake.account.set_other(100 << 20);
-    let silent = Vec::from_iter((0..SCARCE_CONNECTIONS).map(|_| http.connect()));
-    http.is_served();
-    for mut stream in &silent[..SCARCE_CONNECTIONS - SCARCE_UNAUTHENTICATED] {
-        stream
-            .set_read_timeout(Some(HANDSHAKE_TIMEOUT / 4))
-            .unwrap();
-        assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+    for authentication in [true, false] {
+        let http = http(|settings| settings.authentication_enabled = authentication);
+        http.fake.account.set_limit(128 << 20);
+        http.fake.account.set_other(100 << 20);
+        let silent = Vec::from_iter((0..SCARCE_CONNECTIONS).map(|_| http.connect()));
+        http.is_served();
+        for mut stream in &silent[..SCARCE_CONNECTIONS - SCARCE_UNAUTHENTICATED] {
+            stream
+                .set_read_timeout(Some(HANDSHAKE_TIMEOUT / 4))
+                .unwrap();
+            assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+        }
     }
 }
 
