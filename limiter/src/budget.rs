@@ -1,5 +1,4 @@
-//! Memory for frames that are still incomplete is admitted, not hoped for: first come, first served, within a
-//! limit. And the question of who holds more than a fair share.
+//! Admission of incomplete frames to a limited amount of memory, and the test for a connection that exceeds its fair share.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,6 +18,8 @@ pub enum Admission {
 struct Account {
     granted: u64,
     wanted: u64,
+    /// It holds or waits for only the first part of a frame.
+    is_partial: bool,
 }
 
 /// Waiting owners with their tenants. The tenants take turns, and the requests of one tenant keep their order.
@@ -55,9 +56,10 @@ impl<O: Copy + Ord> Queue<O> {
 
 /// A byte limit shared by owners (connections of one core), each of which reserves the whole frame it announced.
 ///
-/// * Requests are served in their order. A small one does not overtake a large one, so none starves.
+/// * The requests of a tenant are served in their order. A small one does not overtake a large one, so none starves.
 /// * An owner that has a reservation and needs more goes before those that have none: it ends sooner.
 /// * Tenants take turns, so a tenant with many slow connections delays another's request by only a few of its own.
+/// * First parts take about half of the limit at most, which leaves room for frames to be completed.
 /// * What is larger than the whole limit is served alone.
 /// * When everyone who holds memory waits for more, one of them gets it, and the same one until it releases: nobody
 ///   else could ever release any. So the sum passes the limit by no more than one owner's reservation.
@@ -67,6 +69,8 @@ impl<O: Copy + Ord> Queue<O> {
 pub struct Budget<O> {
     limit: u64,
     used: u64,
+    /// The part of `used` that is held by owners with only a first part.
+    partial: u64,
     accounts: BTreeMap<O, Account>,
     /// Owners with a reservation that wait for more.
     growing: Queue<O>,
@@ -83,6 +87,7 @@ impl<O: Copy + Ord> Budget<O> {
         Self {
             limit,
             used: 0,
+            partial: 0,
             accounts: BTreeMap::new(),
             growing: Queue(VecDeque::new()),
             fresh: Queue(VecDeque::new()),
@@ -102,6 +107,15 @@ impl<O: Copy + Ord> Budget<O> {
 
     /// [`grow`](Self::grow) for an owner that belongs to `tenant`.
     pub fn grow_for(&mut self, tenant: Owner, owner: O, more: u64) -> Admission {
+        self.request(tenant, owner, more, false)
+    }
+
+    /// Reserves the first part of a frame, whose owner will [grow](Self::grow_for) by the rest.
+    pub fn begin_for(&mut self, tenant: Owner, owner: O, bytes: u64) -> Admission {
+        self.request(tenant, owner, bytes, true)
+    }
+
+    fn request(&mut self, tenant: Owner, owner: O, more: u64, is_partial: bool) -> Admission {
         if more == 0 {
             return match self.accounts.get(&owner) {
                 Some(account) if account.wanted > 0 => Admission::Waits,
@@ -110,6 +124,9 @@ impl<O: Copy + Ord> Budget<O> {
         }
         let account = self.accounts.entry(owner).or_default();
         let waits = account.wanted > 0;
+        if account.granted == 0 {
+            account.is_partial = is_partial;
+        }
         account.wanted = account.wanted.saturating_add(more);
         if waits {
             return Admission::Waits;
@@ -134,6 +151,9 @@ impl<O: Copy + Ord> Budget<O> {
             return 0;
         };
         self.used = self.used.saturating_sub(account.granted);
+        if account.is_partial {
+            self.partial = self.partial.saturating_sub(account.granted);
+        }
         if self.favourite == Some(owner) {
             self.favourite = None;
         }
@@ -192,7 +212,9 @@ impl<O: Copy + Ord> Budget<O> {
     /// A growing owner goes first. If its tenant has more of them, a tenant with none may begin one frame before it.
     fn first_waiting(&self) -> Option<O> {
         let Some(&(grower, tenant)) = self.growing.0.front() else {
-            return self.fresh.0.front().map(|it| it.0);
+            let (first, _) = *self.fresh.0.front()?;
+            let is_partial = self.accounts.get(&first).is_some_and(|it| it.is_partial);
+            return (!is_partial || self.partial <= self.limit / 2).then_some(first);
         };
         let other = self.fresh.0.iter().find(|it| it.1 != tenant);
         let passing =
@@ -235,6 +257,11 @@ impl<O: Copy + Ord> Budget<O> {
         };
         // At the front, but for a favourite.
         queue.remove(owner);
+        if account.is_partial && account.granted == 0 {
+            self.partial = self.partial.saturating_add(account.wanted);
+        } else if std::mem::take(&mut account.is_partial) {
+            self.partial = self.partial.saturating_sub(account.granted);
+        }
         self.used = self.used.saturating_add(account.wanted);
         account.granted = account.granted.saturating_add(account.wanted);
         account.wanted = 0;

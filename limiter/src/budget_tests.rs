@@ -73,6 +73,18 @@ fn growing_goes_first_and_never_locks_up() {
 }
 
 #[test]
+fn first_parts_leave_room_to_complete_frames() {
+    let mut budget = Budget::new(100);
+    let begun = (0..20).filter(|it| budget.begin_for(Owner::BROKER, *it, 5) == Admission::Granted);
+    assert_eq!(begun.count(), 11);
+    for owner in 0..3 {
+        assert_eq!(budget.grow(owner, 10), Admission::Granted);
+    }
+    assert_eq!(granted(&mut budget), [11, 12, 13]);
+    assert_eq!((budget.used(), budget.partial), (100, 55));
+}
+
+#[test]
 fn a_new_limit_applies_to_who_waits() {
     let mut budget = Budget::new(10);
     assert_eq!(budget.admit(1, 10), Admission::Granted);
@@ -131,7 +143,10 @@ proptest! {
         for (kind, owner, bytes) in steps {
             match kind {
                 0 | 1 => {
-                    let admission = budget.admit(owner, bytes);
+                    let admission = match kind {
+                        0 => budget.admit(owner, bytes),
+                        _ => budget.begin_for(Owner::BROKER, owner, bytes),
+                    };
                     match wanted.iter_mut().find(|(other, _)| *other == owner) {
                         Some((_, more)) => {
                             *more += bytes;
@@ -177,7 +192,7 @@ proptest! {
             }
         }
         prop_assert!(held.is_empty() && wanted.is_empty());
-        prop_assert_eq!((budget.used(), budget.accounts.len()), (0, 0));
+        prop_assert_eq!((budget.used(), budget.partial, budget.accounts.len()), (0, 0, 0));
     }
 
     /// Without growth after the first reservation and without a lowered limit, at most one owner is past it.

@@ -308,7 +308,11 @@ impl Memory {
                 .map_or(Owner::BROKER, |id| engine.publishing_tenant(id));
             match self.pools.get_mut(usize::from(claim.pool)) {
                 Some(pool) => {
-                    claim.granted = pool.grow_for(tenant, key, more) == Admission::Granted
+                    let admission = match wanted < total {
+                        true => pool.begin_for(tenant, key, more),
+                        false => pool.grow_for(tenant, key, more),
+                    };
+                    claim.granted = admission == Admission::Granted;
                 }
                 None => broken!("a frame of {total} bytes has no pool"),
             }

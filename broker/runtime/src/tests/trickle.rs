@@ -69,16 +69,16 @@ fn a_trickling_frame_that_ends_is_noticed() {
 /// may continue.
 #[test]
 fn a_pool_that_all_wait_for_goes_on() {
-    // Frames of a megabyte have a pool of 1152 KiB, so eight first parts leave no room for a rest.
+    // Frames of a megabyte have a pool of 1152 KiB, so five first parts leave no room for a rest.
     let server = Server::with(1, 500, Server::intake(Mode::Auto, 6 << 20, 600_000));
     let body = vec![5; 1 << 20];
     let whole = encode(&[ECHO, 0], &body);
     let part = 130 * 1024;
-    let mut clients: Vec<Client> = (0..8).map(|_| server.connect()).collect();
+    let mut clients: Vec<Client> = (0..5).map(|_| server.connect()).collect();
     for client in &mut clients {
         client.0.write_all(&whole[..40 * 1024]).unwrap();
     }
-    eventually("all have begun", || server.retained() >= 8 * 40 * 1024);
+    eventually("all have begun", || server.retained() >= 5 * 40 * 1024);
     for client in &mut clients {
         client.0.write_all(&whole[40 * 1024..part]).unwrap();
     }
