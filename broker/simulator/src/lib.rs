@@ -253,6 +253,8 @@ pub struct World {
     pub struck: u64,
     /// No write ends while this is set.
     pub disk_paused: bool,
+    /// No read ends while this is set.
+    pub reads_paused: bool,
     /// Credentials that wait to be verified, and whether they keep waiting.
     pub authentications: Vec<vela_engine::authentication::AuthRequest>,
     pub verifier_paused: bool,
@@ -296,6 +298,7 @@ impl World {
             chances: 0,
             struck: 0,
             disk_paused: false,
+            reads_paused: false,
             authentications: Vec::new(),
             verifier_paused: false,
             random_moves: None,

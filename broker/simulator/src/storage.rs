@@ -193,7 +193,7 @@ impl World {
                 steps.extend(writes.into_iter().take(wal.pending_writes().len()));
             }
             let reads = state.reads.get() > 0 || wal.has_work(Lane::Read);
-            steps.extend(reads.then_some(Step::ReadBack(index)));
+            steps.extend((reads && !self.reads_paused).then_some(Step::ReadBack(index)));
             steps.extend(wal.has_work(Lane::Sort).then_some(Step::Sort(index)));
             steps.extend(wal.has_work(Lane::Merge).then_some(Step::Merge(index)));
             steps.extend(state.checkpoint.get().then_some(Step::Checkpoint(index)));

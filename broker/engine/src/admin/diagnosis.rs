@@ -318,6 +318,8 @@ pub enum Cause {
     FailoverDelay,
     /// The cursor is being moved.
     Seeking,
+    /// The next entry is being read from the disk or the bucket.
+    Reading,
     /// An entry is delivered again and again.
     Redelivered {
         /// The entry.

@@ -147,6 +147,15 @@ impl Subscription {
         (!backlog.deliverable).then(|| self.idle_wait(backlog, since, now))?
     }
 
+    /// For a topic that waits for a read: whether that is all that has kept entries from a consumer for a while.
+    pub(crate) fn read_wait(&self, backlog: Backlog, now: Now) -> Option<Wait> {
+        let deliveries = self.consumers.iter().map(|it| last_delivery_ms(it.1, now));
+        let since = deliveries.max()?;
+        let is_due = backlog.deliverable && self.dispatcher.is_ready(&self.consumers);
+        (is_due && since + STOPPED_MS <= now.wall_ms)
+            .then(|| Wait::since(Cause::Reading, since, now))
+    }
+
     /// Why a backlog has nothing to deliver.
     fn idle_wait(&self, backlog: Backlog, since: u64, now: Now) -> Option<Wait> {
         if backlog.unselected > 0 {

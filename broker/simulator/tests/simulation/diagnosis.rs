@@ -185,6 +185,24 @@ fn a_disk_that_stands_still_fills_the_smallest_buffer() {
 }
 
 #[test]
+fn a_consumer_whose_read_hangs_is_told_so() {
+    let (mut world, topic, mut client) = setup(|c| c.shard.cache_bytes = 0);
+    client.subscribe(&mut world, &topic, "s", false, 7);
+    for first in 0..20 {
+        client.send(&mut world, 1, first, "x");
+        world.run_until_idle();
+    }
+    world.reads_paused = true;
+    client.flow(&mut world, 7, 100);
+    assert_eq!(causes(&mut world), []);
+    world.advance(5000);
+    let wait = only(&mut world, &Cause::Reading);
+    assert_eq!(wait.severity, Severity::Stopped);
+    world.reads_paused = false;
+    assert_eq!(causes(&mut world), []);
+}
+
+#[test]
 fn only_the_connection_over_its_share_is_named() {
     let (mut world, topic, greedy) = setup(|_| {});
     let modest = Client::producing(&mut world, 0, &topic);

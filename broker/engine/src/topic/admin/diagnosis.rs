@@ -145,7 +145,7 @@ impl<'a> Diagnosis<'a> {
                 let sub = &topic.subs[*key];
                 match sub.replicates_to() {
                     Some(cluster) => self.replicator(topic, sub, cluster),
-                    None => self.subscription(topic, sub),
+                    None => self.subscription(topic, sub, commits),
                 }
             }
         }
@@ -463,7 +463,7 @@ impl<'a> Diagnosis<'a> {
     }
 
     /// A subscription and its consumers.
-    fn subscription(&mut self, topic: &Topic, sub: &Subscription) {
+    fn subscription(&mut self, topic: &Topic, sub: &Subscription, commits: &CommitLog) {
         let (filter, now) = (&self.query.filter, self.now);
         self.examined += sub.consumers.len();
         let backlog = sub.survey(&topic.state, topic.readable(), now);
@@ -472,6 +472,8 @@ impl<'a> Diagnosis<'a> {
             Cause::AwaitingAcks(_) => report::ack_wait(topic, sub, now).unwrap_or(wait),
             _ => wait,
         });
+        let is_reading = commits.readers.contains(&topic.key);
+        let common = common.or_else(|| sub.read_wait(backlog, now).filter(|_| is_reading));
         // Unless the filter names a subscription or a consumer, this is a finding about the topic.
         let open = report::topic_wait(topic, now).filter(|_| !backlog.deliverable);
         let is_topic_held = open.is_some();
