@@ -318,34 +318,37 @@ impl Keys {
     /// Records that an entry is delivered to a consumer. For a chunk, `unfinished` says whether more chunks follow.
     ///
     /// False if another consumer holds entries of the slot: the entry must not be delivered, and nothing changed.
+    #[inline(always)]
     pub(crate) fn admit(&mut self, member: Member, slot: Slot, unfinished: Option<bool>) -> bool {
-        if !self.ordered {
-            match unfinished {
-                Some(true) => self.chunking.insert(slot, member),
-                Some(false) => self.chunking.remove(&slot),
-                None => return true,
-            };
-            self.refresh(slot);
-            return true;
+        if self.ordered {
+            let pending = self.pending.entry(slot).or_insert(Pending {
+                holder: member,
+                count: 0,
+                unfinished: 0,
+                blocked: 0,
+                held_since: self.changes,
+            });
+            if pending.holder != member {
+                return false;
+            }
+            pending.count += 1;
         }
-        let pending = self.pending.entry(slot).or_insert(Pending {
-            holder: member,
-            count: 0,
-            unfinished: 0,
-            blocked: 0,
-            held_since: self.changes,
-        });
-        if pending.holder != member {
-            return false;
+        if let Some(unfinished) = unfinished {
+            self.note_chunk(member, slot, unfinished);
         }
-        pending.count += 1;
-        match unfinished {
-            Some(true) => pending.unfinished = pending.unfinished.saturating_add(1),
-            Some(false) => pending.unfinished = 0,
-            None => return true,
+        true
+    }
+
+    /// Keeps a slot with its consumer until the last chunk of a message is delivered.
+    #[cold]
+    fn note_chunk(&mut self, member: Member, slot: Slot, unfinished: bool) {
+        match (self.pending.get_mut(&slot), unfinished) {
+            (Some(pending), true) => pending.unfinished = pending.unfinished.saturating_add(1),
+            (Some(pending), false) => pending.unfinished = 0,
+            (None, true) => _ = self.chunking.insert(slot, member),
+            (None, false) => _ = self.chunking.remove(&slot),
         }
         self.refresh(slot);
-        true
     }
 
     /// A consumer no longer holds an entry: it is acknowledged, or given back and [waits](Keys::wait) next. True if a
