@@ -206,6 +206,9 @@ def test_the_runbook_for_an_upgrade_by_dump_and_restore_stops_no_broker(cluster)
         database.sql("alter role vela nologin", "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'vela'")
         database.run("pg_dump", *at, "-Fc", "-f", dump)
         database.sql("drop owned by vela", "alter role vela login")
+        refused = subprocess.run(cluster.command("restore"), capture_output=True, text=True, check=False)
+        assert refused.returncode, refused.stderr
+        assert database.sql("select count(*) from pg_tables where tablename like 'vela%'") == "0"
         for section in ["pre-data", "data", "post-data"]:
             load.await_progress(messages=100)
             database.run("pg_restore", *at, "--exit-on-error", f"--section={section}", dump)

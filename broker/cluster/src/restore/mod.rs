@@ -167,7 +167,6 @@ async fn claim<B: Bucket>(
 ) -> Result<u64, Error> {
     let last = generation::last(storage).await?;
     planned.check_lineage(storage, buckets, last).await?;
-    etcd.initialize().await.map_err(etcd_error)?;
     let occupant = Occupant::read(etcd, planned.point.cluster.id).await?;
     if !request.force {
         if !occupant.is_vacant() && !planned.is_unused(buckets).await? {
@@ -180,6 +179,8 @@ async fn claim<B: Bucket>(
     if !request.salvage {
         Box::pin(planned.check_detours(storage, buckets)).await?;
     }
+    // Brokers that wait for their tables to be copied back would stop on finding empty ones, so only an accepted restore creates them.
+    etcd.initialize().await.map_err(etcd_error)?;
     let generation = last.max(planned.newest.generation) + 1;
     if !generation::claim(storage, generation, request.nonce).await? {
         return overtaken();

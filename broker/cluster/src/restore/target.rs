@@ -10,7 +10,7 @@ use crate::import::transactions;
 use crate::join::etcd_error;
 use crate::points::{Counter, Key, Point};
 use crate::replica::record;
-use crate::store::{Check, CoordinationStore, Entry, Op};
+use crate::store::{Check, CoordinationStore, Entry, Op, StoreError};
 
 /// The key with the [`ClusterRecord`] while a restore is under way.
 const RESTORE: &str = "restore";
@@ -32,7 +32,10 @@ pub(super) struct Occupant {
 impl Occupant {
     /// `Refused` if etcd has another cluster than that with this id.
     pub(super) async fn read(etcd: &impl CoordinationStore, id: u64) -> Result<Self, Error> {
-        let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
+        let entries = match etcd.read("").await {
+            Err(StoreError::Uninitialized(_)) => Vec::new(),
+            read => read.map_err(etcd_error)?.0,
+        };
         let find = |key| entries.iter().find(|it| it.key == key);
         let cluster: Option<ClusterRecord> = find(CLUSTER).or(find(RESTORE)).and_then(record);
         if cluster.as_ref().is_some_and(|it| it.id != id) {
