@@ -210,7 +210,7 @@ pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
                     };
                     node.until_within(turn * STAND_IN_LEASES * node.config.lease_ms, is_due)
                         .await;
-                    take_over::attempt(&node, id, &name).await;
+                    take_over::run(&node, id, &name).await;
                     running.borrow_mut().remove(&id);
                     node.changed.notify();
                 });

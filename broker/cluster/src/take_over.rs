@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use futures_util::future::try_join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use vela_base::invariant;
 use vela_objects::{Bucket, Client, Error};
@@ -61,10 +62,28 @@ enum Failure {
     Conflict,
 }
 
-/// One attempt. After a failure it has waited.
-pub(crate) async fn attempt<H: Host>(node: &Node<H>, dead: BrokerId, name: &str) {
-    let began = node.now();
-    let mut outcome = take_over(node, dead).await;
+/// What was read of a journal, and the revision of the journal's record at which that began.
+type Progress = Option<(Reader, u64)>;
+
+/// Takes a broker over. After a failure it has waited.
+///
+/// A journal has up to thousands of objects, so a bucket that throttles fails some request of nearly every pass. The next attempt
+/// therefore goes on where the failed one has ended.
+pub(crate) async fn run<H: Host>(node: &Node<H>, dead: BrokerId, name: &str) {
+    let (began, mut progress) = (node.now(), None);
+    while let Err(Failure::Bucket(Error::Failed(_))) =
+        attempt(node, (dead, name), began, &mut progress).await
+    {}
+}
+
+/// Reports the outcome of one attempt, and waits after a failure.
+async fn attempt<H: Host>(
+    node: &Node<H>,
+    (dead, name): (BrokerId, &str),
+    began: u64,
+    progress: &mut Progress,
+) -> Result<usize, Failure> {
+    let mut outcome = take_over(node, dead, progress).await;
     // Whoever has finished first deletes the objects, which looks like a loss.
     let has_record = [Check::Exists(key(JOURNALS, dead))];
     if matches!(
@@ -74,37 +93,7 @@ pub(crate) async fn attempt<H: Host>(node: &Node<H>, dead: BrokerId, name: &str)
     {
         outcome = Err(Failure::Conflict);
     }
-    {
-        let mut status = node.status.borrow_mut();
-        let errors = &mut status.take_over_errors;
-        let before = errors.extract_if(.., |(of, _)| of == name).last();
-        match &outcome {
-            Ok(shards) => {
-                tracing::info!(
-                    broker = name,
-                    shards,
-                    ms = node.now() - began,
-                    "took over from a broker that has gone"
-                );
-                status.take_overs += 1;
-            }
-            Err(Failure::Conflict) => {}
-            Err(error) => {
-                let is_passing = matches!(error, Failure::Bucket(_) | Failure::Etcd(_));
-                if before.is_none_or(|(_, text)| !is_passing && text != error.to_string()) {
-                    tracing::error!(
-                        broker = name,
-                        "cannot take over from a broker, which is tried again: {error}"
-                    );
-                }
-                status
-                    .take_over_errors
-                    .push((name.to_owned(), error.to_string()));
-                // If it cannot reach the bucket, this write costs it the lease, and the next broker leads.
-                node.journal.probe(node.now());
-            }
-        }
-    }
+    report(node, name, began, &outcome);
     let is_stuck = matches!(
         outcome,
         Err(Failure::Gap(_) | Failure::MissingBlock(..) | Failure::Outdated(_))
@@ -123,6 +112,39 @@ pub(crate) async fn attempt<H: Host>(node: &Node<H>, dead: BrokerId, name: &str)
             .borrow_mut()
             .take_over_errors
             .retain(|(of, _)| of != name);
+    }
+    outcome
+}
+
+fn report<H: Host>(node: &Node<H>, name: &str, began: u64, outcome: &Result<usize, Failure>) {
+    let mut status = node.status.borrow_mut();
+    let errors = &mut status.take_over_errors;
+    let before = errors.extract_if(.., |(of, _)| of == name).last();
+    match outcome {
+        Ok(shards) => {
+            tracing::info!(
+                broker = name,
+                shards,
+                ms = node.now() - began,
+                "took over from a broker that has gone"
+            );
+            status.take_overs += 1;
+        }
+        Err(Failure::Conflict) => {}
+        Err(error) => {
+            let is_passing = matches!(error, Failure::Bucket(_) | Failure::Etcd(_));
+            if before.is_none_or(|(_, text)| !is_passing && text != error.to_string()) {
+                tracing::error!(
+                    broker = name,
+                    "cannot take over from a broker, which is tried again: {error}"
+                );
+            }
+            status
+                .take_over_errors
+                .push((name.to_owned(), error.to_string()));
+            // If it cannot reach the bucket, this write costs it the lease, and the next broker leads.
+            node.journal.probe(node.now());
+        }
     }
 }
 
@@ -252,29 +274,32 @@ async fn check<H: Host>(
 }
 
 /// Returns the number of shards that it has freed.
-async fn take_over<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<usize, Failure> {
+async fn take_over<H: Host>(
+    node: &Node<H>,
+    dead: BrokerId,
+    progress: &mut Progress,
+) -> Result<usize, Failure> {
     let (journal, revision) = mark(node, dead).await?;
-    let mut reader = Reader::new(dead, &journal, node.config.held_bytes);
+    progress.take_if(|(_, begun_at)| *begun_at != revision);
+    let begin = || {
+        (
+            Reader::new(dead, &journal, node.config.held_bytes),
+            revision,
+        )
+    };
+    let (reader, _) = progress.get_or_insert_with(begin);
     let other = node.bucket_of(&journal)?;
     let bucket = other.as_ref().unwrap_or(&node.bucket);
     reader.read(bucket).await?;
     if !reader.is_fenced() {
-        check(node, dead, &reader).await?;
+        check(node, dead, reader).await?;
         reader.fence_at_end(bucket).await?;
     }
-    let records = check(node, dead, &reader).await?;
-    let (end, mut found) = (reader.end(), reader.finish().shards);
+    let records = check(node, dead, reader).await?;
+    let (end, found) = (reader.end(), &reader.contents().shards);
     let unrecorded = found.keys().find(|it| !records.contains_key(it)).copied();
-    let own = records.into_iter().filter(|(_, it)| it.0.owner == dead);
-    let freed = own.map(|(shard, stored)| {
-        let found = found.remove(&shard);
-        let found = found.filter(|it| it.epoch == stored.0.manifest.epoch);
-        free(node, stored, found.unwrap_or_default())
-    });
-    let freed = try_join_all(freed).await?;
-    commit_records(&node.etcd, &freed)
-        .await?
-        .ok_or(Failure::Conflict)?;
+    let freed = free_all(node, dead, records, found).await?;
+    *progress = None;
     if let Some(shard) = unrecorded {
         return Err(Failure::Unrecorded(shard));
     }
@@ -294,7 +319,34 @@ async fn take_over<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<usize, Fai
             Err(error) => tracing::warn!(%error, "a journal stays until the next sweep"),
         }
     }
-    Ok(freed.len())
+    Ok(freed)
+}
+
+/// Frees the shards of a dead broker, and returns their number. If an upload fails, the shards that were ready by then are freed.
+async fn free_all<H: Host>(
+    node: &Node<H>,
+    dead: BrokerId,
+    records: Records,
+    found: &BTreeMap<u32, Found>,
+) -> Result<usize, Failure> {
+    let own = records.into_iter().filter(|(_, it)| it.0.owner == dead);
+    let mut uploads = FuturesUnordered::from_iter(own.map(|(shard, stored)| {
+        let found = found
+            .get(&shard)
+            .filter(|it| it.epoch == stored.0.manifest.epoch);
+        free(node, stored, found.cloned().unwrap_or_default())
+    }));
+    let (mut freed, mut outcome) = (Vec::new(), Ok(()));
+    while outcome.is_ok()
+        && let Some(upload) = uploads.next().await
+    {
+        outcome = upload.map(|record| freed.push(record));
+    }
+    drop(uploads);
+    commit_records(&node.etcd, &freed)
+        .await?
+        .ok_or(Failure::Conflict)?;
+    outcome.map(|()| freed.len())
 }
 
 /// Uploads the blocks of a shard that only the journal has, and returns the record that frees it.

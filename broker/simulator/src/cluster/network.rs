@@ -147,6 +147,8 @@ pub struct Cuts {
     /// What the machine's brokers have reported of the bucket.
     pub status: RefCell<Status>,
     pub bucket_until: Cell<u64>,
+    /// The bucket refuses so many of 100 requests at once, as with 503 SlowDown.
+    pub throttled_percent: Cell<u64>,
     pub database_until: Cell<u64>,
     /// In place of the database it reaches this one, a former primary that still commits.
     pub fork: RefCell<Option<Rc<Store>>>,
@@ -228,6 +230,11 @@ impl Link {
         effect: impl FnOnce(&Rc<Servers>) -> Result<T, Error> + 'static,
     ) -> Result<T, Error> {
         self.cuts.route.carry(self, bytes).await?;
+        let throttled = self.cuts.throttled_percent.get();
+        if throttled > 0 && self.servers.below(100) < throttled {
+            self.sleep(self.servers.latency_ms).await;
+            return Err(Error::Failed("503 Slow Down".into()));
+        }
         let cut_until = || (self.cuts.bucket_until.get()).max(self.servers.store.away_until.get());
         let answer = self.request(cut_until, effect).await;
         answer.unwrap_or_else(|| Err(Error::Failed("no answer".into())))

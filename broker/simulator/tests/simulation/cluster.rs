@@ -249,6 +249,7 @@ impl Run {
             ];
             times.into_iter().for_each(|it| it.set(0));
             machine.cuts.route.heal();
+            machine.cuts.throttled_percent.set(0);
         }
         for process in self.cluster.processes() {
             process.threads.iter().for_each(|it| it.pause(servers, 0));

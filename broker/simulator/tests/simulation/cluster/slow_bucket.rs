@@ -2,11 +2,13 @@
 
 use std::rc::Rc;
 
+use vela_cluster::format::journal_name;
 use vela_simulator::bucket::Route;
 use vela_simulator::cluster::{Cluster, Planted, Servers};
 use vela_simulator::rng::seeds;
 
 use super::clients::Topic;
+use super::journals::assert_all_delivered;
 use super::{MINUTE, Run, config};
 
 /// Now and then adds such trouble to another fault of a machine. Slowness lasts until its next one.
@@ -114,4 +116,53 @@ fn passing_404s_damage_nothing_in_reads_jobs_and_a_take_over() {
             cluster.pass(6000);
         }
     });
+}
+
+/// One in 120 requests fails at each of its attempts, so hardly any pass over the journal gets to its end.
+#[test]
+fn a_takeover_of_a_long_journal_ends_while_the_bucket_throttles() {
+    for seed in seeds(3) {
+        println!("VELA_SIM_SEED={seed}");
+        let mut config = config(seed, Planted::None);
+        (config.brokers, config.latency_ms) = (2, 3);
+        (config.node.shards, config.node.balances) = (4, true);
+        (config.node.beat_ms, config.shard.beat_ms) = (25, 25);
+        (config.node.round_ms, config.node.lease_ms) = (10 * MINUTE, 5000);
+        (config.node.held_bytes, config.node.segment_bytes) = (64 << 20, 4 << 20);
+        (config.shard.segment_bytes, config.shard.extents) = (4 << 20, 1 << 16);
+        config.settings.checkpoint_interval_bytes = 1 << 30;
+        config.settings.segment_cleaning_interval_ms = 600_000;
+        (config.points.interval_ms, config.points.retention_ms) = (60 * MINUTE, 600 * MINUTE);
+        let (cluster, is_calm) = (Cluster::new(seed, config), false);
+        let run = Run { cluster, is_calm };
+        let (cluster, servers) = (&run.cluster, &run.cluster.servers);
+        cluster.pass(10_000);
+        run.await_owners();
+        let topics = Vec::from_iter((0..16).map(|it| Topic::start(cluster, it, false)));
+        let dead = owner(cluster);
+        let objects = || {
+            let (first, objects) = (
+                servers.journal_record(dead).unwrap().first,
+                servers.store.objects.borrow(),
+            );
+            objects
+                .range(journal_name(dead, first)..journal_name(dead + 1, 0))
+                .count()
+        };
+        let is_long = cluster.pass_until(5 * MINUTE, || objects() > 1000);
+        assert!(is_long, "the journal has {} objects", objects());
+        for machine in &cluster.machines {
+            machine.cuts.throttled_percent.set(30);
+            machine.down_until.set(u64::MAX);
+        }
+        let began = servers.now();
+        cluster
+            .processes()
+            .find(|it| it.id.get() == dead)
+            .unwrap()
+            .kill();
+        assert!(cluster.pass_until(3 * MINUTE, || (0..4).all(|shard| cluster.serves(shard))));
+        println!("the takeover took {} ms", servers.now() - began);
+        assert_all_delivered(&run, &topics);
+    }
 }
