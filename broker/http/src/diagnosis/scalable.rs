@@ -95,7 +95,7 @@ pub(super) fn remedy(Finding { subject, wait }: &Finding, ordinary: &str) -> Opt
             delete(name)
         ),
         (Cause::AwaitingAcks(_), _) => {
-            "acknowledge it, or reconnect the consumers to have it delivered again".into()
+            "acknowledge it, or restart the consumers' clients: a closed stream consumer can keep a segment".into()
         }
         (Cause::Redelivered { .. }, _) => {
             "give the consumers a dead letter policy, or have them acknowledge the entry".into()
