@@ -102,7 +102,9 @@ def chunk_size(c: Context[Producer]) -> Any:
 
 
 def send_timeout_millis(c: Context[Producer]) -> Any:
-    return 0 if c.it.is_patient else c.one(3000, 30_000)
+    """After a timeout within a chunked message, Java drops the chunks that it has queued, and confirms the message with the others."""
+    is_unsafe = c.it.packing == "chunks" and c.it.language in ("java", "v5")
+    return 0 if c.it.is_patient else 30_000 if is_unsafe else c.one(3000, 30_000)
 
 
 def pending_messages(c: Context[Producer]) -> Any:

@@ -44,11 +44,12 @@ class Clients:
         self.is_ending = False
         ports = [broker.port for broker in site.regions[0].brokers]
         self.link = stack.enter_context(Link(ports, [])) if app.has("cut", "fail_over") else None
-        self._clients: dict[tuple[str, int], Handle] = {}
-        self._locks = defaultdict[tuple[str, int], asyncio.Lock](asyncio.Lock)
+        #: By language, region and the name of the only user, which is empty for a shared client.
+        self._clients: dict[tuple[str, int, str], Handle] = {}
+        self._locks = defaultdict[tuple[str, int, str], asyncio.Lock](asyncio.Lock)
 
-    async def _client(self, language: str, region: int) -> Handle:
-        key = (language, region)
+    async def _client(self, language: str, region: int, user: str = "") -> Handle:
+        key = (language, region, user)
         async with self._locks[key]:
             if key not in self._clients or self._clients[key].driver.end:
                 url = (self.link if self.link and region == 0 else self.site.regions[region]).url
@@ -62,10 +63,11 @@ class Clients:
         end = time.monotonic() + 2 * self.patience
         while True:
             try:
-                client = await self._client(language, region)
+                client = await self._client(language, region, who if kind == "stream" else "")
                 handle = await client.driver.create("open", client=client.number, kind=kind, schema=self.app.has("schema"), options=options)
             except (Failed, Killed) as error:
                 self.history.note(who, f"cannot open: {error!r}")
+                await self.close_client_of(who)
                 # The V5 API shows the text of a refusal without its code.
                 if FINAL.search(str(error)) or re.search("selector|schema", str(error)) or time.monotonic() > end:
                     raise Refused(f"{who} ({language}) is refused: {error}") from None
@@ -73,6 +75,12 @@ class Clients:
             else:
                 self.history.note(who, "is open")
                 return handle
+
+    async def close_client_of(self, who: str) -> None:
+        """A stream consumer has its own client, which is closed with it, as docs/compatibility.md advises."""
+        for key in [key for key in self._clients if key[2] == who]:
+            await self._clients[key].close()
+            self._clients.pop(key, None)
 
     @asynccontextmanager
     async def transaction(self, who: str, language: str, region: int = 0) -> AsyncIterator[Transaction]:
@@ -100,4 +108,4 @@ class Clients:
 
     def unclosed(self) -> set[str]:
         """The languages of the clients that are left."""
-        return {language for language, _ in self._clients}
+        return {language for language, *_ in self._clients}

@@ -50,6 +50,7 @@ class Worker:
     async def close(self) -> None:
         if self._handle:
             await self._handle.close()
+            await self.clients.close_client_of(self.name)
             self.history.note(self.name, "is closed")
         self._handle = None
 
@@ -87,8 +88,9 @@ class Worker:
             return await self._transact(handle, done)
         self.seen.finished.update(done.values())
         if self.it.success == "cumulative":
-            # An acknowledgment covers one partition, except in a stream.
-            self._last_cumulative = list(done)[-1:] if self.it.app.has("plain") or self.it.builder == "stream" else list(done)
+            # An acknowledgment covers one partition, except in a stream. For a stream's group see docs/scalable-topics.md.
+            covers_all = self.it.size == 1 if self.it.builder == "stream" else self.it.app.has("plain")
+            self._last_cumulative = list(done)[-1:] if covers_all else list(done)
             await self._settle(handle, "cumulative", self._last_cumulative)
         elif self.it.type != "Reader":
             await self._settle(handle, "ack", self.random.sample(list(done), len(done)))
@@ -158,7 +160,14 @@ class Team:
     async def _paused(self, connected: int) -> AsyncIterator[None]:
         """No worker has a message in its hands. So many stay connected, with what they have prefetched."""
         async with AsyncExitStack() as stack:
-            await asyncio.gather(*(stack.enter_async_context(worker.busy) for worker in self.workers))
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(5):
+                        await asyncio.gather(*(stack.enter_async_context(worker.busy) for worker in self.workers))
+                    break
+                # A stream consumer cannot open before the others have acknowledged what they got from its segments.
+                await stack.aclose()
+                await asyncio.sleep(2)
             for worker in self.workers[connected:]:
                 await worker.close()
             yield
@@ -170,8 +179,8 @@ class Team:
             await asyncio.sleep(self.random.uniform(0, 1))
 
     async def await_open(self) -> None:
-        async with self._paused(connected=self.it.size):
-            for worker in self.workers:
+        for worker in self.workers:
+            async with worker.busy:
                 await worker.open()
 
     async def reopen_all(self) -> None:

@@ -107,6 +107,11 @@ SUBSCRIPTIONS: Rules[Subscription] = {
     "without deduplication, chunks that are sent again are stored again, and consumers drop such a message (docs/compatibility.md)":
         lambda it: it.language in ("python", "go") and gets(it, "chunks") and it.app.has(*LOSE_RECEIPTS)
         and not it.app.has("deduplication"),
+    "only the loaded topic knows of a reader's seek by time, until the reader has reconnected (docs/compatibility.md)":
+        lambda it: it.type == "Reader" and does(it, "seek") and it.app.has("unload", "restart", "kill", "restore", "move"),
+    "a client skips the parts of a redelivered batch that it has acknowledged, even if the broker ignores that (docs/compatibility.md)":
+        lambda it: it.has_index_acks and it.failure and gets(it, "batches", "key_batches")
+        and it.app.installation.settings.get("acknowledgmentAtBatchIndexLevelEnabled") is False,
     # Faults of clients.
     "Go 0.19 parses the ciphertext of a batch without `uncompressed_size`, as Java sends it, and discards it as corrupt":
         lambda it: it.language == "go" and it.app.has("encryption")
@@ -122,6 +127,8 @@ SUBSCRIPTIONS: Rules[Subscription] = {
         lambda it: it.language == "java" and does(it, "seek") and it.type != "Shared" and (it.naming != "name" or not it.app.has("plain")),
     "a consumer of Go 0.19 that has failed to open a new partition keeps nil for it, and panics in `Close`":
         lambda it: it.language == "go" and it.app.has("grow") and it.app.has(*DISCONNECT),
+    "Python was seen to crash, and to alter a dead letter, when its consumer reconnected or closed meanwhile (docs/compatibility.md)":
+        lambda it: it.language == "python" and it.retries and (it.app.has(*DISCONNECT) or does(it, "reopen", "recreate", "seek", "reset")),
     "a queue consumer of 5.0.1 never tries again to create its producer of dead letters, and then keeps such messages":
         lambda it: it.language == "v5" and it.retries and it.app.has(*LOSE_RECEIPTS, "restart", "restore"),
     "Java leaves chunks unacknowledged if a message's acknowledgment crosses its timeout":

@@ -4,7 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
-from .exclusions import LOSE_RECEIPTS
+from .exclusions import DISCONNECT, LOSE_RECEIPTS, does
 from .history import History, Sent
 from .model import Application, Subscription
 
@@ -22,10 +22,13 @@ def missing(history: History, it: Subscription) -> list[str]:
 
 
 def must_drain(history: History, it: Subscription) -> bool:
-    """Unselected messages may stay. So may the chunks of a message that was given up, repeated or cleared in part."""
+    """Unselected messages may stay. So may the chunks of a message that was given up, repeated or cleared in part.
+
+    The Go client acknowledges the chunks one by one, so any reconnect can leave some."""
     chunked = [sent for sent in history.sent.values() if sent.producer.packing == "chunks"]
     has_stray_chunks = chunked and (any(sent.outcome == "unknown" for sent in chunked) or "clear" in it.actions
-                                    or it.app.has("kill", "cut", "kill_driver", "scalable"))
+                                    or it.app.has("kill", "cut", "kill_driver", "scalable")
+                                    or (it.language == "go" and (it.app.has(*DISCONNECT) or does(it, "reset", "seek", "reopen"))))
     return not (it.type == "Reader" or (it.selector == "keep" and not it.is_divided) or has_stray_chunks)
 
 
@@ -61,6 +64,8 @@ def is_ordered(sent: Sent, it: Subscription) -> bool:
     if it.type == "Shared" or sent.outcome != "confirmed" or sent.delay_millis or it.app.has("grow", "fail_over"):
         return False
     if it.drops_chunks and sent.producer.packing == "chunks":
+        return False
+    if sent.producer.is_transactional and sent.producer.language in ("java", "v5"):  # See docs/compatibility.md.
         return False
     if it.type == "Key_Shared":
         return bool(sent.key) and it.key_mode != "unordered" and sent.producer.packing != "batches" and not it.retries

@@ -51,6 +51,9 @@ abstract class Driver<M> {
     void run() throws Exception {
         PrintStream answers = System.out;
         System.setOut(System.err);
+        // Checking the signatures of these jars takes seconds. In a client's IO thread, that would let its requests time out.
+        Class.forName("org.bouncycastle.jce.provider.BouncyCastleProvider").getConstructor().newInstance();
+        Class.forName("org.bouncycastle.openssl.PEMParser");
         var threads = Executors.newCachedThreadPool();
         var input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line; (line = input.readLine()) != null;) {

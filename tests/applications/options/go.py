@@ -10,8 +10,14 @@ MS = 1_000_000
 
 
 def waits_for_acks(c: Context[Subscription]) -> bool:
-    """The client reads no response while its queue is full or it acknowledges a repeated chunk, so each would take a timeout of 30 s."""
-    return not c.it.app.has("chunks") and choices.has_ack_receipts(c)
+    """The client reads no response while its queue is full, or while it acknowledges a repeated chunk or a message that it has sent to
+    the retry topic. So each of those would take a timeout of 30 s."""
+    return not c.it.app.has("chunks") and c.it.failure != "later" and choices.has_ack_receipts(c)
+
+
+def queue_size(c: Context[Subscription]) -> Any:
+    """The client never returns the permit of a last chunk that it cannot join to a message, so a few of those stop a small queue."""
+    return c.one(50, None) if c.it.app.has("chunks") else choices.queue_size(c)
 
 
 ALL: choices.Table[Any] = {"Topic": lambda c: c.it.app.topic, "Schema": lambda c: c.it.app.has("schema")}
@@ -45,7 +51,7 @@ RECEIVER: ConsumerTable = {
     **ALL,
     "Name": choices.consumer_name,
     "Properties": choices.consumer_properties,
-    "ReceiverQueueSize": choices.queue_size,
+    "ReceiverQueueSize": queue_size,
     "StartMessageIDInclusive": [True],
     "Decryption": lambda c: when(c.it.app.has("encryption"), [PUBLIC_KEY, PRIVATE_KEY]),
     "MaxPendingChunkedMessage": [1000],
@@ -70,8 +76,8 @@ CONSUMER: ConsumerTable = {
     "RetryEnable": lambda c: c.it.failure == "later",
     "KeySharedPolicy": lambda c: when(c.it.type == "Key_Shared", {"Mode": 1, "HashRanges": choices.hash_range(c)}
                                       if c.it.key_mode == "sticky" else {"AllowOutOfOrderDelivery": c.it.key_mode == "unordered"}),
-    "ReceiverQueueSize": lambda c: when(not waits_for_acks(c), choices.queue_size(c)),
-    "EnableAutoScaledReceiverQueueSize": [True],
+    "ReceiverQueueSize": lambda c: when(not waits_for_acks(c), queue_size(c)),
+    "EnableAutoScaledReceiverQueueSize": lambda c: when(not c.it.app.has("chunks"), c.maybe(True)),
     "NackRedeliveryDelay": lambda c: c.one(100, 500) * MS,
     "NackPrecisionBit": [0, 4],
     "ReplicateSubscriptionState": lambda c: c.it.is_replicated,

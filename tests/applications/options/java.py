@@ -25,6 +25,11 @@ def key_policy(c: Context[Subscription]) -> Any:
     return when(c.it.type == "Key_Shared", sticky if c.it.key_mode == "sticky" else automatic)
 
 
+def pools_messages(c: Context[Subscription]) -> Any:
+    """A pooled message that was compressed can return its payload only once, so it would be empty in a retry or dead letter topic."""
+    return when(not c.it.retries, c.maybe(True))
+
+
 BACKOFF = {"class": "org.apache.pulsar.client.impl.MultiplierRedeliveryBackoff", **built(minDelayMs=50, maxDelayMs=500)}
 
 ALL: choices.Table[Any] = {
@@ -74,7 +79,7 @@ RECEIVER: ConsumerTable = {
     "maxPendingChunkedMessage": lambda c: c.one(100, 1000),
     "autoAckOldestChunkedMessageOnQueueFull": [True],
     "expireTimeOfIncompleteChunkedMessage": [millis(600_000)],
-    "poolMessages": [True],
+    "poolMessages": pools_messages,
     **excluded(choices.COMPACTED, "readCompacted"),
 }
 
