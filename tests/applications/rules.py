@@ -91,7 +91,9 @@ def deduplication(history: History, it: Subscription) -> Iterator[str]:
     if is_stored_once and not it.app.has("fail_over", "scalable") and it.failure != "later":
         positions: dict[str, str] = {}
         for got in history.subscriptions[it.name].deliveries:
-            if positions.setdefault(got.id, got.position) != got.position:
+            # The part of a batch that a worker selects has an entry id of its own, which depends on the other messages in it.
+            is_part = int(got.position.partition(":")[2] or 0) >= 1 << 62
+            if not is_part and positions.setdefault(got.id, got.position) != got.position:
                 yield f"{got.id} is stored at {positions[got.id]} and at {got.position}"
 
 
