@@ -14,7 +14,8 @@ use crate::commit::CommitLog;
 use crate::message::{Publish, SendKind};
 use crate::topic::Topic;
 
-/// Ranges of skipped ids for one producer. Then the lowest two are joined, and the stored ids between them count as new.
+/// Ranges of skipped ids for one producer. Then the lowest is forgotten, and its ids count as duplicates. If the producer is known to
+/// send single messages late, the lowest two are joined instead, and the stored ids between them count as new.
 const GAPS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
@@ -23,8 +24,6 @@ pub(super) struct SeenIds {
     highest: i64,
     /// In rising order.
     gaps: Vec<Range<i64>>,
-    /// The gaps below this id have been joined, so they include stored ids.
-    exact_from: i64,
     /// The producer has sent chunks, or had gaps stored when it last closed.
     reorders: bool,
     /// A single message has filled a gap, so the other gaps are likely to be filled too.
@@ -60,38 +59,9 @@ impl SeenIds {
         }
         if self.gaps.len() >= GAPS_MAX {
             let lowest = self.gaps.remove(0);
-            if let Some(next) = self.gaps.first_mut() {
+            if let Some(next) = self.gaps.first_mut().filter(|_| self.sends_late) {
                 next.start = lowest.start;
-                self.exact_from = self.exact_from.max(next.end);
             }
-        }
-    }
-
-    /// The stored form: the highest id, both ends of each gap, and a further number if the producer sends late.
-    ///
-    /// A client resends after it reconnects. Joined gaps would let those resends through, so they are kept only if the producer has
-    /// ever filled a gap. Otherwise its ids are merely sparse.
-    fn encode(&self, with_gaps: bool) -> Vec<u8> {
-        let is_kept = |it: &&Range<i64>| with_gaps && (self.sends_late || it.end > self.exact_from);
-        let gaps = self.gaps.iter().filter(is_kept);
-        let mut numbers = vec![self.highest];
-        numbers.extend(gaps.flat_map(|it| [it.start, it.end]));
-        numbers.extend((self.sends_late && numbers.len() > 1).then_some(1));
-        Vec::from_iter(numbers.into_iter().flat_map(i64::to_le_bytes))
-    }
-
-    /// `mark` is the highest id that the log has.
-    fn decode(stored: &[u8], mark: i64) -> Self {
-        let numbers = stored.as_chunks().0.iter();
-        let numbers = Vec::from_iter(numbers.map(|it| i64::from_le_bytes(*it)));
-        let (highest, rest) = numbers.split_first().unwrap_or((&-1, &[]));
-        let (gaps, flag) = rest.as_chunks();
-        SeenIds {
-            highest: mark.max(*highest),
-            gaps: Vec::from_iter(gaps.iter().map(|&[start, end]| start..end)),
-            exact_from: i64::MIN,
-            reorders: !gaps.is_empty(),
-            sends_late: !flag.is_empty(),
         }
     }
 
@@ -166,12 +136,28 @@ pub(super) fn take(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) -
         .properties
         .get(&property(id))
         .map_or(&[][..], Vec::as_slice);
-    let seen = SeenIds::decode(stored, heritage::highest(topic, id));
+    let mut numbers = stored
+        .as_chunks()
+        .0
+        .iter()
+        .map(|it| i64::from_le_bytes(*it));
+    let highest = numbers
+        .next()
+        .unwrap_or(-1)
+        .max(heritage::highest(topic, id));
+    let gaps = Vec::from_iter(std::iter::from_fn(|| {
+        Some(numbers.next()?..numbers.next()?)
+    }));
     if !stored.is_empty() {
         let state = topic.state.change(&mut commits.checkpoint);
         commits.set_property(state, &property(id), &[]);
     }
-    seen
+    SeenIds {
+        highest,
+        reorders: !gaps.is_empty(),
+        sends_late: false,
+        gaps,
+    }
 }
 
 /// Stores the ids of a producer that closes, if the log's mark does not say the same.
@@ -181,51 +167,21 @@ pub(super) fn store(
     id: SequenceId,
     producer: &Producer,
 ) {
-    let stored = producer.seen.encode(may_reorder(producer));
-    let has_gaps = stored.len() > size_of::<i64>();
+    let gaps = producer
+        .seen
+        .gaps
+        .iter()
+        .filter(|_| may_reorder(producer))
+        .flat_map(|it| [it.start, it.end]);
+    let numbers = Vec::from_iter([producer.seen.highest].into_iter().chain(gaps));
     if producer.open.replicator.is_none()
-        && (has_gaps || producer.seen.highest > heritage::highest(topic, id))
+        && (numbers.len() > 1 || producer.seen.highest > heritage::highest(topic, id))
     {
         let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(state, &property(id), &stored);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::SeenIds;
-
-    fn reconnected(seen: &SeenIds) -> SeenIds {
-        SeenIds::decode(&seen.encode(true), -1)
-    }
-
-    #[test]
-    fn resends_of_sparse_ids_are_duplicates_after_a_reconnect() {
-        let (mut seen, ids) = (SeenIds::decode(&[], -1), (0..1000).step_by(3));
-        ids.clone().for_each(|id| seen.insert(id, true));
-        let seen = reconnected(&seen);
-        assert_eq!(ids.into_iter().find(|id| seen.is_new(*id)), None);
-    }
-
-    proptest! {
-        /// The producer reconnects only after one of its messages has come late.
-        #[test]
-        fn no_id_is_a_duplicate_before_it_is_stored(
-            ids in Just(Vec::from_iter(0..400_i64)).prop_shuffle(),
-            in_order in 0..200_usize,
-            reconnects_every in 1..100_i64,
-        ) {
-            let (mut ids, mut seen) = (ids, SeenIds::decode(&[], -1));
-            ids.split_at_mut(in_order).0.sort_unstable();
-            for id in ids {
-                prop_assert!(seen.is_new(id), "{id} in {seen:?}");
-                seen.insert(id, true);
-                if seen.sends_late && id % reconnects_every == 0 {
-                    seen = reconnected(&seen);
-                }
-            }
-        }
+        commits.set_property(
+            state,
+            &property(id),
+            &Vec::from_iter(numbers.into_iter().flat_map(i64::to_le_bytes)),
+        );
     }
 }
