@@ -129,10 +129,12 @@ impl HttpLimits {
         BudgetedSocket::new(socket, &self.sockets).lingering(&self.lingering, self.idle)
     }
 
-    fn silent(&self, spare: &Spare) -> &Arc<Unauthenticated> {
-        match spare.is_borrowed {
-            true => &self.silent_borrowers,
-            false => &self.silent_spares,
+    /// The connections among which a new one gives way until its first request, if any.
+    fn silent(&self, spare: Option<&Spare>, is_scarce: bool) -> Option<&Arc<Unauthenticated>> {
+        match spare {
+            Some(spare) if spare.is_borrowed => Some(&self.silent_borrowers),
+            Some(_) => Some(&self.silent_spares),
+            None => is_scarce.then_some(&self.scarce_unauthenticated),
         }
     }
 
@@ -200,11 +202,8 @@ pub(super) async fn serve(
         };
         let pending = (tls.is_some() || limits.authentication)
             .then(|| register(limits.unauthenticated(scarce.is_some())));
-        let silent = match (&spare, &scarce, &pending) {
-            (Some(spare), ..) => Some(register(limits.silent(spare))),
-            (None, Some(_), None) => Some(register(&limits.scarce_unauthenticated)),
-            _ => None,
-        };
+        let silent = limits.silent(spare.as_ref(), scarce.is_some() && pending.is_none());
+        let silent = silent.map(register);
         let requested = Arc::new(Notify::new());
         let must_authenticate = limits.authentication || silent.is_some();
         let permit = ConnectionPermit::new(&limits, permit, tls.is_some());

@@ -246,7 +246,7 @@ pub(super) fn cause(wait: &Wait) -> String {
         Cause::Standby => "another consumer of the Failover subscription is active".into(),
         Cause::FailoverDelay => "it has only just become the active consumer".into(),
         Cause::Seeking => "the cursor is being moved".into(),
-        Cause::Reading => "its next message is still being read from storage".into(),
+        Cause::Reading => "its next message is still being read from the disk or the bucket".into(),
         Cause::Unreadable(position) => format!("entry {position} is damaged or missing"),
         Cause::DamagedShard(shard) => format!("the log of shard {shard} is damaged"),
         Cause::Bucket(cause) => bucket::cause(cause),
@@ -333,7 +333,7 @@ fn remedy(wait: &Wait) -> &'static str {
         }
         Cause::FairShare => "send less at once, or turn `memoryFairness` off",
         Cause::LogBuffer => "publish less or use a faster disk, or raise `logBufferMb` for bursts",
-        Cause::SlowDisk => "check the load and the health of the disk",
+        Cause::SlowDisk | Cause::Reading => "check the load and the health of the disk",
         Cause::LogFailed(text) => text,
         Cause::TopicRate(Some(origin)) => match origin {
             Origin::Topic => "raise it with `pulsar-admin topicPolicies set-publish-rate`",
@@ -378,7 +378,6 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::KeysDraining(_) => "that consumer must acknowledge them or disconnect",
         Cause::KeysUnassigned => "start a consumer whose sticky hash ranges cover them",
         Cause::Delayed { .. } | Cause::Seeking | Cause::Scalable(_) => "it goes on by itself",
-        Cause::Reading => "check the latency of the disk, or of the bucket if there is one",
         Cause::Standby => "a standby takes over when that consumer disconnects",
         Cause::FailoverDelay => "it starts after `activeConsumerFailoverDelayTimeMillis`",
         Cause::Redelivered { .. } => "give the consumers a dead letter policy, or skip the entry",
