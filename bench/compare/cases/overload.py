@@ -314,8 +314,10 @@ def overload(directory, options, mode, memory, buffers, limit, seconds, *extra, 
                         peer.on_ready(events)
                     except BlockingIOError:
                         pass
-                if peer.stopped and not peer.out and key.events & selectors.EVENT_WRITE:
-                    selector.modify(peer.socket, selectors.EVENT_READ, peer)
+                # A publisher that has stopped still has to answer each PING.
+                wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if peer.out or not peer.stopped else 0)
+                if key.events != wanted:
+                    selector.modify(peer.socket, wanted, peer)
             if now >= push_due and partial:
                 # A few at a time: this thread serves the publishers too.
                 push_due, some = now + 0.02, partial[:100]
