@@ -28,6 +28,9 @@ const MINIMUM_LOW: u64 = 8 << 10;
 const MINIMUM_HIGH: u64 = 128 << 10;
 /// Each pool is one part in so many of the memory that the broker's state leaves free.
 const POOL_PART: u64 = 6;
+/// The largest window whose scale is 128 bytes. The kernel rounds the rest of a window up to its scale in each acknowledgment, so with a
+/// coarser scale small packets never close the window. They overflow the buffer, and their sender backs off for up to two minutes.
+const FINE_WINDOW: usize = (u16::MAX as usize) << 7;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -68,6 +71,7 @@ pub struct SocketBudget {
     settable_max: usize,
     /// Whether the kernel has `SO_BUF_LOCK`, as since Linux 5.14.
     can_unlock: bool,
+    shrinks_windows: bool,
 }
 
 impl SocketBudget {
@@ -94,11 +98,15 @@ impl SocketBudget {
             settable_max: kernel::largest_settable_buffer(),
             is_stopping: AtomicBool::new(false),
             can_unlock,
+            shrinks_windows: kernel::shrinks_windows(),
         })
     }
 
-    /// Prepares a socket that is about to listen or connect. TCP cannot take back the window of its handshake.
+    /// Prepares a socket that is about to listen or connect. TCP cannot take back the window or the window scale of its handshake.
     pub fn prepare(&self, socket: BorrowedFd<'_>) {
+        if !self.shrinks_windows {
+            log_failure(kernel::limit_window(socket, FINE_WINDOW));
+        }
         if (self.receive_min as u64) < MINIMUM_HIGH {
             log_failure(self.narrow(socket));
         }

@@ -62,6 +62,11 @@ pub(super) fn largest_settable_buffer() -> usize {
     2 * sysctl("core/rmem_max").unwrap_or(208 << 10)
 }
 
+/// Whether the kernel closes the window of a full buffer, whatever its scale. That is off by default.
+pub(super) fn shrinks_windows() -> bool {
+    sysctl("ipv4/tcp_shrink_window") == Some(1)
+}
+
 pub(super) fn can_unlock() -> bool {
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None);
     socket.is_ok_and(|socket| unlock_both(socket.as_fd()).is_ok())

@@ -80,6 +80,29 @@ fn peers_that_flood_and_do_not_read_stay_within_the_budget() {
 }
 
 #[test]
+fn small_packets_close_the_window_before_they_overflow_the_buffer() {
+    let (budget, mut all) = connections(1, 1);
+    let Connection { near, peer, .. } = all.first_mut().unwrap();
+    peer.set_nodelay(true).unwrap();
+    let offered = |peer: &TcpStream| kernel::path(peer.as_fd()).unwrap().send_window;
+    let (mut sent, deadline) = (0, Instant::now() + Duration::from_secs(60));
+    while offered(peer) >= 256 {
+        // Each packet gets an acknowledgment of its own, as those of a slow producer do.
+        sockopt::set_tcp_quickack(&near, true).unwrap();
+        sent += peer.write(&[7; 256]).unwrap();
+        while kernel::unacknowledged(peer.as_fd()).unwrap() > 0 && offered(peer) >= 256 {
+            assert!(Instant::now() < deadline);
+            std::thread::yield_now();
+        }
+    }
+    let received = rustix::io::ioctl_fionread(&near).unwrap();
+    assert!(
+        received == sent as u64 || budget.shrinks_windows,
+        "{received} of {sent}"
+    );
+}
+
+#[test]
 fn a_blocked_writer_is_woken_when_the_peer_reads() {
     let (_budget, mut all) = connections(1, 1);
     let connection = all.first_mut().unwrap();
