@@ -481,6 +481,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 // These bytes have already arrived. If the pool is exhausted, no more are read until it has room.
                 self.memory
                     .admit(&mut self.engine, key, conn, total, capacity);
+                // A frame that was admitted whole has made room for another frame's first part.
+                self.serve_pools();
             }
             (_, None) => self.release_claim(key),
             _ => {}
