@@ -107,11 +107,7 @@ impl Subscription {
         if backlog.entries == 0 || self.is_compaction() {
             return None;
         }
-        let deliveries = self
-            .consumers
-            .iter()
-            .map(|(_, each)| last_delivery_ms(each, now));
-        let Some(since) = deliveries.max() else {
+        let Some(since) = self.last_delivery_ms(now) else {
             let since = self.idle_since.map_or(0, |ms| now.wall_ms_of(ms));
             return Some(Wait::new(
                 Cause::NoConsumer(backlog.entries),
@@ -149,11 +145,16 @@ impl Subscription {
 
     /// For a topic that waits for a read: whether that is all that has kept entries from a consumer for a while.
     pub(crate) fn read_wait(&self, backlog: Backlog, now: Now) -> Option<Wait> {
-        let deliveries = self.consumers.iter().map(|it| last_delivery_ms(it.1, now));
-        let since = deliveries.max()?;
+        let since = self.last_delivery_ms(now)?;
         let is_due = backlog.deliverable && self.dispatcher.is_ready(&self.consumers);
         (is_due && since + STOPPED_MS <= now.wall_ms)
             .then(|| Wait::since(Cause::Reading, since, now))
+    }
+
+    /// The time of the latest delivery to any consumer; `None` without consumers.
+    fn last_delivery_ms(&self, now: Now) -> Option<u64> {
+        let deliveries = self.consumers.iter().map(|it| last_delivery_ms(it.1, now));
+        deliveries.max()
     }
 
     /// Why a backlog has nothing to deliver.
