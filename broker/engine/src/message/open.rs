@@ -162,6 +162,8 @@ pub struct OpenConsumer {
     pub read_compacted: bool,
     /// After a seek to a message id, the client discards messages with lower ids.
     pub skips_lower_ids: bool,
+    /// The client returns the permits of a whole batch, even if only a part of the batch was delivered.
+    pub returns_whole_batches: bool,
     /// The subscription is to be replicated to the other clusters of its topic.
     pub replicate: bool,
     /// The consumer is this broker's pump, and the subscription is a replicator.

@@ -289,6 +289,7 @@ impl Session {
             any_schema,
             read_compacted: subscribe.read_compacted == Some(true),
             skips_lower_ids: self.conn.peer.is_go(),
+            returns_whole_batches: self.conn.peer.is_cpp() || self.conn.peer.is_go(),
             replicate: subscribe.replicate_subscription_state == Some(true),
             is_pump,
         })

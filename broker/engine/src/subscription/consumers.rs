@@ -97,7 +97,7 @@ impl Consumer {
             connected_ms: wall_ms,
             group: FilterKey::default(),
             picked: 0,
-            account: Account::default(),
+            account: Account::new(open.returns_whole_batches),
             opened: false,
             blocked: false,
             barred: false,

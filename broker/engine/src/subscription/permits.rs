@@ -53,17 +53,17 @@ fn open_messages(ack_set: &[i64], count: u32) -> u32 {
 
 /// The permits that one incarnation of a consumer was granted, has spent, and has left.
 ///
-/// **Permits returned for whole batches.** An entry that is delivered in part costs P, the part. Clients that do not
-/// know P (the C++ core 4.2 and the clients built on it) return permits for the whole batch, B, and would gain credit
-/// with each redelivery of such an entry. So credit that would lift the balance above its previous peak is taken back,
-/// but never more than the sum of B - P that this incarnation was sent and that was not taken back before. A client
-/// that returns P never exceeds its peak that way and loses nothing. A client that enlarges its receiver queue later
-/// may get that much less of the increase, and never falls below what it had.
+/// **Permits returned for whole batches.** An entry that is delivered in part costs P, the part. The C++ and Go clients
+/// return permits for the whole batch, B, and would gain credit with each redelivery of such an entry. So their credit
+/// above the previous peak of the balance is taken back, up to the sum of B - P that was not taken back before.
+/// Other clients keep such credit: it can mean that they have enlarged their receiver queue, and they return no more
+/// permits until half of the larger queue is consumed.
 ///
 /// **Permits of discarded batches.** Most clients return one permit for a batch that they cannot read, and would run
 /// out. The broker refunds the others. If the client returns them after all, they are taken back by the same rule.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Account {
+    returns_whole_batches: bool,
     balance: i64,
     /// Permits that arrived while the consumer was blocked.
     parked: i64,
@@ -87,25 +87,15 @@ pub(crate) struct Account {
     recent: (u32, u64),
 }
 
-impl Default for Account {
-    fn default() -> Self {
+impl Account {
+    /// An account without permits.
+    pub(crate) fn new(returns_whole_batches: bool) -> Self {
         Account {
-            balance: 0,
-            parked: 0,
-            peak: 0,
-            suspect: 0,
-            granted: 0,
-            spent: 0,
-            reclaimed: 0,
-            refunded: 0,
-            largest: 0,
-            average: 0.0,
-            recent: (0, 0),
+            returns_whole_batches,
+            ..Account::default()
         }
     }
-}
 
-impl Account {
     /// Messages the consumer may still be sent; below zero after a batch that was larger. Never clamped.
     #[inline]
     pub(crate) fn balance(&self) -> i64 {
@@ -157,7 +147,9 @@ impl Account {
         let cost = i64::from(permits.get());
         self.balance -= cost;
         self.spent += u64::from(permits.get());
-        self.suspect += u64::from(count.saturating_sub(permits.get()));
+        if self.returns_whole_batches {
+            self.suspect += u64::from(count.saturating_sub(permits.get()));
+        }
         self.largest = self.largest.max(permits.get());
         self.recent.0 += 1;
         self.recent.1 += u64::from(permits.get());
@@ -269,7 +261,7 @@ mod tests {
     /// Ten half-acked batches, each returned whole, by a queue of 1000.
     #[test]
     fn whole_returns_of_half_batches_do_not_inflate() {
-        let mut account = Account::default();
+        let mut account = Account::new(true);
         account.flow(1000, false);
         account.debit(whole(100), 100);
         account.flow(100, false);
@@ -285,7 +277,7 @@ mod tests {
 
     #[test]
     fn exact_returns_lose_nothing() {
-        let mut account = Account::default();
+        let mut account = Account::new(true);
         account.flow(1000, false);
         let half = Permits::finalize(100, &[-1 << 50, (1 << 36) - 1]).unwrap();
         for _ in 0..10 {
@@ -295,7 +287,7 @@ mod tests {
         }
         assert_eq!(account.totals(), (1500, 500, 0));
         // Without partial batches, no credit is taken back.
-        let mut account = Account::default();
+        let mut account = Account::new(true);
         for _ in 0..10 {
             account.flow(1000, false);
         }

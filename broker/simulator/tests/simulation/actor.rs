@@ -40,9 +40,6 @@ pub struct Consumer {
     pub closing: Option<u64>,
     pub given: i64,
     pub taken: i64,
-    /// Messages of batches delivered in part that were not part of the delivery: so much credit may have been taken
-    /// back.
-    pub suspect: i64,
     /// The broker has announced this consumer as the active one.
     pub active: bool,
     pub epoch: u64,
@@ -299,7 +296,6 @@ impl Actor {
             closing: None,
             given: 0,
             taken: 0,
-            suspect: 0,
             active: false,
             epoch: 0,
             last: None,

@@ -251,7 +251,6 @@ impl Actor {
             consumer.given
         );
         consumer.taken += i64::from(permits);
-        consumer.suspect += i64::from(got.batch.unwrap_or(1)) - i64::from(permits);
         let whole = full(got.batch);
         let open = got
             .ack_set
@@ -318,11 +317,7 @@ impl Actor {
         // Permits that arrive while a consumer is blocked are parked and not reported.
         if stats.blocked_consumer_on_unacked_msgs == Some(false) {
             let balance = stats.available_permits.unwrap() as i64;
-            let due = given - consumer.taken;
-            assert!(
-                (due - consumer.suspect..=due).contains(&balance),
-                "{balance} permits of {consumer:?}"
-            );
+            assert_eq!(balance, given - consumer.taken, "permits of {consumer:?}");
         }
         let sub = &shared.subs[consumer.sub];
         if sub.shared && !sub.loose && resting {

@@ -48,25 +48,44 @@ fn comers_and_goers_leave_no_permits_behind() {
     }
 }
 
-/// A client that returns whole batches for those it got in part has no more credit after twenty rounds than its queue.
+/// Connects consumer 7 with a receiver queue of this size. It has acknowledged half of the returned batch of 60.
+fn with_half_a_batch(library: &str, queue: u32) -> (World, Client, Got) {
+    let (mut world, topic, mut producer) = filled(&[]);
+    producer.send_batch(&mut world, 1, 0, 60, "b");
+    producer.receipt(&mut world);
+    let mut client = Client::connect_as(&mut world, 0, library);
+    client.consume(&mut world, &topic, "s", true, 7, queue);
+    let batch = client.messages(&mut world).remove(0);
+    client.flow(&mut world, 7, 60);
+    let mut half = batch.id();
+    half.ack_set = vec![(1 << 30) - 1];
+    client.ack(&mut world, 7, vec![half], false);
+    (world, client, batch)
+}
+
+/// Each library with the permits that it returns for half of a batch of 60.
+const RETURNED_PERMITS: [(&str, u32); 4] = [
+    ("Pulsar-CPP-v4.2.0", 60),
+    ("Pulsar Go v0.19.0", 60),
+    ("Pulsar-Java-v4.2.4", 30),
+    ("unknown", 30),
+];
+
+/// The queue has a fixed size, or doubles in each round as an auto-scaled one does.
 #[test]
-fn whole_returns_of_half_batches_are_bounded_by_the_queue() {
-    for exact in [false, true] {
-        let (mut world, topic, mut client) = filled(&[]);
-        client.send_batch(&mut world, 1, 0, 60, "b");
-        client.receipt(&mut world);
-        client.consume(&mut world, &topic, "s", true, 7, 1000);
-        let got = client.messages(&mut world);
-        client.flow(&mut world, 7, 60);
-        let mut half = got[0].id();
-        half.ack_set = vec![(1 << 30) - 1];
-        client.ack(&mut world, 7, vec![half], false);
-        for _ in 0..20 {
-            client.say(&mut world, &say::redeliver(7, vec![got[0].id()], None));
-            let again = client.messages(&mut world);
-            assert_eq!(again[0].permits, Some(30));
-            client.flow(&mut world, 7, if exact { 30 } else { 60 });
-            assert_eq!(stats(&mut client, &mut world, 7), (1000, 30, false));
+fn after_partial_batches_the_balance_equals_the_receiver_queue() {
+    for (library, returned) in RETURNED_PERMITS {
+        for (mut queue, is_scaled) in [(1000, false), (1, true)] {
+            let (mut world, mut client, batch) = with_half_a_batch(library, queue);
+            for _ in 0..20 {
+                client.say(&mut world, &say::redeliver(7, vec![batch.id()], None));
+                assert_eq!(client.messages(&mut world)[0].permits, Some(30));
+                let growth = if is_scaled { queue } else { 0 };
+                client.flow(&mut world, 7, returned + growth);
+                queue += growth;
+                let expected = (i64::from(queue), 30, false);
+                assert_eq!(stats(&mut client, &mut world, 7), expected, "{library}");
+            }
         }
     }
 }
