@@ -82,6 +82,11 @@ class Producer(Party):
     def batches(self) -> bool:
         return self.packing in ("batches", "key_batches")
 
+    @property
+    def reorders_first_sends(self) -> bool:
+        """In a transaction, its sends to a partition can overtake each other until one is confirmed (docs/compatibility.md)."""
+        return self.is_transactional and self.language in ("java", "v5")
+
 
 @dataclass
 class Subscription(Party):

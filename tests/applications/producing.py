@@ -71,7 +71,8 @@ class Sender:
                     sent.outcome = "confirmed"
                 return
             async with self.clients.transaction(self.it.name, self.it.language, self.it.region) as transaction:
-                stored = await self._send(messages, transaction.handle.number)
+                parts = [messages[:1], messages[1:]] if self.it.reorders_first_sends else [messages]
+                stored = [sent for part in parts if part for sent in await self._send(part, transaction.handle.number)]
                 transaction.commits = len(stored) == len(messages) and self.random.random() < 0.75
                 await asyncio.sleep(self.random.choice([0, 0.2, 1.5]))
             for sent in messages:

@@ -65,7 +65,7 @@ def is_ordered(sent: Sent, it: Subscription) -> bool:
         return False
     if it.drops_chunks and sent.producer.packing == "chunks":
         return False
-    if sent.producer.is_transactional and sent.producer.language in ("java", "v5"):  # See docs/compatibility.md.
+    if sent.producer.reorders_first_sends and not it.app.has("plain"):  # Only the first send to one partition is awaited.
         return False
     if it.type == "Key_Shared":
         return bool(sent.key) and it.key_mode != "unordered" and sent.producer.packing != "batches" and not it.retries
