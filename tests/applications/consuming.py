@@ -49,7 +49,10 @@ class Worker:
 
     async def close(self) -> None:
         if self._handle:
-            await self._handle.close()
+            # With this option the call may never return, although the broker has answered (docs/compatibility.md).
+            may_hang = self.it.options[self.number].get("autoScaledReceiverQueueSizeEnabled")
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._handle.close(), self.clients.patience / 2 if may_hang else None)
             await self.clients.close_client_of(self.name)
             self.history.note(self.name, "is closed")
         self._handle = None
