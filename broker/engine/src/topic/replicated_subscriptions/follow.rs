@@ -67,7 +67,7 @@ pub(super) fn on_update(
             tracing::warn!(topic = %topic.name, cluster = source, subscription = name, "a subscription does not follow the other cluster until its replicatedSubscriptionStatus is set here too");
             this.change(topic, cx, key, |_| {});
         }
-        return;
+        return generations::follow_while_paused(this, topic, cx, key, update.generation);
     }
     let is_by_origin = update.acks.is_some();
     let to = position_of(&update.positions, &cx.engine.settings.cluster_name);

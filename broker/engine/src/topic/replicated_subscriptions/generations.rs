@@ -80,6 +80,20 @@ pub(super) fn begin(
     });
 }
 
+/// A subscription whose replication is turned off still adopts a newer generation. Otherwise the sender would ignore its later updates.
+pub(super) fn follow_while_paused(
+    this: &mut Controller,
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: SubscriptionKey,
+    generation: Option<u64>,
+) {
+    let own = this.members.get(&key).map_or(0, |it| it.generation);
+    if let Some(newer) = generation.filter(|it| own > 0 && *it > own) {
+        this.change(topic, cx, key, |member| member.generation = newer);
+    }
+}
+
 /// Whether an update is about a subscription that was deleted here.
 pub(super) fn is_buried(topic: &Topic, update: &Update) -> bool {
     let is_consumed = update

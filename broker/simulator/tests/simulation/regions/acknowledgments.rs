@@ -326,6 +326,22 @@ fn a_subscription_that_is_created_again_inherits_no_acknowledgment() {
 }
 
 #[test]
+fn a_subscription_that_was_paused_while_its_peer_was_recreated_is_followed_again() {
+    let regions = &mut two_regions();
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    admin(regions, 1, "r", SubscriptionRequest::SetReplicated(false));
+    admin(regions, 0, "r", DELETE);
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    replicate(regions, 1);
+    publish(regions, TOPIC, &["1", "2"]);
+    assert_eq!(backlog(regions, 1), ["1", "2"]);
+    work(regions, 1, |it| it == "1");
+    assert_eq!(backlog(regions, 0), ["2"]);
+}
+
+#[test]
 fn a_deleted_subscription_returns_only_for_a_successor_or_for_later_use() {
     let regions = &mut two_regions();
     let exists = |regions: &mut Regions| {
