@@ -378,6 +378,23 @@ fn batches_and_delayed_messages_that_overtake_each_other_are_stored_once() {
 }
 
 #[test]
+fn delayed_messages_of_go_that_have_swapped_places_are_stored_once() {
+    let (mut world, topic, _) = World::new(crate::dedup::config()).with_client(0);
+    let mut client = Client::connect_as(&mut world, 0, "Pulsar Go 0.19");
+    open(&mut world, &mut client, &topic, 1, "p");
+    for id in [0, 2, 1, 3, 2, 1, 3] {
+        let metadata = proto::MessageMetadata {
+            sequence_id: id,
+            deliver_at_time: (id % 3 != 0).then_some(1),
+            ..Default::default()
+        };
+        client.send_metadata(&mut world, metadata, format!("m{id}").as_bytes());
+        client.receipt(&mut world);
+    }
+    assert_eq!(unpacked(&mut world, &topic).0, ["m0", "m2", "m1", "m3"]);
+}
+
+#[test]
 fn a_replayed_batch_with_gaps_keeps_its_new_messages() {
     let (mut world, topic, mut client) = World::new(crate::dedup::config()).with_client(0);
     for ids in [&[1, 2, 4][..], &[1, 2, 4, 5, 7]] {

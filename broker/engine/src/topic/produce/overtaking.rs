@@ -4,7 +4,7 @@
 //! producer is that of such a message, its other entries are compared with a *floor*: the highest id among its other messages.
 //!
 //! The Go client does that too, and also the reverse: it numbers a delayed message at once, and batched ones only later. So its
-//! delayed messages are compared with the last delayed one.
+//! delayed messages are compared with the highest delayed one.
 
 use vela_codec::entry::Entry;
 use vela_log::{SequenceId, TopicState};
@@ -80,7 +80,8 @@ pub(super) fn note_delayed(
     publish: &Publish,
 ) {
     if let Some(delayed) = delayed_id(publish) {
-        set(topic, commits, DELAYED, id, Some(delayed));
+        let highest = get(&topic.state, DELAYED, id).max(Some(delayed));
+        set(topic, commits, DELAYED, id, highest);
     }
 }
 
