@@ -180,6 +180,9 @@ impl Liveness {
         now: Now,
     ) -> Option<u64> {
         if conn.stage != Stage::Connected || (self.pinged && !unread) {
+            if conn.stage == Stage::Connected {
+                tracing::info!(peer = %conn.peer.address, "the client has not answered the keep-alive: the connection is closed");
+            }
             conn.close(cx);
             return None;
         }
