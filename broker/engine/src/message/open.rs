@@ -164,6 +164,8 @@ pub struct OpenConsumer {
     pub skips_lower_ids: bool,
     /// The client returns the permits of a whole batch, even if only a part of the batch was delivered.
     pub returns_whole_batches: bool,
+    /// The client discards an incomplete chunked message after a timeout, even while the broker has no permit for the rest.
+    pub expires_chunks: bool,
     /// The subscription is to be replicated to the other clusters of its topic.
     pub replicate: bool,
     /// The consumer is this broker's pump, and the subscription is a replicator.

@@ -290,6 +290,7 @@ impl Session {
             read_compacted: subscribe.read_compacted == Some(true),
             skips_lower_ids: self.conn.peer.is_go(),
             returns_whole_batches: self.conn.peer.is_cpp() || self.conn.peer.is_go(),
+            expires_chunks: self.conn.peer.is_official(),
             replicate: subscribe.replicate_subscription_state == Some(true),
             is_pump,
         })

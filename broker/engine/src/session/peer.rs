@@ -63,6 +63,11 @@ impl Peer {
             .any(|it| self.client_version.starts_with(it))
     }
 
+    /// Whether it is one of Apache Pulsar's libraries for Java, C++ and Go.
+    pub(super) fn is_official(&self) -> bool {
+        self.client_version.starts_with("Pulsar-Java") || self.is_cpp() || self.is_go()
+    }
+
     /// How a producer of this peer identifies its entries, if it is a replicator.
     pub(super) fn replicator_of(
         &self,

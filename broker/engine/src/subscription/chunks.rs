@@ -29,6 +29,16 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
+    /// The first or the last of a message's two chunks.
+    #[cfg(test)]
+    pub(super) const fn half(first: bool) -> Self {
+        Chunk {
+            message: 0,
+            first,
+            last: !first,
+        }
+    }
+
     /// The chunk that an entry is, if it is one.
     #[inline]
     pub(crate) fn of(metadata: &MetadataView<'_>) -> Option<Self> {
@@ -59,6 +69,27 @@ impl Chunk {
 
     pub(crate) fn is_last(self) -> bool {
         self.last
+    }
+}
+
+/// Counts the chunked messages of which a consumer has got the beginning, but not the last chunk.
+///
+/// A message that its producer has abandoned stays in the count.
+#[derive(Copy, Clone, Default, Debug)]
+pub(super) struct Unfinished(u16);
+
+impl Unfinished {
+    pub(super) fn note_sent(&mut self, chunk: Chunk) {
+        self.0 = match chunk {
+            Chunk { first: true, .. } => self.0.saturating_add(1),
+            Chunk { last: true, .. } => self.0.saturating_sub(1),
+            _ => self.0.max(1),
+        };
+    }
+
+    #[inline]
+    pub(super) fn any(self) -> bool {
+        self.0 > 0
     }
 }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
+use super::chunks::{Chunk, Unfinished};
 use super::permits::{Account, Permits};
 use crate::keys::{ConsumerKey, FilterKey, OutletKey, Table};
 use crate::message::{ClientRef, OpenConsumer, Refusal};
@@ -44,6 +45,9 @@ pub(crate) struct Consumer {
     /// When it was last picked by its selector, in picks.
     picked: u64,
     account: Account,
+    expires_chunks: bool,
+    /// The remaining chunks of these messages may overdraw the balance. The next FLOW could come after the client's timeout.
+    unfinished: Unfinished,
     /// SUBSCRIBE was answered, so deliveries arrive after that response.
     opened: bool,
     /// The consumer has too many unacknowledged messages.
@@ -98,6 +102,8 @@ impl Consumer {
             group: FilterKey::default(),
             picked: 0,
             account: Account::new(open.returns_whole_batches),
+            expires_chunks: open.expires_chunks,
+            unfinished: Unfinished::default(),
             opened: false,
             blocked: false,
             barred: false,
@@ -159,7 +165,13 @@ impl Consumer {
     /// Whether the consumer can receive an entry.
     #[inline]
     pub(crate) fn available(&self) -> bool {
-        self.takes() && self.account.balance() > 0
+        self.takes() && (self.account.balance() > 0 || self.unfinished.any())
+    }
+
+    /// Whether the consumer is available only for the remaining chunks of its unfinished messages.
+    #[inline]
+    pub(super) fn only_finishes(&self) -> bool {
+        self.unfinished.any() && self.account.balance() <= 0
     }
 
     fn key(&self, index: ConsumerKey) -> Ready {
@@ -340,6 +352,21 @@ impl Consumers {
             consumer.awaits_pool = waits;
             0
         });
+    }
+
+    /// The consumer is sent a chunk.
+    pub(super) fn note_chunk(&mut self, index: ConsumerKey, chunk: Chunk) {
+        if self.consumers[index].expires_chunks {
+            self.consumers[index].unfinished.note_sent(chunk);
+            self.refresh(index);
+        }
+    }
+
+    /// Another message comes before the remaining chunks, so the consumer has to wait for permits after all.
+    #[cold]
+    pub(super) fn stop_finishing(&mut self, index: ConsumerKey) {
+        self.consumers[index].unfinished = Unfinished::default();
+        self.refresh(index);
     }
 
     /// See [`Account::refund`].

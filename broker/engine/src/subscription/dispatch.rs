@@ -12,6 +12,7 @@ mod reading;
 use bytes::Bytes;
 
 pub(crate) use self::outgoing::{Chosen, Label, prepare};
+use super::chunks::Chunk;
 use super::content::{Content, Hashed, content};
 use super::delayed::{self, Rule};
 use super::dispatcher::{Candidate, Choice};
@@ -225,7 +226,7 @@ impl DispatchPass<'_, '_> {
                 continue;
             };
             match choice {
-                Choice::Send(consumer) if !self.admit(cx, consumer, &mut chosen.data) => {}
+                Choice::Send(to) if !self.admit(cx, to, &candidate, &mut chosen.data) => {}
                 Choice::Send(consumer) => {
                     self.taken(position, source);
                     let mut label = Label::whole(position);
@@ -278,19 +279,29 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Counts an entry in the pool of output. False if the consumer has to wait.
+    /// Counts an entry in the pool of output. False if the consumer has to wait for the pool, or for permits.
     #[inline(always)]
-    fn admit(&mut self, cx: &mut Context, index: ConsumerKey, data: &mut Bytes) -> bool {
+    fn admit(
+        &mut self,
+        cx: &mut Context,
+        index: ConsumerKey,
+        candidate: &Candidate,
+        data: &mut Bytes,
+    ) -> bool {
         let (consumer, who) = (&self.sub.consumers[index], (self.key.0, self.key.1, index));
-        let is_admitted = cx
+        if consumer.only_finishes() && candidate.chunk.is_none_or(Chunk::is_first) {
+            self.sub.consumers.stop_finishing(index);
+        } else if cx
             .output
-            .admit(consumer.outlet, who, prepare(consumer, data));
-        if !is_admitted {
+            .admit(consumer.outlet, who, prepare(consumer, data))
+        {
+            return true;
+        } else {
             self.sub.consumers.await_pool(index, true);
-            // The read position stays, and acknowledged entries may lie between it and the run.
-            self.untouched = None;
         }
-        is_admitted
+        // The read position stays, and acknowledged entries may lie between it and the run.
+        self.untouched = None;
+        false
     }
 
     /// False if the subscription delivers old entries, and those have had their share of this turn.

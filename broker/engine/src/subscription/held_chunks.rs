@@ -146,6 +146,7 @@ pub(super) fn note_sent(
     now: Now,
 ) {
     sub.consumers[consumer].sent_chunks.add(1, now.ms);
+    sub.consumers.note_chunk(consumer, chunk);
     sub.memory.note_chunk();
     if sub.dispatcher.tracks_pending() {
         sub.held_chunks

@@ -221,8 +221,7 @@ impl KeyShared {
     #[inline(always)]
     pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &Candidate) -> bool {
         let slot = self.slot(candidate);
-        let unfinished = candidate.chunk.map(|chunk| !chunk.is_last());
-        let admitted = self.keys.admit(member(index), slot, unfinished);
+        let admitted = self.keys.admit(member(index), slot, candidate.chunk);
         self.keys.pass_turn();
         admitted
     }

@@ -195,7 +195,7 @@ impl Single {
         if self.run_left == 0 {
             let balance = consumer.account().balance();
             if balance <= 0 {
-                return None;
+                return consumer.available().then_some(index);
             }
             let entries = (balance as f64 / consumer.account().average()).ceil();
             self.run_left = (entries as u32).clamp(1, MAX_RUN);

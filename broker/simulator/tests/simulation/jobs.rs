@@ -215,7 +215,7 @@ fn a_negative_acknowledgment_of_the_last_chunk_brings_the_whole_job_again() {
     }
 }
 
-fn chunk(uuid: &str, id: i32, count: i32) -> MessageMetadata {
+pub fn chunk(uuid: &str, id: i32, count: i32) -> MessageMetadata {
     MessageMetadata {
         uuid: Some(uuid.into()),
         chunk_id: Some(id),

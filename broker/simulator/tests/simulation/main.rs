@@ -21,6 +21,7 @@ mod brokers;
 mod captured;
 mod catalogs;
 mod checkpoints;
+mod chunks;
 mod client_workarounds;
 mod clocks;
 mod cluster;

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rustc_hash::FxHashMap;
 
 use super::{Member, Refused, Selector, Slot, Slots};
+use crate::subscription::chunks::{Chunk, Unfinished};
 use crate::subscription::leftovers::Leftovers;
 use vela_base::invariant::subtract;
 use vela_log::Position;
@@ -33,7 +34,7 @@ struct Pending {
     /// Their number, at least 1.
     count: u32,
     /// Chunked messages whose last chunk is not delivered. Only the holder can complete them, so it keeps the slot.
-    unfinished: u16,
+    unfinished: Unfinished,
     /// Entries that had to wait because the slot was draining.
     blocked: u32,
     /// [`Keys::changes`] when the holder got the slot, which it owned then.
@@ -79,7 +80,7 @@ pub(crate) struct Keys {
     ordered: bool,
     pending: FxHashMap<Slot, Pending>,
     /// Without order: the slots in which a consumer has an incomplete chunked message. It keeps them until the last chunk.
-    chunking: FxHashMap<Slot, Member>,
+    chunking: FxHashMap<Slot, (Member, Unfinished)>,
     lined: FxHashMap<Slot, Line>,
     waiting: BTreeMap<Position, Slot>,
     lines: BTreeSet<(Slot, Position)>,
@@ -145,7 +146,7 @@ impl Keys {
         let moved = self.selector.leave(member);
         self.note_change();
         self.moved(&moved);
-        let kept = self.chunking.extract_if(|_, it| *it == member);
+        let kept = self.chunking.extract_if(|_, it| it.0 == member);
         for (slot, _) in Vec::from_iter(kept) {
             self.refresh(slot);
         }
@@ -161,7 +162,7 @@ impl Keys {
     /// The memory of the tables of slots.
     pub(crate) fn table_bytes(&self) -> usize {
         self.pending.capacity() * size_of::<(Slot, Pending)>()
-            + self.chunking.capacity() * size_of::<(Slot, Member)>()
+            + self.chunking.capacity() * size_of::<(Slot, (Member, Unfinished))>()
             + self.lined.capacity() * size_of::<(Slot, Line)>()
     }
 
@@ -193,9 +194,9 @@ impl Keys {
     /// The consumer that may receive the next entry of a slot with this owner, if any.
     fn holder_or(&self, slot: Slot, owner: Option<Member>) -> Option<Member> {
         let Some(pending) = self.pending.get(&slot) else {
-            return self.chunking.get(&slot).copied().or(owner);
+            return self.chunking.get(&slot).map(|it| it.0).or(owner);
         };
-        let stays = pending.unfinished > 0 || owner == Some(pending.holder);
+        let stays = pending.unfinished.any() || owner == Some(pending.holder);
         stays.then_some(pending.holder)
     }
 
@@ -315,16 +316,16 @@ impl Keys {
         }
     }
 
-    /// Records that an entry is delivered to a consumer. For a chunk, `unfinished` says whether more chunks follow.
+    /// Records that an entry is delivered to a consumer.
     ///
     /// False if another consumer holds entries of the slot: the entry must not be delivered, and nothing changed.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, member: Member, slot: Slot, unfinished: Option<bool>) -> bool {
+    pub(crate) fn admit(&mut self, member: Member, slot: Slot, chunk: Option<Chunk>) -> bool {
         if self.ordered {
             let pending = self.pending.entry(slot).or_insert(Pending {
                 holder: member,
                 count: 0,
-                unfinished: 0,
+                unfinished: Unfinished::default(),
                 blocked: 0,
                 held_since: self.changes,
             });
@@ -333,20 +334,23 @@ impl Keys {
             }
             pending.count += 1;
         }
-        if let Some(unfinished) = unfinished {
-            self.note_chunk(member, slot, unfinished);
+        if let Some(chunk) = chunk {
+            self.note_chunk(member, slot, chunk);
         }
         true
     }
 
-    /// Keeps a slot with its consumer until the last chunk of a message is delivered.
+    /// Keeps a slot with its consumer until that has the last chunk of each message that it has begun.
     #[cold]
-    fn note_chunk(&mut self, member: Member, slot: Slot, unfinished: bool) {
-        match (self.pending.get_mut(&slot), unfinished) {
-            (Some(pending), true) => pending.unfinished = pending.unfinished.saturating_add(1),
-            (Some(pending), false) => pending.unfinished = 0,
-            (None, true) => _ = self.chunking.insert(slot, member),
-            (None, false) => _ = self.chunking.remove(&slot),
+    fn note_chunk(&mut self, member: Member, slot: Slot, chunk: Chunk) {
+        if let Some(pending) = self.pending.get_mut(&slot) {
+            pending.unfinished.note_sent(chunk);
+        } else {
+            let (_, mut unfinished) = self.chunking.remove(&slot).unwrap_or_default();
+            unfinished.note_sent(chunk);
+            if unfinished.any() {
+                self.chunking.insert(slot, (member, unfinished));
+            }
         }
         self.refresh(slot);
     }

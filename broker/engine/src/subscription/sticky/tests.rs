@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use super::keys::Draining;
 use super::*;
 use crate::murmur::murmur3;
+use crate::subscription::chunks::Chunk;
 use vela_log::Position;
 
 fn selector(kind: u8) -> Selector {
@@ -542,7 +543,7 @@ fn out_of_order_delivery_waits_for_nobody() {
 fn a_chunked_message_keeps_its_slot_until_its_last_chunk_is_out() {
     let mut keys = Keys::new(selector(0), true);
     let (moves, _) = two_keys(&mut keys);
-    assert!(keys.admit(0, moves, Some(true)));
+    assert!(keys.admit(0, moves, Some(Chunk::half(true))));
     keys.join(1, "second", &[]);
     assert_eq!(
         keys.route(moves),
@@ -552,7 +553,7 @@ fn a_chunked_message_keeps_its_slot_until_its_last_chunk_is_out() {
     keys.wait(World::position(2), moves);
     assert_eq!(keys.next(|_| true), Some((World::position(2), moves, 0)));
     keys.take(World::position(2));
-    assert!(keys.admit(0, moves, Some(false)));
+    assert!(keys.admit(0, moves, Some(Chunk::half(false))));
     assert_eq!(keys.route(moves), Destination::Wait);
     keys.released(0, moves);
     keys.released(0, moves);
@@ -605,13 +606,13 @@ fn without_order_a_slot_stays_until_the_last_chunk_or_until_its_holder_leaves() 
     for leaves in [false, true] {
         let mut keys = Keys::new(selector(0), false);
         let (moves, _) = two_keys(&mut keys);
-        assert!(keys.admit(0, moves, Some(true)));
+        assert!(keys.admit(0, moves, Some(Chunk::half(true))));
         keys.join(1, "second", &[]);
         keys.wait(World::position(2), moves);
         assert_eq!(keys.first_of_line(World::position(2)), Some(0));
         match leaves {
             true => keys.leave(0),
-            false => assert!(keys.admit(0, moves, Some(false))),
+            false => assert!(keys.admit(0, moves, Some(Chunk::half(false)))),
         }
         assert_eq!(keys.first_of_line(World::position(2)), Some(1));
     }
