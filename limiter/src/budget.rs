@@ -1,6 +1,6 @@
 //! Admission of incomplete frames to a limited amount of memory, and the test for a connection that exceeds its fair share.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::Owner;
 
@@ -209,6 +209,12 @@ impl<O: Copy + Ord> Budget<O> {
         self.growing.0.len() + self.fresh.0.len()
     }
 
+    /// How many owners of this tenant wait.
+    #[must_use]
+    pub fn waiting_of(&self, tenant: Owner) -> usize {
+        self.growing.count(tenant) + self.fresh.count(tenant)
+    }
+
     /// A growing owner goes first. If its tenant has more of them, a tenant with none may begin one frame before it.
     fn first_waiting(&self) -> Option<O> {
         let Some(&(grower, tenant)) = self.growing.0.front() else {
@@ -216,9 +222,9 @@ impl<O: Copy + Ord> Budget<O> {
             let is_partial = self.accounts.get(&first).is_some_and(|it| it.is_partial);
             return (!is_partial || self.partial <= self.limit / 2).then_some(first);
         };
-        let other = self.fresh.0.iter().find(|it| it.1 != tenant);
-        let passing =
-            other.filter(|it| self.growing.count(tenant) > 1 && self.growing.count(it.1) == 0);
+        let growing = BTreeSet::from_iter(self.growing.0.iter().map(|it| it.1));
+        let other = self.fresh.0.iter().find(|it| !growing.contains(&it.1));
+        let passing = other.filter(|_| self.growing.count(tenant) > 1);
         Some(passing.map_or(grower, |it| it.0))
     }
 

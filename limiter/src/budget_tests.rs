@@ -217,27 +217,33 @@ proptest! {
 }
 
 #[test]
-fn many_slow_frames_of_one_tenant_delay_another_tenant_by_few() {
-    let (slow, fast) = (Owner::tenant("slow"), Owner::tenant("fast"));
-    let mut budget = Budget::new(100);
-    for more in [1, 19] {
-        for owner in 0..40 {
-            let _ = budget.grow_for(slow, owner, more);
+fn many_slow_frames_of_other_tenants_delay_a_tenant_by_few() {
+    for tenants in 1..=4 {
+        let slow = |owner: u32| Owner::tenant(&(owner % tenants).to_string());
+        let mut budget = Budget::new(100);
+        for more in [1, 19] {
+            for owner in 0..40 {
+                let _ = budget.grow_for(slow(owner), owner, more);
+            }
         }
-    }
-    for owner in 40..80 {
-        assert_eq!(budget.grow_for(slow, owner, 1), Admission::Waits);
-    }
-    let mut finished = 0;
-    for more in [1, 19] {
-        let mut is_granted = budget.grow_for(fast, 100, more) == Admission::Granted;
-        while !is_granted {
-            assert_eq!(budget.release(finished), 20);
-            finished += 1;
-            is_granted = granted(&mut budget).contains(&100);
+        for owner in 40..80 {
+            assert_eq!(budget.grow_for(slow(owner), owner, 1), Admission::Waits);
         }
+        let mut finished = 0;
+        for more in [1, 19] {
+            let mut is_granted =
+                budget.grow_for(Owner::tenant("fast"), 100, more) == Admission::Granted;
+            while !is_granted {
+                assert_eq!(budget.release(finished), 20);
+                finished += 1;
+                is_granted = granted(&mut budget).contains(&100);
+            }
+        }
+        assert!(
+            finished <= tenants + 2,
+            "it has waited for {finished} frames of {tenants} tenants"
+        );
     }
-    assert!(finished <= 3, "it has waited for {finished} frames");
 }
 
 proptest! {
