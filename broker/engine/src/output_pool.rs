@@ -467,12 +467,14 @@ impl OutputPool {
     }
 
     /// A slow link can keep an overdraft for minutes, so another tenant gets a second one if the broker can afford it.
-    fn may_overdraw(&self, tenant: TenantKey) -> bool {
+    /// That one is kept for tenants that hold less than their entry of `bytes`, and so have not filled the pool.
+    fn may_overdraw(&self, tenant: TenantKey, bytes: usize) -> bool {
         let account = &self.account;
         match self.overdrafts.as_slice() {
             [] => true,
             [first] => {
                 self.outlets[*first].tenant != tenant
+                    && self.tenants[tenant].held < bytes
                     && account.used() < account.full_mark() + account.headroom() / 4
             }
             _ => false,
@@ -493,8 +495,9 @@ impl OutputPool {
                 class,
                 number,
             };
-            let overdraws = !self.has_room(outlet, self.waiting.get(&ticket)?.1, free);
-            if !overdraws || self.may_overdraw(tenant) {
+            let bytes = self.waiting.get(&ticket)?.1;
+            let overdraws = !self.has_room(outlet, bytes, free);
+            if !overdraws || self.may_overdraw(tenant, bytes) {
                 let rank = (self.tenants[tenant].last_turn, number, ticket, overdraws);
                 best = Some(best.map_or(rank, |best| rank.min(best)));
             }

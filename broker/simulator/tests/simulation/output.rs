@@ -122,6 +122,28 @@ fn another_tenant_does_not_wait_for_slow_links() {
 }
 
 #[test]
+fn a_third_tenant_does_not_wait_for_the_slow_links_of_two() {
+    let mut world = backlog(30, LARGE);
+    crowd(&mut world, 30);
+    for (tenant, slow_links, size) in [("far", 30, LARGE), ("near", 0, 5 * LARGE)] {
+        let topic = format!("persistent://{tenant}/default/t");
+        world.apply_metadata(&format!("namespace/{tenant}/default"), "{}");
+        for number in 0..slow_links {
+            let mut slow = Client::connect(&mut world, 0);
+            slow.consume(&mut world, &topic, &format!("s{number}"), false, 1, 1);
+            world.conns[slow.peer.0].stuck = true;
+        }
+        let mut client = Client::producing(&mut world, 0, &topic);
+        client.publish(&mut world, 1, 0, &"x".repeat(size));
+        client.consume(&mut world, &topic, "fast", false, 1, 1);
+        assert_eq!(
+            client.messages(&mut world).len(),
+            usize::from(slow_links == 0)
+        );
+    }
+}
+
+#[test]
 fn a_small_entry_passes_a_large_one_for_which_its_connection_waits() {
     let mut world = backlog(21, LARGE);
     crowd(&mut world, 20);
