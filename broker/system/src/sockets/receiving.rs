@@ -14,7 +14,7 @@ use super::{SocketBudget, kernel};
 const USUAL: usize = 256 << 10;
 /// A socket is busy if it receives a quarter of its buffer within this time.
 const BUSY_TIME: Duration = Duration::from_secs(2);
-/// An idle peer never uses up its window. After this time, it loses a large one if others need the memory.
+/// An idle peer never uses up its window. After this time, it loses what exceeds its share if others need the memory.
 const ABANDONED_TIME: Duration = Duration::from_secs(60);
 /// The round trip from which a link counts as long. A shorter one still waits about as long for its thread's next turn.
 const LONG_LINK: Duration = Duration::from_millis(2);
@@ -186,9 +186,7 @@ impl ReceiveBuffer {
             (self.target, self.received) = (share.min(USUAL) as u32, 0);
             self.follow_window(budget, socket)?;
         }
-        let is_abandoned = now >= self.since + ABANDONED_TIME
-            && self.size as usize > USUAL
-            && charged > pool / 4 * 3;
+        let is_abandoned = now >= self.since + ABANDONED_TIME && charged > pool / 3;
         // The pool has shrunk so far that the promised windows could overflow the memory.
         let is_dangerous = charged.saturating_sub(pool) as u64 > budget.account.headroom() / 2;
         if self.size > self.target

@@ -146,6 +146,26 @@ fn a_buffer_shrinks_only_as_its_window_is_used_up() {
 }
 
 #[test]
+fn idle_connections_leave_their_buffers_to_a_busy_one() {
+    let (budget, mut all) = connections(128, 100);
+    // Many other sockets make the equal share small.
+    budget.count.fetch_add(1000, Relaxed);
+    for connection in &mut all {
+        (0..3).for_each(|_| connection.transfer());
+        lock(&connection.share.socket.receiving)
+            .rebalance(
+                &budget,
+                connection.near.as_fd(),
+                Instant::now() + Duration::from_secs(3),
+            )
+            .unwrap();
+    }
+    assert!(budget.receiving.get() > budget.pool() / 3);
+    budget.rebalance(Instant::now() + Duration::from_secs(61));
+    assert!(budget.receiving.get() <= budget.pool() / 3);
+}
+
+#[test]
 fn a_close_with_unsent_bytes_resets_the_connection() {
     let mut connection = connections(128, 1).1.remove(0);
     while kernel::unsent(connection.near.as_fd()).unwrap() < 64 << 10 {
