@@ -1,7 +1,7 @@
 //! The interface between the runtime and an engine. The broker's engine is one implementation; the runtime's tests have
 //! others.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,6 +22,11 @@ pub trait Output {
     fn consume(&mut self, n: usize);
     /// Bytes that wait.
     fn queued(&self) -> usize;
+    /// Bytes that wait, without payloads that are shared with an output that was counted before. The set identifies those payloads,
+    /// and gets the ones of this output.
+    fn memory(&self, _counted: &mut BTreeSet<usize>) -> usize {
+        self.queued()
+    }
 }
 
 /// An engine's effects on sockets and mailboxes.

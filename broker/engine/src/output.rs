@@ -1,7 +1,7 @@
 //! Bytes on their way to one socket.
 
 use super::contract::Output;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::IoSlice;
 use vela_base::sparse::{Empty, Sparse};
 
@@ -15,6 +15,8 @@ pub(super) const COPY_LIMIT: usize = 4096;
 const BLOCK_BITS: u32 = 20;
 /// A buffer larger than this is given back to the allocator once it has been sent.
 const KEEP_LIMIT: usize = 64 * 1024;
+/// The parts of a queue in which [`Output::memory`] looks for shared payloads. Later parts count in full.
+const COMPARED_PARTS: usize = 128;
 /// The usual size of a MESSAGE or SEND_RECEIPT without its payload, and the initial size of a buffer, in bytes.
 const FRAME_ESTIMATE: usize = 48;
 const FIRST_CAPACITY: usize = 1024;
@@ -153,6 +155,15 @@ impl Output for OutBuf {
     fn queued(&self) -> usize {
         self.len
     }
+
+    fn memory(&self, counted: &mut BTreeSet<usize>) -> usize {
+        let parts = self.queue.parts.iter().take(COMPARED_PARTS);
+        let shared = parts
+            .filter(|it| !it.lent && it.bytes.len() > COPY_LIMIT)
+            // Writing a payload moves only its start.
+            .filter(|it| !counted.insert(it.bytes.as_ptr_range().end.addr()));
+        self.len - shared.map(|it| it.bytes.len()).sum::<usize>()
+    }
 }
 
 impl OutBuf {
@@ -217,6 +228,20 @@ impl OutBuf {
 #[allow(clippy::unwrap_used, clippy::indexing_slicing)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_broadcast_payload_counts_once() {
+        let (shared, mut counted) = (Bytes::from(vec![1; 100_000]), BTreeSet::new());
+        let outputs = [0, 10, 20].map(|written| {
+            let mut out = OutBuf::default();
+            out.push_entry(shared.clone(), false);
+            out.push_entry(vec![2; 5000].into(), false);
+            out.consume(written);
+            out
+        });
+        let memory = outputs.each_ref().map(|it| it.memory(&mut counted));
+        assert_eq!(memory, [105_000, 5000, 5000]);
+    }
 
     fn drain(out: &mut OutBuf, step: usize) -> Vec<u8> {
         let mut all = Vec::new();

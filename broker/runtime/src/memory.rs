@@ -14,12 +14,14 @@
 
 mod intake;
 mod paced;
+mod small_limit;
 #[cfg(test)]
 mod tests;
 mod watch;
 
 pub(super) use self::intake::Intake;
 use self::paced::Paced;
+pub(super) use self::small_limit::small_limit;
 use self::watch::Watch;
 use super::conn::Conn;
 use super::contract::{Buffers, CoreEngine, CoreId, Now, ReadRule, Storage};
@@ -28,7 +30,7 @@ use super::post::Post;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use vela_base::invariant::broken;
-use vela_codec::{Accounting, FRAME_PADDING, IN_PLACE_MIN, PARTIAL_MIN, Sizes};
+use vela_codec::{Accounting, IN_PLACE_MIN, PARTIAL_MIN, Sizes};
 use vela_limiter::{
     Admission, Budget, Holder, Listener, MemoryLimiter, Mode, Owner, over_share,
     policy::State as Policy,
@@ -47,29 +49,6 @@ const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
 const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
 /// The share of a core where nothing bounds unfinished frames.
 const UNBOUNDED: u64 = u64::MAX;
-
-/// The warning for a limit, in bytes, that single frames exceed. Whatever the limit, each core receives one frame of
-/// each class at a time, or such a frame could never be received; so that much may be retained.
-pub(super) fn small_limit(mode: Mode, limit: i64, cores: u16, max_message: u64) -> Option<String> {
-    const MIB: u64 = 1 << 20;
-    let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;
-    let classes: usize = CLASSES.iter().map(|(largest, _)| largest).sum();
-    let frame = max_message.saturating_add(FRAME_PADDING as u64);
-    let least = frame
-        .saturating_add(classes as u64)
-        .saturating_mul(cores.max(1).into());
-    if limit >= least || !matches!(mode, Mode::Auto | Mode::Enabled) {
-        return None;
-    }
-    Some(format!(
-        "maxMessagePublishBufferSizeInMB is {} MiB, less than the {} MiB that single messages of up to maxMessageSize ({max_message} \
-         bytes) take while they are received on {cores} cores: inbound memory can exceed the limit by that, and large messages come \
-         in one at a time; set it to {} or more, or lower maxMessageSize",
-        limit / MIB,
-        least.div_ceil(MIB),
-        least.div_ceil(MIB),
-    ))
-}
 
 /// Counts roots into the limiter.
 struct Counted(Arc<MemoryLimiter>);
@@ -145,6 +124,8 @@ impl Inbound {
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     pool: u8,
+    /// The announced size of the frame.
+    total: u32,
     bytes: usize,
     granted: bool,
 }
@@ -161,6 +142,8 @@ pub(super) struct Memory {
     waiting: Vec<usize>,
     /// Memory of unfinished frames by size (small, medium, large), and of frames before authentication.
     pools: [Budget<usize>; UNAUTHENTICATED_POOL + 1],
+    /// A frame has requested memory since the pools were last served, which can make it another frame's turn.
+    has_new_request: bool,
     /// Bytes of all pools together.
     share: u64,
     /// Bytes of the frames that wait for publish rates.
@@ -189,6 +172,7 @@ impl Memory {
             counted,
             waiting: Vec::new(),
             pools: std::array::from_fn(|_| Budget::new(0)),
+            has_new_request: false,
             share: UNBOUNDED,
             paced: 0,
             reported: Buffers::default(),
@@ -216,7 +200,7 @@ impl Memory {
 
     /// Unfinished frames of all cores get half of the limit, or, without one, a quarter of the budget. Each pool has
     /// room for two first parts at least. A frame that is larger than its pool is admitted alone, and overdraws it: see
-    /// [`small_limit`].
+    /// [`small_limit()`].
     fn size_pools(&mut self, policy: Policy) {
         let budget = self.intake.limiter.memory().budget();
         let all = match (policy.mode, u64::try_from(policy.limit).unwrap_or(0)) {
@@ -271,6 +255,7 @@ impl Memory {
 
     /// The connections that the pools admit after memory was released.
     fn granted(&mut self) -> Vec<usize> {
+        self.has_new_request = false;
         let pools = self.pools.iter_mut();
         pools
             .flat_map(|pool| std::iter::from_fn(|| pool.next_granted()))
@@ -298,6 +283,7 @@ impl Memory {
                 Some(_) => UNAUTHENTICATED_POOL,
                 None => CLASSES.partition_point(|(largest, _)| *largest < total),
             } as u8,
+            total: total as u32,
             bytes: 0,
             granted: true,
         });
@@ -316,7 +302,7 @@ impl Memory {
                 }
                 None => broken!("a frame of {total} bytes has no pool"),
             }
-            claim.bytes = wanted;
+            (claim.bytes, self.has_new_request) = (wanted, true);
         }
         conn.inbound.claim = Some(claim);
         claim.granted
@@ -462,9 +448,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             return;
         };
         let arrived = conn.decoder.arrived().unwrap_or(0);
-        if arrived < std::mem::replace(&mut conn.inbound.arrived, arrived) {
+        let claim = conn.inbound.claim;
+        if arrived < std::mem::replace(&mut conn.inbound.arrived, arrived)
+            || claim.is_some_and(|it| conn.decoder.announced() != Some(it.total as usize))
+        {
             conn.inbound.pace = None;
-            if conn.inbound.claim.is_some() {
+            if let Some(claim) = claim {
+                self.memory.watch.note_completed(claim.pool);
                 // This is the next frame. With the claim of the last one, a busy producer would never let another have the pool.
                 self.release_claim(key);
                 return self.note_inbound(key, now);
@@ -481,8 +471,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 // These bytes have already arrived. If the pool is exhausted, no more are read until it has room.
                 self.memory
                     .admit(&mut self.engine, key, conn, total, capacity);
-                // A frame that was admitted whole has made room for another frame's first part.
-                self.serve_pools();
+                if self.memory.has_new_request {
+                    self.serve_pools();
+                }
             }
             (_, None) => self.release_claim(key),
             _ => {}

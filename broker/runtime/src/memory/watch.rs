@@ -1,9 +1,11 @@
 //! The periodic scan for frames that stall or arrive too slowly, and for peers that have disconnected.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 
-use super::Memory;
+use vela_limiter::Owner;
+
+use super::{Memory, UNAUTHENTICATED_POOL};
 use crate::conn::{Conn, Reading, State};
 use crate::contract::{CoreEngine, Now, Output, ReadRule, Storage};
 use crate::core::Core;
@@ -11,6 +13,8 @@ use crate::reactor::Token;
 
 /// The period over which the rate of a frame is measured while other connections wait for its memory, in milliseconds.
 const PATIENCE_MS: u64 = 2000;
+/// How often evictions can halve the rate that a pool requires of its frames.
+const HALVINGS: u8 = 4;
 /// The time between two scans, in milliseconds; the number of parts of a scan; and the least connections in a part.
 const WATCH_MS: u64 = 250;
 const WATCH_PARTS: usize = 10;
@@ -30,6 +34,19 @@ pub(super) struct Watch {
     /// The same totals of the last complete scan.
     unfinished: u64,
     pub(super) outbound: usize,
+    /// The payloads that this scan has counted; see [`Output::memory`].
+    payloads: BTreeSet<usize>,
+    /// For each pool of authenticated connections: its evictions since it last completed a frame, up to [`HALVINGS`].
+    evictions: [u8; UNAUTHENTICATED_POOL],
+}
+
+impl Watch {
+    /// A frame of this pool has arrived completely.
+    pub(super) fn note_completed(&mut self, pool: u8) {
+        if let Some(evictions) = self.evictions.get_mut(usize::from(pool)) {
+            *evictions = 0;
+        }
+    }
 }
 
 /// Why an unfinished frame ends its connection.
@@ -87,6 +104,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             watch.due_ms = now.ms + WATCH_MS / WATCH_PARTS as u64;
         } else {
             watch.due_ms = watch.pass_ms + WATCH_MS;
+            watch.payloads.clear();
             let seen = std::mem::take(&mut watch.seen);
             // Connections that were just closed hold nothing.
             (watch.unfinished, watch.outbound) = match watch.list.is_empty() {
@@ -144,7 +162,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             };
             let watch = &mut self.memory.watch;
             watch.seen.0 += conn.decoder.retained() as u64;
-            watch.seen.1 += self.engine.output(id).map_or(0, |output| output.queued());
+            let output = self.engine.output(id);
+            watch.seen.1 += output.map_or(0, |it| it.memory(&mut watch.payloads));
             let rule = self.engine.read_rule(id);
             let stops = rule != ReadRule::Read;
             let floods = conn.awaits_turn();
@@ -183,7 +202,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             if still_ms < 2 * WATCH_MS {
                 self.engine.excused(id, now);
             }
-            match self.memory.judge(conn, pressing, still_ms, now) {
+            let tenant = self.engine.publishing_tenant(id);
+            match self.memory.judge(conn, tenant, pressing, still_ms, now) {
                 Some(Lag::Stood) => stood.push(key),
                 Some(Lag::Slow) => slow.push(key),
                 None => {}
@@ -262,7 +282,14 @@ impl Memory {
     }
 
     /// Judges an unfinished frame of which nothing was read for `still_ms`.
-    fn judge(&self, conn: &mut Conn, pressing: bool, still_ms: u64, now: Now) -> Option<Lag> {
+    fn judge(
+        &mut self,
+        conn: &mut Conn,
+        tenant: Owner,
+        pressing: bool,
+        still_ms: u64,
+        now: Now,
+    ) -> Option<Lag> {
         if conn.reading == Reading::Due && conn.has_unread() {
             // The connection has bytes and waits for its turn.
             return None;
@@ -275,28 +302,39 @@ impl Memory {
             .claim
             .and_then(|claim| self.pools.get(usize::from(claim.pool)));
         let wanted = pressing || pool.is_some_and(|pool| pool.waiting() > 0);
-        self.is_too_slow(conn, wanted, now).then_some(Lag::Slow)
+        let (came, due) = self.shortfall(conn, wanted, now)?;
+        // Equally slow producers would evict each other forever. So while only their own tenant waits, each eviction lowers the rate.
+        let is_internal = !pressing && pool.is_some_and(|it| it.waiting_of(tenant) == it.waiting());
+        if let Some(claim) = conn.inbound.claim.filter(|_| is_internal)
+            && let Some(evictions) = self.watch.evictions.get_mut(usize::from(claim.pool))
+        {
+            if came > due >> *evictions {
+                return None;
+            }
+            *evictions = HALVINGS.min(*evictions + 1);
+        }
+        Some(Lag::Slow)
     }
 
-    /// Whether a frame whose memory other connections need arrives too slowly to fill that memory within
-    /// `frameTimeout`.
-    fn is_too_slow(&self, conn: &mut Conn, wanted: bool, now: Now) -> bool {
+    /// The bytes that came in the last period and those that were due, if a frame whose memory other connections need
+    /// arrives too slowly to fill that memory within `frameTimeout`.
+    fn shortfall(&self, conn: &mut Conn, wanted: bool, now: Now) -> Option<(u64, u64)> {
         let inbound = &mut conn.inbound;
         if !wanted {
             inbound.pace = None;
-            return false;
+            return None;
         }
         let present = (now.ms, inbound.arrived);
         let pace = inbound.pace.get_or_insert_with(|| Box::new(present));
         let (since, from) = **pace;
         if now.ms.saturating_sub(since) < PATIENCE_MS {
-            return false;
+            return None;
         }
         let claimed = inbound.claim.map(|claim| claim.bytes);
         let holds = claimed.unwrap_or_else(|| conn.decoder.retained());
         let due = (holds as u64 * PATIENCE_MS / self.intake.frame_timeout_ms.max(1)).max(1);
         let came = inbound.arrived.saturating_sub(from) as u64;
         **pace = present;
-        came < due
+        (came < due).then_some((came, due))
     }
 }

@@ -133,3 +133,27 @@ fn one_that_leaves_while_memory_holds_it_is_noticed() {
     eventually("no memory is held", || server.retained() == 0);
     server.stop();
 }
+
+#[test]
+fn a_large_frame_does_not_keep_the_pool_of_the_small_one_before_it() {
+    let server = Server::with(1, 500, Server::intake(Mode::Auto, 10 << 20, 600_000));
+    let [small, large] = [12_000, 4 << 20].map(|size| encode(&[ECHO, 0], &vec![5; size]));
+    let (mut slow, mut other) = (server.connect(), server.connect());
+    let send_in_two_parts = |client: &mut Client, next: &[u8]| {
+        client.0.write_all(&small[..10_000]).unwrap();
+        // If the broker reads both parts at once, the test only misses the case.
+        std::thread::sleep(Duration::from_millis(50));
+        client
+            .0
+            .write_all(&[&small[10_000..], next].concat())
+            .unwrap();
+        assert_eq!(client.receive().1.len(), 12_000);
+    };
+    (0..20).for_each(|_| _ = slow.call(ECHO, &[1; 50_000]));
+    send_in_two_parts(&mut slow, &large[..14_000]);
+    slow.0.write_all(&large[14_000..1 << 20]).unwrap();
+    eventually("it is read", || server.retained() >= 1 << 20);
+    send_in_two_parts(&mut other, &[]);
+    assert_eq!(server.intake.closed(), (0, 0));
+    server.stop();
+}

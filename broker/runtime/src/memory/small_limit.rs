@@ -1,0 +1,29 @@
+//! The warning at startup about a limit of inbound memory that is too small.
+
+use vela_codec::FRAME_PADDING;
+use vela_limiter::Mode;
+
+use super::CLASSES;
+
+/// The warning for a limit, in bytes, that single frames exceed. Whatever the limit, each core receives one frame of
+/// each class at a time, or such a frame could never be received; so that much may be retained.
+pub(crate) fn small_limit(mode: Mode, limit: i64, cores: u16, max_message: u64) -> Option<String> {
+    const MIB: u64 = 1 << 20;
+    let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;
+    let classes: usize = CLASSES.iter().map(|(largest, _)| largest).sum();
+    let frame = max_message.saturating_add(FRAME_PADDING as u64);
+    let least = frame
+        .saturating_add(classes as u64)
+        .saturating_mul(cores.max(1).into());
+    if limit >= least || !matches!(mode, Mode::Auto | Mode::Enabled) {
+        return None;
+    }
+    Some(format!(
+        "maxMessagePublishBufferSizeInMB is {} MiB, less than the {} MiB that single messages of up to maxMessageSize ({max_message} \
+         bytes) take while they are received on {cores} cores: inbound memory can exceed the limit by that, and large messages come \
+         in one at a time; set it to {} or more, or lower maxMessageSize",
+        limit / MIB,
+        least.div_ceil(MIB),
+        least.div_ceil(MIB),
+    ))
+}
