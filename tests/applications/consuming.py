@@ -69,6 +69,9 @@ class Worker:
     def _fails(self, name: str) -> bool:
         """Some messages fail once. If there are dead letters, a few fail more often than is allowed."""
         luck = Random(f"{self.it.app.seed}/{self.it.name}/{name}").random()
+        if self.it.is_divided and (sent := self.history.sent.get(name)):
+            # The failures of a burst gather at one worker, so that it shows if the other workers' messages are charged with them.
+            luck = luck / (2 * self.it.size) if sent.burst % self.it.size == self.number else 1
         return bool(self.it.failure) and self.seen.failures[name] < (self.it.retries + 1 if luck < 0.02 else luck < 0.08)
 
     async def _work(self, handle: Handle) -> None:

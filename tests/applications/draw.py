@@ -61,9 +61,11 @@ def subscription(app: Application, name: str) -> Subscription:
     random = Random(f"{app.seed}/{name}")
     # The order of streams is what a change of segments puts at risk.
     types = ["Shared", "Shared", "Key_Shared", "Exclusive", "Reader", *["Failover"] * (6 if app.has("scalable") else 1)]
+    # Workers that divide batches and retry their parts need too many independent draws to be frequent.
+    is_job_queue = app.has("selectors") and Random(f"{app.seed}/{name}/jobs").random() < 0.15
 
     def plain() -> Subscription:
-        language, kind = random.choice(LANGUAGES), random.choice(types)
+        language, kind = random.choice(LANGUAGES), "Shared" if is_job_queue else random.choice(types)
         return Subscription(
             app, name, language, kind,
             size=1 if kind in ("Exclusive", "Reader") else random.choice([1, 1, 2, 3] if kind == "Failover" else [1, 2, 3]),
@@ -78,6 +80,8 @@ def subscription(app: Application, name: str) -> Subscription:
         "selector": ["", "subscription", "keep", "keep", "drop"], "has_index_acks": [False, True], "retries": [0, 1, 2],
         "failure": ["", "nack", "nack", "nack", "later", "timeout"], "naming": ["name", "name", "name", "list", "pattern"],
     }
+    if is_job_queue:
+        traits |= {"size": [2, 3], "selector": ["keep"], "failure": ["nack"]}
     for trait, values in traits.items():
         before = getattr(it, trait)
         setattr(it, trait, random.choice(values))
