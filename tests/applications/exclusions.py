@@ -129,6 +129,8 @@ SUBSCRIPTIONS: Rules[Subscription] = {
         lambda it: it.language == "go" and it.app.has("grow") and it.app.has(*DISCONNECT),
     "Python was seen to crash, and to alter a dead letter, when its consumer reconnected or closed meanwhile (docs/compatibility.md)":
         lambda it: it.language == "python" and it.retries and (it.app.has(*DISCONNECT) or does(it, "reopen", "recreate", "seek", "reset")),
+    "Python aborts its process if a seek fails on two partitions (docs/compatibility.md)":
+        lambda it: it.language == "python" and does(it, "seek") and it.app.has("partitioned") and it.app.has(*DISCONNECT),
     "a queue consumer of 5.0.1 never tries again to create its producer of dead letters, and then keeps such messages":
         lambda it: it.language == "v5" and it.retries and it.app.has(*LOSE_RECEIPTS, "restart", "restore"),
     "Java leaves chunks unacknowledged if a message's acknowledgment crosses its timeout":
