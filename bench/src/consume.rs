@@ -45,6 +45,7 @@ impl Report for ConsumeReport {
         table.cost(&self.cost, self.cpu_seconds_per_million);
         table.latency("age at delivery", &self.age_us);
         table.row("redelivered", self.verification.redelivered.to_string());
+        self.verification.show_skipped(table);
     }
 }
 

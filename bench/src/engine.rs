@@ -504,6 +504,11 @@ impl Run<'_> {
             unsent += done.unsent;
             verification.add(done.verification);
         }
+        verification.note_skipped(
+            self.spec,
+            plan.producers > 0,
+            self.control.abort.load(Relaxed),
+        );
         let mut faults: Vec<_> = self.control.fault().into_iter().collect();
         faults.extend(verification.faults(self.spec.settings.expect_redelivered));
         self.rss.extend(from.look.rss);

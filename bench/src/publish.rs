@@ -74,6 +74,7 @@ impl Report for PublishReport {
                 );
             }
         }
+        self.verification.show_skipped(table);
     }
 }
 

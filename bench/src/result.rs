@@ -416,15 +416,14 @@ impl Report for RunResult {
             table.row("throttled", text);
         }
         let verified = &self.verification;
-        table.row(
-            "verified",
-            format!(
-                "{} deliveries; {} redelivered, {} of other runs",
-                grouped(verified.checked as f64),
-                verified.redelivered,
-                verified.foreign
-            ),
+        let text = format!(
+            "{} deliveries; {} redelivered, {} of other runs",
+            grouped(verified.checked as f64),
+            verified.redelivered,
+            verified.foreign
         );
+        table.row("verified", text);
+        verified.show_skipped(table);
     }
 }
 

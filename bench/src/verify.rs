@@ -3,7 +3,11 @@
 //! Delivery is at least once: a repeated delivery that says so (its redelivery count is above 0) is told apart from one that does not.
 
 use rustc_hash::FxHashMap;
-use serde::Serialize;
+use serde::ser::SerializeMap;
+use serde::{Serialize, Serializer};
+
+use crate::engine::Spec;
+use crate::report::Table;
 
 /// Offences named by their topic, device and sequence; all are counted.
 pub(crate) const NAMED: usize = 20;
@@ -36,7 +40,7 @@ pub(crate) struct Offence {
 }
 
 /// Counts over a whole run, and the first offences.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Verification {
     /// Deliveries looked at.
     pub(crate) checked: u64,
@@ -52,9 +56,61 @@ pub(crate) struct Verification {
     /// Of another run: left over in the subscription. Acknowledged, not counted.
     pub(crate) foreign: u64,
     pub(crate) offences: Vec<Offence>,
+    /// The names of the counts whose checks the run could not make.
+    pub(crate) skipped: Vec<&'static str>,
+}
+
+/// A count of 0 would claim that a check has passed, so that of a skipped check is `null`.
+impl Serialize for Verification {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("checked", &self.checked)?;
+        for (name, count) in self.checks() {
+            map.serialize_entry(name, &(!self.skipped.contains(&name)).then_some(count))?;
+        }
+        map.serialize_entry("redelivered", &self.redelivered)?;
+        map.serialize_entry("foreign", &self.foreign)?;
+        map.serialize_entry("offences", &self.offences)?;
+        map.end()
+    }
 }
 
 impl Verification {
+    fn checks(&self) -> [(&'static str, u64); 6] {
+        [
+            ("duplicates", self.duplicates),
+            ("lost", self.lost),
+            ("out_of_order", self.out_of_order),
+            ("corrupt", self.corrupt),
+            ("unanswered", self.unanswered),
+            ("wrong_receipts", self.wrong_receipts),
+        ]
+    }
+
+    /// Records at the end of a run which checks it has not made. An aborted run cannot tell what was still on its way.
+    pub(crate) fn note_skipped(&mut self, spec: &Spec, publishes: bool, is_aborted: bool) {
+        let receives = self.checked > 0;
+        let is_made = |name| match name {
+            "lost" => receives && spec.complete && !is_aborted,
+            "out_of_order" => receives && spec.settings.ordered(),
+            "unanswered" => publishes && !is_aborted,
+            "wrong_receipts" => publishes,
+            _ => receives,
+        };
+        let skipped = self
+            .checks()
+            .into_iter()
+            .filter(|(name, count)| *count == 0 && !is_made(*name));
+        self.skipped = skipped.map(|it| it.0).collect();
+    }
+
+    /// Adds a row that names the skipped checks, if there are any.
+    pub(crate) fn show_skipped(&self, table: &mut Table) {
+        if !self.skipped.is_empty() {
+            table.row("not checked", self.skipped.join(", "));
+        }
+    }
+
     /// Keeps an offence if there is room for its name. The caller has counted it.
     pub(crate) fn name(&mut self, offence: impl FnOnce() -> Offence) {
         if self.offences.len() < NAMED {

@@ -195,8 +195,9 @@ fn the_raw_commands_work_against_a_broker() {
         let report: Value = serde_json::from_slice(&run.stdout).unwrap();
         (run.status.code(), report)
     };
-    let (code, _) = consume(&["--warmup", "0", "--duration", "0.1"]);
+    let (code, report) = consume(&["--warmup", "0", "--duration", "0.1"]);
     assert_eq!(code, Some(0));
+    assert_eq!(report["verification"].get("lost"), Some(&Value::Null));
     let more = [
         "--rate",
         "1000",
@@ -222,6 +223,7 @@ fn the_raw_commands_work_against_a_broker() {
     let (code, report) = consume(&["--messages", &messages.to_string()]);
     assert_eq!((code, &report["fault"]), (Some(0), &Value::Null));
     assert!(report["received"].as_u64().unwrap() >= messages);
+    assert_eq!(report["verification"]["lost"], 0);
 }
 
 /// The exit code and the JSON of a command, given as one line.

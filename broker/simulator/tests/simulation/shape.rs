@@ -20,7 +20,7 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("bench/src/message.rs new", 126),
     ("bench/src/report_page/page.rs latency_plot", 117),
     ("bench/src/result.rs new", 84),
-    ("bench/src/result.rs rows", 114),
+    ("bench/src/result.rs rows", 113),
     ("broker/http/src/stats/mod.rs subscription", 105),
     ("broker/http/src/stats/mod.rs topic", 116),
     ("broker/store/src/file/recover.rs open", 105),
