@@ -3,6 +3,7 @@
 import json
 import subprocess
 import uuid
+from datetime import timedelta
 
 import pulsar
 import pytest
@@ -336,6 +337,48 @@ def test_an_open_transaction_fails_a_topic_and_the_next_run_goes_on(target, raw,
     assert [to_commit.commit(), to_abort.abort()] == [None, None]
     assert finish(copy(topic)) == (2, "")
     assert without_transactions(target, topic) == numbered(range(3))
+
+
+def test_history_passes_through_a_quota_and_a_larger_backlog_is_refused(broker, target, client, topic, copy):
+    call(broker, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
+    call(broker, "POST", f"{rest(topic)}/retention", {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1})
+    publish(client, topic, [bytes(10_000)] * 20)
+    assert finish(copy(topic, "--dry-run")) == (20, "")
+    assert topic not in target.http(rest(topic).rpartition("/")[0])
+    call(target, "PUT", rest(topic))
+    call(target, "POST", f"{rest(topic)}/backlogQuota", {"limitSize": 50_000, "policy": "consumer_backlog_eviction"})
+    copied, warnings = finish(copy(topic), code=1)
+    assert copied == 0 and "Raise the quota" in warnings
+    call(broker, "POST", f"{rest(topic)}/subscription/s/skip/17")
+    assert finish(copy(topic)) == (20, "")
+    assert get(target, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 3
+
+
+@pytest.mark.vela_only
+def test_a_backlog_that_would_block_producers_by_its_age_is_refused(target, raw, topic, copy):
+    raw.subscribe(topic)
+    raw.producer(topic)
+    raw.publish(b"old", publish_time=1)
+    call(target, "PUT", rest(topic))
+    call(target, "POST", f"{rest(topic)}/backlogQuota?backlogQuotaType=message_age", {"limitTime": 3600, "policy": "producer_exception"})
+    assert "refuses producers at an age of 1h" in finish(copy(topic), code=1)[1]
+
+
+@pytest.mark.vela_only
+@pytest.mark.parametrize("kind", ["Shared", *(pytest.param(it, marks=pytest.mark.long) for it in ("Key_Shared", "Failover"))])
+def test_a_topic_without_exclusive_subscriptions_is_copied_in_order(broker, target, client, topic, copy, kind):
+    for where in (broker, target):
+        call(where, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
+        call(where, "POST", f"{rest(topic)}/subscriptionTypesEnabled", [kind])
+    publish(client, topic, numbered(range(200)))
+    client.create_producer(topic).send(b"delayed", deliver_after=timedelta(seconds=2))
+    publish(client, topic, numbered(range(5)))
+    call(broker, "POST", f"{rest(topic)}/subscription/s/skip/6")
+    assert finish(copy(topic)) == (206, "")
+    assert get(target, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 200
+    for where in (broker, target):
+        call(where, "DELETE", f"{rest(topic)}/subscriptionTypesEnabled")
+    assert entries(target, topic) == entries(broker, topic)
 
 
 DISPATCH = "dispatchThrottlingRateInMsg=700 ratePeriodInSecond=1"

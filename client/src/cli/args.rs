@@ -35,7 +35,12 @@ pub struct Connection {
     #[arg(long, global = true, env = "PULSAR_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Trust the certificates in this file instead of the public authorities
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        env = "PULSAR_TLS_TRUST_CERT_PATH"
+    )]
     pub tls_trust_cert_path: Option<PathBuf>,
     /// The client's own certificate
     #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]

@@ -26,6 +26,8 @@ pub(super) struct Cluster {
     pub(super) urls: Vec<String>,
     pub(super) listener: Option<String>,
     pub(super) timeout: Duration,
+    /// Calls of the admin API that would change something succeed without being sent.
+    pub(super) is_dry_run: bool,
     admin: String,
 }
 
@@ -48,6 +50,7 @@ impl Cluster {
             urls: crate::client::service_urls(&connection.url),
             listener: connection.listener_name.clone(),
             timeout,
+            is_dry_run: false,
             admin: admin.trim_end_matches('/').to_owned(),
         })
     }
@@ -110,6 +113,9 @@ impl Cluster {
         body: &Value,
         tolerated: &[StatusCode],
     ) -> Result<Bytes> {
+        if self.is_dry_run && method != Method::GET {
+            return Ok(Bytes::new());
+        }
         let mut url = format!("{}/admin/v2/{path}", self.admin);
         let place = format!("{}: {method} {url}", self.role);
         for _ in 0..=REDIRECTS_MAX {

@@ -15,7 +15,12 @@ pub struct Security {
     #[command(flatten)]
     pub credentials: Credentials,
     /// Trust the certificates in this file instead of the public authorities
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        env = "PULSAR_TLS_TRUST_CERT_PATH"
+    )]
     pub tls_trust_cert_path: Option<PathBuf>,
     /// The client's own certificate; without other credentials it signs in by it
     #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]

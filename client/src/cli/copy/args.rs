@@ -35,6 +35,9 @@ pub struct CopyTopics {
     /// Leave out the messages that all subscriptions have acknowledged
     #[arg(long, requires = "append")]
     pub backlog_only: bool,
+    /// Report what would be copied and changed, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// The admin API of the target
     #[arg(long, value_name = "URL", help_heading = "Target")]
     pub to_admin_url: String,

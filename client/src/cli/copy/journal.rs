@@ -23,6 +23,8 @@ pub(super) struct Journal {
     path: PathBuf,
     file: File,
     header_len: u64,
+    /// Changes stay in memory.
+    pub(super) is_dry_run: bool,
 }
 
 /// Runs file operations, which block, without holding up the other topics.
@@ -74,6 +76,7 @@ impl Journal {
             path,
             file,
             header_len: header.len() as u64,
+            is_dry_run: false,
         })
     }
 
@@ -107,11 +110,13 @@ impl Journal {
         if copied.0.is_empty() {
             return Ok(());
         }
-        on_disk(&self.path, || {
-            self.file
-                .write_all((serde_json::to_string(&copied.0)? + "\n").as_bytes())?;
-            self.file.sync_data()
-        })?;
+        if !self.is_dry_run {
+            on_disk(&self.path, || {
+                self.file
+                    .write_all((serde_json::to_string(&copied.0)? + "\n").as_bytes())?;
+                self.file.sync_data()
+            })?;
+        }
         copied
             .0
             .into_iter()
@@ -121,8 +126,11 @@ impl Journal {
 
     /// Forgets everything.
     pub(super) fn clear(&mut self) -> Result<()> {
-        self.begin(&[])?;
         self.positions = Positions::default();
+        if self.is_dry_run {
+            return Ok(());
+        }
+        self.begin(&[])?;
         on_disk(&self.path, || {
             self.file.set_len(self.header_len)?;
             self.file.sync_data()

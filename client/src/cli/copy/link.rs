@@ -15,6 +15,7 @@ use vela_codec::{Cumulation, Sizes, decode_command, encode};
 use vela_proto::base_command::Type;
 use vela_proto::command_ack::AckType;
 use vela_proto::command_lookup_topic_response::LookupType;
+use vela_proto::command_subscribe::SubType;
 use vela_proto::{
     BaseCommand, CommandAck, CommandCloseConsumer, CommandGetLastMessageId, CommandLookupTopic,
     CommandSubscribe, ServerError,
@@ -229,25 +230,49 @@ impl<'a> Link<'a> {
         Ok(())
     }
 
-    /// Opens the link's consumer, an Exclusive one. False if the subscription has another consumer.
-    pub(super) async fn subscribe(&mut self, subscribe: CommandSubscribe) -> Result<bool> {
-        let subscribe = Some(CommandSubscribe {
-            topic: self.topic.to_string(),
-            consumer_id: ID,
-            request_id: ID,
-            consumer_name: Some(super::NAME.to_owned()),
-            force_topic_creation: Some(false),
-            ..subscribe
-        });
-        self.send(&BaseCommand {
-            subscribe,
-            ..base(Type::Subscribe)
-        });
-        self.answer(|command| match command.error {
-            Some(error) => (error.error() == ServerError::ConsumerBusy).then_some(false),
-            None => command.success.map(|_| true),
-        })
-        .await
+    /// Opens the link's consumer with the first type that the topic allows. `None` if the topic or the subscription takes
+    /// no further consumer.
+    pub(super) async fn subscribe(
+        &mut self,
+        subscribe: CommandSubscribe,
+    ) -> Result<Option<SubType>> {
+        let mut first_refusal = None;
+        for kind in [
+            SubType::Exclusive,
+            SubType::Failover,
+            SubType::Shared,
+            SubType::KeyShared,
+        ] {
+            let subscribe = Some(CommandSubscribe {
+                topic: self.topic.to_string(),
+                consumer_id: ID,
+                request_id: ID,
+                sub_type: kind.into(),
+                consumer_name: Some(super::NAME.to_owned()),
+                force_topic_creation: Some(false),
+                ..subscribe.clone()
+            });
+            self.send(&BaseCommand {
+                subscribe,
+                ..base(Type::Subscribe)
+            });
+            let answer =
+                self.answer(|command| command.error.map(Some).or(command.success.map(|_| None)));
+            let Some(error) = answer.await? else {
+                return Ok(Some(kind));
+            };
+            match error.error() {
+                ServerError::ConsumerBusy => return Ok(None),
+                ServerError::NotAllowedError => {
+                    first_refusal = first_refusal.or(Some(error.message))
+                }
+                code => return Err(self.refused(code, &error.message)),
+            }
+        }
+        Err(self.refused(
+            ServerError::NotAllowedError,
+            &first_refusal.unwrap_or_default(),
+        ))
     }
 
     pub(super) async fn close_consumer(&mut self) -> Result<()> {

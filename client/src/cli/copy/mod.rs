@@ -8,8 +8,11 @@ mod link;
 mod plan;
 mod policies;
 mod positions;
+mod quotas;
 mod reader;
+mod regions;
 mod schemas;
+mod stats;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -22,13 +25,13 @@ use super::fault::Fault;
 use super::progress::Progress;
 use super::{Failure, Interrupt};
 use args::CopyTopics;
-use journal::Journal;
 use plan::Pair;
 use policies::Policies;
 use reader::StoredEntry;
 use std::fs::{self, File, TryLockError};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -38,6 +41,8 @@ use topic::Transfer;
 const NAME: &str = "vela-copy";
 /// The first pause before another attempt. Each further one is twice as long.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// The exit code if all backlogs were copied, but not all acknowledged messages.
+const LACKS_HISTORY: u8 = 3;
 
 /// What all topics of a run share.
 struct Job {
@@ -47,6 +52,9 @@ struct Job {
     /// Other producers may use the target.
     appends: bool,
     is_backlog_only: bool,
+    is_quiet: bool,
+    /// A backlog quota has kept acknowledged messages out of the target.
+    lacks_history: AtomicBool,
     progress: Mutex<Progress>,
 }
 
@@ -56,19 +64,29 @@ pub(super) async fn run(
     mut interrupt: Interrupt,
 ) -> Result<(), Failure> {
     let timeout = connection.operation_timeout;
+    let source = Cluster::new("source", connection, &arguments.admin_url, timeout).await?;
+    let mut target = Cluster::new(
+        "target",
+        &arguments.target.0,
+        &arguments.to_admin_url,
+        timeout,
+    )
+    .await?;
+    target.is_dry_run = arguments.dry_run;
+    let verb = if arguments.dry_run {
+        "would copy"
+    } else {
+        "copied"
+    };
     let job = Arc::new(Job {
-        source: Cluster::new("source", connection, &arguments.admin_url, timeout).await?,
-        target: Cluster::new(
-            "target",
-            &arguments.target.0,
-            &arguments.to_admin_url,
-            timeout,
-        )
-        .await?,
+        source,
+        target,
+        is_quiet: connection.quiet,
+        lacks_history: AtomicBool::new(false),
         state_dir: arguments.state_dir.clone(),
         appends: arguments.append,
         is_backlog_only: arguments.backlog_only,
-        progress: Mutex::new(Progress::new("copied", connection.quiet, connection.json)),
+        progress: Mutex::new(Progress::new(verb, connection.quiet, connection.json)),
     });
     let dir = &job.state_dir;
     let _lock = lock(dir)
@@ -79,8 +97,16 @@ pub(super) async fn run(
         .transpose()?;
     let progress = job.progress();
     progress.finish(interrupt.came());
+    if arguments.dry_run {
+        job.report(&"dry run", "nothing was changed");
+    }
     match (ended, progress.failed) {
+        (Some(()), 0) if job.lacks_history.load(Ordering::Relaxed) => Err(Failure {
+            text: "all backlogs fit into the target, but acknowledged messages are left out".into(),
+            code: LACKS_HISTORY,
+        }),
         (Some(()), 0) => Ok(()),
+        _ if arguments.dry_run => Err(Failure::new("the copy would not be complete")),
         _ => Err(Failure::new(
             "the copy is not complete; the same command continues it",
         )),
@@ -110,7 +136,10 @@ async fn choose(job: &Job, arguments: &CopyTopics) -> Result<(Vec<Pair>, Vec<Pai
         {
             job.warn(&pair.from, "was not deleted, and is left out");
         } else {
-            survivors.push(pair);
+            survivors.push(Pair {
+                has_survived: true,
+                ..pair
+            });
         }
     }
     Ok((topics, survivors))
@@ -137,16 +166,12 @@ async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure>
         }
     }
     let policies = Policies::prepare(job, arguments, &topics).await?;
-    let all = topics
-        .iter()
-        .map(|it| (it, true))
-        .chain(survivors.iter().map(|it| (it, false)));
-    for (topic, takes_policies) in all {
+    for topic in topics.iter().chain(&survivors) {
         let mut pause = FIRST_PAUSE;
         let partitions = loop {
             let create = async {
-                let partitions = plan::create(&job.source, &job.target, topic).await?;
-                if takes_policies {
+                let partitions = plan::create(job, topic).await?;
+                if !topic.has_survived {
                     policies.before_messages(topic).await?;
                 }
                 Ok(partitions)
@@ -174,12 +199,8 @@ async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure>
 
 impl Job {
     async fn copy(self: Arc<Self>, pair: Pair) {
-        let mut transfer = match Journal::open(&self.state_dir, &pair.from, &pair.to) {
-            Ok(journal) => Transfer {
-                job: &self,
-                pair: &pair,
-                journal,
-            },
+        let mut transfer = match Transfer::open(&self, &pair) {
+            Ok(transfer) => transfer,
             Err(fault) => return self.fail(&pair, &fault),
         };
         let (mut pause, mut reached) = (FIRST_PAUSE, transfer.journal.positions.last_source());
@@ -217,13 +238,21 @@ impl Job {
         let _ = writeln!(std::io::stderr().lock(), "vela-client: {line}");
     }
 
-    fn count(&self, window: &[StoredEntry]) {
-        let mut progress = self.progress();
-        for entry in window {
-            progress.messages += u64::from(entry.messages);
-            progress.bytes += entry.data.len() as u64;
+    /// Says what has changed in the target, or what would.
+    fn report(&self, subject: &impl std::fmt::Display, text: &str) {
+        if !self.is_quiet {
+            self.warn(subject, text);
         }
+    }
+
+    /// Returns the number of messages.
+    fn count(&self, window: &[StoredEntry]) -> u64 {
+        let mut progress = self.progress();
+        let messages = window.iter().map(|it| u64::from(it.messages)).sum();
+        progress.messages += messages;
+        progress.bytes += window.iter().map(|it| it.data.len() as u64).sum::<u64>();
         progress.tick();
+        messages
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {

@@ -1,5 +1,6 @@
 //! Finds the topics to copy, and creates them in the target.
 
+use super::Job;
 use super::args::CopyTopics;
 use crate::TopicName;
 use crate::cli::Failure;
@@ -18,6 +19,8 @@ const SYSTEM_TOPICS: [&str; 2] = ["__change_events", "__transaction_"];
 pub(super) struct Pair {
     pub(super) from: TopicName,
     pub(super) to: TopicName,
+    /// The source is a backup of the very topic that the target has, so only messages are copied.
+    pub(super) has_survived: bool,
 }
 
 /// The topics that the arguments name, each once.
@@ -62,6 +65,7 @@ pub(super) async fn topics(
         let pair = pairs.entry(to.to_string()).or_insert(Pair {
             from: from.clone(),
             to,
+            has_survived: false,
         });
         if pair.from != from {
             return Err(Failure::usage(format!(
@@ -81,7 +85,7 @@ pub(super) async fn scalable_topics(source: &Cluster, namespace: &str) -> Result
     Ok(names.unwrap_or_default())
 }
 
-async fn partitions(cluster: &Cluster, topic: &TopicName) -> Result<u32> {
+pub(super) async fn partitions(cluster: &Cluster, topic: &TopicName) -> Result<u32> {
     #[derive(Deserialize)]
     struct Metadata {
         partitions: u32,
@@ -114,7 +118,8 @@ pub(super) async fn has_survived(source: &Cluster, target: &Cluster, pair: &Pair
 }
 
 /// Creates a topic in the target with the source's partitions and properties. Returns its partitions, or else itself.
-pub(super) async fn create(source: &Cluster, target: &Cluster, pair: &Pair) -> Result<Vec<Pair>> {
+pub(super) async fn create(job: &Job, pair: &Pair) -> Result<Vec<Pair>> {
+    let Job { source, target, .. } = job;
     let (from, to) = (pair.from.rest_path(), pair.to.rest_path());
     let wanted = partitions(source, &pair.from).await?;
     if wanted > 0 {
@@ -131,11 +136,14 @@ pub(super) async fn create(source: &Cluster, target: &Cluster, pair: &Pair) -> R
         return Err(Fault::permanent("the source has no such topic"));
     }
     let found = partitions(target, &pair.to).await?;
+    let is_absent = target.is_dry_run
+        && found == 0
+        && target.get::<Value>(&format!("{to}/stats")).await?.is_none();
     if (1..wanted).contains(&found) {
         target
             .post(&format!("{to}/partitions"), &wanted.into())
             .await?;
-    } else if found != wanted {
+    } else if found != wanted && !is_absent {
         return Err(Fault::permanent(format!(
             "it has {wanted} partitions in the source and {found} in the target, so keys would change their partition. \
              Delete it there, or use --to-namespace"
@@ -145,6 +153,13 @@ pub(super) async fn create(source: &Cluster, target: &Cluster, pair: &Pair) -> R
     let mut properties = properties.unwrap_or_default();
     // Pulsar keeps the epoch of exclusive producers among them.
     properties.remove("pulsar.topic.epoch");
+    if job.appends {
+        let newer: Value = target
+            .get(&format!("{to}/properties"))
+            .await?
+            .unwrap_or_default();
+        properties.retain(|name, _| !pair.has_survived && newer.get(name).is_none());
+    }
     if !properties.is_empty() {
         target
             .create(&format!("{to}/properties"), &properties.into())
@@ -153,6 +168,7 @@ pub(super) async fn create(source: &Cluster, target: &Cluster, pair: &Pair) -> R
     let partition = |index| Pair {
         from: pair.from.partition(index),
         to: pair.to.partition(index),
+        has_survived: pair.has_survived,
     };
     Ok(match wanted {
         0 => vec![pair.clone()],

@@ -4,7 +4,10 @@
 
 use super::Job;
 use super::args::CopyTopics;
-use super::plan::Pair;
+use super::plan::{self, Pair};
+use super::quotas::{self, BY_SIZE};
+use super::stats::Snapshot;
+use crate::TopicName;
 use crate::cli::fault::{Fault, Result};
 use crate::topic::percent_encode;
 use serde_json::{Value, json};
@@ -44,6 +47,8 @@ struct Owner<'a> {
     from: String,
     to: String,
     is_topic: bool,
+    /// The copied topics to which its policies apply, by their names in the target.
+    topics: Vec<TopicName>,
 }
 
 impl<'a> Owner<'a> {
@@ -53,6 +58,7 @@ impl<'a> Owner<'a> {
             from: format!("namespaces/{from}"),
             to: format!("namespaces/{to}"),
             is_topic: false,
+            topics: Vec::new(),
         }
     }
 
@@ -62,6 +68,7 @@ impl<'a> Owner<'a> {
             from: pair.from.rest_path(),
             to: pair.to.rest_path(),
             is_topic: true,
+            topics: vec![pair.to.clone()],
         }
     }
 
@@ -72,7 +79,7 @@ impl<'a> Owner<'a> {
             return Ok(());
         }
         let current = target.policy(&path).await?;
-        if current == value || (self.job.appends && !is_unset(route, &current)) {
+        if !self.may_replace(route, &current, &value).await? {
             return Ok(());
         }
         match (route, self.is_topic) {
@@ -90,7 +97,76 @@ impl<'a> Owner<'a> {
                 false,
             ) => target.put(&path, &value).await,
             _ => target.post(&path, &value).await,
+        }?;
+        let stored = target.policy(&path).await?;
+        self.report(route, &current, &value, &stored);
+        Ok(())
+    }
+
+    /// Pulsar applies a topic's policy some time after it has answered, so another `stored` value is no failure.
+    fn report(&self, name: &str, before: &Value, sent: &Value, stored: &Value) {
+        let show = |it: &Value| {
+            if it.is_null() {
+                "not set".into()
+            } else {
+                it.to_string()
+            }
+        };
+        let mut text = format!("{name}: {} -> {}", show(before), show(sent));
+        if stored != sent && !self.job.target.is_dry_run {
+            text += &format!(", which the target shows as {}", show(stored));
         }
+        self.job.report(&self.to, &text);
+    }
+
+    /// In a topic that is in use, an old policy must neither replace a newer one nor hit the messages that wait.
+    async fn may_replace(&self, name: &str, current: &Value, value: &Value) -> Result<bool> {
+        if current == value || !self.job.appends {
+            return Ok(current != value);
+        }
+        let reason = if !is_unset(name, current) {
+            format!("the target has {current}")
+        } else if let Some(topic) = self.exceeding_topic(name, value).await? {
+            format!("the backlog of {topic} already exceeds it")
+        } else {
+            return Ok(true);
+        };
+        self.job.warn(
+            &self.to,
+            &format!("{name} is not set to {value}, because {reason}"),
+        );
+        Ok(false)
+    }
+
+    /// A topic or partition on whose backlog this TTL or quota would act at once.
+    async fn exceeding_topic(&self, name: &str, value: &Value) -> Result<Option<TopicName>> {
+        let (target, is_size) = (&self.job.target, name == BY_SIZE);
+        let limit = match name {
+            "messageTTL" => Some(value),
+            BY_SIZE => value.get("limitSize"),
+            _ => value.get("limitTime"),
+        };
+        let Some(limit) = limit
+            .and_then(Value::as_u64)
+            .filter(|it| is_size || *it > 0)
+        else {
+            return Ok(None);
+        };
+        for topic in &self.topics {
+            let partitions = plan::partitions(target, topic).await?;
+            for index in 0..partitions.max(1) {
+                let topic = if partitions == 0 {
+                    topic.clone()
+                } else {
+                    topic.partition(index)
+                };
+                let found = Snapshot::read(target, &topic).await?.unwrap_or_default();
+                if quotas::is_exceeded(target, &topic, &found, limit, is_size).await? {
+                    return Ok(Some(topic));
+                }
+            }
+        }
+        Ok(None)
     }
 
     async fn copy_policies(&self) -> Result<()> {
@@ -99,35 +175,27 @@ impl<'a> Owner<'a> {
         } else {
             OF_NAMESPACES
         };
+        // Checking a quota may need a reader, which other policies restrict.
+        self.copy_quotas().await?;
         for route in OF_BOTH.split(' ').chain(own.split(' ')) {
             self.copy_policy(route).await?;
         }
-        self.copy_quotas().await
+        Ok(())
     }
 
     async fn copy_quotas(&self) -> Result<()> {
-        let Job {
-            source,
-            target,
-            appends,
-            ..
-        } = self.job;
+        let Job { source, target, .. } = self.job;
         let quotas = source
             .policy(&format!("{}/backlogQuotaMap", self.from))
             .await?;
         let Some(quotas) = quotas.as_object().filter(|it| !it.is_empty()) else {
             return Ok(());
         };
-        let kept = match appends {
-            true => {
-                target
-                    .policy(&format!("{}/backlogQuotaMap", self.to))
-                    .await?
-            }
-            false => Value::Null,
-        };
+        let all = format!("{}/backlogQuotaMap", self.to);
+        let before = target.policy(&all).await?;
         for (kind, quota) in quotas {
-            if kept.get(kind).is_some() {
+            let current = before.get(kind).unwrap_or(&Value::Null);
+            if !self.may_replace(kind, current, quota).await? {
                 continue;
             }
             let path = format!(
@@ -136,6 +204,13 @@ impl<'a> Owner<'a> {
                 percent_encode(kind)
             );
             target.post(&path, quota).await?;
+            let stored = target.policy(&all).await?;
+            self.report(
+                kind,
+                current,
+                quota,
+                stored.get(kind).unwrap_or(&Value::Null),
+            );
         }
         Ok(())
     }
@@ -149,18 +224,44 @@ impl<'a> Owner<'a> {
             .unwrap_or_default())
     }
 
+    /// Those of the target, without what a topic inherits. Only the namespace's document tells the two apart.
+    async fn own_grants(&self, route: &str) -> Result<Grants> {
+        let target = &self.job.target;
+        let Some(topic) = self.topics.first().filter(|_| self.is_topic) else {
+            return Ok(target
+                .get(&format!("{}/{route}", self.to))
+                .await?
+                .unwrap_or_default());
+        };
+        let namespace = target
+            .policy(&format!("namespaces/{}", topic.namespace()))
+            .await?;
+        let own = namespace
+            .pointer("/auth_policies/destination_auth")
+            .and_then(|it| it.get(topic.as_str()));
+        own.map_or(Ok(Grants::new()), |it| {
+            serde_json::from_value(it.clone()).map_err(Fault::permanent)
+        })
+    }
+
     async fn copy_grants(&self, route: &str, inherited: &Grants) -> Result<()> {
         for (name, mut own) in self.grants(route).await? {
             own.retain(|it| !inherited.get(&name).is_some_and(|all| all.contains(it)));
-            if !own.is_empty() {
-                self.job
-                    .target
-                    .post(
-                        &format!("{}/{route}/{}", self.to, percent_encode(&name)),
-                        &json!(own),
-                    )
-                    .await?;
+            if own.is_empty() {
+                continue;
             }
+            let (subject, value) = (format!("{route} of {name:?}"), json!(own));
+            let current = json!(self.own_grants(route).await?.get(&name));
+            // An empty list is a decision too.
+            if self.job.appends && current == json!([])
+                || !self.may_replace(&subject, &current, &value).await?
+            {
+                continue;
+            }
+            let path = format!("{}/{route}/{}", self.to, percent_encode(&name));
+            self.job.target.post(&path, &value).await?;
+            let stored = json!(self.own_grants(route).await?.get(&name));
+            self.report(&subject, &current, &value, &stored);
         }
         Ok(())
     }
@@ -196,7 +297,9 @@ impl<'a> Policies<'a> {
         }
         for from in all {
             let to = arguments.to_namespace.as_deref().unwrap_or(from);
-            let namespace = Owner::namespace(job, from, to);
+            let mut namespace = Owner::namespace(job, from, to);
+            let within = topics.iter().filter(|it| it.from.namespace() == from);
+            namespace.topics = within.map(|it| it.to.clone()).collect();
             if job.source.get::<Value>(&namespace.from).await?.is_none() {
                 return Err(Fault::permanent(format!(
                     "the source has no namespace {from}"
@@ -206,14 +309,18 @@ impl<'a> Policies<'a> {
                 "{:08x}.namespace",
                 vela_codec::checksum::crc32c(to.as_bytes())
             ));
-            if job.target.get::<Value>(&namespace.to).await?.is_none() {
-                std::fs::write(&created, to)
-                    .map_err(|error| Fault::permanent(error).at(created.display()))?;
+            let is_missing = job.target.get::<Value>(&namespace.to).await?.is_none();
+            if is_missing {
+                if !job.target.is_dry_run {
+                    std::fs::write(&created, to)
+                        .map_err(|error| Fault::permanent(error).at(created.display()))?;
+                }
                 create_tenant(job, from, to).await?;
                 job.target.create(&namespace.to, &Value::Null).await?;
+                job.report(&namespace.to, "absent -> created");
             }
             // A namespace that is in use must not get back a permission that was revoked.
-            if !job.appends || created.exists() {
+            if !job.appends || is_missing || created.exists() {
                 namespace.copy_policy("retention").await?;
                 this.namespaces.push(namespace);
             }

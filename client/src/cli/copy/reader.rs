@@ -6,15 +6,19 @@ use crate::TopicName;
 use crate::cli::cluster::Cluster;
 use crate::cli::fault::{Fault, Result};
 use crate::core::connection::base;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use vela_codec::entry::Entry;
+use vela_codec::entry::{self, Entry};
 use vela_proto::base_command::Type;
 use vela_proto::command_ack::AckType;
-use vela_proto::{BaseCommand, CommandFlow, CommandSubscribe};
+use vela_proto::command_subscribe::SubType;
+use vela_proto::{BaseCommand, CommandFlow, CommandSubscribe, MessageMetadata};
 
 /// Messages that the broker may send ahead. They wait in the socket, not in this program.
 const PERMITS: u32 = 10_000;
+/// The same on a Shared subscription, where they wait in this program until their order is certain.
+const SHARED_PERMITS: u32 = 64;
 /// After so much silence the broker is asked whether anything is left.
 const SILENCE: Duration = Duration::from_secs(1);
 
@@ -50,6 +54,19 @@ impl StoredEntry {
                 .map(|version| bytes.slice_ref(version)),
         })
     }
+
+    pub(super) fn rewrite(&mut self, change: impl FnOnce(&mut MessageMetadata)) -> Result<()> {
+        let entry = Entry::parse(&self.data).map_err(Fault::permanent)?;
+        let mut metadata = entry
+            .decode_metadata()
+            .map_err(Fault::permanent)?
+            .faithful();
+        change(&mut metadata);
+        let mut data = BytesMut::new();
+        entry::write(&metadata, entry.payload, &mut data);
+        self.data = data.freeze();
+        Ok(())
+    }
 }
 
 pub(super) struct EntryReader<'a> {
@@ -59,7 +76,13 @@ pub(super) struct EntryReader<'a> {
     /// The last entry to read; `None` if the topic has none.
     pub(super) last: Option<Position>,
     compacted: bool,
+    permits: u32,
     used_permits: u32,
+    /// The topic allows only Shared or Key_Shared subscriptions, which hold delayed messages back.
+    is_shared: bool,
+    /// With such a subscription: the entries that have arrived, and the position up to which none is missing.
+    arrived: BTreeMap<Position, StoredEntry>,
+    complete: Position,
 }
 
 impl<'a> EntryReader<'a> {
@@ -80,9 +103,11 @@ impl<'a> EntryReader<'a> {
             read_compacted: Some(compacted),
             ..Default::default()
         };
-        if !link.subscribe(subscribe).await? {
+        let Some(kind) = link.subscribe(subscribe).await? else {
             return Err(Fault::transient("the topic takes no more consumers").at(cluster.role));
-        }
+        };
+        let is_shared = matches!(kind, SubType::Shared | SubType::KeyShared);
+        let permits = if is_shared { SHARED_PERMITS } else { PERMITS };
         link.ask_last_message_id();
         let answer = link
             .answer(|command| command.get_last_message_id_response)
@@ -93,7 +118,11 @@ impl<'a> EntryReader<'a> {
             read: after,
             last,
             compacted,
-            used_permits: PERMITS,
+            permits,
+            used_permits: permits,
+            is_shared,
+            arrived: BTreeMap::new(),
+            complete: after,
         })
     }
 
@@ -101,7 +130,15 @@ impl<'a> EntryReader<'a> {
         Some(self.read) >= self.last
     }
 
+    /// When this returns, the reader no longer counts towards the topic's limits.
+    pub(super) async fn close(mut self) -> Result<()> {
+        self.link.close_consumer().await
+    }
+
     pub(super) async fn next(&mut self) -> Result<Option<StoredEntry>> {
+        if self.is_shared {
+            return self.next_of_shared().await;
+        }
         let cluster = self.link.cluster;
         let mut heard = Instant::now();
         while !self.is_done() {
@@ -140,8 +177,58 @@ impl<'a> EntryReader<'a> {
         Ok(None)
     }
 
+    /// Each entry is acknowledged when it arrives, so the cursor stops in front of the first one that is held back.
+    async fn next_of_shared(&mut self) -> Result<Option<StoredEntry>> {
+        let (cluster, begun) = (self.link.cluster, Instant::now());
+        while !self.is_done() {
+            if let Some(first) = self
+                .arrived
+                .first_entry()
+                .filter(|it| *it.key() <= self.complete)
+            {
+                let entry = first.remove();
+                self.read = entry.position;
+                self.used_permits = self.used_permits.saturating_add(entry.messages);
+                return Ok((Some(self.read) <= self.last).then_some(entry));
+            }
+            if Some(self.complete) >= self.last {
+                self.last = Some(self.read);
+                break;
+            }
+            if begun.elapsed() > cluster.timeout {
+                return Err(Fault::permanent(format!(
+                    "{}: the entry after {} is not delivered. If it is a delayed message, add Exclusive to the topic's \
+                     subscriptionTypesEnabled",
+                    cluster.role, self.read
+                )));
+            }
+            self.flow();
+            let Ok(frame) = tokio::time::timeout(SILENCE, self.link.next()).await else {
+                self.link.ask_last_message_id();
+                continue;
+            };
+            let (command, rest) = frame?;
+            if let Some(message) = command.message {
+                let position = Position::of(&message.message_id);
+                let entry = StoredEntry::parse(position, &rest)
+                    .map_err(|fault| fault.at(format!("{}: entry {position}", cluster.role)))?;
+                self.link.acknowledge(AckType::Individual, &[position]);
+                self.link.ask_last_message_id();
+                match position > self.read {
+                    true => drop(self.arrived.insert(position, entry)),
+                    false => self.used_permits = self.used_permits.saturating_add(entry.messages),
+                }
+            } else if let Some(answer) = command.get_last_message_id_response
+                && let Some(mark) = answer.consumer_mark_delete_position
+            {
+                self.complete = self.complete.max(Position::of(&mark));
+            }
+        }
+        Ok(None)
+    }
+
     fn flow(&mut self) {
-        if self.used_permits >= PERMITS / 2 {
+        if self.used_permits >= self.permits / 2 {
             let flow = Some(CommandFlow {
                 consumer_id: ID,
                 message_permits: std::mem::take(&mut self.used_permits),

@@ -7,9 +7,8 @@ use crate::cli::fault::{Fault, Result};
 use crate::core::connection::base;
 use crate::schema::SchemaType;
 use crate::{Error, TopicName};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use std::collections::BTreeMap;
-use vela_codec::entry::{self, Entry};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandGetOrCreateSchema, Schema, ServerError};
 
@@ -72,17 +71,10 @@ impl Schemas {
         if before == after && !stored.in_transaction {
             return Ok(());
         }
-        let entry = Entry::parse(&stored.data).map_err(Fault::permanent)?;
-        let mut metadata = entry
-            .decode_metadata()
-            .map_err(Fault::permanent)?
-            .faithful();
-        metadata.schema_version = after.cloned();
-        (metadata.txnid_least_bits, metadata.txnid_most_bits) = (None, None);
-        let mut data = BytesMut::new();
-        entry::write(&metadata, entry.payload, &mut data);
-        stored.data = data.freeze();
-        Ok(())
+        stored.rewrite(|metadata| {
+            metadata.schema_version = after.cloned();
+            (metadata.txnid_least_bits, metadata.txnid_most_bits) = (None, None);
+        })
     }
 }
 

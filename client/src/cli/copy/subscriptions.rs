@@ -1,16 +1,19 @@
 //! Copies the durable subscriptions of a topic and what they have acknowledged.
 
+use super::Job;
 use super::link::Link;
+use super::plan::Pair;
 use super::positions::{Position, Positions};
+use super::stats::{Snapshot, is_replicated};
 use crate::TopicName;
 use crate::cli::cluster::Cluster;
 use crate::cli::fault::{Fault, Result};
 use crate::topic::percent_encode;
 use serde::Deserialize;
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use serde_json::json;
 use vela_proto::CommandSubscribe;
 use vela_proto::command_ack::AckType;
+use vela_proto::command_subscribe::SubType;
 
 /// The broker's own subscription on a compacted topic.
 pub(super) const COMPACTION: &str = "__compaction";
@@ -63,21 +66,37 @@ fn path(topic: &TopicName, name: &str) -> String {
     )
 }
 
-/// Creates the subscriptions of the source's `stats` at the start of the target topic, and returns their names.
+/// Creates the source's subscriptions at the start of the target topic, unless they exist there.
 pub(super) async fn create(
-    mut subscriptions: BTreeMap<String, Value>,
-    target: &Cluster,
-    to: &TopicName,
-) -> Result<Vec<String>> {
-    subscriptions.retain(|name, stats| {
-        let durable = stats.get("isDurable").or_else(|| stats.get("durable"));
-        name != COMPACTION && durable != Some(&Value::Bool(false))
-    });
-    for (name, stats) in &subscriptions {
-        let start = json!({ "ledgerId": -1, "entryId": -1, "properties": stats.get("subscriptionProperties") });
-        target.create(&path(to, name), &start).await?;
+    job: &Job,
+    pair: &Pair,
+    source: &Snapshot,
+    target: &Snapshot,
+) -> Result<()> {
+    for (name, stats) in &source.stats.subscriptions {
+        let (path, replicated) = (path(&pair.to, name), is_replicated(stats));
+        let Some(existing) = target.stats.subscriptions.get(name) else {
+            let start = json!({ "ledgerId": -1, "entryId": -1, "properties": stats.get("subscriptionProperties") });
+            job.target
+                .create(&format!("{path}?replicated={replicated}"), &start)
+                .await?;
+            continue;
+        };
+        // A consumer that creates a deleted subscription again does not know what an operator had set.
+        if job.appends && !pair.has_survived && replicated && !is_replicated(existing) {
+            job.target
+                .post(
+                    &format!("{path}/replicatedSubscriptionStatus"),
+                    &true.into(),
+                )
+                .await?;
+            job.report(
+                &pair.to,
+                &format!("subscription {name:?}: not replicated -> replicated"),
+            );
+        }
     }
-    Ok(subscriptions.into_keys().collect())
+    Ok(())
 }
 
 /// Without this the target would delete the last value of a key once the other subscriptions have passed it.
@@ -105,9 +124,9 @@ pub(super) async fn acknowledge(
         subscription: name.to_owned(),
         ..Default::default()
     };
-    if !target.subscribe(subscribe).await? {
+    let Some(kind) = target.subscribe(subscribe).await? else {
         return Ok(vec!["has consumers in the target, and was left as it is"]);
-    }
+    };
     target.ask_last_message_id();
     let answer = target
         .answer(|command| command.get_last_message_id_response)
@@ -119,7 +138,9 @@ pub(super) async fn acknowledge(
     let mut warnings = Vec::new();
     let through = positions.at_or_before(mark.max(deleted));
     if let Some(through) = through.filter(|through| Some(*through) > reached) {
-        confirmed(target, AckType::Cumulative, &[through]).await?;
+        if kind == SubType::Exclusive {
+            confirmed(target, AckType::Cumulative, &[through]).await?;
+        }
         if Some(through) > positions.at_or_before(mark) {
             warnings.push(
                 "skips messages of an earlier run that the source no longer has. If the topic was deleted and created \
@@ -128,12 +149,20 @@ pub(super) async fn acknowledge(
         }
     }
     let (mut entries, mut warning) = (Vec::new(), None);
-    for range in ranges(&cursor.individually_deleted_messages) {
+    let marked =
+        (kind != SubType::Exclusive).then_some(Some((Position::EARLIEST, mark.max(deleted))));
+    for range in marked
+        .into_iter()
+        .chain(ranges(&cursor.individually_deleted_messages))
+    {
         let Some((after, last)) = range else {
             warning = Some(UNLISTED);
             continue;
         };
-        for entry in positions.between(after, last) {
+        for entry in positions
+            .between(after, last)
+            .filter(|it| Some(*it) > reached)
+        {
             entries.push(entry);
             if entries.len() == ACK_ENTRIES {
                 confirmed(target, AckType::Individual, &std::mem::take(&mut entries)).await?;
@@ -149,11 +178,13 @@ pub(super) async fn acknowledge(
 }
 
 /// [`acknowledge`] in a topic that is in use: it takes no consumer's place, and no message of another producer.
+/// It covers the entries after the source's position `done`.
 pub(super) async fn skip(
     target: &Cluster,
     to: &TopicName,
     name: &str,
     cursor: &Cursor,
+    done: Position,
     positions: &Positions,
 ) -> Result<Vec<&'static str>> {
     let path = format!("{}/skipByMessageIds", path(to, name));
@@ -163,7 +194,7 @@ pub(super) async fn skip(
     );
     let mut ids = Vec::new();
     for (after, last) in listed.iter().flatten() {
-        for Position(ledger, entry) in positions.between(*after, *last) {
+        for Position(ledger, entry) in positions.between(done.max(*after), *last) {
             ids.push(json!({ "ledgerId": ledger, "entryId": entry }));
             if ids.len() == ACK_ENTRIES {
                 target.post(&path, &std::mem::take(&mut ids).into()).await?;

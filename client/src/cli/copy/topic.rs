@@ -5,14 +5,17 @@ use super::journal::{Journal, Pending};
 use super::link::Link;
 use super::plan::Pair;
 use super::positions::{Position, Positions, Run};
+use super::quotas::{Quotas, show_size};
 use super::reader::{EntryReader, StoredEntry};
+use super::regions::Regions;
 use super::schemas::Schemas;
-use super::subscriptions::{self, COMPACTION, Cursor};
+use super::stats::{InternalStats, Snapshot};
+use super::subscriptions::{self, COMPACTION};
 use super::writer::EntryWriter;
 use crate::cli::fault::{Fault, Result};
-use serde::Deserialize;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use vela_codec::checksum::crc32c;
 
@@ -23,84 +26,178 @@ const WINDOW_BYTES: usize = 8 << 20;
 /// or after this time, so that the target's pings are answered while the source is slow.
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Stats {
-    subscriptions: BTreeMap<String, Value>,
-    #[serde(default)]
-    ongoing_txn_count: u64,
-}
-
-#[derive(Deserialize)]
-struct InternalStats {
-    state: String,
-    ledgers: Vec<Ledger>,
-    cursors: BTreeMap<String, Cursor>,
-}
-
-impl InternalStats {
-    /// Of a compacted topic, the start of its log. What is before that, only the compacted view has.
-    fn compacted_before(&self) -> Option<Position> {
-        let start = Position(self.ledgers.first()?.ledger_id, -1);
-        self.cursors.contains_key(COMPACTION).then_some(start)
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Ledger {
-    ledger_id: i64,
-}
-
 pub(super) struct Transfer<'a> {
-    pub(super) job: &'a Job,
-    pub(super) pair: &'a Pair,
+    job: &'a Job,
+    pair: &'a Pair,
     pub(super) journal: Journal,
+    /// Copied by all attempts of this run.
+    messages: u64,
+    /// Those that were printed.
+    warnings: BTreeSet<String>,
 }
 
 impl<'a> Transfer<'a> {
+    pub(super) fn open(job: &'a Job, pair: &'a Pair) -> Result<Self> {
+        let mut journal = Journal::open(&job.state_dir, &pair.from, &pair.to)?;
+        journal.is_dry_run = job.target.is_dry_run;
+        Ok(Self {
+            job,
+            pair,
+            journal,
+            messages: 0,
+            warnings: BTreeSet::new(),
+        })
+    }
+
     pub(super) async fn run(&mut self) -> Result<()> {
-        let (Job { source, target, .. }, Pair { from, to }) = (self.job, self.pair);
-        let Some(stats) = self.internal_stats().await? else {
+        let (job, pair) = (self.job, self.pair);
+        let Some(source) = Snapshot::read(&job.source, &pair.from).await? else {
             // Pulsar makes a partition when it is first used, and deletes it when it is inactive.
-            self.job.warn(from, "does not exist in the source");
+            job.warn(&pair.from, "does not exist in the source");
             return Ok(());
         };
-        let found = source.get(&format!("{}/stats", from.rest_path())).await?;
-        let Stats {
-            subscriptions,
-            ongoing_txn_count,
-        } = found.ok_or_else(|| Fault::transient("source: the topic is gone"))?;
-        // Subscriptions come first: without them the target may delete entries as they arrive.
-        let names = subscriptions::create(subscriptions, target, to).await?;
-        let compacted = stats.compacted_before().is_some();
-        if compacted {
-            subscriptions::keep_until_compacted(target, to).await?;
+        let found = Snapshot::read(&job.target, &pair.to).await?;
+        if found.is_some() {
+            self.reconcile().await?;
+        } else if job.target.is_dry_run && !job.appends {
+            self.journal.clear()?;
         }
-        self.entries(&stats).await?;
-        if names.is_empty() && !compacted && self.journal.positions.last_source().is_entry() {
-            self.job.warn(
-                from,
+        let before = found.unwrap_or_default();
+        let mut quotas = Quotas::read(&job.target, &pair.to, &before).await?;
+        let is_backlog_only = self.plan(&source, &before, &mut quotas).await?;
+        // Subscriptions come before entries: without them the target may delete entries as they arrive.
+        subscriptions::create(job, pair, &source, &before).await?;
+        if job.target.is_dry_run {
+            return self.rehearse(&source, is_backlog_only).await;
+        }
+        let compacted = source.internal.compacted_before().is_some();
+        if compacted {
+            subscriptions::keep_until_compacted(&job.target, &pair.to).await?;
+        }
+        self.entries(&source, is_backlog_only, &mut quotas).await?;
+        if source.stats.subscriptions.is_empty()
+            && !compacted
+            && self.journal.positions.last_source().is_entry()
+        {
+            job.warn(
+                &pair.from,
                 "has no subscription: the target keeps its messages only under a retention policy",
             );
         }
-        self.acknowledgments(&names).await?;
-        if ongoing_txn_count > 0 {
+        self.acknowledgments(&source, Position::EARLIEST).await?;
+        self.read_back(&source, &before).await?;
+        if source.stats.ongoing_txn_count > 0 {
             return Err(Fault::permanent(
                 "it was copied only up to its first open transaction",
             ));
         }
-        if stats.state == "Terminated" && !self.job.appends {
-            target
-                .post(&format!("{}/terminate", to.rest_path()), &Value::Null)
+        if source.internal.state == "Terminated" && !job.appends {
+            job.target
+                .post(&format!("{}/terminate", pair.to.rest_path()), &Value::Null)
                 .await?;
         }
         Ok(())
     }
 
+    /// Fails if the backlog does not fit into the target. Returns whether only the backlog is copied.
+    async fn plan(
+        &mut self,
+        source: &Snapshot,
+        before: &Snapshot,
+        quotas: &mut Quotas,
+    ) -> Result<bool> {
+        let (job, pair) = (self.job, self.pair);
+        let mut copied = self.journal.positions.last_source();
+        let mut caught_up = None;
+        if copied.is_entry() && quotas.is_limited() && !job.target.is_dry_run {
+            // What was acknowledged since the last attempt takes no room.
+            subscriptions::create(job, pair, source, before).await?;
+            self.acknowledgments(source, Position::EARLIEST).await?;
+            caught_up = Snapshot::read(&job.target, &pair.to).await?;
+        }
+        if job.is_backlog_only {
+            copied = source.slowest(|_| true).map_or(copied, |it| it.max(copied));
+        }
+        if source.internal.bytes_after(copied) == 0 {
+            return Ok(job.is_backlog_only);
+        }
+        if job.appends
+            && source.internal.compacted_before().is_some()
+            && before.internal.total_size > 0
+        {
+            self.warn_once(
+                "is compacted: an appended old value replaces a newer value of the same key".into(),
+            );
+        }
+        for (region, _) in before.internal.replicators().filter(|_| !job.appends) {
+            self.warn_once(format!(
+                "the target replicates the copies to {region}, even if {region} has the originals"
+            ));
+        }
+        let target = caught_up.as_ref().unwrap_or(before);
+        if quotas.admit(job, pair, (source, target), copied).await? {
+            return Ok(job.is_backlog_only);
+        }
+        job.lacks_history.store(true, Ordering::Relaxed);
+        self.warn_once(
+            "the messages that all subscriptions had acknowledged are left out, because they would exceed the target's \
+             backlog quota. --to-namespace can copy them to another place".into(),
+        );
+        Ok(true)
+    }
+
+    /// Counts what a real run would send.
+    async fn rehearse(&mut self, source: &Snapshot, is_backlog_only: bool) -> Result<()> {
+        let (mut messages, mut bytes) = (0, 0);
+        for mut reader in self.readers(source, is_backlog_only).await? {
+            while let Some(entry) = reader.next().await? {
+                bytes += entry.data.len() as u64;
+                messages += self.job.count(&[entry]);
+            }
+        }
+        let mut text = format!("would get {messages} messages ({})", show_size(bytes));
+        for name in source.stats.subscriptions.keys() {
+            text += &format!(
+                "; backlog of {name:?} in the source: {}",
+                show_backlog(source, name)
+            );
+        }
+        self.job.report(&self.pair.to, &text);
+        Ok(())
+    }
+
+    async fn read_back(&self, source: &Snapshot, before: &Snapshot) -> Result<()> {
+        let after = Snapshot::read(&self.job.target, &self.pair.to)
+            .await?
+            .unwrap_or_default();
+        let mut text = format!("got {} messages", self.messages);
+        for name in source.stats.subscriptions.keys() {
+            if after.backlog(name).is_none() {
+                return Err(Fault::permanent(format!(
+                    "target: subscription {name:?} was deleted during the copy"
+                )));
+            }
+            text += &format!(
+                "; backlog of {name:?}: {} -> {}",
+                show_backlog(before, name),
+                show_backlog(&after, name)
+            );
+        }
+        self.job.report(&self.pair.to, &text);
+        Ok(())
+    }
+
+    fn warn_once(&mut self, text: String) {
+        if !self.warnings.contains(&text) {
+            self.job.warn(&self.pair.from, &text);
+            self.warnings.insert(text);
+        }
+    }
+
     /// Brings the subscriptions of the target to where they are in the source now: consumers have gone on meanwhile.
-    async fn acknowledgments(&self, names: &[String]) -> Result<()> {
-        let Pair { from, to } = self.pair;
+    /// The entries up to the source's position `done` may be left out.
+    async fn acknowledgments(&mut self, source: &Snapshot, done: Position) -> Result<()> {
+        let to = &self.pair.to;
         let (cursors, deleted) = match self.internal_stats().await? {
             Some(stats) => {
                 let deleted = self.deleted_through(&stats).await?;
@@ -108,15 +205,15 @@ impl<'a> Transfer<'a> {
             }
             None => (BTreeMap::new(), Position::EARLIEST),
         };
-        let positions = &self.journal.positions;
         let mut link = match self.job.appends {
             true => None,
             false => Some(Link::open(&self.job.target, to).await?),
         };
-        for name in names {
+        for name in source.stats.subscriptions.keys() {
+            let positions = &self.journal.positions;
             let warnings = match (cursors.get(&subscriptions::cursor_name(name)), &mut link) {
                 (Some(cursor), None) => {
-                    subscriptions::skip(&self.job.target, to, name, cursor, positions).await?
+                    subscriptions::skip(&self.job.target, to, name, cursor, done, positions).await?
                 }
                 (Some(cursor), Some(link)) => {
                     subscriptions::acknowledge(link, name, cursor, deleted, positions).await?
@@ -124,8 +221,7 @@ impl<'a> Transfer<'a> {
                 (None, _) => vec!["has no cursor in the source any more"],
             };
             for warning in warnings {
-                self.job
-                    .warn(from, &format!("subscription {name:?} {warning}"));
+                self.warn_once(format!("subscription {name:?} {warning}"));
             }
         }
         Ok(())
@@ -150,16 +246,19 @@ impl<'a> Transfer<'a> {
     }
 
     async fn internal_stats(&self) -> Result<Option<InternalStats>> {
-        self.job
-            .source
-            .get(&format!("{}/internalStats", self.pair.from.rest_path()))
-            .await
+        InternalStats::read(&self.job.source, &self.pair.from).await
     }
 
-    async fn entries(&mut self, stats: &InternalStats) -> Result<()> {
-        let (Job { source, target, .. }, Pair { from, to }) = (self.job, self.pair);
+    async fn entries(
+        &mut self,
+        snapshot: &Snapshot,
+        is_backlog_only: bool,
+        quotas: &mut Quotas,
+    ) -> Result<()> {
+        let (Job { source, target, .. }, Pair { from, to, .. }) = (self.job, self.pair);
         self.reconcile().await?;
-        let readers = self.readers(stats).await?;
+        let regions = Regions::of(self.job, self.pair, snapshot).await?;
+        let readers = self.readers(snapshot, is_backlog_only).await?;
         // The readers' ends are fixed by now, so these are all the versions that their entries can name.
         let mut link = Link::open(target, to).await?;
         let schemas = Schemas::copy(source, from, &mut link).await?;
@@ -175,17 +274,36 @@ impl<'a> Transfer<'a> {
                 "target: the topic changed while it was opened",
             ));
         }
+        let history_end = snapshot.slowest(|_| true).filter(|_| quotas.is_limited());
         for mut reader in readers {
             while !reader.is_done() {
-                let window = read_window(&mut reader, &schemas).await?;
-                self.check_not_overtaken(stats, &window).await?;
+                let mut window =
+                    read_window(&mut reader, &schemas, quotas.window_bytes(), history_end).await?;
+                self.check_not_overtaken(&snapshot.internal, &window)
+                    .await?;
+                if self.job.appends {
+                    window.iter_mut().try_for_each(|it| regions.address(it))?;
+                }
+                if let Some(last) = window.last() {
+                    let bytes = window.iter().map(|it| it.data.len() as u64).sum();
+                    quotas
+                        .check_window(self.job, self.pair, bytes, last.position)
+                        .await?;
+                }
+                let done = self.journal.positions.last_source();
                 let pending: Vec<_> = window
                     .iter()
                     .map(|entry| Pending(entry.position, crc32c(&entry.data)))
                     .collect();
                 self.journal.begin(&pending)?;
                 self.journal.confirm(writer.write(&window).await?)?;
-                self.job.count(&window);
+                self.messages += self.job.count(&window);
+                if window
+                    .first()
+                    .is_some_and(|it| Some(it.position) <= history_end)
+                {
+                    self.acknowledgments(snapshot, done).await?;
+                }
             }
         }
         writer.close().await
@@ -216,18 +334,16 @@ impl<'a> Transfer<'a> {
     }
 
     /// Readers of what is not copied yet: of entries that only the compacted view still has, then of the log.
-    async fn readers(&self, stats: &InternalStats) -> Result<Vec<EntryReader<'a>>> {
+    async fn readers(
+        &self,
+        snapshot: &Snapshot,
+        is_backlog_only: bool,
+    ) -> Result<Vec<EntryReader<'a>>> {
         let (source, from) = (&self.job.source, &self.pair.from);
         let copied = self.journal.positions.last_source();
-        if self.job.is_backlog_only {
-            let of_consumers = stats
-                .cursors
-                .iter()
-                .filter(|(name, _)| *name != COMPACTION && !name.starts_with("pulsar."));
-            let start = of_consumers
-                .map(|(_, it)| it.mark())
-                .min()
-                .flatten()
+        if is_backlog_only {
+            let start = snapshot
+                .slowest(|_| true)
                 .map_or(copied, |it| it.max(copied));
             return Ok(vec![EntryReader::open(source, from, start, false).await?]);
         }
@@ -237,7 +353,7 @@ impl<'a> Transfer<'a> {
                 "the source ends at {last}, but was copied up to {copied}: the --state-dir is of another cluster"
             )));
         }
-        let start = stats.compacted_before();
+        let start = snapshot.internal.compacted_before();
         if Some(copied) > start {
             return Ok(vec![log]);
         }
@@ -285,6 +401,7 @@ impl<'a> Transfer<'a> {
                 (entry, _) => break entry.map(|entry| entry.position),
             }
         };
+        reader.close().await?;
         self.journal.confirm(arrived)?;
         foreign.map_or(Ok(()), |foreign| {
             Err(Fault::permanent(format!(
@@ -296,13 +413,29 @@ impl<'a> Transfer<'a> {
     }
 }
 
-async fn read_window(reader: &mut EntryReader<'_>, schemas: &Schemas) -> Result<Vec<StoredEntry>> {
+fn show_backlog(topic: &Snapshot, subscription: &str) -> String {
+    topic
+        .backlog(subscription)
+        .map_or_else(|| "absent".into(), |it| it.to_string())
+}
+
+/// Under a quota, a window also ends at `bytes_max`, and with the last entry that all subscriptions have acknowledged.
+async fn read_window(
+    reader: &mut EntryReader<'_>,
+    schemas: &Schemas,
+    bytes_max: u64,
+    history_end: Option<Position>,
+) -> Result<Vec<StoredEntry>> {
     let (mut window, mut bytes, begun) = (Vec::new(), 0, Instant::now());
     while let Some(mut entry) = reader.next().await? {
         schemas.translate(&mut entry)?;
         bytes += entry.data.len();
+        let is_at_quota = bytes as u64 >= bytes_max || Some(entry.position) == history_end;
         window.push(entry);
-        if window.len() >= WINDOW_ENTRIES || bytes >= WINDOW_BYTES || begun.elapsed() >= WINDOW_TIME
+        if is_at_quota
+            || window.len() >= WINDOW_ENTRIES
+            || bytes >= WINDOW_BYTES
+            || begun.elapsed() >= WINDOW_TIME
         {
             break;
         }

@@ -1,0 +1,308 @@
+//! Keeps a copy within the target's backlog quotas, which would block its producers or evict their messages.
+//!
+//! A quota counts everything after the first unacknowledged entry. So *history*, the entries that all subscriptions of
+//! the source have acknowledged, counts too as soon as one message of the target waits in front of it.
+
+use super::plan::Pair;
+use super::positions::Position;
+use super::reader::EntryReader;
+use super::stats::Snapshot;
+use super::{Job, NAME};
+use crate::TopicName;
+use crate::cli::cluster::Cluster;
+use crate::cli::fault::{Fault, Result};
+use serde_json::Value;
+use std::time::{Duration, SystemTime};
+use vela_codec::entry::Entry;
+
+pub(super) const BY_SIZE: &str = "destination_storage";
+const BY_AGE: &str = "message_age";
+/// An upper bound of what the target adds to an entry: its timestamp, its index, and the mark that keeps it in its region.
+const ENTRY_GROWTH: u64 = 40;
+
+/// The limits of one topic or partition of the target.
+#[derive(Default)]
+pub(super) struct Quotas {
+    /// Bytes.
+    size: Option<u64>,
+    /// The age in seconds at which the target refuses producers.
+    blocking_age: Option<u64>,
+    /// The age in seconds at which it discards messages.
+    expiring_age: Option<u64>,
+    /// A start of the target's backlog, and the bytes before it in its ledger.
+    measured: Option<(Position, u64)>,
+    /// The bytes of the source's backlog, for which history must leave room, and the position after which it begins.
+    reserved: Option<(u64, Position)>,
+}
+
+/// The bytes of the entries after a position. It stops reading once there are `enough`.
+async fn measure(
+    cluster: &Cluster,
+    topic: &TopicName,
+    after: Position,
+    enough: u64,
+) -> Result<u64> {
+    let (mut reader, mut bytes) = (EntryReader::open(cluster, topic, after, false).await?, 0);
+    while bytes < enough
+        && let Some(entry) = reader.next().await?
+    {
+        bytes += entry.data.len() as u64 + ENTRY_GROWTH;
+    }
+    reader.close().await?;
+    Ok(bytes)
+}
+
+/// The age in seconds of the first entry after a position; 0 if there is none.
+async fn age(cluster: &Cluster, topic: &TopicName, after: Position) -> Result<u64> {
+    let mut reader = EntryReader::open(cluster, topic, after, false).await?;
+    let first = reader.next().await?;
+    reader.close().await?;
+    let published_ms = first.and_then(|it| Entry::parse(&it.data).ok()?.timestamp());
+    let now = SystemTime::UNIX_EPOCH.elapsed().map_err(Fault::permanent)?;
+    Ok(published_ms.map_or(0, |it| {
+        now.saturating_sub(Duration::from_millis(it)).as_secs()
+    }))
+}
+
+/// Whether a topic's backlog has reached a limit in bytes or in seconds.
+pub(super) async fn is_exceeded(
+    cluster: &Cluster,
+    topic: &TopicName,
+    found: &Snapshot,
+    limit: u64,
+    is_size: bool,
+) -> Result<bool> {
+    let Some(start) = found.backlog_start() else {
+        return Ok(false);
+    };
+    if is_size {
+        return Ok(found.internal.bytes_after(start) >= usable(limit)
+            && measure(cluster, topic, start, limit).await? >= usable(limit));
+    }
+    let path = format!("{}/stats?getEarliestTimeInBacklog=true", topic.rest_path());
+    let stats: Value = cluster.get(&path).await?.unwrap_or_default();
+    Ok(stats
+        .get("oldestBacklogMessageAgeSeconds")
+        .and_then(Value::as_u64)
+        >= Some(limit))
+}
+
+pub(super) fn show_size(bytes: u64) -> String {
+    let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / f64::from(1_u32 << shift)),
+        None => format!("{bytes} bytes"),
+    }
+}
+
+fn show_age(seconds: u64) -> humantime::FormattedDuration {
+    humantime::format_duration(Duration::from_secs(seconds))
+}
+
+/// A copy leaves a tenth of a quota to the topic's producers.
+fn usable(limit: u64) -> u64 {
+    limit - limit / 10
+}
+
+/// Whether the target has, or may get at any moment, a message that the copy does not acknowledge.
+fn is_in_use(source: &Snapshot, target: &Snapshot) -> bool {
+    let is_foreign = |it: &Value| it.get("producerName").is_none_or(|name| name != NAME);
+    let mut names = target.stats.subscriptions.keys();
+    target.stats.publishers.iter().any(is_foreign)
+        || target.internal.replicators().next().is_some()
+        || names
+            .any(|it| target.backlog(it) > Some(0) || !source.stats.subscriptions.contains_key(it))
+}
+
+impl Quotas {
+    pub(super) async fn read(
+        cluster: &Cluster,
+        topic: &TopicName,
+        target: &Snapshot,
+    ) -> Result<Self> {
+        let (mut by_size, mut by_age, mut ttl) = (None, None, None);
+        // A topic with a quota of its own does not show the other one, and in a dry run it may not exist.
+        for owner in [
+            topic.base().rest_path(),
+            format!("namespaces/{}", topic.namespace()),
+        ] {
+            let quotas = cluster
+                .policy(&format!("{owner}/backlogQuotaMap?applied=true"))
+                .await?;
+            by_size = by_size.or_else(|| quotas.get(BY_SIZE).cloned());
+            by_age = by_age.or_else(|| quotas.get(BY_AGE).cloned());
+            ttl = ttl.or(cluster
+                .policy(&format!("{owner}/messageTTL?applied=true"))
+                .await?
+                .as_u64());
+        }
+        let limit = |quota: &Option<Value>, field: &str, shown: Option<i64>| {
+            let limit = quota
+                .as_ref()
+                .and_then(|it| it.get(field)?.as_i64())
+                .or(shown);
+            limit.and_then(|it| u64::try_from(it).ok())
+        };
+        let age =
+            limit(&by_age, "limitTime", target.stats.backlog_quota_limit_time).filter(|it| *it > 0);
+        let evicts = by_age.is_some_and(|it| {
+            it.get("policy")
+                .is_some_and(|it| it == "consumer_backlog_eviction")
+        });
+        let expiring = [ttl.filter(|it| *it > 0), age.filter(|_| evicts)];
+        Ok(Self {
+            size: limit(&by_size, "limitSize", target.stats.backlog_quota_limit_size),
+            blocking_age: age.filter(|_| !evicts),
+            expiring_age: expiring.into_iter().flatten().min(),
+            ..Self::default()
+        })
+    }
+
+    /// Whether acknowledged entries must not pile up in the target.
+    pub(super) fn is_limited(&self) -> bool {
+        self.size.is_some() || self.blocking_age.is_some()
+    }
+
+    /// The bytes that may be sent before they are acknowledged. They fit into the part of the quota that stays free.
+    pub(super) fn window_bytes(&self) -> u64 {
+        self.size.map_or(u64::MAX, |limit| limit / 20)
+    }
+
+    /// Fails if the source's backlog after `copied` cannot be added to the target. Returns whether history can.
+    pub(super) async fn admit(
+        &mut self,
+        job: &Job,
+        pair: &Pair,
+        (source, target): (&Snapshot, &Snapshot),
+        copied: Position,
+    ) -> Result<bool> {
+        // A subscription that the copy creates begins at the target's first entry.
+        let adds_subscription = source
+            .stats
+            .subscriptions
+            .keys()
+            .any(|it| !target.stats.subscriptions.contains_key(it));
+        let Some(start) = adds_subscription
+            .then_some(Position::EARLIEST)
+            .or(target.backlog_start())
+        else {
+            return Ok(true);
+        };
+        let backlog = source.slowest(|_| true).map_or(copied, |it| it.max(copied));
+        let is_in_use =
+            job.appends && (is_in_use(source, target) || target.internal.bytes_after(start) > 0);
+        let history_counts = is_in_use && backlog > copied;
+        self.check_age(job, pair, backlog).await?;
+        let mut takes_history = match self.blocking_age.filter(|_| history_counts) {
+            Some(limit) => age(&job.source, &pair.from, copied).await? < limit,
+            None => true,
+        };
+        let Some(limit) = self.size else {
+            return Ok(takes_history);
+        };
+        let everything = source.internal.bytes_after(copied).saturating_mul(2);
+        let room = self.room(job, pair, (target, start), everything).await?;
+        // With twice the room, the entries fit even after they have grown, and need not be read twice.
+        if everything <= room {
+            return Ok(takes_history);
+        }
+        let needed = measure(&job.source, &pair.from, backlog, room + 1).await?;
+        if needed > room {
+            let [most, room, limit] = [
+                source.internal.bytes_after(backlog).max(needed),
+                room,
+                limit,
+            ]
+            .map(show_size);
+            return Err(Fault::permanent(format!(
+                "its backlog has up to {most}, and the target's backlog quota of {limit} has room for {room}. Raise the \
+                 quota, let the target's consumers catch up, or use --to-namespace"
+            )));
+        }
+        self.reserved = Some((needed, backlog));
+        if history_counts && takes_history {
+            takes_history = measure(&job.source, &pair.from, copied, room + 1).await? <= room;
+        }
+        Ok(takes_history)
+    }
+
+    /// Copies keep their publish times.
+    async fn check_age(&self, job: &Job, pair: &Pair, backlog: Position) -> Result<()> {
+        if self.blocking_age.is_none() && self.expiring_age.is_none() {
+            return Ok(());
+        }
+        let age = age(&job.source, &pair.from, backlog).await?;
+        if let Some(limit) = self.blocking_age.filter(|it| *it <= age) {
+            return Err(Fault::permanent(format!(
+                "its backlog is {} old, and the target's backlog quota refuses producers at an age of {}. Raise the quota, \
+                 or use --to-namespace",
+                show_age(age),
+                show_age(limit)
+            )));
+        }
+        if let Some(limit) = self.expiring_age.filter(|it| *it <= age) {
+            let text = format!(
+                "its backlog is {} old, and the target's TTL or backlog quota discards messages at an age of {}",
+                show_age(age),
+                show_age(limit)
+            );
+            job.warn(&pair.from, &text);
+        }
+        Ok(())
+    }
+
+    /// Fails if the target's producers have taken the room of a window, which has so many bytes and ends at `last`.
+    pub(super) async fn check_window(
+        &mut self,
+        job: &Job,
+        pair: &Pair,
+        bytes: u64,
+        last: Position,
+    ) -> Result<()> {
+        let Some(limit) = self.size else {
+            return Ok(());
+        };
+        let target = Snapshot::read(&job.target, &pair.to)
+            .await?
+            .unwrap_or_default();
+        let Some(start) = target.backlog_start() else {
+            return Ok(());
+        };
+        let is_pinned = target.internal.bytes_after(start) > 0;
+        let reserved = self
+            .reserved
+            .filter(|(_, backlog)| is_pinned && last <= *backlog);
+        let wanted = bytes + reserved.map_or(0, |it| it.0);
+        match wanted <= self.room(job, pair, (&target, start), wanted).await? {
+            true => Ok(()),
+            false => Err(Fault::transient(format!(
+                "target: the backlog quota of {} has no room for more messages",
+                show_size(limit)
+            ))),
+        }
+    }
+
+    /// A lower bound of the bytes that can be added to a backlog. Statistics only estimate a backlog's size, so the
+    /// backlog is read if their upper bound leaves less than is `wanted`.
+    async fn room(
+        &mut self,
+        job: &Job,
+        pair: &Pair,
+        (target, start): (&Snapshot, Position),
+        wanted: u64,
+    ) -> Result<u64> {
+        let (usable, bound) = (
+            self.size.map_or(u64::MAX, usable),
+            target.internal.bytes_after(start),
+        );
+        let measured = self
+            .measured
+            .filter(|(at, _)| at.0 == start.0 && *at <= start);
+        let mut used = bound.saturating_sub(measured.map_or(0, |it| it.1));
+        if used > 0 && start.is_entry() && used.saturating_add(wanted) > usable {
+            used = used.min(measure(&job.target, &pair.to, start, usable).await?);
+            self.measured = (used < usable).then_some((start, bound - used));
+        }
+        Ok(usable.saturating_sub(used))
+    }
+}

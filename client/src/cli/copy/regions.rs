@@ -1,0 +1,78 @@
+//! Decides to which other regions the target replicates an appended entry.
+
+use super::Job;
+use super::plan::Pair;
+use super::positions::Position;
+use super::reader::StoredEntry;
+use super::stats::{Snapshot, is_replicated};
+use crate::cli::fault::{Fault, Result};
+use vela_codec::entry::{Entry, SOURCE_POSITION};
+
+/// In `replicate_to`, this keeps a message in its cluster.
+const NOWHERE: &str = "__local__";
+
+pub(super) enum Regions {
+    /// No other region of the target has received the originals.
+    Unrelated,
+    /// The regions keep what they have received, so each needs only the entries after its replicator's position.
+    Kept(Vec<(String, Position)>),
+    /// The topic was never deleted. Clearing a replicated subscription has cleared it in all regions, so they need the
+    /// entries after its position, if there is such a subscription.
+    Cleared(Option<Position>),
+}
+
+impl Regions {
+    pub(super) async fn of(job: &Job, pair: &Pair, source: &Snapshot) -> Result<Self> {
+        let replicators = source.internal.replicators();
+        let replicators = Vec::from_iter(replicators.map(|(name, at)| (name.to_owned(), at)));
+        if !job.appends || pair.from != pair.to || replicators.is_empty() {
+            return Ok(Self::Unrelated);
+        }
+        let path = format!("{}/replication?applied=true", pair.to.base().rest_path());
+        let listed: Vec<String> = job.target.get(&path).await?.unwrap_or_default();
+        // A topic that is not replicated now may get its earlier regions back.
+        let has_other_regions =
+            listed.len() > 1 && !replicators.iter().any(|it| listed.contains(&it.0));
+        Ok(if has_other_regions {
+            Self::Unrelated
+        } else if pair.has_survived {
+            Self::Cleared(source.slowest(is_replicated))
+        } else {
+            Self::Kept(replicators)
+        })
+    }
+
+    /// Makes the entry a message of the target's own region. With the origin of its original, an acknowledgment of
+    /// either message would apply to both.
+    pub(super) fn address(&self, stored: &mut StoredEntry) -> Result<()> {
+        let entry = Entry::parse(&stored.data).map_err(Fault::permanent)?;
+        let is_replica = entry
+            .metadata_view()
+            .is_some_and(|it| it.replicated_from.is_some());
+        let only = match self {
+            Self::Unrelated => None,
+            Self::Cleared(Some(start)) if stored.position > *start => None,
+            Self::Kept(replicators) if !is_replica => {
+                let waiting = replicators
+                    .iter()
+                    .filter(|(name, sent)| stored.position > *sent && entry.is_for_cluster(name));
+                Some(Vec::from_iter(waiting.map(|it| it.0.clone())))
+            }
+            Self::Kept(_) | Self::Cleared(_) => Some(Vec::new()),
+        };
+        if only.is_none() && !is_replica {
+            return Ok(());
+        }
+        stored.rewrite(|metadata| {
+            metadata.replicated_from = None;
+            metadata.properties.retain(|it| it.key != SOURCE_POSITION);
+            match only {
+                Some(regions) if regions.is_empty() => {
+                    metadata.replicate_to = vec![NOWHERE.to_owned()]
+                }
+                Some(regions) => metadata.replicate_to = regions,
+                None => {}
+            }
+        })
+    }
+}

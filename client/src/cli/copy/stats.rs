@@ -1,0 +1,131 @@
+//! What the admin API says about one topic or partition.
+
+use super::positions::Position;
+use super::subscriptions::{COMPACTION, Cursor, cursor_name};
+use crate::TopicName;
+use crate::cli::cluster::Cluster;
+use crate::cli::fault::Result;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Stats {
+    /// Only the durable subscriptions of applications.
+    pub(super) subscriptions: BTreeMap<String, Value>,
+    #[serde(default)]
+    pub(super) publishers: Vec<Value>,
+    #[serde(default)]
+    pub(super) ongoing_txn_count: u64,
+    pub(super) backlog_quota_limit_size: Option<i64>,
+    pub(super) backlog_quota_limit_time: Option<i64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct InternalStats {
+    pub(super) state: String,
+    pub(super) ledgers: Vec<Ledger>,
+    pub(super) cursors: BTreeMap<String, Cursor>,
+    pub(super) total_size: u64,
+    last_confirmed_entry: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Ledger {
+    pub(super) ledger_id: i64,
+    size: u64,
+}
+
+impl InternalStats {
+    pub(super) async fn read(cluster: &Cluster, topic: &TopicName) -> Result<Option<Self>> {
+        cluster
+            .get(&format!("{}/internalStats", topic.rest_path()))
+            .await
+    }
+
+    /// Of a compacted topic, the start of its log. What is before that, only the compacted view has.
+    pub(super) fn compacted_before(&self) -> Option<Position> {
+        let start = Position(self.ledgers.first()?.ledger_id, -1);
+        self.cursors.contains_key(COMPACTION).then_some(start)
+    }
+
+    /// An upper bound of the log's bytes after a position, which counts whole ledgers.
+    pub(super) fn bytes_after(&self, position: Position) -> u64 {
+        if Position::parse(&self.last_confirmed_entry).is_some_and(|last| last <= position) {
+            return 0;
+        }
+        let passed = self.ledgers.iter().filter(|it| it.ledger_id < position.0);
+        self.total_size
+            .saturating_sub(passed.map(|it| it.size).sum())
+    }
+
+    /// The clusters to which the topic is replicated, and the last entry that each has confirmed.
+    pub(super) fn replicators(&self) -> impl Iterator<Item = (&str, Position)> {
+        self.cursors
+            .iter()
+            .filter_map(|(name, cursor)| Some((name.strip_prefix("pulsar.repl.")?, cursor.mark()?)))
+    }
+}
+
+/// The default is a topic without entries and subscriptions.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    pub(super) stats: Stats,
+    pub(super) internal: InternalStats,
+}
+
+impl Snapshot {
+    /// `None` if the topic does not exist.
+    pub(super) async fn read(cluster: &Cluster, topic: &TopicName) -> Result<Option<Self>> {
+        let Some(mut stats) = cluster
+            .get::<Stats>(&format!("{}/stats", topic.rest_path()))
+            .await?
+        else {
+            return Ok(None);
+        };
+        stats.subscriptions.retain(|name, stats| {
+            let durable = stats.get("isDurable").or_else(|| stats.get("durable"));
+            name != COMPACTION && durable != Some(&Value::Bool(false))
+        });
+        let internal = InternalStats::read(cluster, topic).await?;
+        Ok(internal.map(|internal| Self { stats, internal }))
+    }
+
+    /// The lowest mark-delete position of the subscriptions whose statistics pass a filter.
+    pub(super) fn slowest(&self, filter: impl Fn(&Value) -> bool) -> Option<Position> {
+        let subscriptions = self.stats.subscriptions.iter().filter(|it| filter(it.1));
+        let cursors = subscriptions.map(|(name, _)| self.internal.cursors.get(&cursor_name(name)));
+        cursors
+            .map(|it| it.and_then(Cursor::mark).unwrap_or(Position::EARLIEST))
+            .min()
+    }
+
+    /// The position after which backlog quotas count all entries, acknowledged or not.
+    pub(super) fn backlog_start(&self) -> Option<Position> {
+        self.internal
+            .replicators()
+            .map(|it| it.1)
+            .chain(self.slowest(|_| true))
+            .min()
+    }
+
+    /// The unacknowledged entries of a subscription.
+    pub(super) fn backlog(&self, subscription: &str) -> Option<u64> {
+        self.stats
+            .subscriptions
+            .get(subscription)?
+            .get("msgBacklog")?
+            .as_u64()
+    }
+}
+
+/// Takes the statistics of a subscription.
+pub(super) fn is_replicated(stats: &Value) -> bool {
+    stats
+        .get("isReplicated")
+        .or_else(|| stats.get("replicated"))
+        == Some(&Value::Bool(true))
+}
