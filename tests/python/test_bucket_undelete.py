@@ -38,8 +38,21 @@ class Shop(Secured):
         self.at = str(int(time.time() * 1000))
         self.do("DELETE", f"{PATH}{'/partitions' if self.do('GET', f'{TOPICS}/partitioned').count(TOPIC) else ''}?force=true")
 
+    def fill(self, count, name="paid", size=1):
+        """Publishes to the subscription `s`."""
+        self.call("super", "PUT", f"{TOPICS}/{name}/subscription/s")
+        with closing(self.client.create_producer(f"sec/ns/{name}")) as producer:
+            for _ in range(count):
+                producer.send(bytes(size))
+
+    def backlog(self, name="paid"):
+        """After a check of the quotas."""
+        self.do("GET", "/admin/v2/brokers/backlog-quota-check")
+        return self.do("GET", f"{TOPICS}/{name}/stats")["subscriptions"]["s"]["msgBacklog"]
+
     def undelete(self, *flags, name=TOPIC, role="super", url=None, status=0):
-        return self.rig.vela("undelete", name, "--at", self.at, "--work-dir", self.folder / "undo", "--token", self.token(role),
+        at = ["--at", self.at] if self.at else []
+        return self.rig.vela("undelete", name, *at, "--work-dir", self.folder / "undo", "--token", self.token(role),
                              "--storage-url", self.rig.url,
                              "--service-url", url or self.process.url, "--admin-url", self.process.admin, *flags, status=status)
 
@@ -155,3 +168,59 @@ def test_mistakes_are_refused_and_a_failed_run_continues(shop):
     assert "another request" in shop.undelete(name="sec/ns", status=2)
     shop.undelete()
     assert shop.subscribe("s").receive(LIMIT_MS).value() == "wanted text"
+
+
+def test_the_deletion_is_found_and_newer_settings_stay(shop):
+    shop.fill(20)
+    for role in ("partner", "audit"):
+        shop.do("POST", f"{PATH}/permissions/{role}", ["produce", "consume"])
+    shop.do("PUT", f"{PATH}/properties", {"owner": "old", "team": "a"})
+    shop.delete()
+    shop.fill(3)
+    shop.do("POST", f"{PATH}/permissions/partner", ["produce"])
+    shop.do("PUT", f"{PATH}/properties", {"owner": "new"})
+    await_backup(shop.process)
+    shop.at = "0s"
+    assert "had already been created again" in shop.undelete(status=2)
+    shop.at = None
+    assert "would get 20 messages" in shop.undelete("--dry-run")
+    assert shop.backlog() == 3 and "audit" not in shop.do("GET", f"{PATH}/permissions")
+    assert 'got 20 messages; backlog of "s": 3 -> 23' in shop.undelete()
+    grants = shop.do("GET", f"{PATH}/permissions")
+    assert (grants["partner"], sorted(grants["audit"])) == (["produce"], ["consume", "produce"])
+    assert shop.do("GET", f"{PATH}/properties") == {"owner": "new", "team": "a"}
+
+
+@pytest.mark.parametrize("policy", ["consumer_backlog_eviction", pytest.param("producer_exception", marks=pytest.mark.long)])
+def test_a_quota_keeps_history_out_and_refuses_a_backlog_that_does_not_fit(shop, policy):
+    shop.do("POST", f"{NAMESPACE}/retention", {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1})
+    shop.fill(50, size=10_000)
+    shop.do("POST", f"{PATH}/subscription/s/skip/45")
+    shop.do("POST", f"{PATH}/backlogQuota", {"limitSize": 70_000, "policy": policy})
+    shop.delete()
+    shop.fill(3, size=10_000)
+    shop.do("POST", f"{NAMESPACE}/backlogQuota", {"limitSize": 60_000, "policy": policy})
+    assert "Raise the quota" in shop.undelete(status=2)
+    assert shop.backlog() == 3
+    shop.do("POST", f"{NAMESPACE}/backlogQuota", {"limitSize": 200_000, "policy": policy})
+    report = shop.undelete(status=1)
+    assert "are left out" in report and "already exceeds it" in report
+    shop.fill(1)
+    assert shop.backlog() == 9
+
+
+@pytest.mark.long
+def test_each_topic_of_a_namespace_returns_as_it_was_before_its_own_deletion(shop):
+    shop.fill(5)
+    shop.fill(2, "later")
+    shop.do("POST", f"{TOPICS}/later/permissions/revoked", ["consume"])
+    shop.delete()
+    shop.fill(4, "later")
+    shop.do("DELETE", f"{TOPICS}/later/permissions/revoked")
+    await_backup(shop.process)
+    shop.do("DELETE", f"{TOPICS}/later?force=true")
+    await_backup(shop.process)
+    shop.at = None
+    shop.undelete(name="sec/ns")
+    assert (shop.backlog(), shop.backlog("later")) == (5, 6)
+    assert "revoked" not in shop.do("GET", f"{TOPICS}/later/permissions")

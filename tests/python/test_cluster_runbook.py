@@ -139,7 +139,7 @@ def test_the_runbook_brings_a_deleted_namespace_back(cluster, tmp_path):
     broker.call("DELETE", f"/admin/v2/{TOPIC.replace('://', '/')}?force=true")
     broker.call("DELETE", NAMESPACE)
     at = until(lambda: [line.split()[0] for line in broker.log(1000).splitlines() if "method=DELETE" in line])[0]
-    follow("Undoing a deletion", cluster, at)
+    follow("Undoing a deletion", cluster)
     (tmp_path / "new").mkdir()
     with Cluster(cluster.binary, tmp_path / "new", Bucket(cluster.bucket.port), FLAGS) as new:
         follow("Taking a cluster back in time", cluster, at, NEW_BUCKET=new.url, NEW_STORE=new.etcd.url)

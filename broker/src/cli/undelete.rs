@@ -1,5 +1,8 @@
 //! `vela undelete`: fetches topics from a restore point, and has `vela-client copy` append them to the running broker.
 
+mod points;
+mod search;
+
 use std::error::Error;
 use std::fs::{self, DirBuilder, File};
 use std::io::Write;
@@ -13,7 +16,10 @@ use vela_config::Settings;
 use vela_engine::name::TopicName;
 use vela_node::copy::At;
 
+use self::points::Points;
+use self::search::Request;
 use super::backup::{self, time};
+use super::manage::report;
 use super::repair::{progress, say};
 use super::web_client::WebClient;
 use crate::offline::excerpt::{Excerpt, PrivateBroker};
@@ -29,6 +35,9 @@ pub(super) const SHOWN: &[&str] = &[
     "service-url",
     "backlog-only",
     "to-namespace",
+    "republish",
+    "dry-run",
+    "memory-limit",
     "admin-url",
     "token",
     "basic-auth",
@@ -42,9 +51,22 @@ const DATA: &str = "undeleted-topics";
 const REQUEST: &str = "request";
 const COPIED: &str = "copied";
 
+const INCOMPLETE: &str = "not everything is back; the same command continues";
+/// The exit code of `vela-client copy` for [`Copied::Backlogs`].
+const LACKS_HISTORY: i32 = 3;
+
+/// What a copy has achieved, from the best to the worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Copied {
+    Everything,
+    /// A backlog quota has kept acknowledged messages out.
+    Backlogs,
+    Part,
+}
+
 #[derive(Args)]
 struct Undelete {
-    /// A topic, or TENANT/NAMESPACE for all its deleted topics
+    /// A topic, or TENANT/NAMESPACE for its deleted topics
     #[arg(value_parser = full_name)]
     name: String,
     /// A new directory with room for these topics. With the same one, an interrupted run continues
@@ -59,6 +81,12 @@ struct Undelete {
     /// Bring them back into this namespace instead
     #[arg(long, value_name = "TENANT/NAMESPACE")]
     to_namespace: Option<String>,
+    /// Append the messages as of --at even if the topic of that time still exists, to undo a cleared backlog
+    #[arg(long, requires = "at")]
+    republish: bool,
+    /// Report what would come back, and change nothing
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     connection: WebClient,
 }
@@ -83,34 +111,52 @@ fn full_name(text: &str) -> Result<String, &'static str> {
 
 pub(super) fn command() -> Command {
     let at = backup::at()
-        .required(true)
-        .help("The time or age of the deletion, such as 2026-03-01T14:30:00Z or 10m");
+        .help("Restore the state of this time or age, such as 2026-03-01T14:30:00Z or 10m, instead of that before the last deletion");
     Undelete::augment_args(Command::new("undelete"))
         .arg(at)
         .about("Bring a deleted topic or namespace back from the bucket at --storage-url")
         .after_help(
-            "Connected consumers can get all its messages, also those that they had acknowledged.",
+            "Connected consumers can get all its messages, also those that they had acknowledged.\n\
+             Exit code: 0 if everything is back, 1 if a backlog quota has kept acknowledged messages out, 2 if it has failed.",
         )
 }
 
+/// Returns whether the result is complete.
 pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Outcome<bool> {
     let it = Undelete::from_arg_matches(flags)?;
-    let at = backup::given_at(flags).ok_or("--at is missing")?;
-    let copy = it.copy_command()?;
-    // Wrong credentials are found before a long download.
+    if it.republish && is_namespace(&it.name) {
+        return Err("--republish takes a topic, not a namespace".into());
+    }
+    // A missing program and wrong credentials are found before a long download.
+    it.copy_command()?;
     it.connection.json("GET", "/admin/v2/clusters", "")?;
     let _lock = lock(&it.work_dir)
         .map_err(|error| format!("--work-dir {}: {error}", it.work_dir.display()))?;
-    let data = it.work_dir.join(DATA);
-    let excerpt = Excerpt::new(settings, &data)?;
-    it.fetch(&excerpt, settings, &at)?;
-    let broker = excerpt.serve()?;
-    let copied = copy_from(&broker, copy);
-    broker.stop()?;
-    copied?;
-    fs::remove_dir_all(data)?;
-    say(&format!("{} is back.", it.name))?;
-    Ok(true)
+    it.fetch(settings, backup::given_at(flags).as_ref())?;
+    let is_recorded = it.work_dir.join(REQUEST).try_exists()?;
+    let mut worst = Copied::Everything;
+    for data in it.excerpts()? {
+        let command = it.copy_command()?;
+        let broker = Excerpt::new(settings, &data)?.serve()?;
+        let copied = copy_from(&broker, command);
+        broker.stop()?;
+        let copied = copied?;
+        if !is_recorded || (!it.dry_run && copied != Copied::Part) {
+            fs::remove_dir_all(data)?;
+        }
+        worst = worst.max(copied);
+    }
+    match (worst, it.dry_run) {
+        (Copied::Part, true) => return Err("not everything would come back".into()),
+        (Copied::Part, false) => return Err(INCOMPLETE.into()),
+        (_, true) => {}
+        (Copied::Backlogs, false) => say(&format!(
+            "The backlog of {} is back, but not all acknowledged messages are.",
+            it.name
+        ))?,
+        (Copied::Everything, false) => say(&format!("{} is back.", it.name))?,
+    }
+    Ok(worst == Copied::Everything)
 }
 
 fn lock(dir: &Path) -> std::io::Result<File> {
@@ -123,37 +169,68 @@ fn lock(dir: &Path) -> std::io::Result<File> {
 }
 
 impl Undelete {
+    /// The data directories that are still to be copied: one for each restore point.
+    fn excerpts(&self) -> Outcome<Vec<PathBuf>> {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(&self.work_dir)? {
+            let name = entry?.file_name();
+            let suffix = name.to_str().and_then(|it| it.strip_prefix(DATA));
+            if suffix.is_some_and(|it| {
+                it.is_empty()
+                    || it
+                        .strip_prefix('@')
+                        .is_some_and(|it| it.parse::<u64>().is_ok())
+            }) {
+                found.push(self.work_dir.join(name));
+            }
+        }
+        found.sort();
+        Ok(found)
+    }
+
     /// Fetches the topics, unless an earlier run has: `--at 10m` would mean another point by now.
-    fn fetch(&self, excerpt: &Excerpt, settings: &Settings, at: &At) -> Outcome<()> {
-        let [data, file] = [DATA, REQUEST].map(|it| self.work_dir.join(it));
+    fn fetch(&self, settings: &Settings, at: Option<&At>) -> Outcome<()> {
+        let (name, file) = (&self.name, self.work_dir.join(REQUEST));
         let request = format!(
-            "{} at {}, backlog only: {}\n",
-            self.name, at.text, self.backlog_only
+            "{name} at {}, backlog only: {}\n",
+            at.map_or("its deletion", |it| &it.text),
+            self.backlog_only
         );
         if file.try_exists()? {
-            return match (fs::read_to_string(&file)? == request, data.try_exists()?) {
-                (true, true) => Ok(()),
-                (true, false) => Err("this was done already. With another --work-dir, the messages are appended again".into()),
+            return match (fs::read_to_string(&file)? == request, self.excerpts()?.is_empty()) {
+                (true, false) => Ok(()),
+                (true, true) => Err("this was done already. With another --work-dir, the messages are appended again".into()),
                 (false, _) => Err("--work-dir belongs to another request: name a new directory".into()),
             };
         }
-        if data.try_exists()? {
-            fs::remove_dir_all(&data)?;
+        self.excerpts()?.iter().try_for_each(fs::remove_dir_all)?;
+        let search = Request {
+            name,
+            is_namespace: is_namespace(name),
+            at_ms: at.map(|it| it.wall_ms),
+            takes_live_topics: self.republish
+                || (is_namespace(name)
+                    && at.is_some()
+                    && self.to_namespace.as_ref().is_some_and(|it| it != name)),
+        };
+        for selection in search.select(&mut Points::list(settings, &self.connection, name)?)? {
+            let (data, as_of) = (
+                self.work_dir.join(format!("{DATA}@{}", selection.wall_ms)),
+                time(selection.wall_ms),
+            );
+            DirBuilder::new().mode(0o700).create(&data)?;
+            Excerpt::new(settings, &data)?.fetch(settings, selection, &progress())?;
+            match self.dry_run {
+                true => report(&format!("This would append {name} as of {as_of}.")),
+                false => say(&format!("Appending {name} as of {as_of}."))?,
+            }
         }
-        DirBuilder::new().mode(0o700).create(&data)?;
-        let is_wanted = |it: &TopicName| [it.base(), it.namespace()].contains(&self.name.as_str());
-        let (wall_ms, is_found) = excerpt.fetch(settings, at, &is_wanted, &progress())?;
-        if !is_found {
-            return Err(format!("the restore point of {} has nothing of {}: try another --at, from `vela restore --list`", time(wall_ms), self.name).into());
+        if !self.dry_run {
+            let mut file = File::create(file)?;
+            file.write_all(request.as_bytes())?;
+            file.sync_all()?;
         }
-        let mut file = File::create(file)?;
-        file.write_all(request.as_bytes())?;
-        file.sync_all()?;
-        Ok(say(&format!(
-            "Appending {} as of {}.",
-            self.name,
-            time(wall_ms)
-        ))?)
+        Ok(())
     }
 
     /// All of the command but its source.
@@ -173,6 +250,7 @@ impl Undelete {
         command
             .args(is_namespace(&self.name).then_some("--namespace"))
             .arg(&self.name);
+        command.args(self.dry_run.then_some("--dry-run"));
         command.args(self.backlog_only.then_some("--backlog-only"));
         command
             .arg("--state-dir")
@@ -188,15 +266,17 @@ impl Undelete {
     }
 }
 
-fn copy_from(broker: &PrivateBroker, mut command: process::Command) -> Outcome<()> {
+fn copy_from(broker: &PrivateBroker, mut command: process::Command) -> Outcome<Copied> {
     command.args(["--url", &broker.url, "--admin-url", &broker.admin_url]);
     let mut copy = command
         .env("PULSAR_TOKEN", fs::read_to_string(&broker.token)?)
         .spawn()?;
     loop {
         match copy.try_wait()? {
-            Some(status) if status.success() => return Ok(()),
-            Some(_) => return Err("not everything is back; the same command continues".into()),
+            Some(status) if status.success() => return Ok(Copied::Everything),
+            Some(status) if status.code() == Some(LACKS_HISTORY) => return Ok(Copied::Backlogs),
+            Some(_) if broker.has_stopped() => return Err(INCOMPLETE.into()),
+            Some(_) => return Ok(Copied::Part),
             None if broker.has_stopped() => copy.kill()?,
             None => {}
         }

@@ -1,13 +1,14 @@
 //! Some topics of a restore point, in a data directory of their own, and a private broker that serves them.
 
-use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
+use bytes::Bytes;
 use vela_config::{Definition, Effective, Settings};
 use vela_engine::admin::transactions::COORDINATOR_TOPIC;
-use vela_engine::name::{TopicName, topic_of_stored};
+use vela_engine::name::topic_of_stored;
 use vela_metadata::Table;
 use vela_node::copy::{At, Source};
 use vela_runtime::StartError;
@@ -40,16 +41,23 @@ const PRIVATE: [(&str, &str); 18] = [
 ];
 /// The operator's settings that it takes.
 const INHERITED: [&str; 4] = ["clusterName", "maxMessageSize", "memoryLimit", "ioUring"];
-/// Without intents, which would go on deleting, and without settings.
-const TABLES: [Table; 7] = [
-    Table::Tenant,
-    Table::Namespace,
-    Table::Partitioned,
-    Table::TopicPolicies,
-    Table::Schema,
-    Table::SchemaVersion,
-    Table::Bootstrapped,
-];
+
+/// Some topics of one restore point.
+#[derive(Default)]
+pub(crate) struct Selection {
+    /// The time of the point.
+    pub(crate) wall_ms: u64,
+    /// The full names of partitions, and of topics that have none.
+    pub(crate) partitions: BTreeSet<String>,
+    /// The keys of those topics, and of their namespace and tenant.
+    pub(crate) metadata: BTreeMap<String, Bytes>,
+}
+
+/// The restore point of this time.
+pub(crate) fn open_point(settings: &Settings, wall_ms: u64) -> Outcome<Source> {
+    let text = wall_ms.to_string();
+    Source::open(settings, Some(&At { text, wall_ms }), &[])
+}
 
 /// The data directory.
 pub(crate) struct Excerpt(Effective);
@@ -69,21 +77,26 @@ impl Excerpt {
         Ok(Self(effective))
     }
 
-    /// Fills it from the bucket of `operator`. Returns the time of the point, and whether that has a wanted topic.
+    /// Fills it from the bucket of `operator`.
     pub(crate) fn fetch(
         &self,
         operator: &Settings,
-        at: &At,
-        is_wanted: &dyn Fn(&TopicName) -> bool,
+        selection: Selection,
         progress: Progress<'_>,
-    ) -> Outcome<(u64, bool)> {
+    ) -> Outcome<()> {
         let settings = &self.0.settings;
         let filling = Filling::lock(Path::new(&settings.data_dir))?;
-        let mut source = Source::open(operator, Some(at), &[])?;
+        let mut source = open_point(operator, selection.wall_ms)?;
         let cluster = Table::Cluster.key(&settings.cluster_name);
-        source
-            .metadata
-            .retain(|(key, _)| *key == cluster || TABLES.iter().any(|it| it.has(key)));
+        // Not the intents, which would go on deleting, and not the settings.
+        let system = [
+            Table::Tenant.key("pulsar"),
+            Table::Namespace.key("pulsar/system"),
+            Table::Partitioned.topic_key(COORDINATOR_TOPIC),
+        ];
+        source.metadata.retain(|(key, _)| {
+            *key == cluster || Table::Bootstrapped.has(key) || system.contains(key)
+        });
         if !source.metadata.iter().any(|(key, _)| *key == cluster) {
             return Err(format!(
                 "the bucket knows no cluster {:?}: give the brokers' --cluster-name",
@@ -91,16 +104,14 @@ impl Excerpt {
             )
             .into());
         }
-        let is_found = Cell::new(false);
+        source.metadata.extend(selection.metadata);
+        // The coordinators end the transactions that were open.
         let is_kept = |stored: &str| {
-            let is_wanted = TopicName::parse_public(topic_of_stored(stored))
-                .is_ok_and(|it| it.segment().is_none() && is_wanted(&it));
-            is_found.update(|it| it || is_wanted);
-            // The coordinators end the transactions that were open.
-            is_wanted || stored.starts_with(COORDINATOR_TOPIC)
+            selection.partitions.contains(topic_of_stored(stored))
+                || stored.starts_with(COORDINATOR_TOPIC)
         };
         super::copy::fill(settings, filling, &source, 1, &is_kept, progress)?;
-        Ok((source.id.wall_ms, is_found.get()))
+        Ok(())
     }
 
     /// Starts the broker in this process.

@@ -15,9 +15,9 @@ use vela_cluster::points::{Hold, Point};
 use vela_cluster::reader::brokers_after;
 use vela_cluster::repair::ClusterShard;
 use vela_config::Settings;
-use vela_log::RecoverError;
-use vela_log::stored::StoredShard;
+use vela_log::stored::{self, StoredShard};
 use vela_log::wal::WalError;
+use vela_log::{RecoverError, TopicState};
 use vela_objects::{Client, Error, PointId};
 use vela_s3::{Objects, connect, connect_journal, run};
 use vela_store::file::{FileOptions, random_nonce};
@@ -253,6 +253,45 @@ impl Source {
         Ok(self.is_of_a_stop() && run(is_newest)?)
     }
 
+    /// Visits the topics of some shards, without reading their older entries. `needs_shard` takes the number of a shard
+    /// and the count of all shards.
+    ///
+    /// # Errors
+    /// A text for the operator.
+    pub fn visit_topics(
+        &self,
+        needs_shard: &dyn Fn(u32, u32) -> bool,
+        visit: &mut dyn FnMut(&TopicState),
+    ) -> Result<(), Failure> {
+        let read = async {
+            match &self.kind {
+                Kind::Backup(point) => {
+                    let shards = point.restore.catalog.shards.len() as u32;
+                    for number in (0..shards).filter(|it| needs_shard(*it, shards)) {
+                        visit_shard(&point.shard(number).map_err(ReshardError::Log)?, visit)
+                            .await?;
+                    }
+                }
+                Kind::Cluster(point) => {
+                    let files = Files::new(connect(&self.settings)?.0, CACHE_BYTES);
+                    let manifests = point.shards.iter().map(|it| &it.manifest);
+                    for manifest in
+                        manifests.filter(|it| needs_shard(it.shard, point.cluster.shards))
+                    {
+                        visit_shard(
+                            &ClusterShard::open(Rc::clone(&files), manifest).await?,
+                            visit,
+                        )
+                        .await?;
+                    }
+                }
+            }
+            Ok(())
+        };
+        let outcome = run(async { Ok(read.await) })?;
+        outcome.map_err(|error| explain(error, self.cluster_shards().is_some()))
+    }
+
     /// Copies the point into so many shards. `shard_of` maps a topic's name to its new shard, if it is copied.
     ///
     /// # Errors
@@ -346,6 +385,15 @@ impl Source {
         }
         outcome
     }
+}
+
+async fn visit_shard(
+    shard: &impl StoredShard,
+    visit: &mut dyn FnMut(&TopicState),
+) -> Result<(), ReshardError> {
+    let (state, _) = stored::recover(shard).await?;
+    state.topics.values().for_each(visit);
+    Ok(())
 }
 
 fn floors(epochs: impl Iterator<Item = u64>, first_ledger: u64) -> Floors {

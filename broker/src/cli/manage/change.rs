@@ -53,7 +53,7 @@ pub(super) struct Change {
 }
 
 /// Prints a line to standard error, so that standard output stays as scripts expect it.
-pub(super) fn report(line: &str) {
+pub(in crate::cli) fn report(line: &str) {
     // A closed standard error must not stop a change, and leaves no place to report the failure.
     let _ = writeln!(io::stderr(), "{}", printable(line));
 }

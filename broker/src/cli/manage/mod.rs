@@ -19,7 +19,8 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use serde_json::Value;
 use vela_config::DEFINITIONS;
 
-use self::change::{Safeguards, report};
+use self::change::Safeguards;
+pub(super) use self::change::report;
 use self::output::Output;
 use super::web_client::WebClient;
 

@@ -1,0 +1,273 @@
+//! What restore points hold of one topic or namespace, and which of those topics the running broker still has.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde_json::{Map, Value};
+use vela_config::Settings;
+use vela_engine::authorization::permissions::DESTINATION_AUTH;
+use vela_engine::name::{TopicName, is_system_topic, shard_of_stored};
+use vela_log::{Position, TopicState};
+use vela_metadata::Table;
+
+use super::{Outcome, is_namespace, report};
+use crate::cli::web_client::{WebClient, encoded};
+use crate::offline::excerpt::open_point;
+
+/// A partition, or a topic that has none.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Partition {
+    created_ms: u64,
+    end: Position,
+    /// It has entries or subscriptions.
+    is_used: bool,
+}
+
+/// A topic as one restore point has it.
+#[derive(Clone)]
+pub(super) struct StoredTopic {
+    name: String,
+    pub(super) partitions: BTreeMap<String, Partition>,
+    /// Its keys, and those of its namespace and tenant.
+    pub(super) metadata: BTreeMap<String, Bytes>,
+    /// Its last permissions were removed just before this point, by a revocation or by the deletion.
+    has_lost_grants: bool,
+}
+
+impl StoredTopic {
+    fn new(name: &TopicName, all: &BTreeMap<String, Bytes>) -> Self {
+        let path = name.base().trim_start_matches("persistent://");
+        let keys = [
+            Table::Tenant.key(name.tenant()),
+            Table::Namespace.key(name.namespace()),
+            Table::Partitioned.topic_key(name.base()),
+            Table::TopicPolicies.topic_key(name.base()),
+            Table::Schema.key(path),
+        ];
+        let prefix = Table::SchemaVersion.below(path);
+        let versions = all
+            .range(prefix.clone()..)
+            .take_while(|it| it.0.starts_with(&prefix));
+        let found = keys
+            .iter()
+            .filter_map(|key| all.get_key_value(key))
+            .chain(versions);
+        Self {
+            name: name.base().to_owned(),
+            partitions: BTreeMap::new(),
+            metadata: found
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
+            has_lost_grants: false,
+        }
+    }
+
+    pub(super) fn is_used(&self) -> bool {
+        self.partitions.values().any(|it| it.is_used)
+    }
+
+    pub(super) fn has_more_than(&self, other: &Self) -> bool {
+        self.partitions
+            .iter()
+            .any(|(name, own)| other.partitions.get(name).is_none_or(|it| it.end < own.end))
+    }
+
+    /// Takes from an earlier point what the deletion had already removed from this one. In a cluster, a point's metadata
+    /// is newer than its shards. Returns whether the messages must come from the earlier point too.
+    pub(super) fn complete_from(&mut self, earlier: Self) -> bool {
+        let is_known = |(name, old): (&String, &Partition)| {
+            self.partitions
+                .get(name)
+                .is_some_and(|it| it.created_ms == old.created_ms)
+        };
+        if !earlier.partitions.iter().any(is_known) {
+            let is_placeholder = !self.is_used() && earlier.is_used();
+            if is_placeholder {
+                *self = earlier;
+            }
+            return is_placeholder;
+        }
+        let lacks_partitions = !earlier.partitions.iter().all(is_known);
+        let is_unchanged = self.partitions == earlier.partitions;
+        self.complete_metadata(earlier.metadata, is_unchanged || lacks_partitions);
+        if lacks_partitions {
+            self.partitions = earlier.partitions;
+        }
+        lacks_partitions
+    }
+
+    /// `covers_messages` means that no message to restore is newer than the earlier keys.
+    fn complete_metadata(&mut self, mut earlier: BTreeMap<String, Bytes>, covers_messages: bool) {
+        let is_schema = |key: &String| Table::Schema.has(key) || Table::SchemaVersion.has(key);
+        let lost = Vec::from_iter(
+            earlier
+                .keys()
+                .filter(|it| !self.metadata.contains_key(*it))
+                .cloned(),
+        );
+        let policies = Table::TopicPolicies.topic_key(&self.name);
+        // Revoking the last permission also deletes a document that has nothing else.
+        if !self.has_lost_grants
+            && lost == [policies.as_str()]
+            && let Some(grants) = earlier.get(&policies).and_then(|it| only_grants(it))
+        {
+            self.has_lost_grants = true;
+            report(&format!(
+                "{}: these permissions are not restored, because they may have been revoked just before the deletion: {grants}",
+                self.name
+            ));
+        }
+        if self.has_lost_grants {
+            earlier.remove(&policies);
+        }
+        // A client that reconnects after the deletion registers its schema as the first version.
+        if covers_messages && lost.iter().any(is_schema) {
+            self.metadata.retain(|key, _| !is_schema(key));
+        } else if self.metadata.keys().any(|it| Table::Schema.has(it)) {
+            earlier.retain(|key, _| !is_schema(key));
+        }
+        for (key, value) in earlier {
+            self.metadata.entry(key).or_insert(value);
+        }
+    }
+}
+
+fn only_grants(policies: &[u8]) -> Option<Value> {
+    let mut document: Map<String, Value> = serde_json::from_slice(policies).ok()?;
+    document
+        .remove(DESTINATION_AUTH)
+        .filter(|_| document.is_empty())
+}
+
+type Topics = BTreeMap<String, StoredTopic>;
+
+/// The restore points of a bucket, by their index from the oldest on.
+pub(super) struct Points<'a> {
+    settings: &'a Settings,
+    broker: &'a WebClient,
+    /// A topic or a namespace.
+    name: &'a str,
+    times: Vec<u64>,
+    last_read: Option<(usize, Topics)>,
+    /// The answers of [`Self::live_since`].
+    live: BTreeMap<String, Option<u64>>,
+}
+
+impl<'a> Points<'a> {
+    pub(super) fn list(
+        settings: &'a Settings,
+        broker: &'a WebClient,
+        name: &'a str,
+    ) -> Outcome<Self> {
+        let times = vela_backup::list(settings)?;
+        if times.is_empty() {
+            return Err("--storage-url has no restore point".into());
+        }
+        Ok(Self {
+            settings,
+            broker,
+            name,
+            times,
+            last_read: None,
+            live: BTreeMap::new(),
+        })
+    }
+
+    /// Milliseconds since 1970. An index beyond the newest point stands for that point.
+    pub(super) fn time(&self, index: usize) -> u64 {
+        self.times
+            .get(index)
+            .or(self.times.last())
+            .copied()
+            .unwrap_or_default()
+    }
+
+    pub(super) fn count_until(&self, wall_ms: u64) -> usize {
+        self.times
+            .iter()
+            .rposition(|it| *it <= wall_ms)
+            .map_or(0, |it| it + 1)
+    }
+
+    pub(super) fn last_until(&self, wall_ms: Option<u64>) -> Outcome<usize> {
+        let last = self.count_until(wall_ms.unwrap_or(u64::MAX)).checked_sub(1);
+        Ok(last
+            .ok_or("no restore point is as old as that time: `vela restore --list` shows them")?)
+    }
+
+    /// When the running broker's topic or partition of this name was created, if there is one.
+    pub(super) fn live_since(&mut self, name: &str) -> Outcome<Option<u64>> {
+        if let Some(known) = self.live.get(name) {
+            return Ok(*known);
+        }
+        let parts = name.trim_start_matches("persistent://").splitn(3, '/');
+        let path = Vec::from_iter(parts.map(|it| encoded(it).to_string())).join("/");
+        let created = |stats: Value| {
+            let time = stats.get("topicCreationTimeStamp").and_then(Value::as_u64);
+            time.ok_or_else(|| format!("the broker does not report when {name} was created"))
+        };
+        let stats = self
+            .broker
+            .find(&format!("/admin/v2/persistent/{path}/stats"))?;
+        let since = stats.map(created).transpose()?;
+        self.live.insert(name.to_owned(), since);
+        Ok(since)
+    }
+
+    /// The topics of a point, with only those partitions that have been deleted since.
+    pub(super) fn deleted(&mut self, index: usize) -> Outcome<Topics> {
+        let mut topics = self.topics(index)?;
+        for topic in topics.values_mut() {
+            for (name, partition) in std::mem::take(&mut topic.partitions) {
+                if self.live_since(&name)? != Some(partition.created_ms) {
+                    topic.partitions.insert(name, partition);
+                }
+            }
+        }
+        topics.retain(|_, topic| !topic.partitions.is_empty());
+        Ok(topics)
+    }
+
+    pub(super) fn topics(&mut self, index: usize) -> Outcome<Topics> {
+        if let Some((_, topics)) = self.last_read.as_ref().filter(|it| it.0 == index) {
+            return Ok(topics.clone());
+        }
+        let topics = match self.read(self.time(index)) {
+            // The oldest points expire during a search.
+            Err(_) if !vela_backup::list(self.settings)?.contains(&self.time(index)) => {
+                Topics::new()
+            }
+            read => read?,
+        };
+        self.last_read = Some((index, topics.clone()));
+        Ok(topics)
+    }
+
+    fn read(&self, wall_ms: u64) -> Outcome<Topics> {
+        let mut source = open_point(self.settings, wall_ms)?;
+        let metadata = BTreeMap::from_iter(std::mem::take(&mut source.metadata));
+        let is_spread = is_namespace(self.name)
+            || metadata.contains_key(&Table::Partitioned.topic_key(self.name));
+        let needs_shard = |shard, shards| is_spread || shard == shard_of_stored(self.name, shards);
+        let mut topics = Topics::new();
+        source.visit_topics(&needs_shard, &mut |state: &TopicState| {
+            if state.name.starts_with("persistent://")
+                && let Ok(name) = TopicName::parse_public(&state.name)
+                && (name.base() == self.name
+                    || (name.namespace() == self.name && !is_system_topic(name.local())))
+                && (is_spread || name.partition() < 0)
+            {
+                let partition = Partition {
+                    created_ms: state.created_ms,
+                    end: state.ledgers.end(),
+                    is_used: state.ledgers.entries() > 0 || !state.cursors.is_empty(),
+                };
+                let topic = topics
+                    .entry(name.base().to_owned())
+                    .or_insert_with(|| StoredTopic::new(&name, &metadata));
+                topic.partitions.insert(state.name.clone(), partition);
+            }
+        })?;
+        Ok(topics)
+    }
+}

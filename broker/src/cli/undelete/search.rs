@@ -1,0 +1,253 @@
+//! Finds the restore points that hold deleted topics.
+//!
+//! No record says when a topic was deleted. A stored topic counts as deleted if the running broker has no topic with
+//! its name and its creation time.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use vela_metadata::Table;
+
+use super::points::{Points, StoredTopic};
+use super::{Outcome, report};
+use crate::cli::backup::time;
+use crate::offline::excerpt::Selection;
+
+/// Restore points that a search samples before it gives up and asks for `--at`.
+const SAMPLES_MAX: usize = 128;
+/// Deletions that follow each other within this time count as one. A cluster's shards also need some of this time
+/// until all of them show a deletion.
+const SERIES_MS: u64 = 60_000;
+
+/// What the operator has asked for.
+pub(super) struct Request<'a> {
+    pub(super) name: &'a str,
+    pub(super) is_namespace: bool,
+    pub(super) at_ms: Option<u64>,
+    /// Topics that were never deleted are wanted too.
+    pub(super) takes_live_topics: bool,
+}
+
+/// The topics to restore, each with the index of its restore point.
+type Chosen = BTreeMap<String, (usize, StoredTopic)>;
+
+/// The distances from the newest point at which a search looks: growing steps first, and then the middles of the gaps.
+fn samples(count: usize) -> Vec<usize> {
+    let oldest = count.saturating_sub(1);
+    let next = |it: &usize| (*it < oldest).then(|| oldest.min(it + 1 + it / 2));
+    let mut order = Vec::from_iter(std::iter::successors(Some(0), next));
+    while order.len() < count.min(SAMPLES_MAX) {
+        let taken = BTreeSet::from_iter(order.iter().copied());
+        let gaps = taken.iter().zip(taken.iter().skip(1));
+        let middles = gaps.map(|(low, high)| low.midpoint(*high));
+        order.extend(middles.filter(|it| !taken.contains(it)));
+    }
+    order.truncate(count.min(SAMPLES_MAX));
+    order
+}
+
+/// The end of the newest run of matching indexes below `count` that a sample hits.
+fn last_match(
+    count: usize,
+    mut matches: impl FnMut(usize) -> Outcome<bool>,
+) -> Outcome<Option<usize>> {
+    let mut missed = BTreeSet::new();
+    for distance in samples(count) {
+        let mut low = count - 1 - distance;
+        if !matches(low)? {
+            missed.insert(low);
+            continue;
+        }
+        let mut high = missed.range(low..).next().copied().unwrap_or(count);
+        while low + 1 < high {
+            let middle = low.midpoint(high);
+            match matches(middle)? {
+                true => low = middle,
+                false => high = middle,
+            }
+        }
+        return Ok(Some(low));
+    }
+    Ok(None)
+}
+
+impl Request<'_> {
+    /// What to fetch from which restore point, oldest first.
+    pub(super) fn select(&self, points: &mut Points<'_>) -> Outcome<Vec<Selection>> {
+        let mut selections = BTreeMap::<usize, Selection>::new();
+        for (index, topic) in self.choose(points)?.into_values() {
+            let selection = selections.entry(index).or_default();
+            selection.wall_ms = points.time(index);
+            selection.partitions.extend(topic.partitions.into_keys());
+            selection.metadata.extend(topic.metadata);
+        }
+        // An older state of the namespace may have a permission that was revoked before the last deletion.
+        let mut shared = BTreeMap::new();
+        for (key, value) in selections
+            .values_mut()
+            .rev()
+            .flat_map(|it| &mut it.metadata)
+        {
+            if Table::Namespace.has(key) || Table::Tenant.has(key) {
+                *value = shared.entry(key).or_insert_with(|| value.clone()).clone();
+            }
+        }
+        Ok(selections.into_values().collect())
+    }
+
+    fn choose(&self, points: &mut Points<'_>) -> Outcome<Chosen> {
+        let start = points.last_until(self.at_ms)?;
+        let all = points.topics(start)?;
+        let from_start = |(name, topic)| (name, (start, topic));
+        if self.takes_live_topics && !all.is_empty() {
+            return Ok(all.into_iter().map(from_start).collect());
+        }
+        let is_exact = self.at_ms.is_some() && !points.deleted(start)?.is_empty();
+        let found = match is_exact {
+            true => Some(start),
+            false => self.find_deletion(points, start)?,
+        };
+        let (name, as_of) = (self.name, time(points.time(start)));
+        let names_live_topic =
+            self.at_ms.is_some() && !is_exact && !self.is_namespace && !all.is_empty();
+        let index = match (found, names_live_topic) {
+            (Some(index), false) => index,
+            (Some(index), true) => {
+                let deleted = time(points.time(index));
+                return Err(format!(
+                    "nothing was changed: at {as_of}, {name} had already been created again. Omit --at to restore the topic \
+                     that was deleted after {deleted}, or add --republish to append the current topic's messages a second time"
+                ).into());
+            }
+            (None, true) => {
+                report(&format!("{name} was not deleted, so its messages as of {as_of} are appended a second time."));
+                return Ok(all.into_iter().map(from_start).collect());
+            }
+            (None, false) => return Err(format!(
+                "the search of the restore points up to {as_of} has nothing of {name} that was deleted. Check the name, or give \
+                 --at a time at which the topic existed, from `vela restore --list`"
+            ).into()),
+        };
+        let chosen = collect(points, index, is_exact)?;
+        for name in all.keys().filter(|it| !chosen.contains_key(*it)) {
+            report(&format!("{name}: was not deleted, and is left out"));
+        }
+        Ok(chosen)
+    }
+
+    /// The last point up to `start` with a deleted topic that was in use. Clients often create an empty topic in the
+    /// place of a deleted one, and the broker deletes that again.
+    fn find_deletion(&self, points: &mut Points<'_>, start: usize) -> Outcome<Option<usize>> {
+        let mut count = start + 1;
+        if !self.is_namespace
+            && let Some(created_ms) = points.live_since(self.name)?
+        {
+            count = count.min(points.count_until(created_ms.saturating_add(SERIES_MS)));
+        }
+        last_match(count, |index| {
+            Ok(points.deleted(index)?.values().any(StoredTopic::is_used))
+        })
+    }
+}
+
+/// The deleted topics of a point, completed from the points just before it, because a deletion takes time.
+/// `is_exact` means that the operator has named the point, and so does not want topics that were deleted earlier.
+fn collect(points: &mut Points<'_>, last: usize, is_exact: bool) -> Outcome<Chosen> {
+    let deleted = points.deleted(last)?.into_iter();
+    let mut chosen = Chosen::from_iter(deleted.map(|(name, topic)| (name, (last, topic))));
+    let (mut deletion_ms, mut left_out) = (points.time(last + 1), BTreeSet::new());
+    for index in (0..last).rev() {
+        if points.time(index + 1) + SERIES_MS < deletion_ms {
+            break;
+        }
+        for (name, earlier) in neighbour(points, index, is_exact)? {
+            match chosen.entry(name) {
+                Entry::Occupied(mut entry) => {
+                    let (point, topic) = entry.get_mut();
+                    if points.time(index + 1) + SERIES_MS >= points.time(*point + 1)
+                        && topic.complete_from(earlier)
+                    {
+                        *point = index;
+                    }
+                }
+                Entry::Vacant(entry) if is_exact => drop(left_out.insert(entry.into_key())),
+                Entry::Vacant(entry) => {
+                    if earlier.is_used() {
+                        deletion_ms = points.time(index + 1);
+                    }
+                    entry.insert((index, earlier));
+                }
+            }
+        }
+    }
+    for name in left_out {
+        report(&format!("{name}: was deleted before --at, and is left out"));
+    }
+    if is_exact {
+        for (name, later) in neighbour(points, last + 1, is_exact)? {
+            if chosen
+                .get(&name)
+                .is_none_or(|(_, topic)| later.has_more_than(topic))
+            {
+                report(&format!(
+                    "{name}: has messages from after --at, which are left out. Without --at, they are restored too."
+                ));
+            }
+        }
+    }
+    Ok(chosen)
+}
+
+/// The operator may have named a point because others are damaged.
+fn neighbour(
+    points: &mut Points<'_>,
+    index: usize,
+    is_exact: bool,
+) -> Outcome<BTreeMap<String, StoredTopic>> {
+    points.deleted(index).or_else(|error| {
+        if !is_exact {
+            return Err(error);
+        }
+        report(&format!(
+            "The restore point of {} is skipped: {error}",
+            time(points.time(index))
+        ));
+        Ok(BTreeMap::new())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn search(count: usize, lifetime: std::ops::RangeInclusive<usize>) -> (Option<usize>, usize) {
+        let mut reads = 0;
+        let found = last_match(count, |index| {
+            reads += 1;
+            Ok(lifetime.contains(&index))
+        });
+        (found.ok().flatten(), reads)
+    }
+
+    #[test]
+    fn among_few_points_every_lifetime_is_found() {
+        for count in [1, 2, 7, SAMPLES_MAX] {
+            for last in 0..count {
+                for first in [0, last / 2, last] {
+                    assert_eq!(search(count, first..=last).0, Some(last));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_day_of_points_takes_few_reads() {
+        for last in [0, 4000, 8600, 8639] {
+            let (found, reads) = search(8640, 0..=last);
+            assert_eq!(found, Some(last));
+            assert!(reads < 40, "{reads}");
+        }
+        assert_eq!(search(8640, 9000..=9000), (None, SAMPLES_MAX));
+        assert_eq!(search(0, 0..=0), (None, 0));
+    }
+}
