@@ -47,7 +47,7 @@ def test_find_why_my_producer_is_slow_among_ten_topics(page, broker, client, loo
     button(page, "Explain").click()
     found = region(page, "Findings").get_by_role("listitem")
     expect(found).to_have_count(1)
-    expect(found).to_contain_text(re.compile(r"for \d+ (s|min).*pulsar-admin namespaces set-publish-rate"))
+    expect(found).to_contain_text(re.compile(r"for \d+ (s|min).*vela policies set NAMESPACE publishRate"))
     look("why")
     assert admin(broker, "DELETE", rate)[0] == 204
     producer.flush()

@@ -1,6 +1,7 @@
 """Every route that the broker lists and every command of the protocol, with every kind of credentials and role."""
 
 import re
+import subprocess
 from itertools import product
 from pathlib import Path
 
@@ -87,6 +88,29 @@ def test_a_read_only_role_sees_everything_and_changes_nothing(make_broker, tmp_p
             with broker.connect("viewer") as connection:
                 assert not is_carried_out(connection, command, "viewer")
         assert state() == before
+
+
+def test_a_read_only_role_cannot_read_the_settings_of_connectors(make_broker, tmp_path):
+    with secured_broker(make_broker, tmp_path, "--read-only-roles=viewer") as broker:
+        topic = "/admin/v2/persistent/public/functions/metadata"
+        broker.do("PUT", f"{topic}/subscription/s")
+        with broker.connect("super") as connection:
+            connection.producer("persistent://public/functions/metadata")
+            ledger, entry = connection.publish(b"password").position
+        for method, route in (("GET", "examinemessage"), ("GET", f"ledger/{ledger}/entry/{entry}"), ("POST", "searchMessages"),
+                              ("POST", "subscription/s/searchMessages")):
+            for path in (topic, topic.replace("functions", "%66unctions")):
+                body = {} if method == "POST" else None
+                assert [broker.call(role, method, f"{path}/{route}", body)[0] for role in ("super", "viewer")] == [200, 401], route
+        assert broker.call("viewer", "GET", f"{topic}/stats")[0] == 200
+
+
+def test_why_answers_a_tenant_admin_about_that_tenant_only(make_broker, vela_binary, tmp_path):
+    with secured_broker(make_broker, tmp_path) as broker:
+        for role, flags, code in (("admin", [], 0), ("admin", ["--topic=sec/ns/t"], 0), ("admin", ["--tenant=other"], 1),
+                                  ("neighbour", ["--topic=sec/ns/t"], 1), ("consumer", [], 1)):
+            command = [vela_binary, "why", "--admin-url", broker.process.admin, "--token", broker.token(role), *flags]
+            assert subprocess.run(command, timeout=60).returncode == code, (role, flags)
 
 
 def test_every_change_is_logged_once_with_role_and_address(make_broker, tmp_path):

@@ -44,7 +44,7 @@ def test_a_rate_limit_is_named_with_its_debt_and_to_those_who_share_the_connecti
     assert abs(999 - found["durationMs"] / 1000 - found["value"]) < 30
     assert found["sentence"].endswith(
         f"because the topic is at its publish rate limit of 1 message/s ({found['value']} messages over); "
-        "raise it with `pulsar-admin topicPolicies set-publish-rate`.")
+        "raise it with `vela policies set TOPIC publishRate`.")
     assert f'its connection also publishes to "{topic}"' in why("--topic", topic + "-free")
     assert admin(broker, "DELETE", admin_path(topic) + "/publishRate")[0] == 204
     eventually(lambda: "is not held" in why("--producer", name))

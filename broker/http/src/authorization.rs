@@ -14,6 +14,9 @@ use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_metadata::Table;
 
+/// The functions worker stores the settings of functions and connectors in its messages, with their passwords.
+const FUNCTIONS_NAMESPACE: &str = "public/functions";
+
 /// Runs before every handler: authorizes the route's operation on the resource that the path names.
 pub(super) async fn guard(
     State((api, operation, only_looks)): State<(ApiState, Operation, bool)>,
@@ -24,13 +27,6 @@ pub(super) async fn guard(
         return Ok(next.run(request).await);
     };
     let (mut parts, body) = request.into_parts();
-    if only_looks && authorizer.may_look(parts.extensions.get()) {
-        // This turns a question for the number of partitions into their creation.
-        let params = Params::from_request_parts(&mut parts, &api).await;
-        if params.is_ok_and(|it| !it.flag("checkAllowAutoCreation")) {
-            return Ok(next.run(Request::from_parts(parts, body)).await);
-        }
-    }
     // The handlers' own extractor, so that both read the same names.
     let Path(path) = Path::<HashMap<String, String>>::from_request_parts(&mut parts, &api)
         .await
@@ -43,6 +39,15 @@ pub(super) async fn guard(
     let topic = path
         .get("topic")
         .and_then(|local| TopicName::parse(&format!("{domain}://{namespace}/{local}")).ok());
+    let shows_secrets = operation == Operation::ReadMessages
+        && topic.as_ref().map_or(&*namespace, TopicName::namespace) == FUNCTIONS_NAMESPACE;
+    if only_looks && !shows_secrets && authorizer.may_look(parts.extensions.get()) {
+        // This turns a question for the number of partitions into their creation.
+        let params = Params::from_request_parts(&mut parts, &api).await;
+        if params.is_ok_and(|it| !it.flag("checkAllowAutoCreation")) {
+            return Ok(next.run(Request::from_parts(parts, body)).await);
+        }
+    }
     let resource = Resource {
         tenant,
         namespace: &namespace,

@@ -42,7 +42,7 @@ pub(super) struct WebClient {
     #[arg(long = "basic-auth", alias = "basic", value_name = "NAME:PASSWORD")]
     basic: Option<String>,
     /// Trust the certificates in this file instead of the public authorities
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "PULSAR_TLS_TRUST_CERT_PATH")]
     tls_trust_cert_path: Option<String>,
     /// A client certificate
     #[arg(long, value_name = "FILE", requires = "tls_key_file")]
@@ -69,12 +69,28 @@ impl WebClient {
         path: &str,
         query: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Value, String> {
+        self.get_if_allowed(path, query)?
+    }
+
+    /// The same, where the inner error says that the broker has refused the credentials or the role.
+    pub(super) fn get_if_allowed<'a>(
+        &self,
+        path: &str,
+        query: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Result<Value, String>, String> {
         let query = Vec::from_iter(query.map(|(name, value)| format!("{name}={}", encoded(value))));
-        self.json(
+        let (status, body) = self.exchange(
             "GET",
             format!("{path}?{}", query.join("&")).trim_end_matches('?'),
             "",
-        )
+        )?;
+        let answer = self
+            .accepted(status, body)
+            .map(|it| serde_json::from_slice(&it).unwrap_or_default());
+        match status {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Ok(answer),
+            _ => answer.map(Ok),
+        }
     }
 
     /// The same for a POST without a body.

@@ -1,14 +1,18 @@
 //! `vela why`: requests a running broker's diagnosis of why its clients wait, and prints it.
 
-use super::web_client::WebClient;
+use super::web_client::{WebClient, encoded};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
+use vela_engine::name::TopicName;
 
 /// Ask a running broker, or the cluster that it is in, why producers, consumers or subscriptions wait
 #[derive(Args)]
 struct Why {
+    /// Only this tenant. For a role that administers a tenant, that tenant is the default
+    #[arg(long, value_name = "NAME", conflicts_with = "memory")]
+    tenant: Option<String>,
     /// Only this topic, or its partitions
     #[arg(long, value_name = "NAME")]
     topic: Option<String>,
@@ -58,6 +62,52 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
 }
 
 impl Why {
+    /// The tenant to ask about if the role may not see the whole broker.
+    fn administered_tenant(&self) -> Result<Option<String>, String> {
+        let access = self
+            .connection
+            .find("/admin/v2/brokers/access")?
+            .unwrap_or_default();
+        let tenants = access
+            .get("tenants")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
+        let tenants = Vec::from_iter(tenants.filter_map(Value::as_str));
+        let topic = self
+            .topic
+            .as_deref()
+            .and_then(|it| TopicName::parse(it).ok());
+        match (tenants.as_slice(), topic) {
+            _ if self.memory => Ok(None),
+            ([], _) => Ok(None),
+            (_, Some(topic)) => Ok(Some(topic.tenant().to_owned())),
+            ([only], None) => Ok(Some((*only).to_owned())),
+            (_, None) => Err(format!(
+                "the role administers several tenants: choose one of {} with --tenant",
+                tenants.join(", ")
+            )),
+        }
+    }
+
+    fn diagnosis(&self, query: &[(&str, &str)]) -> Result<Value, String> {
+        let tenant = match &self.tenant {
+            Some(tenant) => tenant.clone(),
+            // This route comes first, because it also answers while the metadata store does not.
+            None => match self
+                .connection
+                .get_if_allowed("/admin/v2/brokers/why", query.iter().copied())?
+            {
+                Ok(answer) => return Ok(answer),
+                Err(refusal) => self.administered_tenant()?.ok_or(refusal)?,
+            },
+        };
+        self.connection.get(
+            &format!("/admin/v2/tenants/{}/why", encoded(&tenant)),
+            query.iter().copied(),
+        )
+    }
+
     fn ask(&self) -> Result<String, String> {
         let names = [
             ("topic", &self.topic),
@@ -70,7 +120,7 @@ impl Why {
             .filter_map(|(key, name)| Some((key, name.as_deref()?)))
             .chain(self.memory.then_some(("memory", "true")))
             .chain(self.disk.then_some(("disk", "true")));
-        let answer = self.connection.get("/admin/v2/brokers/why", query)?;
+        let answer = self.diagnosis(&Vec::from_iter(query))?;
         let findings = answer.get("findings").and_then(Value::as_array);
         let findings = findings
             .ok_or("the answer is no diagnosis: the server is not Vela, or an older version")?;

@@ -72,7 +72,7 @@ fn failure(step: WaitCause, entry: Option<Position>) -> String {
 pub(super) fn remedy(cause: &ReplicatorCause) -> &'static str {
     match cause {
         ReplicatorCause::Failed { step, .. } => match step {
-            WaitCause::Cluster => "correct it with `pulsar-admin clusters update`",
+            WaitCause::Cluster => "correct it with `vela api POST clusters/CLUSTER -d RECORD`",
             WaitCause::Connection => {
                 "check the target, the network, and the URLs and credentials in the cluster's record"
             }
@@ -92,7 +92,7 @@ pub(super) fn remedy(cause: &ReplicatorCause) -> &'static str {
         ReplicatorCause::Gap(..) => "they can follow behind the newer ones",
         ReplicatorCause::Unloaded => "the broker loads it within seconds, unless memory is short",
         ReplicatorCause::Rate(_) => {
-            "raise it with `pulsar-admin topicPolicies set-replicator-dispatch-rate`"
+            "raise it with `vela policies set TOPIC replicatorDispatchRate`"
         }
         ReplicatorCause::Behind(_) => {
             "if that number does not fall, check the bandwidth and what slows producers on the target"

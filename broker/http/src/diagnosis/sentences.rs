@@ -336,13 +336,13 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::SlowDisk | Cause::Reading => "check the load and the health of the disk",
         Cause::LogFailed(text) => text,
         Cause::TopicRate(Some(origin)) => match origin {
-            Origin::Topic => "raise it with `pulsar-admin topicPolicies set-publish-rate`",
-            Origin::Namespace => "raise it with `pulsar-admin namespaces set-publish-rate`",
+            Origin::Topic => "raise it with `vela policies set TOPIC publishRate`",
+            Origin::Namespace => "raise it with `vela policies set NAMESPACE publishRate`",
             Origin::Setting if bytes => "raise `maxPublishRatePerTopicInBytes`",
             Origin::Setting => "raise `maxPublishRatePerTopicInMessages`",
         },
         Cause::TopicRate(None) => "publish less on this connection, or raise that limit",
-        Cause::GroupRate(_) => "raise it with `pulsar-admin resourcegroups update`",
+        Cause::GroupRate(_) => "raise it with `vela api PUT resourcegroups/GROUP -d RATES`",
         Cause::BrokerRate if bytes => "raise `brokerPublisherThrottlingMaxByteRate`",
         Cause::BrokerRate => "raise `brokerPublisherThrottlingMaxMessageRate`",
         Cause::SharedConnection(_) => "give it a client of its own, or raise that limit",
@@ -358,10 +358,12 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::NoConsumer(_) => "start a consumer, or delete the subscription if it is not needed",
         Cause::DispatchRate(level, _) => match level {
             RateLevel::Subscription => {
-                "raise it with `pulsar-admin topicPolicies set-subscription-dispatch-rate`"
+                "raise it with `vela policies set TOPIC subscriptionDispatchRate`"
             }
-            RateLevel::Topic => "raise it with `pulsar-admin topicPolicies set-dispatch-rate`",
-            RateLevel::ResourceGroup => "raise it with `pulsar-admin resourcegroups update`",
+            RateLevel::Topic => "raise it with `vela policies set TOPIC dispatchRate`",
+            RateLevel::ResourceGroup => {
+                "raise it with `vela api PUT resourcegroups/GROUP -d RATES`"
+            }
             RateLevel::Broker if bytes => "raise `dispatchThrottlingRateInByte`",
             RateLevel::Broker => "raise `dispatchThrottlingRateInMsg`",
         },

@@ -17,7 +17,7 @@ pub(super) fn holder(cause: &Cause) -> Option<&Holder> {
 
 pub(super) fn abort_command(Holder { txn, .. }: &Holder) -> String {
     let (most, least) = (txn.coordinator(), txn.number());
-    format!("`pulsar-admin transactions abort-transaction -m {most} -l {least}`")
+    format!("`vela api POST /admin/v3/transactions/abortTransaction/{most}/{least}`")
 }
 
 /// The id is text, because its second number can be too large for JavaScript.
