@@ -100,7 +100,7 @@ function bucketCard(brokers, readings, problems) {
   return card("Bucket", badge(state, state === "stopped" ? "failing" : state), h("div.body", null, facts([
     ["Address", now[0].url],
     ["Works for", nodes.length > 0 && reach(nodes, brokers, "bucketError")],
-    ["Requests", `${perSecond("requests", rate)} · ${count(sum(now, "failed"))} of ${count(sum(now, "requests"))} failed`],
+    ["Requests", `${perSecond("requests", rate)} · ${perSecond("failed", rate)} failing`],
     ["Traffic", `${perSecond("uploaded", bytes)} up · ${perSecond("downloaded", bytes)} down`],
     ["Oldest open write", nodes.length > 0 && `${count(Math.max(...nodes.map((node) => node.journalWaitMs)))} ms`],
     ["Journal in memory", nodes.length > 0 && `${bytes(sum(nodes, "heldBytes"))} of ${bytes(sum(nodes, "heldBytesLimit"))}`],
