@@ -153,7 +153,8 @@ class Chart(unittest.TestCase):
     def test_every_setting_of_the_broker_can_be_given(self) -> None:
         known = settings()
         given = {name: "x" for name in known if name not in ("brokerServicePort", "webServicePort", "dataDir")}
-        self.assertEqual(variables(render({"broker": {"configData": given}})).keys(), {s["variable"] for s in known.values()})
+        expected = {"PULSAR_URL", "PULSAR_WEB_URL", *(s["variable"] for s in known.values())}
+        self.assertEqual(variables(render({"broker": {"configData": given}})).keys(), expected)
 
     def test_on_and_off_need_no_quotes(self) -> None:
         """YAML reads them as true and false."""

@@ -51,9 +51,19 @@ class ClusterChart(unittest.TestCase):
         brokers, budget = manifests["StatefulSet"]["spec"], manifests["PodDisruptionBudget"]["spec"]
         self.assertEqual((brokers["replicas"], cluster(replicaCount=5)["StatefulSet"]["spec"]["replicas"]), (3, 5))
         self.assertNotIn("volumeClaimTemplates", brokers)
-        self.assertTrue(all("secret" in volume for volume in pod(manifests)["volumes"]))
+        self.assertEqual([each for each in pod(manifests)["volumes"] if "secret" not in each], [{"name": "vela-tmp", "emptyDir": {}}])
         self.assertEqual((budget["maxUnavailable"], budget["selector"]), (1, brokers["selector"]))
         self.assertNotIn("PodDisruptionBudget", cluster(pdb={"usePolicy": False}))
+
+    def test_commands_in_a_pod_get_the_address_of_an_open_port(self) -> None:
+        def of_commands(**broker: Any) -> dict[str, str]:
+            return {name: value for name, value in variables(cluster(**broker)).items() if name.startswith("PULSAR_")}
+
+        host = variables(cluster())["VELA_ADVERTISED_ADDRESS"]
+        self.assertEqual(of_commands(), {"PULSAR_URL": "pulsar://127.0.0.1:6650", "PULSAR_WEB_URL": "http://127.0.0.1:8080"})
+        self.assertEqual(of_commands(tlsSecret="tls", ports={"pulsar": "off", "http": "off"}), {
+            "PULSAR_URL": f"pulsar+ssl://{host}:6651", "PULSAR_WEB_URL": f"https://{host}:8443",
+            "PULSAR_TLS_TRUST_CERT_PATH": "/secrets/vela-tls/ca.crt"})
 
     def test_a_bucket_alone_makes_no_cluster(self) -> None:
         manifests = cluster({"metadataStoreUrl": "zk:zookeeper:2181"})
@@ -78,7 +88,7 @@ class ClusterChart(unittest.TestCase):
 
     def test_each_file_that_a_setting_names_is_in_its_secret(self) -> None:
         manifests = cluster()
-        secrets = {volume["name"]: volume["secret"]["secretName"] for volume in pod(manifests)["volumes"]}
+        secrets = {volume["name"]: volume.get("secret", {}).get("secretName") for volume in pod(manifests)["volumes"]}
         folders = {mount["mountPath"]: secrets[mount["name"]] for mount in container(manifests)["volumeMounts"]}
         files = {name: Path(value.removeprefix("file://")) for name, value in variables(manifests).items() if "/secrets/" in value}
         self.assertEqual({name: (folders[str(file.parent)], file.name) for name, file in files.items()}, {

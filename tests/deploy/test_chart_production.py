@@ -28,7 +28,7 @@ def test_the_guide_has_six_steps_and_creates_the_three_secrets_of_the_values():
     guide = (ROOT / "docs/production.md").read_text().partition("## Rotating")[0]
     assert re.findall(r"(?m)^## (\d+)\.", guide) == list("123456")
     manifests = production()
-    named = {volume["secret"]["secretName"] for volume in pod(manifests)["volumes"]}
+    named = {volume["secret"]["secretName"] for volume in pod(manifests)["volumes"] if "secret" in volume}
     named |= {each["secretRef"]["name"] for each in container(manifests)["envFrom"]}
     assert named == set(re.findall(r"create secret generic (\S+)", guide)) and len(named) == 3
     assert f"DNS:{manifests['ServiceMonitor']['spec']['endpoints'][0]['tlsConfig']['serverName']}," in guide
@@ -133,7 +133,7 @@ def test_reused_values_change_only_the_pods(tmp_path, earlier):
         (reusing / "values.yaml").write_bytes(archive.extractfile("vela/values.yaml").read())
     for broker in ({"serviceMonitor": {"enabled": True}}, {"configData": URLS, "cluster": SECRETS}):
         old, new = (render({"broker": broker}, chart=chart) for chart in (earlier, reusing))
-        assert variables(new) == variables(old)
+        assert variables(new) == variables(old) | {"PULSAR_URL": "pulsar://127.0.0.1:6650", "PULSAR_WEB_URL": "http://127.0.0.1:8080"}
         del old["StatefulSet"]["spec"]["template"], new["StatefulSet"]["spec"]["template"]
         assert {kind: each["spec"] for kind, each in new.items()} == {kind: each["spec"] for kind, each in old.items()}
 

@@ -1,12 +1,13 @@
 """What kubelet and kube-proxy do for the pods of the namespace `vela`.
 
-A pod is a process with the user, the variables and the mounted Secrets of its manifest, in a root that otherwise has only the broker.
+A pod is a process with the user, the variables and the mounted Secrets of its manifest, in a root that otherwise has only the programs.
 Pods share one network, so each binds the address that the file `hosts` gives its name."""
 
 import http.client
 import os
 import random
 import select
+import shlex
 import shutil
 import socket
 import socketserver
@@ -40,16 +41,19 @@ class Pod:
         self.host = f"{self.spec['hostname']}.{self.spec['subdomain']}.vela.svc.cluster.local"
         self.address, self.root = socket.gethostbyname(self.host), folder / manifest["metadata"]["uid"]
         self.is_ready = self.is_stopping = False
-        for name in ("dev", "etc", "proc"):
+        for name in ("dev", "etc", "proc", "usr/bin"):
             (self.root / name).mkdir(parents=True)
         for device in ("dev/random", "dev/urandom"):
             os.mknod(self.root / device, stat.S_IFCHR | 0o644, os.stat(f"/{device}").st_rdev)
         shutil.copy("/etc/hosts", self.root / "etc")
-        os.link(vela, self.root / "vela")
+        for program in ("vela", "vela-client"):
+            os.link(vela.with_name(program), self.root / "usr/bin" / program)
         self.mount(secrets)
         user = self.spec["securityContext"]
-        command = ["unshare", f"--root={self.root}", "--mount-proc", f"--setuid={user['runAsUser']}", f"--setgid={user['runAsGroup']}",
-                   "/vela", f"--bind-address={self.address}"]
+        enter = ["unshare", f"--root={self.root}", "--mount-proc", f"--setuid={user['runAsUser']}", f"--setgid={user['runAsGroup']}"]
+        command = [*enter, "/usr/bin/vela", f"--bind-address={self.address}"]
+        #: Takes the place of `kubectl exec POD --` in a script.
+        self.exec = shlex.join(["env", "-i", *(f"{name}={value}" for name, value in self._variables(secrets).items()), *enter])
         cpus = sorted(os.sched_getaffinity(0))[:int(self.container["resources"]["limits"]["cpu"])]
         with open(folder / f"{self.name}.log", "ab") as log:
             self.process = spawn(command, cpus, env=self._variables(secrets), stdout=log, stderr=log)
@@ -71,11 +75,14 @@ class Pod:
 
     def mount(self, secrets: Secrets) -> None:
         """Writes the files that have changed. As with kubelet, they belong to root and to the pod's `fsGroup`."""
-        volumes = {each["name"]: each["secret"] for each in self.spec["volumes"]}
+        volumes = {each["name"]: each.get("secret") for each in self.spec["volumes"]}
         for mount in self.container["volumeMounts"]:
             volume, folder = volumes[mount["name"]], self.root / mount["mountPath"].lstrip("/")
-            secret = secrets[volume["secretName"]]
             folder.mkdir(parents=True, exist_ok=True)
+            if not volume:  # An emptyDir.
+                folder.chmod(0o777)
+                continue
+            secret = secrets[volume["secretName"]]
             files = {item["path"]: secret[item["key"]] for item in volume["items"]} if "items" in volume else secret
             for name, content in files.items():
                 if not (folder / name).exists() or (folder / name).read_bytes() != content:
@@ -105,6 +112,7 @@ class Node:
 
     def __init__(self, plane: ControlPlane, vela: Path, folder: Path, stack: ExitStack) -> None:
         folder.mkdir()
+        shutil.copy(vela.with_name("vela-client"), folder)
         self._plane, self._folder, self._stack, self._vela = plane, folder, stack, Path(shutil.copy(vela, folder))
         self.pods: dict[str, Pod] = {}
         #: Of the pods that were deleted.

@@ -53,10 +53,11 @@ class Site:
 
     def shell(self, script):
         variables = self.plane.variables
+        script = re.sub(r"kubectl -n vela exec (?:-it )?(\S+) --", lambda found: self.node.pods[found[1]].exec, script)
         return run_script(script, self.folder, variables | {"PATH": f"{VELA.parent}:{variables['PATH']}"})
 
-    def follow(self, heading, block=None, at=""):
-        examples = {"BUCKET-KEY": ACCESS_KEY, "BUCKET-SECRET": SECRET_KEY, "2026-12-26T14:30:07Z": at,
+    def follow(self, heading, block=None):
+        examples = {"BUCKET-KEY": ACCESS_KEY, "BUCKET-SECRET": SECRET_KEY,
                     "eu-central-1": f"{REGION}\nAWS_ENDPOINT_URL=http://{HOST}:{self.minio.port}"}
         return self.shell(commands(SECTIONS[heading] if block is None else blocks(heading, "sh")[block], examples))
 
@@ -224,15 +225,19 @@ def test_an_upgrade_and_the_way_back(site):
         assert [pod.container["image"] for pod in site.pods] == [f"registry.example/vela:{tag}"] * 3
 
 
+def test_the_format_is_raised_from_a_pod(site):
+    line = re.search(r"kubectl .*/vela upgrade.*", (ROOT / "docs/upgrading.md").read_text())[0]
+    assert "format" in site.shell(f"TOKEN=$(cat admin.token); {line}")
+
+
 def test_a_deleted_topic_comes_back(site):
     pod, topic = site.pods[0], "/admin/v2/persistent/public/default/greetings"
     assert site.call(pod, "PUT", f"{topic}/subscription/s")[0] == 204
     site.follow("6. Let an application in", 1)
     # Younger messages may be in no restore point.
     time.sleep(45)
-    at = str(int(time.time() * 1000))
     assert site.call(pod, "DELETE", f"{topic}?force=true")[0] == 204
-    site.follow("Undeleting a topic", at=at)
+    site.follow("Undeleting a topic")
     assert json.loads(site.call(pod, "GET", f"{topic}/stats")[1])["subscriptions"]["s"]["msgBacklog"] == 1
 
 

@@ -6,9 +6,9 @@
 {{- toYaml $object -}}
 {{- end }}
 
-{{/* "true" if the chart mounts /tmp: `vela check --storage-url` needs it, and the root is read-only. */}}
+{{/* "true" if the chart mounts /tmp: `vela check --storage-url` and `vela undelete` need it, and the root is read-only. */}}
 {{- define "vela.hasTmp" -}}
-{{- $hasTmp := not (include "vela.isCluster" .) -}}
+{{- $hasTmp := true -}}
 {{- range .Values.broker.extraVolumeMounts }}{{ if eq (clean .mountPath) "/tmp" }}{{ $hasTmp = false }}{{ end }}{{ end -}}
 {{- if $hasTmp }}true{{ end -}}
 {{- end }}
@@ -134,7 +134,6 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities:
     drop: [ALL]
-{{- if or (not $isCluster) $secrets $broker.extraVolumeMounts }}
 volumeMounts:
   {{- if not $isCluster }}
   - name: {{ $broker.volumes.data.name }}
@@ -153,6 +152,21 @@ volumeMounts:
   {{- toYaml . | nindent 2 }}
   {{- end }}
 {{- end }}
+
+{{/* The variables with which commands in the pod reach its broker, as JSON. Takes a list of the root context and the settings. */}}
+{{- define "vela.commandEnv" -}}
+{{- $root := first . -}}
+{{- $settings := last . -}}
+{{- $ports := include "vela.ports" $root | fromYaml -}}
+{{- $plain := has ($settings.bindAddress | default "::") (list "::" "0.0.0.0") | ternary "127.0.0.1" $settings.bindAddress -}}
+{{- /* The certificate has the advertised name. */ -}}
+{{- $named := $settings.advertisedAddress | default (printf "%s.%s" (include "vela.name" $root) $root.Release.Namespace) -}}
+{{- $all := dict "PULSAR_URL" (printf "pulsar+ssl://%s:%d" $named (int $ports.pulsarssl)) "PULSAR_WEB_URL" (printf "https://%s:%d" $named (int $ports.https)) -}}
+{{- with $ports.pulsar }}{{ $_ := set $all "PULSAR_URL" (printf "pulsar://%s:%d" $plain (int .)) }}{{ end -}}
+{{- with $ports.http }}{{ $_ := set $all "PULSAR_WEB_URL" (printf "http://%s:%d" $plain (int .)) }}{{ end -}}
+{{- with and (not (and $ports.pulsar $ports.http)) $settings.brokerClientTrustCertsFilePath }}{{ $_ := set $all "PULSAR_TLS_TRUST_CERT_PATH" . }}{{ end -}}
+{{- range $root.Values.broker.extraEnvs }}{{ $_ := unset $all .name }}{{ end -}}
+{{- toJson $all -}}
 {{- end }}
 
 {{- define "vela.env" -}}
@@ -175,6 +189,10 @@ volumeMounts:
   value: {{ $ports.http | default "off" | quote }}
 {{- range $name, $value := $settings }}
 - name: VELA_{{ $name | snakecase | upper }}
+  value: {{ $value | quote }}
+{{- end }}
+{{- range $name, $value := include "vela.commandEnv" (list . $settings) | fromJson }}
+- name: {{ $name }}
   value: {{ $value | quote }}
 {{- end }}
 {{- with include "vela.journalEnv" . | trim }}
