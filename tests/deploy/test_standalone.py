@@ -190,6 +190,34 @@ class Standalone(unittest.TestCase):
         with self.assertRaisesRegex(AssertionError, "(?s)ended with 22.*error: 404"):
             self.inside("pulsar-admin", "topics", "list", "shop/missing")
 
+    def test_policies_are_set_read_and_removed(self) -> None:
+        self.start(None, PULSAR_PREFIX_brokerDeleteInactiveTopicsEnabled="false")
+        self.inside("pulsar-admin", "topics", "create", "t")
+        rate = {"dispatchThrottlingRateInMsg": 5, "dispatchThrottlingRateInByte": -1, "ratePeriodInSecond": 1,
+                "relativeToPublishRate": False}
+        for group, policy, options, expected in [
+            ("namespaces", "deduplication", "--enable", True),
+            ("topics", "deduplication", "-d", False),
+            ("namespaces", "schema-validation-enforce", "-e", True),
+            ("namespaces", "is-allow-auto-update-schema", "--disable", False),
+            ("namespaces", "schema-compatibility-strategy", "-c FORWARD", "FORWARD"),
+            ("topics", "retention", "-s 1G --time=2d", {"retentionTimeInMinutes": 2880, "retentionSizeInMB": 1024}),
+            ("topicPolicies", "message-ttl", "-t 2h", 7200),
+            ("namespaces", "compaction-threshold", "--threshold 1M", 1 << 20),
+            ("namespaces", "subscription-expiration-time", "-t 90", 90),
+            ("namespaces", "auto-topic-creation", "-e -t partitioned -n 3",
+             {"allowAutoTopicCreation": True, "topicType": "partitioned", "defaultNumPartitions": 3}),
+            ("namespaces", "auto-topic-creation", "--disable", {"allowAutoTopicCreation": False, "topicType": "non-partitioned"}),
+            ("namespaces", "publish-rate", "-m 5", {"publishThrottlingRateInMsg": 5, "publishThrottlingRateInByte": -1}),
+            ("topics", "dispatch-rate", "-md 5", rate),
+            ("namespaces", "subscription-dispatch-rate", "-md 5", rate),
+        ]:
+            name = "public/default" if group == "namespaces" else "persistent://public/default/t"
+            script = f"pulsar-admin {group} set-{policy} {options} {name}; pulsar-admin {group} get-{policy} {name}"
+            self.assertEqual(json.loads(self.inside("bash", "-ec", script)), expected, script)
+        script = "pulsar-admin topics remove-retention t; pulsar-admin topics get-retention t"
+        self.assertIsNone(json.loads(self.inside("bash", "-ec", script)))
+
     def test_variables_arrive_as_they_are_and_a_second_run_adds_nothing(self) -> None:
         value = "a\\b $(c) 'd'=e\nclusterName=f"
         twice = ["/bin/bash", "-c", f"{APPLY} && {APPLY} && bin/pulsar standalone"]
@@ -209,6 +237,9 @@ class Standalone(unittest.TestCase):
             (["pulsar-admin", "topics", "list", "public"], "takes TENANT/NAMESPACE"),
             (["pulsar-admin", "topics", "create", "orders", "-p", "2"], "does not take '-p'"),
             (["pulsar-admin", "namespaces", "set-retention", "a/b", "-t", "1x", "-s", "1G"], "'1x' is no valid time"),
+            (["pulsar-admin", "namespaces", "set-deduplication", "a/b", "-e", "-d"], "takes only one of"),
+            (["pulsar-admin", "topics", "set-retention", "a/b", "-t", "1h", "-s", "1G"], "takes a topic"),
+            (["pulsar-admin", "topics", "set-retention", "t", "-t", "1h"], "needs one of -s,--size"),
             (["bin/apply-config-from-env.py", "conf/bookkeeper.conf"], "no file conf/bookkeeper.conf"),
         ]:
             with self.subTest(command=command), self.assertRaisesRegex(AssertionError, f"(?s)ended with 2.*{reason}"):
