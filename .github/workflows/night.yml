@@ -39,6 +39,20 @@ jobs:
         with:
           arguments: long ${{ matrix.part }}
 
+  # A release must not be the first to find a broken Dockerfile.
+  images:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: |
+          docker build -f deploy/container/Dockerfile -t vela .
+          docker run --rm vela --version
+          docker build -f deploy/standalone/Dockerfile -t vela-standalone .
+          docker build -t vela-functions deploy/functions
+
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

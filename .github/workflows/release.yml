@@ -71,7 +71,7 @@ jobs:
           docker build --label "$label" -t vela-functions deploy/functions
           docker run --rm vela --version
           docker save --output target/publish/images.tar vela vela-functions
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: release
           path: target/publish/
@@ -87,7 +87,7 @@ jobs:
       contents: write
       packages: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: release
       # The release comes last, so that all that it names exists.

@@ -43,7 +43,7 @@ runs:
       if: always()
       shell: bash
       run: sudo find . ~/.cargo -xdev -user root -exec chown --no-dereference "$USER" {} +
-    - uses: actions/upload-artifact@v4
+    - uses: actions/upload-artifact@v6
       if: failure() || cancelled()
       with:
         name: logs ${{ inputs.arguments }} ${{ github.run_attempt }}
