@@ -171,6 +171,60 @@ def test_changing_one_member_of_an_inherited_policy_keeps_the_others(vela, targe
     assert MEMBERS.keys() - checked == ({"autoTopicCreation"} if target == "t" else set())
 
 
+#: The policies that are another form of a member of `offloadPolicies`.
+ALIASES = {"offloadThreshold": "managedLedgerOffloadThresholdInBytes", "offloadDeletionLagMs": "managedLedgerOffloadDeletionLagInMillis",
+           "offloadThresholdInSeconds": "managedLedgerOffloadThresholdInSeconds"}
+#: The values for a namespace and for a topic, of the policies that are a single value but no number.
+WORDS = {
+    **dict.fromkeys(("deduplication", "deduplicationEnabled", "encryptionRequired", "schemaValidationEnforced"), (True, False)),
+    "isAllowAutoUpdateSchema": (False,), "subscriptionAuthMode": ("Prefix",), "subscriptionTypesEnabled": (["Shared"], ["Failover"]),
+    "schemaCompatibilityStrategy": ("FORWARD", "BACKWARD"), "schemaAutoUpdateCompatibilityStrategy": ("Full",),
+    "replication": (None, ["standalone"]),
+}
+
+
+def effective_values(vela, path, own_names):
+    """By policy and member. `own_names` are the policies of a namespace that `policyLevels` lacks."""
+    values = {(name, ""): vela.get(f"{path}/{name}") for name in own_names}
+    for name, by_level in vela.get(f"{path}/policyLevels").items():
+        levels = [by_level[it] for it in ("broker", "namespace", "topic") if by_level[it] is not None]
+        for value in levels if name in ("offloadPolicies", "delayedDelivery") else levels[-1:]:
+            members = value if isinstance(value, dict) else {"": value}
+            values |= {(name, member): it for member, it in members.items() if member != "limit" and it is not None}
+    return values
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("vela", [DEFAULTS], indirect=True, ids=[""])
+@pytest.mark.parametrize("targets", [("public/default", "t"), ("t",)], ids=" then ".join)
+def test_each_field_of_the_policy_table_changes_no_other_effective_value(vela, targets):
+    on_topics = {"maxProducersPerTopic": "maxProducers", "maxConsumersPerTopic": "maxConsumers", "deduplication": "deduplicationEnabled",
+                 **{f"maxUnackedMessagesPer{it}": f"maxUnackedMessagesOn{it}" for it in ("Consumer", "Subscription")}}
+    members = MEMBERS | {"offloadPolicies": dict.fromkeys(ALIASES.values(), (5000, 6000))}
+
+    def field(name, member=""):
+        return ("offloadPolicies", ALIASES[name]) if name in ALIASES else (on_topics.get(name, name.split(".")[-1]), member)
+
+    def state():
+        return {"public/default": effective_values(vela, "namespaces/public/default", own_names),
+                **{it: effective_values(vela, f"persistent/public/default/{it}", []) for it in ("t", "other")}}
+
+    for topic in ("t", "other"):
+        vela(f"topics create {topic}")
+    with_levels = vela.get("namespaces/public/default/policyLevels")
+    own_names = [it for it in vela("policies list public/default --json") if field(it)[0] not in with_levels]
+    expected = state()
+    for target in targets:
+        # The older form of the schema strategy comes last, where the newer form overrides it.
+        for name in sorted(vela(f"policies list {target} --json"), reverse=True):
+            for member, values in members.get(name, {"": WORDS.get(name, (70_000, 80_000))}).items():
+                value = values[target == "t"]
+                vela(f"policies set {target} {name} '{member}{'=' * bool(member)}{json.dumps(value)}'")
+                for owner in [target] if target == "t" or name in own_names else expected:
+                    expected[owner][field(name, member)] = value
+                assert state() == expected, (target, name, member)
+
+
 @pytest.mark.parametrize("vela", [DEFAULTS], indirect=True, ids=[""])
 def test_members_that_must_not_be_copied_or_left_out(vela):
     vela("policies set public/default autoTopicCreation topicType=non-partitioned")
