@@ -8,6 +8,7 @@ from typing import Any
 
 from . import rules
 from .clients import Clients
+from .commanding import Commander
 from .consuming import Team
 from .driver import Failed, Stuck
 from .model import ACTIVE_SECONDS
@@ -18,7 +19,7 @@ from .producing import Sender
 class Run:
     def __init__(self, clients: Clients) -> None:
         self.clients, self.app, self.history = clients, clients.app, clients.history
-        self.operator = Operator(clients)
+        self.operator, self.commander = Operator(clients), Commander(clients)
         self.teams = [Team(clients, it) for it in self.app.subscriptions]
         self.senders = [Sender(clients, it) for it in self.app.producers]
         self._sending = asyncio.Event()
@@ -30,6 +31,8 @@ class Run:
         if not self.history.stalls:
             await self._unless_stuck(self._work())
         await self.clients.close()
+        if not rules.judge(self.app, self.history):
+            await self._unless_stuck(self.commander.finish())
 
     async def _unless_stuck(self, step: Coroutine[Any, Any, None]) -> None:
         try:
@@ -46,6 +49,7 @@ class Run:
                 await worker.open()
         for sender in self.senders:
             await sender.open()
+        await self.commander.prepare()
 
     async def _work(self) -> None:
         end = time.monotonic() + ACTIVE_SECONDS
@@ -60,6 +64,7 @@ class Run:
 
             senders = [tasks.create_task(sender.run(self._sending)) for sender in self.senders]
             actors = [self._act("operator", self.operator, self.app.actions, end, 4), *map(consume, self.teams)]
+            actors.append(self._act("commands", self.commander, self.commander.actions, end, 6))
             await asyncio.wait(map(tasks.create_task, actors))
             await asyncio.sleep(end - time.monotonic())
             await self.clients.site.calm.wait()
@@ -69,7 +74,7 @@ class Run:
             for task in endless:
                 task.cancel()
 
-    async def _act(self, who: str, actor: Operator | Team, actions: list[str], end: float, longest_pause: float) -> None:
+    async def _act(self, who: str, actor: Operator | Team | Commander, actions: list[str], end: float, longest_pause: float) -> None:
         while actions and time.monotonic() + (pause := actor.random.uniform(0.5, longest_pause)) < end:
             await asyncio.sleep(pause)
             # Producers are mostly idle, so an action waits for messages that are on their way.

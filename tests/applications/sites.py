@@ -32,16 +32,20 @@ class Site:
         self.calm = asyncio.Event()
         arguments = flags(drawn.settings)
         self._servers = stack.enter_context(Regions(binary, folder))
-        self._backup = f"s3://{self._servers.minio.bucket().name}/east" if "restore" in drawn.faults else ""
+        has_backup = drawn.site != "postgres" and ("restore" in drawn.faults or drawn.number % 4 > 0)
+        #: The first region's bucket, if it has one, and the environment of a command that reads it.
+        self.backup_url = f"s3://{self._servers.minio.bucket().name}/east" if has_backup else ""
+        self.backup_variables = environment(self._servers.minio.port) if has_backup else {}
         if drawn.site == "postgres":
             database = stack.enter_context(Postgres(stack.enter_context(folder_for_a_server()), standbys=0, cheap_logins=True))
             arguments += ["--cluster-name=east", f"--shards={SHARDS}"]
             self._cluster = stack.enter_context(cluster_with_minio(binary, folder, arguments, database=database)).start(2)
             self.regions = [Region("east", self._cluster.brokers)]
+            self.backup_url, self.backup_variables = self._cluster.url, environment(self._cluster.bucket.port)
         else:
             names, cores = ["east", "west"] if drawn.site == "regions" else ["east"], self.random.randint(1, 2)
-            self.regions = [self._servers.vela(name, *arguments, "--fault-extra-cores=true", cores=cores, storage_url=self._backup)
-                            for name in names]
+            self.regions = [self._servers.vela(name, *arguments, "--fault-extra-cores=true", cores=cores,
+                                               storage_url=self.backup_url if name == "east" else "") for name in names]
             self._servers.join(*self.regions)
         self.brokers = [broker for region in self.regions for broker in region.brokers]
 
@@ -81,8 +85,8 @@ class Site:
         broker = self.brokers[0]
         assert await asyncio.to_thread(broker.stop) == 0, broker.log()
         shutil.rmtree(broker.data)
-        variables = [f"{name}={value}" for name, value in environment(self._servers.minio.port).items()]
-        await asyncio.to_thread(run, "env", "-i", *variables, self.binary, "restore", f"--storage-url={self._backup}",
+        variables = [f"{name}={value}" for name, value in self.backup_variables.items()]
+        await asyncio.to_thread(run, "env", "-i", *variables, self.binary, "restore", f"--storage-url={self.backup_url}",
                                 f"--data-dir={broker.data}")
         await asyncio.to_thread(broker.start)
 
