@@ -150,6 +150,25 @@ def test_the_runbook_brings_a_deleted_namespace_back(cluster, tmp_path):
 
 
 @pytest.mark.long
+def test_an_undeletion_finds_the_metadata_that_restore_points_lose_before_the_messages(cluster):
+    broker, numbers = open_shop(cluster)
+    topic, schema = "/admin/v2/persistent/shop/orders/parts", "/admin/v2/schemas/shop/orders/parts/schema"
+    broker.call("PUT", f"{topic}/partitions", 4)
+    broker.call("PUT", f"{topic}/subscription/s")
+    broker.call("POST", "/topics/persistent/shop/orders/parts", {"messages": [{"payload": str(number)} for number in range(8)]})
+    broker.call("POST", schema, {"type": "STRING", "schema": "", "properties": {}})
+    broker.call("POST", f"{topic}/maxConsumers", 7)
+    entries = len(numbers) + broker.call("GET", f"{topic}/partitioned-stats")["subscriptions"]["s"]["msgBacklog"]
+    until(lambda: f"intact entries: {entries}," in cluster.run("check", etcd=False), "a restore point has the messages", pause=2)
+    broker.call("DELETE", f"{topic}/partitions?force=true")
+    until(lambda: f"intact entries: {len(numbers)}," in cluster.run("check", etcd=False), "a restore point has the deletion", pause=2)
+    follow("Undoing a deletion", cluster)
+    assert broker.call("GET", f"{topic}/partitioned-stats")["msgInCounter"] == 8
+    assert (broker.call("GET", schema)["type"], broker.call("GET", f"{topic}/maxConsumers")) == ("STRING", 7)
+    assert waiting(broker, TOPIC) == numbers
+
+
+@pytest.mark.long
 def test_the_runbook_takes_a_single_broker_through_each_loss(cluster, tmp_path):
     old, new = "persistent://public/default/old", "persistent://public/default/new"
     with Proxy(cluster.bucket.port) as proxy, closing(Rig(cluster.binary, tmp_path, cluster.bucket, proxy)) as rig:

@@ -355,11 +355,13 @@ def test_history_passes_through_a_quota_and_a_larger_backlog_is_refused(broker, 
 
 
 @pytest.mark.vela_only
-def test_a_backlog_that_would_block_producers_by_its_age_is_refused(target, raw, topic, copy):
+def test_a_backlog_that_is_too_old_for_the_target_is_refused(target, raw, topic, copy):
     raw.subscribe(topic)
     raw.producer(topic)
     raw.publish(b"old", publish_time=1)
     call(target, "PUT", rest(topic))
+    call(target, "POST", f"{rest(topic)}/messageTTL?messageTTL=60")
+    assert "none would stay" in finish(copy(topic, "--append"), code=1)[1]
     call(target, "POST", f"{rest(topic)}/backlogQuota?backlogQuotaType=message_age", {"limitTime": 3600, "policy": "producer_exception"})
     assert "refuses producers at an age of 1h" in finish(copy(topic), code=1)[1]
 

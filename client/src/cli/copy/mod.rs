@@ -43,6 +43,8 @@ const NAME: &str = "vela-copy";
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The exit code if all backlogs were copied, but not all acknowledged messages.
 const LACKS_HISTORY: u8 = 3;
+/// A file in `--state-dir` that keeps this outcome for the run that completes an interrupted copy.
+const LACKS_HISTORY_FILE: &str = "lacks-history";
 
 /// What all topics of a run share.
 struct Job {
@@ -101,7 +103,7 @@ pub(super) async fn run(
         job.report(&"dry run", "nothing was changed");
     }
     match (ended, progress.failed) {
-        (Some(()), 0) if job.lacks_history.load(Ordering::Relaxed) => Err(Failure {
+        (Some(()), 0) if job.take_lack_of_history()? => Err(Failure {
             text: "all backlogs fit into the target, but acknowledged messages are left out".into(),
             code: LACKS_HISTORY,
         }),
@@ -225,6 +227,26 @@ impl Job {
         tokio::time::sleep(*pause).await;
         *pause *= 2;
         true
+    }
+
+    fn note_lack_of_history(&self) -> Result<(), Fault> {
+        self.lacks_history.store(true, Ordering::Relaxed);
+        let path = self.state_dir.join(LACKS_HISTORY_FILE);
+        match self.target.is_dry_run {
+            true => Ok(()),
+            false => {
+                fs::write(&path, "").map_err(|error| Fault::permanent(error).at(path.display()))
+            }
+        }
+    }
+
+    fn take_lack_of_history(&self) -> std::io::Result<bool> {
+        let path = self.state_dir.join(LACKS_HISTORY_FILE);
+        let is_recorded = path.try_exists()?;
+        if is_recorded && !self.target.is_dry_run {
+            fs::remove_file(path)?;
+        }
+        Ok(is_recorded || self.lacks_history.load(Ordering::Relaxed))
     }
 
     fn fail(&self, pair: &Pair, fault: &Fault) {

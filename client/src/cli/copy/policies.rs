@@ -133,7 +133,7 @@ impl<'a> Owner<'a> {
         };
         self.job.warn(
             &self.to,
-            &format!("{name} is not set to {value}, because {reason}"),
+            &format!("{name}: {value} is left out, because {reason}"),
         );
         Ok(false)
     }
@@ -253,7 +253,7 @@ impl<'a> Owner<'a> {
             let (subject, value) = (format!("{route} of {name:?}"), json!(own));
             let current = json!(self.own_grants(route).await?.get(&name));
             // An empty list is a decision too.
-            if self.job.appends && current == json!([])
+            if (self.job.appends && current == json!([]))
                 || !self.may_replace(&subject, &current, &value).await?
             {
                 continue;

@@ -5,7 +5,7 @@
 
 use super::plan::Pair;
 use super::positions::Position;
-use super::reader::EntryReader;
+use super::reader::{EntryReader, StoredEntry};
 use super::stats::Snapshot;
 use super::{Job, NAME};
 use crate::TopicName;
@@ -57,7 +57,36 @@ async fn age(cluster: &Cluster, topic: &TopicName, after: Position) -> Result<u6
     let mut reader = EntryReader::open(cluster, topic, after, false).await?;
     let first = reader.next().await?;
     reader.close().await?;
-    let published_ms = first.and_then(|it| Entry::parse(&it.data).ok()?.timestamp());
+    first.as_ref().map_or(Ok(0), age_of)
+}
+
+/// Whether an entry after a position is younger than so many seconds.
+async fn has_younger(
+    cluster: &Cluster,
+    topic: &TopicName,
+    after: Position,
+    seconds: u64,
+) -> Result<bool> {
+    let (mut reader, mut is_found) = (
+        EntryReader::open(cluster, topic, after, false).await?,
+        false,
+    );
+    while !is_found && let Some(entry) = reader.next().await? {
+        // With `ttlFromDeliveryTime`, a delayed message may outlive the TTL.
+        let metadata = Entry::parse(&entry.data)
+            .map_err(Fault::permanent)?
+            .metadata_view();
+        is_found =
+            age_of(&entry)? < seconds || metadata.is_some_and(|it| it.deliver_at_time.is_some());
+    }
+    reader.close().await?;
+    Ok(is_found)
+}
+
+fn age_of(entry: &StoredEntry) -> Result<u64> {
+    let published_ms = Entry::parse(&entry.data)
+        .map_err(Fault::permanent)?
+        .timestamp();
     let now = SystemTime::UNIX_EPOCH.elapsed().map_err(Fault::permanent)?;
     Ok(published_ms.map_or(0, |it| {
         now.saturating_sub(Duration::from_millis(it)).as_secs()
@@ -246,6 +275,11 @@ impl Quotas {
                 show_age(age),
                 show_age(limit)
             );
+            if job.appends && !has_younger(&job.source, &pair.from, backlog, limit).await? {
+                return Err(Fault::permanent(format!(
+                    "{text}, so none would stay. Raise that limit, or use --to-namespace"
+                )));
+            }
             job.warn(&pair.from, &text);
         }
         Ok(())

@@ -15,7 +15,6 @@ use super::writer::EntryWriter;
 use crate::cli::fault::{Fault, Result};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use vela_codec::checksum::crc32c;
 
@@ -138,7 +137,7 @@ impl<'a> Transfer<'a> {
         if quotas.admit(job, pair, (source, target), copied).await? {
             return Ok(job.is_backlog_only);
         }
-        job.lacks_history.store(true, Ordering::Relaxed);
+        job.note_lack_of_history()?;
         self.warn_once(
             "the messages that all subscriptions had acknowledged are left out, because they would exceed the target's \
              backlog quota. --to-namespace can copy them to another place".into(),
