@@ -103,6 +103,10 @@ class Standalone(unittest.TestCase):
     def inside(self, *command: str) -> str:
         return run(*self.runc, "exec", self.name, *command)
 
+    def output_of(self, script: str) -> str:
+        """Standard output. Standard error has the reports of changes, and is shown only after a failure."""
+        return self.inside("bash", "-c", 'bash -ec "$0" 2>data/errors || { cat data/errors; exit 1; }', script)
+
     def admin(self, path: str, *options: str) -> str:
         return self.inside("curl", "--silent", "--show-error", "--fail", *options, f"http://127.0.0.1:8080/admin/v2/{path}")
 
@@ -178,7 +182,7 @@ class Standalone(unittest.TestCase):
             pulsar-admin topics list-partitioned-topics shop/orders
             pulsar-admin topics list public/default"""
         lists = ["standalone", "shop/orders", "persistent://shop/orders/paid", 'persistent://public/default/café, "to go"']
-        self.assertEqual(self.inside("bash", "-ec", script).splitlines(), lists)
+        self.assertEqual(self.output_of(script).splitlines(), lists)
         self.assertEqual(self.inside("pulsar-admin", "tenants", "list").splitlines(), json.loads(self.admin("tenants")))
         for path, expected in {
             "tenants/shop": {"adminRoles": ["a", 'b"c'], "allowedClusters": ["standalone"]},
@@ -214,9 +218,9 @@ class Standalone(unittest.TestCase):
         ]:
             name = "public/default" if group == "namespaces" else "persistent://public/default/t"
             script = f"pulsar-admin {group} set-{policy} {options} {name}; pulsar-admin {group} get-{policy} {name}"
-            self.assertEqual(json.loads(self.inside("bash", "-ec", script)), expected, script)
+            self.assertEqual(json.loads(self.output_of(script)), expected, script)
         script = "pulsar-admin topics remove-retention t; pulsar-admin topics get-retention t"
-        self.assertIsNone(json.loads(self.inside("bash", "-ec", script)))
+        self.assertIsNone(json.loads(self.output_of(script)))
 
     def test_variables_arrive_as_they_are_and_a_second_run_adds_nothing(self) -> None:
         value = "a\\b $(c) 'd'=e\nclusterName=f"
