@@ -177,7 +177,7 @@ class Commander:
         flags = self.random.choice(["", "--with-policies", "--append", "--append --backlog-only"])
         await self._under_quota(namespace, "vela-client", (
             f"copy {self.app.topic} {flags} --to-namespace {namespace} --state-dir {self._folder} "
-            f"--admin-url {broker.admin} --to-url {broker.url} --to-admin-url {broker.admin}"), [0])
+            f"--admin-url {broker.admin} --to-url {broker.url} --to-admin-url {broker.admin}"), [0, 3] if "--append" in flags else [0])
         await self._expect(0, [it.replace(self.namespace, namespace) for it in topics], archived)
 
     async def _await_backup(self) -> None:

@@ -383,6 +383,21 @@ def test_a_topic_without_exclusive_subscriptions_is_copied_in_order(broker, targ
     assert entries(target, topic) == entries(broker, topic)
 
 
+@pytest.mark.vela_only
+@pytest.mark.parametrize("flags", [[], ["--append"]], ids=" ".join)
+def test_the_ttl_of_a_namespace_spares_a_topic_that_overrides_it(broker, target, raw, copy, flags):
+    namespace = f"public/copy-{uuid.uuid4().hex[:8]}"
+    topic, ttl = f"persistent://{namespace}/t", f"/admin/v2/namespaces/{namespace}/messageTTL"
+    call(broker, "PUT", f"/admin/v2/namespaces/{namespace}")
+    raw.subscribe(topic, "s")
+    call(broker, "POST", f"{rest(topic)}/messageTTL?messageTTL=0")
+    call(broker, "POST", ttl, 60)
+    raw.producer(topic)
+    raw.publish(b"old", publish_time=1)
+    assert finish(copy(topic, "--with-policies", *flags)) == (1, "")
+    assert (get(target, topic, "stats")["subscriptions"]["s"]["msgBacklog"], target.http(ttl)) == (1, "60")
+
+
 DISPATCH = "dispatchThrottlingRateInMsg=700 ratePeriodInSecond=1"
 POLICIES = {
     "retention": "retentionSizeInMB=-1 retentionTimeInMinutes=-1", "publishRate": "publishThrottlingRateInMsg=700",

@@ -72,3 +72,16 @@ def test_a_backlog_that_was_cleared_in_both_regions_returns_to_both(regions):
     until(lambda: shop.west.admin("GET", f"{shop.topic}/stats")["subscriptions"]["s"]["msgBacklog"] == 0)
     shop.undelete("--at", at, "--republish")
     assert shop.backlogs() == [["east", "west"]] * 2
+
+
+@pytest.mark.long
+def test_a_topic_that_was_confined_to_its_region_stays_there(regions):
+    shop = Shop(regions)
+    shop.east.admin("POST", f"{shop.topic}/replication", ["east"])
+    shop.publish(shop.east, "confined")
+    await_backup(shop.east.broker)
+    shop.east.admin("DELETE", f"{shop.topic}?force=true")
+    shop.undelete()
+    assert shop.east.admin("GET", f"{shop.topic}/replication") == ["east"]
+    shop.publish(shop.west, "end")
+    assert (shop.backlog(shop.east), shop.backlog(shop.west)) == (["east", "west", "confined"], ["east", "west"])

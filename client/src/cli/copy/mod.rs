@@ -4,6 +4,7 @@
 
 pub(super) mod args;
 mod journal;
+mod lifetimes;
 mod link;
 mod plan;
 mod policies;
@@ -28,6 +29,8 @@ use args::CopyTopics;
 use plan::Pair;
 use policies::Policies;
 use reader::StoredEntry;
+use serde_json::Value;
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -41,10 +44,10 @@ use topic::Transfer;
 const NAME: &str = "vela-copy";
 /// The first pause before another attempt. Each further one is twice as long.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The exit code if all backlogs were copied, but not all acknowledged messages.
-const LACKS_HISTORY: u8 = 3;
+/// The exit code if the copy has ended, but the target's policies do not let it keep all messages.
+const HAS_OMISSIONS: u8 = 3;
 /// A file in `--state-dir` that keeps this outcome for the run that completes an interrupted copy.
-const LACKS_HISTORY_FILE: &str = "lacks-history";
+const HAS_OMISSIONS_FILE: &str = "has-omissions";
 
 /// What all topics of a run share.
 struct Job {
@@ -55,8 +58,10 @@ struct Job {
     appends: bool,
     is_backlog_only: bool,
     is_quiet: bool,
-    /// A backlog quota has kept acknowledged messages out of the target.
-    lacks_history: AtomicBool,
+    /// The target's policies keep some messages out, or discard them.
+    has_omissions: AtomicBool,
+    /// The policies that a dry run would have set so far, by `OWNER/NAME`.
+    planned: Mutex<BTreeMap<String, Value>>,
     progress: Mutex<Progress>,
 }
 
@@ -83,8 +88,9 @@ pub(super) async fn run(
     let job = Arc::new(Job {
         source,
         target,
+        planned: Mutex::default(),
         is_quiet: connection.quiet,
-        lacks_history: AtomicBool::new(false),
+        has_omissions: AtomicBool::new(false),
         state_dir: arguments.state_dir.clone(),
         appends: arguments.append,
         is_backlog_only: arguments.backlog_only,
@@ -103,9 +109,9 @@ pub(super) async fn run(
         job.report(&"dry run", "nothing was changed");
     }
     match (ended, progress.failed) {
-        (Some(()), 0) if job.take_lack_of_history()? => Err(Failure {
-            text: "all backlogs fit into the target, but acknowledged messages are left out".into(),
-            code: LACKS_HISTORY,
+        (Some(()), 0) if job.take_omissions()? => Err(Failure {
+            text: "the target's policies do not let it keep all messages".into(),
+            code: HAS_OMISSIONS,
         }),
         (Some(()), 0) => Ok(()),
         _ if arguments.dry_run => Err(Failure::new("the copy would not be complete")),
@@ -167,7 +173,7 @@ async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure>
             }
         }
     }
-    let policies = Policies::prepare(job, arguments, &topics).await?;
+    let mut policies = Policies::prepare(job, arguments, &topics).await?;
     for topic in topics.iter().chain(&survivors) {
         let mut pause = FIRST_PAUSE;
         let partitions = loop {
@@ -229,9 +235,9 @@ impl Job {
         true
     }
 
-    fn note_lack_of_history(&self) -> Result<(), Fault> {
-        self.lacks_history.store(true, Ordering::Relaxed);
-        let path = self.state_dir.join(LACKS_HISTORY_FILE);
+    fn note_omission(&self) -> Result<(), Fault> {
+        self.has_omissions.store(true, Ordering::Relaxed);
+        let path = self.state_dir.join(HAS_OMISSIONS_FILE);
         match self.target.is_dry_run {
             true => Ok(()),
             false => {
@@ -240,13 +246,13 @@ impl Job {
         }
     }
 
-    fn take_lack_of_history(&self) -> std::io::Result<bool> {
-        let path = self.state_dir.join(LACKS_HISTORY_FILE);
+    fn take_omissions(&self) -> std::io::Result<bool> {
+        let path = self.state_dir.join(HAS_OMISSIONS_FILE);
         let is_recorded = path.try_exists()?;
         if is_recorded && !self.target.is_dry_run {
             fs::remove_file(path)?;
         }
-        Ok(is_recorded || self.lacks_history.load(Ordering::Relaxed))
+        Ok(is_recorded || self.has_omissions.load(Ordering::Relaxed))
     }
 
     fn fail(&self, pair: &Pair, fault: &Fault) {
@@ -275,6 +281,10 @@ impl Job {
         progress.bytes += window.iter().map(|it| it.data.len() as u64).sum::<u64>();
         progress.tick();
         messages
+    }
+
+    fn planned(&self) -> MutexGuard<'_, BTreeMap<String, Value>> {
+        self.planned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {

@@ -1,12 +1,14 @@
 //! `--with-policies`: tenants, namespaces, policies and permissions.
 //!
-//! Only retention is set before the messages: rates and quotas would apply to the copy.
+//! Only retention, and a topic's TTL and quotas that are looser than the target's, are set before the messages. Rates and
+//! stricter limits would apply to the copy.
 
 use super::Job;
 use super::args::CopyTopics;
+use super::lifetimes::{self, effective, is_stricter};
 use super::plan::{self, Pair};
-use super::quotas::{self, BY_SIZE};
-use super::stats::Snapshot;
+use super::quotas::{self, BY_AGE, BY_SIZE};
+use super::stats::{InternalStats, Snapshot};
 use crate::TopicName;
 use crate::cli::fault::{Fault, Result};
 use crate::topic::percent_encode;
@@ -49,6 +51,9 @@ struct Owner<'a> {
     is_topic: bool,
     /// The copied topics to which its policies apply, by their names in the target.
     topics: Vec<TopicName>,
+    is_before_messages: bool,
+    /// The topic had messages in the target before this run.
+    has_newer_messages: bool,
 }
 
 impl<'a> Owner<'a> {
@@ -58,6 +63,8 @@ impl<'a> Owner<'a> {
             from: format!("namespaces/{from}"),
             to: format!("namespaces/{to}"),
             is_topic: false,
+            is_before_messages: false,
+            has_newer_messages: false,
             topics: Vec::new(),
         }
     }
@@ -68,6 +75,8 @@ impl<'a> Owner<'a> {
             from: pair.from.rest_path(),
             to: pair.to.rest_path(),
             is_topic: true,
+            is_before_messages: false,
+            has_newer_messages: false,
             topics: vec![pair.to.clone()],
         }
     }
@@ -113,7 +122,11 @@ impl<'a> Owner<'a> {
             }
         };
         let mut text = format!("{name}: {} -> {}", show(before), show(sent));
-        if stored != sent && !self.job.target.is_dry_run {
+        if self.job.target.is_dry_run {
+            self.job
+                .planned()
+                .insert(format!("{}/{name}", self.to), sent.clone());
+        } else if stored != sent {
             text += &format!(", which the target shows as {}", show(stored));
         }
         self.job.report(&self.to, &text);
@@ -121,11 +134,38 @@ impl<'a> Owner<'a> {
 
     /// In a topic that is in use, an old policy must neither replace a newer one nor hit the messages that wait.
     async fn may_replace(&self, name: &str, current: &Value, value: &Value) -> Result<bool> {
-        if current == value || !self.job.appends {
-            return Ok(current != value);
+        if current == value
+            || self
+                .job
+                .planned()
+                .contains_key(&format!("{}/{name}", self.to))
+        {
+            return Ok(false);
+        }
+        let limits_backlog = matches!(name, "messageTTL" | BY_SIZE | BY_AGE);
+        let deletes = matches!(
+            name,
+            "retention" | "subscriptionExpirationTime" | "inactiveTopicPolicies"
+        );
+        let inherited = match self.topics.first() {
+            Some(topic) if self.is_topic && (limits_backlog || deletes) => {
+                effective(self.job, topic, name).await?
+            }
+            _ => Value::Null,
+        };
+        let is_looser = is_stricter(name, &inherited, value);
+        if self.is_before_messages && limits_backlog && !is_looser {
+            return Ok(false);
+        }
+        if !self.job.appends {
+            return Ok(true);
         }
         let reason = if !is_unset(name, current) {
             format!("the target has {current}")
+        } else if deletes && self.has_newer_messages && is_stricter(name, value, &inherited) {
+            format!("the topic already has messages under {inherited}")
+        } else if name == "messageTTL" && is_looser {
+            return Ok(true);
         } else if let Some(topic) = self.exceeding_topic(name, value).await? {
             format!("the backlog of {topic} already exceeds it")
         } else {
@@ -152,21 +192,56 @@ impl<'a> Owner<'a> {
         else {
             return Ok(None);
         };
-        for topic in &self.topics {
-            let partitions = plan::partitions(target, topic).await?;
-            for index in 0..partitions.max(1) {
-                let topic = if partitions == 0 {
-                    topic.clone()
-                } else {
-                    topic.partition(index)
-                };
-                let found = Snapshot::read(target, &topic).await?.unwrap_or_default();
-                if quotas::is_exceeded(target, &topic, &found, limit, is_size).await? {
-                    return Ok(Some(topic));
-                }
+        for topic in self.partitions().await? {
+            if !self.is_topic
+                && !lifetimes::read(target, &topic.base().rest_path(), name, false)
+                    .await?
+                    .is_null()
+            {
+                continue;
+            }
+            let found = Snapshot::read(target, &topic).await?.unwrap_or_default();
+            if quotas::is_exceeded(target, &topic, &found, limit, is_size).await? {
+                return Ok(Some(topic));
             }
         }
         Ok(None)
+    }
+
+    /// The partitions of its topics in the target, and the topics that have none.
+    async fn partitions(&self) -> Result<Vec<TopicName>> {
+        let mut all = Vec::new();
+        for topic in &self.topics {
+            match plan::partitions(&self.job.target, topic).await? {
+                0 => all.push(topic.clone()),
+                count => all.extend((0..count).map(|index| topic.partition(index))),
+            }
+        }
+        Ok(all)
+    }
+
+    /// A topic that its own list kept out of some of the target's regions must stay out of them.
+    async fn confine(&self, pair: &Pair) -> Result<()> {
+        let own = self
+            .job
+            .source
+            .policy(&format!("{}/replication", self.from))
+            .await?;
+        let Some(regions) = own.as_array().filter(|it| !it.is_empty()) else {
+            return Ok(());
+        };
+        let listed = effective(self.job, &pair.to, "replication").await?;
+        if listed
+            .as_array()
+            .is_some_and(|all| regions.iter().all(|it| all.contains(it)))
+        {
+            return self.copy_policy("replication").await;
+        }
+        self.job.warn(
+            &self.to,
+            &format!("replication: {own} is left out, because the target lists only {listed}"),
+        );
+        Ok(())
     }
 
     async fn copy_policies(&self) -> Result<()> {
@@ -271,6 +346,8 @@ pub(super) struct Policies<'a> {
     job: &'a Job,
     is_wanted: bool,
     namespaces: Vec<Owner<'a>>,
+    /// The paths of the topics that had messages in the target before this run.
+    with_newer_messages: BTreeSet<String>,
 }
 
 impl<'a> Policies<'a> {
@@ -284,6 +361,7 @@ impl<'a> Policies<'a> {
             job,
             is_wanted: arguments.with_policies,
             namespaces: Vec::new(),
+            with_newer_messages: BTreeSet::new(),
         };
         if !this.is_wanted {
             return Ok(this);
@@ -323,21 +401,52 @@ impl<'a> Policies<'a> {
             if !job.appends || is_missing || created.exists() {
                 namespace.copy_policy("retention").await?;
                 this.namespaces.push(namespace);
+            } else {
+                job.report(
+                    &namespace.to,
+                    "exists, so its policies and permissions are not copied",
+                );
             }
         }
         Ok(this)
     }
 
-    pub(super) async fn before_messages(&self, topic: &Pair) -> Result<()> {
-        match self.is_wanted {
-            true => Owner::topic(self.job, topic).copy_policy("retention").await,
-            false => Ok(()),
+    pub(super) async fn before_messages(&mut self, pair: &Pair) -> Result<()> {
+        if !self.is_wanted {
+            return Ok(());
         }
+        let mut topic = Owner::topic(self.job, pair);
+        topic.is_before_messages = true;
+        for partition in topic.partitions().await? {
+            let stats = InternalStats::read(&self.job.target, &partition).await?;
+            if stats.is_some_and(|it| it.total_size > 0) {
+                topic.has_newer_messages = true;
+                self.with_newer_messages.insert(topic.to.clone());
+                break;
+            }
+        }
+        if self.job.appends {
+            topic.confine(pair).await?;
+        }
+        topic.copy_policy("retention").await?;
+        topic.copy_policy("messageTTL").await?;
+        topic.copy_quotas().await
     }
 
     /// Sets all the rest, if the messages are there. What restricts a role is set before its grants.
     pub(super) async fn finish(self, topics: &[Pair]) -> Result<()> {
         if !self.is_wanted || self.job.progress().failed > 0 {
+            return Ok(());
+        }
+        // A namespace's TTL or quota acts at once, so the topics that override it come first.
+        for pair in topics {
+            let mut topic = Owner::topic(self.job, pair);
+            topic.has_newer_messages = self.with_newer_messages.contains(&topic.to);
+            if let Err(fault) = topic.copy_policies().await {
+                self.job.fail(pair, &fault);
+            }
+        }
+        if self.job.progress().failed > 0 {
             return Ok(());
         }
         for namespace in &self.namespaces {
@@ -358,7 +467,6 @@ impl<'a> Policies<'a> {
                     }
                 };
                 let topic = Owner::topic(self.job, pair);
-                topic.copy_policies().await?;
                 topic.copy_grants("permissions", grants).await
             };
             if let Err(fault) = copy.await {

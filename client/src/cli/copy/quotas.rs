@@ -3,6 +3,7 @@
 //! A quota counts everything after the first unacknowledged entry. So *history*, the entries that all subscriptions of
 //! the source have acknowledged, counts too as soon as one message of the target waits in front of it.
 
+use super::lifetimes::effective;
 use super::plan::Pair;
 use super::positions::Position;
 use super::reader::{EntryReader, StoredEntry};
@@ -16,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use vela_codec::entry::Entry;
 
 pub(super) const BY_SIZE: &str = "destination_storage";
-const BY_AGE: &str = "message_age";
+pub(super) const BY_AGE: &str = "message_age";
 /// An upper bound of what the target adds to an entry: its timestamp, its index, and the mark that keeps it in its region.
 const ENTRY_GROWTH: u64 = 40;
 
@@ -53,7 +54,7 @@ async fn measure(
 }
 
 /// The age in seconds of the first entry after a position; 0 if there is none.
-async fn age(cluster: &Cluster, topic: &TopicName, after: Position) -> Result<u64> {
+pub(super) async fn age(cluster: &Cluster, topic: &TopicName, after: Position) -> Result<u64> {
     let mut reader = EntryReader::open(cluster, topic, after, false).await?;
     let first = reader.next().await?;
     reader.close().await?;
@@ -144,40 +145,19 @@ fn is_in_use(source: &Snapshot, target: &Snapshot) -> bool {
 }
 
 impl Quotas {
-    pub(super) async fn read(
-        cluster: &Cluster,
-        topic: &TopicName,
-        target: &Snapshot,
-    ) -> Result<Self> {
-        let (mut by_size, mut by_age, mut ttl) = (None, None, None);
-        // A topic with a quota of its own does not show the other one, and in a dry run it may not exist.
-        for owner in [
-            topic.base().rest_path(),
-            format!("namespaces/{}", topic.namespace()),
-        ] {
-            let quotas = cluster
-                .policy(&format!("{owner}/backlogQuotaMap?applied=true"))
-                .await?;
-            by_size = by_size.or_else(|| quotas.get(BY_SIZE).cloned());
-            by_age = by_age.or_else(|| quotas.get(BY_AGE).cloned());
-            ttl = ttl.or(cluster
-                .policy(&format!("{owner}/messageTTL?applied=true"))
-                .await?
-                .as_u64());
-        }
-        let limit = |quota: &Option<Value>, field: &str, shown: Option<i64>| {
-            let limit = quota
-                .as_ref()
-                .and_then(|it| it.get(field)?.as_i64())
-                .or(shown);
+    pub(super) async fn read(job: &Job, topic: &TopicName, target: &Snapshot) -> Result<Self> {
+        let by_size = effective(job, topic, BY_SIZE).await?;
+        let by_age = effective(job, topic, BY_AGE).await?;
+        let ttl = effective(job, topic, "messageTTL").await?.as_u64();
+        let limit = |quota: &Value, field: &str, shown: Option<i64>| {
+            let limit = quota.get(field).and_then(Value::as_i64).or(shown);
             limit.and_then(|it| u64::try_from(it).ok())
         };
         let age =
             limit(&by_age, "limitTime", target.stats.backlog_quota_limit_time).filter(|it| *it > 0);
-        let evicts = by_age.is_some_and(|it| {
-            it.get("policy")
-                .is_some_and(|it| it == "consumer_backlog_eviction")
-        });
+        let evicts = by_age
+            .get("policy")
+            .is_some_and(|it| it == "consumer_backlog_eviction");
         let expiring = [ttl.filter(|it| *it > 0), age.filter(|_| evicts)];
         Ok(Self {
             size: limit(&by_size, "limitSize", target.stats.backlog_quota_limit_size),
@@ -281,6 +261,9 @@ impl Quotas {
                 )));
             }
             job.warn(&pair.from, &text);
+            if job.appends {
+                job.note_omission()?;
+            }
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use super::Job;
 use super::journal::{Journal, Pending};
+use super::lifetimes;
 use super::link::Link;
 use super::plan::Pair;
 use super::positions::{Position, Positions, Run};
@@ -62,7 +63,7 @@ impl<'a> Transfer<'a> {
             self.journal.clear()?;
         }
         let before = found.unwrap_or_default();
-        let mut quotas = Quotas::read(&job.target, &pair.to, &before).await?;
+        let mut quotas = Quotas::read(job, &pair.to, &before).await?;
         let is_backlog_only = self.plan(&source, &before, &mut quotas).await?;
         // Subscriptions come before entries: without them the target may delete entries as they arrive.
         subscriptions::create(job, pair, &source, &before).await?;
@@ -135,12 +136,19 @@ impl<'a> Transfer<'a> {
         }
         let target = caught_up.as_ref().unwrap_or(before);
         if quotas.admit(job, pair, (source, target), copied).await? {
+            if job.appends
+                && !job.is_backlog_only
+                && lifetimes::drops_history(job, pair, source).await?
+            {
+                job.note_omission()?;
+                self.warn_once("the target's retention does not keep all acknowledged messages that the source's did".into());
+            }
             return Ok(job.is_backlog_only);
         }
-        job.note_lack_of_history()?;
+        job.note_omission()?;
         self.warn_once(
             "the messages that all subscriptions had acknowledged are left out, because they would exceed the target's \
-             backlog quota. --to-namespace can copy them to another place".into(),
+             backlog quota. --to-namespace can copy them to a new namespace".into(),
         );
         Ok(true)
     }
