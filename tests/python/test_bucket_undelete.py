@@ -199,7 +199,7 @@ def test_a_quota_keeps_history_out_and_refuses_a_backlog_that_does_not_fit(shop,
     shop.do("POST", f"{PATH}/backlogQuota", {"limitSize": 70_000, "policy": policy})
     shop.delete()
     shop.fill(3, size=10_000)
-    shop.do("POST", f"{NAMESPACE}/backlogQuota", {"limitSize": 60_000, "policy": policy})
+    shop.do("POST", f"{NAMESPACE}/backlogQuota", {"limitSize": 75_000, "policy": policy})
     assert "Raise the quota" in shop.undelete(status=2)
     assert shop.backlog() == 3
     shop.do("POST", f"{NAMESPACE}/backlogQuota", {"limitSize": 200_000, "policy": policy})
@@ -224,3 +224,71 @@ def test_each_topic_of_a_namespace_returns_as_it_was_before_its_own_deletion(sho
     shop.undelete(name="sec/ns")
     assert (shop.backlog(), shop.backlog("later")) == (5, 6)
     assert "revoked" not in shop.do("GET", f"{TOPICS}/later/permissions")
+
+
+@pytest.mark.long
+def test_neither_an_empty_successor_nor_a_revoked_permission_comes_back(shop):
+    for count in (5, 0):
+        shop.fill(count)
+        shop.delete()
+    await_backup(shop.process)
+    shop.do("DELETE", f"{NAMESPACE}/permissions/consumer")
+    await_backup(shop.process)
+    for path in (f"{TOPICS}/s", *(f"/admin/v2/{domain}/sec/ns/{name}" for domain in ("persistent", "non-persistent")
+                                  for name in ("t", "p/partitions"))):
+        shop.do("DELETE", f"{path}?force=true")
+    shop.do("DELETE", NAMESPACE)
+    shop.at = None
+    shop.undelete()
+    assert (shop.backlog(), shop.do("GET", f"{NAMESPACE}/permissions")) == (5, {"producer": ["produce"]})
+
+
+@pytest.mark.long
+def test_looser_limits_return_before_the_messages_and_a_stricter_retention_stays_out(shop):
+    shop.fill(10, size=10_000)
+    shop.do("POST", f"{PATH}/retention", {"retentionTimeInMinutes": 1, "retentionSizeInMB": 10})
+    shop.do("POST", f"{PATH}/backlogQuota", {"limitSize": 1_000_000, "policy": "producer_exception"})
+    shop.do("POST", f"{PATH}/messageTTL?messageTTL=3600")
+    shop.do("POST", f"{NAMESPACE}/retention", {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1})
+    shop.do("POST", f"{NAMESPACE}/backlogQuota", {"limitSize": 50_000, "policy": "producer_exception"})
+    shop.do("POST", f"{NAMESPACE}/messageTTL", 1)
+    shop.delete()
+    shop.fill(1)
+    shop.do("POST", f"{PATH}/subscription/s/skip_all")
+    for flags in (["--dry-run"], []):
+        assert "already has messages" in shop.undelete(*flags)
+    assert (shop.backlog(), shop.do("GET", f"{PATH}/retention")) == (10, None)
+
+
+@pytest.mark.long
+def test_history_that_the_retention_no_longer_keeps_is_reported(shop):
+    shop.do("POST", f"{NAMESPACE}/retention", {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1})
+    shop.fill(5)
+    shop.do("POST", f"{PATH}/subscription/s/skip/3")
+    shop.delete()
+    shop.do("DELETE", f"{NAMESPACE}/retention")
+    assert "retention does not keep" in shop.undelete(status=1)
+
+
+@pytest.mark.long
+def test_a_later_deletion_without_a_backlog_does_not_hide_the_mistake(shop):
+    shop.fill(5)
+    shop.delete()
+    # Deletions within a minute count as one.
+    time.sleep(65)
+    shop.do("DELETE", f"{TOPICS}/t?force=true")
+    await_backup(shop.process)
+    shop.at = None
+    shop.undelete(name="sec/ns")
+    assert shop.backlog() == 5
+
+
+@pytest.mark.long
+def test_a_subscription_that_was_deleted_just_before_its_topic_comes_back(shop):
+    shop.fill(5)
+    await_backup(shop.process)
+    shop.do("DELETE", f"{PATH}/subscription/s")
+    shop.delete()
+    shop.at = None
+    shop.undelete()
+    assert shop.backlog() == 5

@@ -52,16 +52,16 @@ const REQUEST: &str = "request";
 const COPIED: &str = "copied";
 
 const INCOMPLETE: &str = "not everything is back; the same command continues";
-/// The exit code of `vela-client copy` for [`Copied::Backlogs`].
-const LACKS_HISTORY: i32 = 3;
+/// The exit code of `vela-client copy` for [`Copied::WithOmissions`].
+const HAS_OMISSIONS: i32 = 3;
 
 /// What a copy has achieved, from the best to the worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Copied {
     Everything,
-    /// A backlog quota has kept acknowledged messages out.
-    Backlogs,
-    Part,
+    /// The broker's policies keep some messages out, or discard them.
+    WithOmissions,
+    Unfinished,
 }
 
 #[derive(Args)]
@@ -117,7 +117,7 @@ pub(super) fn command() -> Command {
         .about("Bring a deleted topic or namespace back from the bucket at --storage-url")
         .after_help(
             "Connected consumers can get all its messages, also those that they had acknowledged.\n\
-             Exit code: 0 if everything is back, 1 if a backlog quota has kept acknowledged messages out, 2 if it has failed.",
+             Exit code: 0 if everything is back, 1 if policies keep some messages out, 2 if it has failed.",
         )
 }
 
@@ -141,17 +141,17 @@ pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Outcome<bool> {
         let copied = copy_from(&broker, command);
         broker.stop()?;
         let copied = copied?;
-        if !is_recorded || (!it.dry_run && copied != Copied::Part) {
+        if !is_recorded || (!it.dry_run && copied != Copied::Unfinished) {
             fs::remove_dir_all(data)?;
         }
         worst = worst.max(copied);
     }
     match (worst, it.dry_run) {
-        (Copied::Part, true) => return Err("not everything would come back".into()),
-        (Copied::Part, false) => return Err(INCOMPLETE.into()),
+        (Copied::Unfinished, true) => return Err("not everything would come back".into()),
+        (Copied::Unfinished, false) => return Err(INCOMPLETE.into()),
         (_, true) => {}
-        (Copied::Backlogs, false) => say(&format!(
-            "The backlog of {} is back, but not all acknowledged messages are.",
+        (Copied::WithOmissions, false) => say(&format!(
+            "Only a part of {} is restored, because of a quota, a TTL or its retention.",
             it.name
         ))?,
         (Copied::Everything, false) => say(&format!("{} is back.", it.name))?,
@@ -274,9 +274,11 @@ fn copy_from(broker: &PrivateBroker, mut command: process::Command) -> Outcome<C
     loop {
         match copy.try_wait()? {
             Some(status) if status.success() => return Ok(Copied::Everything),
-            Some(status) if status.code() == Some(LACKS_HISTORY) => return Ok(Copied::Backlogs),
+            Some(status) if status.code() == Some(HAS_OMISSIONS) => {
+                return Ok(Copied::WithOmissions);
+            }
             Some(_) if broker.has_stopped() => return Err(INCOMPLETE.into()),
-            Some(_) => return Ok(Copied::Part),
+            Some(_) => return Ok(Copied::Unfinished),
             None if broker.has_stopped() => copy.kill()?,
             None => {}
         }

@@ -1,33 +1,42 @@
 //! What restore points hold of one topic or namespace, and which of those topics the running broker still has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
 use vela_config::Settings;
 use vela_engine::authorization::permissions::DESTINATION_AUTH;
 use vela_engine::name::{TopicName, is_system_topic, shard_of_stored};
+use vela_log::replicators::CURSOR_PREFIX;
 use vela_log::{Position, TopicState};
 use vela_metadata::Table;
 
 use super::{Outcome, is_namespace, report};
+use crate::cli::backup::time;
 use crate::cli::web_client::{WebClient, encoded};
 use crate::offline::excerpt::open_point;
 
 /// A partition, or a topic that has none.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy)]
 pub(super) struct Partition {
     created_ms: u64,
     end: Position,
-    /// It has entries or subscriptions.
-    is_used: bool,
+    has_entries: bool,
+    has_cursors: bool,
+    has_backlog: bool,
 }
 
 /// A topic as one restore point has it.
 #[derive(Clone)]
 pub(super) struct StoredTopic {
     name: String,
+    /// The time of the point.
+    wall_ms: u64,
+    /// The topics of this name that were created from this time on have been considered.
+    pub(super) considered_from_ms: u64,
     pub(super) partitions: BTreeMap<String, Partition>,
+    /// The names of the cursors in this point, and in the earlier points that have been considered.
+    subscriptions: BTreeSet<String>,
     /// Its keys, and those of its namespace and tenant.
     pub(super) metadata: BTreeMap<String, Bytes>,
     /// Its last permissions were removed just before this point, by a revocation or by the deletion.
@@ -35,7 +44,7 @@ pub(super) struct StoredTopic {
 }
 
 impl StoredTopic {
-    fn new(name: &TopicName, all: &BTreeMap<String, Bytes>) -> Self {
+    fn new(name: &TopicName, wall_ms: u64, all: &BTreeMap<String, Bytes>) -> Self {
         let path = name.base().trim_start_matches("persistent://");
         let keys = [
             Table::Tenant.key(name.tenant()),
@@ -59,11 +68,48 @@ impl StoredTopic {
                 .map(|(key, value)| (key.clone(), value.clone()))
                 .collect(),
             has_lost_grants: false,
+            subscriptions: BTreeSet::new(),
+            wall_ms,
+            considered_from_ms: u64::MAX,
         }
     }
 
     pub(super) fn is_used(&self) -> bool {
-        self.partitions.values().any(|it| it.is_used)
+        self.partitions
+            .values()
+            .any(|it| it.has_entries || it.has_cursors)
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.partitions.values().any(|it| it.has_backlog)
+    }
+
+    pub(super) fn has_entries(&self) -> bool {
+        self.partitions.values().any(|it| it.has_entries)
+    }
+
+    /// Takes the last state of an earlier topic with the same name if this one is empty, as a topic is that a consumer has
+    /// created again. Returns whether it has done so.
+    pub(super) fn consider_predecessor(&mut self, earlier: Self) -> bool {
+        if earlier.considered_from_ms >= self.considered_from_ms {
+            return false;
+        }
+        self.considered_from_ms = earlier.considered_from_ms;
+        let is_better =
+            (earlier.has_entries(), earlier.is_used()) > (self.has_entries(), self.is_used());
+        let other = if is_better {
+            std::mem::replace(self, earlier)
+        } else {
+            earlier
+        };
+        if other.has_entries() {
+            report(&format!(
+                "{}: an earlier topic of this name also had messages; --at {} restores those",
+                other.name,
+                time(other.wall_ms)
+            ));
+        }
+        is_better
     }
 
     pub(super) fn has_more_than(&self, other: &Self) -> bool {
@@ -81,19 +127,34 @@ impl StoredTopic {
                 .is_some_and(|it| it.created_ms == old.created_ms)
         };
         if !earlier.partitions.iter().any(is_known) {
-            let is_placeholder = !self.is_used() && earlier.is_used();
-            if is_placeholder {
-                *self = earlier;
-            }
-            return is_placeholder;
+            return self.consider_predecessor(earlier);
         }
         let lacks_partitions = !earlier.partitions.iter().all(is_known);
-        let is_unchanged = self.partitions == earlier.partitions;
-        self.complete_metadata(earlier.metadata, is_unchanged || lacks_partitions);
-        if lacks_partitions {
+        let has_same_messages = !self.has_more_than(&earlier);
+        // Subscriptions are often deleted just before their topic.
+        let lost = Vec::from_iter(
+            earlier
+                .subscriptions
+                .difference(&self.subscriptions)
+                .cloned(),
+        );
+        let goes_back = lacks_partitions
+            || (has_same_messages
+                && !lost.is_empty()
+                && earlier.subscriptions.is_superset(&self.subscriptions));
+        self.complete_metadata(earlier.metadata, has_same_messages || goes_back);
+        if goes_back {
             self.partitions = earlier.partitions;
+            self.considered_from_ms = self.considered_from_ms.min(earlier.considered_from_ms);
+        } else if !lost.is_empty() {
+            report(&format!(
+                "{}: the subscriptions {lost:?} were deleted earlier; --at {} restores that state",
+                self.name,
+                time(earlier.wall_ms)
+            ));
         }
-        lacks_partitions
+        self.subscriptions.extend(lost);
+        goes_back
     }
 
     /// `covers_messages` means that no message to restore is newer than the earlier keys.
@@ -243,6 +304,12 @@ impl<'a> Points<'a> {
         Ok(topics)
     }
 
+    /// The value of a metadata key in a point.
+    pub(super) fn value(&self, index: usize, key: &str) -> Outcome<Option<Bytes>> {
+        let metadata = open_point(self.settings, self.time(index))?.metadata;
+        Ok(metadata.into_iter().find(|it| it.0 == key).map(|it| it.1))
+    }
+
     fn read(&self, wall_ms: u64) -> Outcome<Topics> {
         let mut source = open_point(self.settings, wall_ms)?;
         let metadata = BTreeMap::from_iter(std::mem::take(&mut source.metadata));
@@ -260,11 +327,21 @@ impl<'a> Points<'a> {
                 let partition = Partition {
                     created_ms: state.created_ms,
                     end: state.ledgers.end(),
-                    is_used: state.ledgers.entries() > 0 || !state.cursors.is_empty(),
+                    has_backlog: state
+                        .cursors
+                        .values()
+                        .any(|it| it.acks.backlog(&state.ledgers, state.ledgers.end()) > 0),
+                    has_entries: state.ledgers.entries() > 0,
+                    has_cursors: !state.cursors.is_empty(),
                 };
                 let topic = topics
                     .entry(name.base().to_owned())
-                    .or_insert_with(|| StoredTopic::new(&name, &metadata));
+                    .or_insert_with(|| StoredTopic::new(&name, wall_ms, &metadata));
+                topic.considered_from_ms = topic.considered_from_ms.min(state.created_ms);
+                let cursors = state.cursors.values().map(|it| it.name.clone());
+                topic
+                    .subscriptions
+                    .extend(cursors.filter(|it| !it.starts_with(CURSOR_PREFIX)));
                 topic.partitions.insert(state.name.clone(), partition);
             }
         })?;

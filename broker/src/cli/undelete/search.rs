@@ -6,6 +6,9 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use serde_json::{Map, Value};
+use vela_engine::authorization::permissions::AUTH_POLICIES;
 use vela_metadata::Table;
 
 use super::points::{Points, StoredTopic};
@@ -81,15 +84,18 @@ impl Request<'_> {
             selection.partitions.extend(topic.partitions.into_keys());
             selection.metadata.extend(topic.metadata);
         }
-        // An older state of the namespace may have a permission that was revoked before the last deletion.
         let mut shared = BTreeMap::new();
-        for (key, value) in selections
-            .values_mut()
-            .rev()
-            .flat_map(|it| &mut it.metadata)
-        {
-            if Table::Namespace.has(key) || Table::Tenant.has(key) {
-                *value = shared.entry(key).or_insert_with(|| value.clone()).clone();
+        for (index, selection) in selections.iter_mut().rev() {
+            let keys = selection.metadata.iter_mut();
+            for (key, value) in
+                keys.filter(|it| Table::Namespace.has(it.0) || Table::Tenant.has(it.0))
+            {
+                *value = match shared.entry(key) {
+                    Entry::Occupied(entry) => Bytes::clone(entry.get()),
+                    Entry::Vacant(entry) => entry
+                        .insert(with_last_permissions(points, *index, key, value)?)
+                        .clone(),
+                };
             }
         }
         Ok(selections.into_values().collect())
@@ -128,7 +134,11 @@ impl Request<'_> {
                  --at a time at which the topic existed, from `vela restore --list`"
             ).into()),
         };
-        let chosen = collect(points, index, is_exact)?;
+        let mut chosen = collect(points, index, is_exact)?;
+        find_predecessors(points, &mut chosen, index)?;
+        if self.is_namespace && !is_exact {
+            find_earlier_deletions(points, &mut chosen, index)?;
+        }
         for name in all.keys().filter(|it| !chosen.contains_key(*it)) {
             report(&format!("{name}: was not deleted, and is left out"));
         }
@@ -160,7 +170,7 @@ fn collect(points: &mut Points<'_>, last: usize, is_exact: bool) -> Outcome<Chos
         if points.time(index + 1) + SERIES_MS < deletion_ms {
             break;
         }
-        for (name, earlier) in neighbour(points, index, is_exact)? {
+        for (name, earlier) in read_deleted(points, index, is_exact)? {
             match chosen.entry(name) {
                 Entry::Occupied(mut entry) => {
                     let (point, topic) = entry.get_mut();
@@ -184,7 +194,7 @@ fn collect(points: &mut Points<'_>, last: usize, is_exact: bool) -> Outcome<Chos
         report(&format!("{name}: was deleted before --at, and is left out"));
     }
     if is_exact {
-        for (name, later) in neighbour(points, last + 1, is_exact)? {
+        for (name, later) in read_deleted(points, last + 1, is_exact)? {
             if chosen
                 .get(&name)
                 .is_none_or(|(_, topic)| later.has_more_than(topic))
@@ -198,14 +208,122 @@ fn collect(points: &mut Points<'_>, last: usize, is_exact: bool) -> Outcome<Chos
     Ok(chosen)
 }
 
-/// The operator may have named a point because others are damaged.
-fn neighbour(
+/// The broker deletes inactive topics at any time, so the last deletion in a namespace may not be the operator's mistake.
+/// It never deletes a backlog.
+fn find_earlier_deletions(
+    points: &mut Points<'_>,
+    chosen: &mut Chosen,
+    count: usize,
+) -> Outcome<()> {
+    let is_candidate =
+        |(name, topic): (&String, &StoredTopic)| topic.has_backlog() && !chosen.contains_key(name);
+    if !chosen.values().any(|it| it.1.has_backlog())
+        && let Some(last) = last_match(count, |index| {
+            Ok(points.deleted(index)?.iter().any(is_candidate))
+        })?
+    {
+        // That topic may have lived on without a backlog.
+        let mut candidates = points.deleted(last)?;
+        candidates.retain(|name, topic| is_candidate((name, topic)));
+        let later = last_match(count - last, |offset| {
+            Ok(points
+                .deleted(last + offset)?
+                .keys()
+                .any(|it| candidates.contains_key(it)))
+        })?;
+        for (name, topic) in collect(points, last + later.unwrap_or(0), false)? {
+            chosen.entry(name).or_insert(topic);
+        }
+    }
+    for name in read_deleted(points, 0, true)?
+        .keys()
+        .filter(|it| !chosen.contains_key(*it))
+    {
+        report(&format!(
+            "{name}: was deleted earlier, and is left out. Name that topic to restore it."
+        ));
+    }
+    Ok(())
+}
+
+/// While all chosen topics are empty, looks further back for topics with their names.
+fn find_predecessors(
+    points: &mut Points<'_>,
+    chosen: &mut Chosen,
+    mut count: usize,
+) -> Outcome<()> {
+    while !chosen.values().any(|it| it.1.has_entries()) {
+        let created_ms = chosen
+            .values()
+            .map(|it| it.1.considered_from_ms)
+            .max()
+            .unwrap_or(0);
+        count = count.min(points.count_until(created_ms.saturating_add(SERIES_MS)));
+        let is_earlier = |(name, topic): (&String, &StoredTopic)| {
+            chosen
+                .get(name)
+                .is_some_and(|it| topic.considered_from_ms < it.1.considered_from_ms)
+        };
+        let Some(last) = last_match(count, |index| {
+            Ok(points.deleted(index)?.iter().any(is_earlier))
+        })?
+        else {
+            break;
+        };
+        for (name, (index, earlier)) in collect(points, last, false)? {
+            if let Some((point, topic)) = chosen.get_mut(&name)
+                && topic.consider_predecessor(earlier)
+            {
+                *point = index;
+            }
+        }
+        count = last;
+    }
+    Ok(())
+}
+
+/// The document of a namespace or a tenant, with the permissions of the newest point that has it. Both outlive their topics,
+/// so a permission may have been revoked after the point `first`.
+fn with_last_permissions(
+    points: &Points<'_>,
+    first: usize,
+    key: &str,
+    document: &Bytes,
+) -> Outcome<Bytes> {
+    let mut newest = document.clone();
+    // Each match is later than the one before.
+    last_match(points.count_until(u64::MAX) - first, |offset| {
+        let Some(value) = points.value(first + offset, key)? else {
+            return Ok(false);
+        };
+        newest = value;
+        Ok(true)
+    })?;
+    if Table::Tenant.has(key) {
+        return Ok(newest);
+    }
+    let mut policies: Map<String, Value> = serde_json::from_slice(document)?;
+    let last = serde_json::from_slice::<Map<String, Value>>(&newest)?.remove(AUTH_POLICIES);
+    if let Some(old) = policies
+        .remove(AUTH_POLICIES)
+        .filter(|it| Some(it) != last.as_ref())
+    {
+        report(&format!(
+            "{key}: its permissions were changed later, so this earlier state is not restored: {old}"
+        ));
+    }
+    policies.extend(last.map(|it| (AUTH_POLICIES.to_owned(), it)));
+    Ok(serde_json::to_vec(&policies)?.into())
+}
+
+/// The deleted topics of a point that may be optional: the operator may have named a point because others are damaged.
+fn read_deleted(
     points: &mut Points<'_>,
     index: usize,
-    is_exact: bool,
+    is_optional: bool,
 ) -> Outcome<BTreeMap<String, StoredTopic>> {
     points.deleted(index).or_else(|error| {
-        if !is_exact {
+        if !is_optional {
             return Err(error);
         }
         report(&format!(
