@@ -276,6 +276,7 @@ def test_values_are_read_and_shown_with_units(vela, target):
 
 
 def test_ambiguous_values_and_unknown_fields_are_refused_with_the_cause(vela):
+    assert "thousands" in vela("subscriptions reset t s 1.000h", code=2)
     vela("topics create t")
     vela("subscriptions create t s")
     before = vela("policies list t")
@@ -344,6 +345,13 @@ def test_each_change_has_a_dry_run_and_a_report(vela):
     vela("topics create t")
     vela("topics unload t")
     assert "0 producers and 0 consumers" in vela.report
+
+
+def test_a_lower_retention_counts_as_discarding(vela):
+    vela("policies set public/default retention retentionTimeInMinutes=-1 retentionSizeInMB=1G --no-discard")
+    for line in ("set public/default retention retentionSizeInMB=1", "set public/default retention retentionTimeInMinutes=7d",
+                 "delete public/default retention"):
+        assert "retained messages" in vela(f"policies {line} --no-discard", code=1)
 
 
 @pytest.mark.parametrize("vela", ["--is-schema-validation-enforced true --encryption-require-on-producer true"], indirect=True, ids=[""])

@@ -43,6 +43,11 @@ pub(super) fn time(text: &str) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse() {
         return Ok(time);
     }
+    if super::units::has_ambiguous_separator(text) {
+        return Err(
+            "the separator may mark thousands or a fraction; write the number without it".into(),
+        );
+    }
     match vela_input::duration(text) {
         Ok(ago) => Timestamp::now().checked_sub(ago).map_err(|_| FORMS.into()),
         // Only an ambiguous unit separates the two parsers, and the error names it.

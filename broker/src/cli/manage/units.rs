@@ -36,7 +36,7 @@ pub(super) fn unit_name(field: &str) -> Option<&'static str> {
 }
 
 /// Whether a text begins like `86.400` or `1,500G`, which is a fraction in some countries and thousands in others.
-fn has_ambiguous_separator(text: &str) -> bool {
+pub(super) fn has_ambiguous_separator(text: &str) -> bool {
     text.split_once(['.', ',']).is_some_and(|(whole, rest)| {
         whole.parse::<i64>().is_ok_and(|it| it != 0)
             && rest.chars().take_while(char::is_ascii_digit).count() == 3

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 use vela_metadata::policy::{
-    AGE_QUOTA, DELAYED, EXPIRATION, OFFLOAD, Policy, PolicyLevel, REPLICATION, SCHEMA_ENFORCED,
-    SIZE_QUOTA, TTL,
+    AGE_QUOTA, DELAYED, EXPIRATION, OFFLOAD, Policy, PolicyLevel, REPLICATION, RETENTION,
+    SCHEMA_ENFORCED, SIZE_QUOTA, TTL,
 };
 
 use crate::cli::manage::units;
@@ -88,10 +88,22 @@ fn discarding_limit(policy: &Policy, value: &Value) -> Option<(&'static str, u64
     Some((field, limit))
 }
 
-/// The unacknowledged messages that the broker keeps under the effective value `before`, and discards under `after`.
+/// The messages that the broker keeps under the effective value `before`, and discards under `after`.
 pub(super) fn loss(policy: &Policy, before: &Value, after: &Value) -> Option<String> {
     if policy.is(&REPLICATION) {
         return replication_loss(before, after);
+    }
+    if policy.is(&RETENTION) {
+        // A negative number is no limit.
+        let limits = |value: &Value| {
+            ["retentionTimeInMinutes", "retentionSizeInMB"]
+                .map(|it| value.get(it).and_then(Value::as_u64).unwrap_or(u64::MAX))
+        };
+        let is_lower = limits(after)
+            .into_iter()
+            .zip(limits(before))
+            .any(|(new, old)| new < old);
+        return is_lower.then(|| "the retained messages beyond the new limits".into());
     }
     let (field, limit) = discarding_limit(policy, after)?;
     if discarding_limit(policy, before).is_some_and(|(_, old)| old <= limit) {

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 use vela_config::Strategy;
-use vela_metadata::policy::{OFFLOAD, REPLICATION, SUBSCRIPTION_TYPES};
+use vela_metadata::policy::{OFFLOAD, REPLICATION, SIZE_QUOTA, SUBSCRIPTION_TYPES};
 
 use super::Row;
 use crate::cli::manage::change::report;
@@ -96,6 +96,13 @@ fn changes(row: &Row<'_>, known: &[&str], words: &[String]) -> Outcome<Map<Strin
             return Err(unknown_member(row, known, &name));
         }
         let value = units::read(&name, &text)?;
+        if row.is_quota() && name != "policy" && (name == "limitTime") == row.policy.is(&SIZE_QUOTA)
+        {
+            report(&format!(
+                "The member `{name}` has no effect in {}.",
+                row.name()
+            ));
+        }
         Ok(match name.as_str() {
             "limit" => ("limitSize".to_owned(), value),
             _ => (name, value),
