@@ -342,7 +342,7 @@ fn remedy(wait: &Wait) -> &'static str {
             Origin::Setting => "raise `maxPublishRatePerTopicInMessages`",
         },
         Cause::TopicRate(None) => "publish less on this connection, or raise that limit",
-        Cause::GroupRate(_) => "raise it with `vela api PUT resourcegroups/GROUP -d RATES`",
+        Cause::GroupRate(_) => "raise it with `vela api PUT resourcegroups/GROUP`",
         Cause::BrokerRate if bytes => "raise `brokerPublisherThrottlingMaxByteRate`",
         Cause::BrokerRate => "raise `brokerPublisherThrottlingMaxMessageRate`",
         Cause::SharedConnection(_) => "give it a client of its own, or raise that limit",
@@ -361,9 +361,7 @@ fn remedy(wait: &Wait) -> &'static str {
                 "raise it with `vela policies set TOPIC subscriptionDispatchRate`"
             }
             RateLevel::Topic => "raise it with `vela policies set TOPIC dispatchRate`",
-            RateLevel::ResourceGroup => {
-                "raise it with `vela api PUT resourcegroups/GROUP -d RATES`"
-            }
+            RateLevel::ResourceGroup => "raise it with `vela api PUT resourcegroups/GROUP`",
             RateLevel::Broker if bytes => "raise `dispatchThrottlingRateInByte`",
             RateLevel::Broker => "raise `dispatchThrottlingRateInMsg`",
         },
