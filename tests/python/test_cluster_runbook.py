@@ -139,7 +139,7 @@ def test_the_runbook_brings_a_deleted_namespace_back(cluster, tmp_path):
     broker.call("DELETE", f"/admin/v2/{TOPIC.replace('://', '/')}?force=true")
     broker.call("DELETE", NAMESPACE)
     at = until(lambda: [line.split()[0] for line in broker.log(1000).splitlines() if "method=DELETE" in line])[0]
-    follow("Undoing a deletion", cluster, at)
+    follow("Undoing a deletion", cluster)
     (tmp_path / "new").mkdir()
     with Cluster(cluster.binary, tmp_path / "new", Bucket(cluster.bucket.port), FLAGS) as new:
         follow("Taking a cluster back in time", cluster, at, NEW_BUCKET=new.url, NEW_STORE=new.etcd.url)
@@ -147,6 +147,25 @@ def test_the_runbook_brings_a_deleted_namespace_back(cluster, tmp_path):
             assert waiting(each, TOPIC) == numbers
             assert each.call("GET", f"{NAMESPACE}/messageTTL") == 86400
             assert each.call("GET", f"{NAMESPACE}/permissions") == {"billing": ["consume"]}
+
+
+@pytest.mark.long
+def test_an_undeletion_finds_the_metadata_that_restore_points_lose_before_the_messages(cluster):
+    broker, numbers = open_shop(cluster)
+    topic, schema = "/admin/v2/persistent/shop/orders/parts", "/admin/v2/schemas/shop/orders/parts/schema"
+    broker.call("PUT", f"{topic}/partitions", 4)
+    broker.call("PUT", f"{topic}/subscription/s")
+    broker.call("POST", "/topics/persistent/shop/orders/parts", {"messages": [{"payload": str(number)} for number in range(8)]})
+    broker.call("POST", schema, {"type": "STRING", "schema": "", "properties": {}})
+    broker.call("POST", f"{topic}/maxConsumers", 7)
+    entries = len(numbers) + broker.call("GET", f"{topic}/partitioned-stats")["subscriptions"]["s"]["msgBacklog"]
+    until(lambda: f"intact entries: {entries}," in cluster.run("check", etcd=False), "a restore point has the messages", pause=2)
+    broker.call("DELETE", f"{topic}/partitions?force=true")
+    until(lambda: f"intact entries: {len(numbers)}," in cluster.run("check", etcd=False), "a restore point has the deletion", pause=2)
+    follow("Undoing a deletion", cluster)
+    assert broker.call("GET", f"{topic}/partitioned-stats")["msgInCounter"] == 8
+    assert (broker.call("GET", schema)["type"], broker.call("GET", f"{topic}/maxConsumers")) == ("STRING", 7)
+    assert waiting(broker, TOPIC) == numbers
 
 
 @pytest.mark.long
