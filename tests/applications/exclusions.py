@@ -134,7 +134,7 @@ SUBSCRIPTIONS: Rules[Subscription] = {
     "a queue consumer of 5.0.1 never tries again to create its producer of dead letters, and then keeps such messages":
         lambda it: it.language == "v5" and it.retries and it.app.has(*LOSE_RECEIPTS, "restart", "restore"),
     "Java leaves chunks unacknowledged if a message's acknowledgment crosses its timeout":
-        lambda it: it.language in ("java", "v5") and it.is_shared and it.failure == "timeout" and gets(it, "chunks"),
+        lambda it: it.language in ("java", "v5") and it.failure == "timeout" and gets(it, "chunks"),
     "Java 4.2.4 was seen to stay connected to a partition after it had unsubscribed or closed during an outage":
         lambda it: it.language == "java" and does(it, "recreate") and it.app.has(*LOSE_RECEIPTS, "restart", "restore")
         and (it.naming != "name" or not it.app.has("plain")),
