@@ -89,35 +89,37 @@ fn lost_connections_raise_only_the_count_of_the_job_that_kills_its_workers() {
     assert_eq!(deaths, 5);
 }
 
+/// Publishes entries, cancels one of them by its id, and returns those that a worker still gets.
+fn left_after_cancelling(
+    entries: impl IntoIterator<Item = MessageMetadata>,
+    named: usize,
+) -> Vec<u64> {
+    let world = &mut World::default();
+    worker(world).close_consumer(world, 1);
+    let position = Vec::from_iter(entries.into_iter().map(|it| publish(world, it)))[named];
+    let request = SubscriptionRequest::SkipIds(vec![SkippedId {
+        position,
+        batch_index: None,
+        first_chunk: None,
+    }]);
+    let name = "s".into();
+    world.expect_done(TOPIC, TopicRequest::Subscription { name, request });
+    Vec::from_iter(worker(world).messages(world).iter().map(|it| it.entry))
+}
+
 #[test]
 fn the_id_of_any_chunk_cancels_its_whole_job_and_no_other() {
     for named in [0, 2, 4] {
-        let world = &mut World::default();
-        worker(world).close_consumer(world, 1);
-        let chunk = |n: i32| MessageMetadata {
-            uuid: Some((n % 2).to_string()),
-            chunk_id: Some(n / 2),
-            num_chunks_from_msg: Some(3),
-            ..Default::default()
-        };
-        let position = Vec::from_iter((0..6).map(|n| publish(world, chunk(n))))[named];
-        let request = SubscriptionRequest::SkipIds(vec![SkippedId {
-            position,
-            batch_index: None,
-            first_chunk: None,
-        }]);
-        world.expect_done(
-            TOPIC,
-            TopicRequest::Subscription {
-                name: "s".into(),
-                request,
-            },
-        );
-        assert_eq!(
-            Vec::from_iter(worker(world).messages(world).iter().map(|it| it.entry)),
-            [1, 3, 5]
-        );
+        let interleaved = (0..6).map(|n| chunk(&(n % 2).to_string(), n / 2, 3));
+        assert_eq!(left_after_cancelling(interleaved, named), [1, 3, 5]);
     }
+}
+
+#[test]
+fn cancelling_a_part_of_a_job_spares_a_whole_one_with_the_same_uuid() {
+    let chunks = |ids: [i32; 5]| ids.map(|id| chunk("producer-0", id, 3));
+    assert_eq!(left_after_cancelling(chunks([0, 1, 0, 1, 2]), 0), [2, 3, 4]);
+    assert_eq!(left_after_cancelling(chunks([0, 1, 2, 1, 2]), 4), [0, 1, 2]);
 }
 
 #[test]

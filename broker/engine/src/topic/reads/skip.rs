@@ -238,19 +238,21 @@ impl Round<'_> {
                     .flatten()
                     .and_then(|it| it.chunk)
                     .filter(|it| it.has_message_of(*chunk));
-                self.found.extend(found.map(|_| AckedId {
+                // A producer that is opened again repeats its uuids, so a chunk beyond an abandoned message can look like one of it.
+                let is_own = |it: &Chunk| {
+                    if *goes_back {
+                        !it.is_last()
+                    } else {
+                        !it.is_first()
+                    }
+                };
+                self.found.extend(found.filter(is_own).map(|_| AckedId {
                     position,
                     ack_set: Vec::new(),
                 }));
                 (*at, is_end) = (
                     position,
-                    found.is_some_and(|it| {
-                        if *goes_back {
-                            it.is_first()
-                        } else {
-                            it.is_last()
-                        }
-                    }),
+                    found.is_some_and(|it| it.is_first() || it.is_last()),
                 );
             }
             if is_end {
