@@ -3,7 +3,7 @@
 //! Every change is a compare-and-set, so a broker that wrongly takes itself for the leader does no harm.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use prost::Message;
@@ -183,6 +183,9 @@ pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
         Rc::new(RefCell::new(BTreeSet::new())),
         node.now() + SWEEP_MS,
     );
+    let interrupted = Rc::new(RefCell::new(
+        BTreeMap::<BrokerId, take_over::Progress>::new(),
+    ));
     let is_leader = |replica: &Replica| replica.leader() == Some(node.me.get());
     let dead = |replica: &Replica| {
         let is_dead =
@@ -193,24 +196,29 @@ pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
         }))
     };
     loop {
-        node.until_within(SWEEP_MS, |replica| !dead(replica).is_empty())
-            .await;
+        let has_work = |it: &Replica| !dead(it).is_empty() || !interrupted.borrow().is_empty();
+        node.until_within(SWEEP_MS, has_work).await;
         let found = dead(&node.replica.borrow());
+        (interrupted.borrow_mut()).retain(|id, _| found.iter().any(|it| it.0 == *id));
         let is_cautious = node.lease.is_cautious(node.now());
         for (id, name, turn) in found {
             let has_successor = node.replica.borrow().has_broker(&name);
             if has_successor || !is_cautious {
-                let running = Rc::clone(&running);
+                let (running, interrupted) = (Rc::clone(&running), Rc::clone(&interrupted));
+                let earlier = interrupted.borrow_mut().remove(&id);
                 running.borrow_mut().insert(id);
                 node.spawn(async move |node| {
                     let is_due = |it: &Replica| {
                         turn == 0
+                            || earlier.is_some()
                             || it.leader() == Some(node.me.get())
                             || !it.journals.contains_key(&id)
                     };
                     node.until_within(turn * STAND_IN_LEASES * node.config.lease_ms, is_due)
                         .await;
-                    take_over::run(&node, id, &name).await;
+                    if let Some(progress) = take_over::attempt(&node, id, &name, earlier).await {
+                        interrupted.borrow_mut().insert(id, progress);
+                    }
                     running.borrow_mut().remove(&id);
                     node.changed.notify();
                 });

@@ -62,28 +62,28 @@ enum Failure {
     Conflict,
 }
 
-/// What was read of a journal, and the revision of the journal's record at which that began.
-type Progress = Option<(Reader, u64)>;
-
-/// Takes a broker over. After a failure it has waited.
+/// What the attempts at one takeover have achieved.
 ///
 /// A journal has up to thousands of objects, so a bucket that throttles fails some request of nearly every pass. The next attempt
-/// therefore goes on where the failed one has ended.
-pub(crate) async fn run<H: Host>(node: &Node<H>, dead: BrokerId, name: &str) {
-    let (began, mut progress) = (node.now(), None);
-    while let Err(Failure::Bucket(Error::Failed(_))) =
-        attempt(node, (dead, name), began, &mut progress).await
-    {}
+/// therefore continues where the failed one has ended.
+pub(crate) struct Progress {
+    began_ms: u64,
+    /// What was read of the journal, and the revision of the journal's record at which the read began.
+    read: Option<(Reader, u64)>,
 }
 
-/// Reports the outcome of one attempt, and waits after a failure.
-async fn attempt<H: Host>(
+/// Makes one attempt, and waits after a failure. Returns the progress if the next attempt can use it.
+pub(crate) async fn attempt<H: Host>(
     node: &Node<H>,
-    (dead, name): (BrokerId, &str),
-    began: u64,
-    progress: &mut Progress,
-) -> Result<usize, Failure> {
-    let mut outcome = take_over(node, dead, progress).await;
+    dead: BrokerId,
+    name: &str,
+    earlier: Option<Progress>,
+) -> Option<Progress> {
+    let mut progress = earlier.unwrap_or_else(|| Progress {
+        began_ms: node.now(),
+        read: None,
+    });
+    let mut outcome = take_over(node, dead, &mut progress).await;
     // Whoever has finished first deletes the objects, which looks like a loss.
     let has_record = [Check::Exists(key(JOURNALS, dead))];
     if matches!(
@@ -93,7 +93,8 @@ async fn attempt<H: Host>(
     {
         outcome = Err(Failure::Conflict);
     }
-    report(node, name, began, &outcome);
+    report(node, name, progress.began_ms, &outcome);
+    let progress = matches!(outcome, Err(Failure::Bucket(Error::Failed(_)))).then_some(progress);
     let is_stuck = matches!(
         outcome,
         Err(Failure::Gap(_) | Failure::MissingBlock(..) | Failure::Outdated(_))
@@ -113,7 +114,7 @@ async fn attempt<H: Host>(
             .take_over_errors
             .retain(|(of, _)| of != name);
     }
-    outcome
+    progress
 }
 
 fn report<H: Host>(node: &Node<H>, name: &str, began: u64, outcome: &Result<usize, Failure>) {
@@ -280,14 +281,14 @@ async fn take_over<H: Host>(
     progress: &mut Progress,
 ) -> Result<usize, Failure> {
     let (journal, revision) = mark(node, dead).await?;
-    progress.take_if(|(_, begun_at)| *begun_at != revision);
+    progress.read.take_if(|(_, begun_at)| *begun_at != revision);
     let begin = || {
         (
             Reader::new(dead, &journal, node.config.held_bytes),
             revision,
         )
     };
-    let (reader, _) = progress.get_or_insert_with(begin);
+    let (reader, _) = progress.read.get_or_insert_with(begin);
     let other = node.bucket_of(&journal)?;
     let bucket = other.as_ref().unwrap_or(&node.bucket);
     reader.read(bucket).await?;
@@ -299,7 +300,7 @@ async fn take_over<H: Host>(
     let (end, found) = (reader.end(), &reader.contents().shards);
     let unrecorded = found.keys().find(|it| !records.contains_key(it)).copied();
     let freed = free_all(node, dead, records, found).await?;
-    *progress = None;
+    progress.read = None;
     if let Some(shard) = unrecorded {
         return Err(Failure::Unrecorded(shard));
     }
