@@ -2,13 +2,14 @@
 //! share the next one. So they take only one place in the store's queue, beside leases, takeovers and moves.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use futures_channel::oneshot;
 use prost::Message;
 
 use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, Held, MetadataError};
+use crate::BrokerId;
 use crate::format::{BROKERS, LOCK, META, key};
 use crate::host::Host;
 use crate::node::Node;
@@ -20,6 +21,8 @@ use crate::tasks::Signal;
 const BATCH_CHANGES: usize = TRANSACTION_OPS_MAX / 2 - 4;
 /// When a transaction fails, the changes that have waited for so many milliseconds fail too, without being sent.
 const PATIENCE_MS: u64 = 4000;
+/// Changes wait for one takeover for so many milliseconds at most.
+const YIELD_MS: u64 = 1000;
 
 /// The revision of a change; `None` if one of its checks has failed.
 type Committed = Result<Option<u64>, MetadataError>;
@@ -121,12 +124,13 @@ pub(super) async fn commit<H: Host>(
 }
 
 pub(crate) async fn write_changes<H: Host>(node: Rc<Node<H>>) {
-    let queue = &node.metadata.queue;
+    let (queue, mut yielded_to) = (&node.metadata.queue, BTreeSet::new());
     loop {
         queue
             .has_work
             .until(|| !queue.changes.borrow().is_empty())
             .await;
+        yield_to_takeovers(&node, &mut yielded_to).await;
         if let Err(error) = write_batch(&node, queue.take_batch()).await {
             let mut changes = queue.changes.borrow_mut();
             while let Some(overdue) =
@@ -136,6 +140,29 @@ pub(crate) async fn write_changes<H: Host>(node: Rc<Node<H>>) {
             }
         }
     }
+}
+
+/// Waits until the shards of a dead broker have new owners. Each commit of the takeover would otherwise queue behind the changes
+/// of all brokers. A takeover can be stuck, so the changes wait only once for each broker, which `yielded_to` then has.
+async fn yield_to_takeovers<H: Host>(node: &Node<H>, yielded_to: &mut BTreeSet<BrokerId>) {
+    let is_live =
+        |replica: &Replica, id| replica.brokers.contains_key(&id) && !node.suspects.has(id);
+    let dead = {
+        let replica = node.replica.borrow();
+        BTreeSet::from_iter(
+            replica
+                .journals
+                .keys()
+                .copied()
+                .filter(|id| !is_live(&replica, *id)),
+        )
+    };
+    if !dead.is_subset(yielded_to) {
+        let has_owners =
+            |replica: &Replica| replica.records().all(|(it, _)| is_live(replica, it.owner));
+        node.until_within(YIELD_MS, has_owners).await;
+    }
+    *yielded_to = dead;
 }
 
 /// A batch with a conflict is halved until the conflicting changes are found.
