@@ -1,6 +1,7 @@
 //! A cluster's metadata in PostgreSQL, with etcd's revisions, transactions, leases and watches.
 
 mod expiry;
+mod renewals;
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -21,6 +22,7 @@ use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError
 use vela_objects::Contact;
 
 use self::expiry::{SWEEP, Witness};
+use self::renewals::Renewals;
 use crate::Location;
 use crate::connection::{Access, Connection, Parameter, Schema, only};
 use crate::health::Health;
@@ -130,6 +132,7 @@ pub struct Metadata {
     reads: Pool,
     /// No renewal waits behind a large request or answer.
     leases: Pool,
+    renewals: Renewals,
     polls: Pool,
     has_committed: Notify,
     witness: RefCell<Witness>,
@@ -154,6 +157,7 @@ impl Metadata {
             keys: Pool::new(3),
             reads: Pool::new(2),
             leases: Pool::new(3),
+            renewals: Renewals::default(),
             polls: Pool::new(1),
             has_committed: Notify::new(),
             compaction_due: Cell::new(Instant::now()),
@@ -501,14 +505,18 @@ impl CoordinationStore for Metadata {
 
     async fn renew(&self, lease: Lease) -> Result<bool, StoreError> {
         let text = "update vela_leases set renewed = clock_timestamp() where id = $2 and cluster = $1 returning true";
-        let renewed = self
-            .transact(self.of_leases(), text, &[(&lease, Type::INT8)], Ok)
-            .await?;
+        let request = async {
+            let renewed = self
+                .transact(self.of_leases(), text, &[(&lease, Type::INT8)], Ok)
+                .await?;
+            Ok(!renewed.is_empty())
+        };
+        let is_running = self.renewals.share(lease, request).await?;
         // A command watches nothing.
         if self.witness.borrow().is_idle(Instant::now()) {
             self.sweep().await?;
         }
-        Ok(!renewed.is_empty())
+        Ok(is_running)
     }
 
     async fn revoke(&self, lease: Lease) -> Result<(), StoreError> {

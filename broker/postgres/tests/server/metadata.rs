@@ -146,3 +146,18 @@ async fn a_lease_that_is_renewed_outlives_steps_of_the_servers_clock() {
         () = renew => {}
     }
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn waiting_renewals_share_a_slow_commit() {
+    let mut servers = Servers::start(0, false);
+    let store = Metadata::new(locate(&servers.ask("db.url")), "c");
+    store.initialize().await.unwrap();
+    let lease = store.grant(60).await.unwrap();
+    servers.sql("create function slow() returns trigger language plpgsql as $$ begin perform pg_sleep(0.3); return new; end $$");
+    servers.sql(
+        "create trigger slow after update on vela_leases for each row execute function slow()",
+    );
+    let outcomes = futures_util::future::join_all((0..64).map(|_| store.renew(lease))).await;
+    assert_eq!(outcomes, vec![Ok(true); 64]);
+}
