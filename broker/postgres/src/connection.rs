@@ -100,9 +100,10 @@ impl Connection {
                 schema.tables.join(" or ")
             ))),
             (_, Some(true)) if state.try_get(3)? => Ok(connection),
-            (_, Some(true)) => Err(Failure::answered(
-                "its tables are incomplete or lack primary keys: is a restore of the database running?",
-            )),
+            (_, Some(true)) => Err(Failure::answered(format!(
+                "its tables are incomplete or lack primary keys: is a restore of the database running? Vela needs {}",
+                schema.tables.join(", ")
+            ))),
             (_, None) if access == Access::Create => connection.create().await.map(|()| connection),
             (_, None) => Err(Failure {
                 code: Some(SqlState::UNDEFINED_TABLE),

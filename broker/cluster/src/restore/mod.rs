@@ -167,13 +167,17 @@ async fn claim<B: Bucket>(
 ) -> Result<u64, Error> {
     let last = generation::last(storage).await?;
     planned.check_lineage(storage, buckets, last).await?;
-    let occupant = Occupant::read(etcd, planned.point.cluster.id).await?;
-    if !request.force {
-        if !occupant.is_vacant() && !planned.is_unused(buckets).await? {
+    let check_occupant = async || {
+        let occupant = Occupant::read(etcd, planned.point.cluster.id).await?;
+        if !request.force && !occupant.is_vacant() && !planned.is_unused(buckets).await? {
             return refuse(
                 "the metadata store has keys of this cluster. If they are out of date, stop all brokers and add --force to replace them",
             );
         }
+        Ok(occupant)
+    };
+    let occupant = check_occupant().await?;
+    if !request.force {
         planned.await_silence(storage, buckets).await?;
     }
     if !request.salvage {
@@ -181,6 +185,10 @@ async fn claim<B: Bucket>(
     }
     // Brokers that wait for their tables to be copied back would stop on finding empty ones, so only an accepted restore creates them.
     etcd.initialize().await.map_err(etcd_error)?;
+    // A missing table does not prove that there are no keys: a restore of the database may have brought them back meanwhile.
+    if !occupant.is_initialized {
+        check_occupant().await?;
+    }
     let generation = last.max(planned.newest.generation) + 1;
     if !generation::claim(storage, generation, request.nonce).await? {
         return overtaken();

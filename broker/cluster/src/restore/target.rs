@@ -23,6 +23,8 @@ fn put(key: impl Into<String>, record: &impl Message) -> Op {
 
 /// What etcd has before a restore.
 pub(super) struct Occupant {
+    /// False if the keys could not be read for lack of a table.
+    pub(super) is_initialized: bool,
     is_vacant: bool,
     generation: u64,
     /// Holds until a restore begins or ends.
@@ -32,9 +34,9 @@ pub(super) struct Occupant {
 impl Occupant {
     /// `Refused` if etcd has another cluster than that with this id.
     pub(super) async fn read(etcd: &impl CoordinationStore, id: u64) -> Result<Self, Error> {
-        let entries = match etcd.read("").await {
-            Err(StoreError::Uninitialized(_)) => Vec::new(),
-            read => read.map_err(etcd_error)?.0,
+        let (entries, is_initialized) = match etcd.read("").await {
+            Err(StoreError::Uninitialized(_)) => (Vec::new(), false),
+            read => (read.map_err(etcd_error)?.0, true),
         };
         let find = |key| entries.iter().find(|it| it.key == key);
         let cluster: Option<ClusterRecord> = find(CLUSTER).or(find(RESTORE)).and_then(record);
@@ -45,6 +47,7 @@ impl Occupant {
         }
         let revision = |key| find(key).map_or(0, |it: &Entry| it.revision);
         Ok(Self {
+            is_initialized,
             is_vacant: entries.is_empty() || find(RESTORE).is_some(),
             generation: cluster.map_or(0, |it| it.generation),
             unchanged: [CLUSTER, RESTORE].map(|key| Check::Revision(key.into(), revision(key))),
