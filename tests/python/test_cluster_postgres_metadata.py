@@ -11,7 +11,7 @@ from bucket_rig import until
 from certificates import Authority
 from cluster_load import Load
 from database_faults import QUICK_RETURN, await_store, pause_standbys, promote_after_a_kill
-from harness.cluster import cluster_with_minio, folder_for_a_server
+from harness.cluster import Cluster, cluster_with_minio, folder_for_a_server
 from harness.cluster_proxies import Relay
 from harness.etcd import Etcd
 from harness.polling import LIMIT_MS
@@ -140,6 +140,29 @@ def test_the_runbook_for_a_new_address_recovers_the_shards_of_a_dead_broker(clus
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("has_table", [False, True])
+def test_another_server_at_the_old_address_does_not_hide_the_rows_at_the_new_one(cluster: Cluster, has_table: bool) -> None:
+    database = cluster.database
+    assert database
+    with (folder_for_a_server() as data, Postgres(data, standbys=0, cheap_logins=True) as other,
+          Relay(database.primary.port) as old_address):
+        # The brokers have no password for the old address any more.
+        (other.folder / "hba.conf").write_text("local all all trust\nhost all all 127.0.0.1/32 trust\n")
+        other.sql("select pg_reload_conf()")
+        if has_table:
+            other.sql("set role vela", "create table vela_journal (cluster bigint, name text, data bytea, primary key (cluster, name))")
+        start_at(cluster, url_of(old_address))
+        with Load(cluster, topics=4) as load:
+            load.await_progress(messages=100)
+            for broker in cluster.brokers:
+                broker.kill()
+            old_address.upstream = other.primary.port
+            start_again(cluster)
+            load.check()
+        assert other.sql("select count(*) from pg_tables where tablename like 'vela%'") == str(int(has_table))
+
+
+@pytest.mark.long
 def test_a_repair_keeps_the_rows_of_a_lagging_standby_at_a_new_address(cluster):
     database = cluster.database
     for server in database.servers:
@@ -217,6 +240,26 @@ def test_the_runbook_for_an_upgrade_by_dump_and_restore_stops_no_broker(cluster)
         cluster.brokers[0].call("PUT", "/admin/v2/namespaces/public/later")
         load.check()
     assert cluster.ids() == ids
+
+
+@pytest.mark.long
+def test_a_restore_does_not_take_keys_without_a_head_for_an_empty_store(cluster: Cluster) -> None:
+    database = cluster.start(1).database
+    assert database
+    with Load(cluster, topics=1) as load:
+        load.await_progress()
+        cluster.stop()
+        keys = "select count(*), max(revision) from vela_keys"
+        before = database.sql(keys)
+        database.sql("delete from vela_head")
+        assert "has keys of this cluster" in cluster.run("restore", status=2)
+        database.sql("drop table vela_head")
+        assert "tables are incomplete" in cluster.run("restore", status=2)
+        assert database.sql(keys) == before
+        database.sql("drop table vela_keys, vela_leases")
+        cluster.run("restore")
+        start_again(cluster)
+        load.check()
 
 
 @pytest.mark.long

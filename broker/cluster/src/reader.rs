@@ -318,21 +318,29 @@ impl Reader {
             let url = &detour.url;
             let work = async {
                 let mut store = Client(bucket.0.open(self.relocated.as_ref().unwrap_or(url))?);
-                if let Err(error) = rows.read(&store).await {
-                    let is_given_up =
-                        matches!(self.waiver, Some((_, true))) && !error.is_answered();
-                    let (address, moved);
-                    (address, store, moved) = read_relocated(bucket, &self.objects, detour)
-                        .await
-                        .filter(|(.., moved)| {
+                let replacement = match rows.read(&store).await {
+                    Err(error) => {
+                        let is_given_up =
+                            matches!(self.waiver, Some((_, true))) && !error.is_answered();
+                        let found = read_relocated(bucket, &self.objects, detour).await;
+                        let usable = found.filter(|(.., moved)| {
                             moved.gaps().next().is_none()
                                 || (is_given_up && !moved.lacks_all_from(rows.end()))
-                        })
-                        .ok_or(error)?;
+                        });
+                        Some(usable.ok_or(error)?)
+                    }
+                    // An older copy of the database may have taken the recorded address.
+                    Ok(()) if self.relocated.is_none() && rows.gaps().next().is_some() => {
+                        let found = read_relocated(bucket, &self.objects, detour).await;
+                        found.filter(|(.., moved)| moved.has_more_than(rows))
+                    }
+                    Ok(()) => None,
+                };
+                if let Some((address, other, moved)) = replacement {
                     tracing::warn!(
-                        "the journal's database {url} is unavailable, and its rows are read from {address}"
+                        "the journal's database {url} is unavailable or lacks rows, and its rows are read from {address}"
                     );
-                    (*rows, self.relocated) = (moved, Some(address));
+                    (store, *rows, self.relocated) = (other, moved, Some(address));
                 }
                 if fences {
                     rows.fence_at_end(&store).await?;
@@ -356,7 +364,7 @@ impl Reader {
     }
 }
 
-/// Reads rows from this process's own database, after their recorded address has failed. Rows identify their database: only a replica
+/// Reads rows from this process's own database, after their recorded address has failed or lacked some. Rows identify their database: only a replica
 /// or a copy has this cluster's and this journal's. One that lags is of use only when the operator has given up the recorded address.
 async fn read_relocated<B: Bucket>(
     bucket: &Client<B>,

@@ -131,6 +131,15 @@ impl Store {
 }
 
 impl Shared {
+    /// See [`Bucket::relocated`].
+    fn relocated(&self, url: &str) -> Option<String> {
+        let own = self.own.as_ref().or(self.of_metadata.as_ref())?;
+        // Opening a URL that cannot be parsed reports the error.
+        let recorded = Location::recorded(url, |name| std::env::var(name).ok()).ok()?;
+        let moved = recorded.moved_to(own).to_string();
+        (recorded.with_access_of(own).to_string() != moved).then_some(moved)
+    }
+
     fn database(&self, url: &str) -> Result<Rc<Database>, Error> {
         let recorded = Location::recorded(url, |name| std::env::var(name).ok())
             .map_err(|cause| Error::Refused(format!("a journal's URL cannot be used: {cause}")))?;
@@ -139,12 +148,16 @@ impl Shared {
         let mut databases = self.databases.borrow_mut();
         databases.retain(|_, it| it.strong_count() > 0);
         let known = databases.entry(location.to_string()).or_default();
-        let database = known
-            .upgrade()
-            .unwrap_or_else(|| match self.only_inspects.get() {
-                true => Rc::new(Database::new(location).for_inspection()),
-                false => Rc::new(Database::new(location)),
-            });
+        let database = known.upgrade().unwrap_or_else(|| {
+            let mut database = Database::new(location);
+            if self.relocated(url).is_some() {
+                database = database.at_former_address();
+            }
+            if self.only_inspects.get() {
+                database = database.for_inspection();
+            }
+            Rc::new(database)
+        });
         *known = Rc::downgrade(&database);
         Ok(database)
     }
@@ -241,15 +254,7 @@ impl Bucket for Store {
     }
 
     fn relocated(&self, url: &str) -> Option<String> {
-        let own = self
-            .shared
-            .own
-            .as_ref()
-            .or(self.shared.of_metadata.as_ref())?;
-        // Opening a URL that cannot be parsed reports the error.
-        let recorded = Location::recorded(url, |name| std::env::var(name).ok()).ok()?;
-        let moved = recorded.moved_to(own).to_string();
-        (recorded.with_access_of(own).to_string() != moved).then_some(moved)
+        self.shared.relocated(url)
     }
 
     fn reconnect(&self) {

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, Type};
-use vela_objects::{Bucket, Clock, DatabaseStatus, Error};
+use vela_objects::{Bucket, Clock, Contact, DatabaseStatus, Error};
 
 use crate::Location;
 use crate::bloat::Bloat;
@@ -40,6 +41,8 @@ pub struct Database {
     watcher: Pool,
     /// See [`Self::for_inspection`].
     fallback: Option<(Target, Pool)>,
+    /// See [`Self::at_former_address`].
+    is_former: bool,
     needs_vacuum: Cell<bool>,
     /// Commits have been seen to wait for a standby, so receipts are expected to.
     needs_standby: Cell<bool>,
@@ -74,12 +77,22 @@ impl Database {
             chores: Pool::new(1),
             watcher: Pool::new(1),
             fallback: None,
+            is_former: false,
             needs_vacuum: Cell::new(false),
             needs_standby: Cell::new(false),
             bloat: Cell::default(),
             login_due_ms: Cell::new(0),
             started: Instant::now(),
         }
+    }
+
+    /// For an address that only a journal's record still names. A server without the table has merely taken that address, so the
+    /// table is not created, and the database counts as unreachable.
+    #[must_use]
+    pub fn at_former_address(mut self) -> Self {
+        self.target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Commit);
+        self.is_former = true;
+        self
     }
 
     /// While no server commits, reads go to any that answers. Nothing may be changed on their word.
@@ -171,7 +184,13 @@ impl Database {
         request: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
     ) -> Result<T, Error> {
         let outcome = pool.run(&self.target, request).await;
-        outcome.inspect_err(|_| self.reconnect()).map_err(failed)
+        outcome.map_err(|mut failure| {
+            self.reconnect();
+            if self.is_former && failure.code == Some(SqlState::UNDEFINED_TABLE) {
+                failure.contact = Contact::Unreachable;
+            }
+            failed(failure)
+        })
     }
 
     /// `$1` is the cluster.

@@ -136,6 +136,18 @@ impl Chain {
         self.losses.iter().filter(|it| it.numbers.end > self.first)
     }
 
+    /// Whether this pass has read more objects than another pass with the same beginning.
+    pub(super) fn has_more_than(&self, other: &Self) -> bool {
+        let lost = |chain: &Self| -> u64 {
+            chain
+                .losses
+                .iter()
+                .map(|it| it.numbers.end - it.numbers.start)
+                .sum()
+        };
+        self.end - lost(self) > other.end - lost(other)
+    }
+
     /// Whether one gap reaches from this number to the end.
     pub(super) fn lacks_all_from(&self, number: u64) -> bool {
         self.gaps()
