@@ -72,6 +72,14 @@ def answer_404(broker: ClusterBroker) -> Iterator[None]:
 
 
 @contextmanager
+def throttle_the_bucket(broker: ClusterBroker) -> Iterator[None]:
+    """The bucket answers some requests with 503 SlowDown."""
+    broker.proxy.slowed_down = 0.3
+    yield
+    broker.proxy.slowed_down = 0
+
+
+@contextmanager
 def narrow_link(broker: ClusterBroker) -> Iterator[None]:
     """It carries half of what two topics of the load publish."""
     broker.proxy.bandwidth = 100_000
@@ -91,5 +99,6 @@ def late_answers(broker: ClusterBroker) -> Iterator[None]:
 
 
 #: These may cost a broker its shards.
-FAILURES = [kill, kill, pause, pause, cut_from_etcd, cut_from_the_bucket, cut_from_both, lose_answers, silence_connections, answer_404]
+FAILURES = [kill, kill, pause, pause, cut_from_etcd, cut_from_the_bucket, cut_from_both, lose_answers, silence_connections, answer_404,
+            throttle_the_bucket]
 SLOWNESS = [narrow_link, late_answers]

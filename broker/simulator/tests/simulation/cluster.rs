@@ -226,7 +226,7 @@ impl Run {
             }
             _ => self.plan(),
         }
-        slow_bucket::strike(servers, &cuts.route, until);
+        slow_bucket::strike(servers, cuts, until);
         if servers.below(3) == 0 {
             servers.etcd.borrow_mut().compact();
         }

@@ -4,21 +4,24 @@ use std::rc::Rc;
 
 use vela_cluster::format::journal_name;
 use vela_simulator::bucket::Route;
-use vela_simulator::cluster::{Cluster, Planted, Servers};
+use vela_simulator::cluster::{Cluster, Cuts, Planted, Servers};
 use vela_simulator::rng::seeds;
 
 use super::clients::Topic;
 use super::journals::assert_all_delivered;
 use super::{MINUTE, Run, config};
 
-/// Now and then adds such trouble to another fault of a machine. Slowness lasts until its next one.
-pub(super) fn strike(servers: &Servers, route: &Route, until: u64) {
+/// Now and then adds such trouble to another fault of a machine. Slowness and throttling last until its next one.
+pub(super) fn strike(servers: &Servers, cuts: &Cuts, until: u64) {
+    let route = &cuts.route;
     route.heal();
+    cuts.throttled_percent.set(0);
     match servers.below(16) {
         0 => route.delay_ms.set(servers.below(3000)),
         1 => route.bytes_per_second.set(1000 << servers.below(5)),
         2 => route.has_dead_pool.set(true),
         3 | 4 => servers.store.not_found_until.set(until),
+        5 => cuts.throttled_percent.set(10 + servers.below(30)),
         _ => {}
     }
 }
