@@ -54,6 +54,14 @@ impl Handle {
         self.send(Command::Metadata(request, Done::new(done)));
     }
 
+    /// Waits until this broker has applied every change of metadata that the store has now. False if that fails or takes too long.
+    pub async fn sync_metadata(&self) -> bool {
+        let (reply, answer) = oneshot::channel();
+        // Sending fails only if the caller no longer waits.
+        self.metadata(MetadataRequest::Sync, |outcome| drop(reply.send(outcome)));
+        matches!(answer.await, Ok(Ok(_)))
+    }
+
     /// Sets the reservation of a shard's ledger ids. It holds at once, for the journal has it before any later block.
     pub fn reserve_ledgers(&self, shard: u32, mark: Bytes) -> bool {
         self.send(Command::Log(shard, Call::ReserveLedgers(mark)))

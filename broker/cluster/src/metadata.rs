@@ -1,6 +1,7 @@
 //! Metadata in etcd: read from the replica, changed by compare-and-set, and in force everywhere before it is answered.
 //! By then it is in this broker's journal too.
 
+mod sync;
 mod writer;
 
 use std::cell::{Cell, RefCell};
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use vela_metadata::Table;
 
+pub(crate) use self::sync::synchronize;
 use self::writer::lagging;
 pub(crate) use self::writer::write_changes;
 use crate::format::{APPLIED, LOCK, META, key};
@@ -43,6 +45,8 @@ pub enum MetadataRequest {
     Get(String),
     /// The keys that begin with a prefix. Answered by [`MetadataReply::Found`].
     List(String),
+    /// Waits until this broker has applied every change that the store has now. Answered by [`MetadataReply::Found`], without keys.
+    Sync,
     /// Sets or deletes a key, if it has the expected version. Answered by [`MetadataReply::Changed`].
     Change {
         /// The key.
@@ -120,10 +124,12 @@ pub(crate) struct Metadata {
     /// Revisions that the cores were told of, oldest first. The host bounds how far they may lag.
     announced: RefCell<VecDeque<(u64, oneshot::Receiver<()>)>>,
     has_announced: Signal,
+    last_announced: Cell<u64>,
     /// The cores go by all metadata up to this revision.
     applied: Cell<u64>,
     changes: Cell<usize>,
     queue: writer::Queue,
+    syncs: sync::Queue,
     /// A change that depends on this revision of the broker's record has had an unknown outcome.
     doubted: Cell<u64>,
     /// The lock is in use here, or is being taken.
@@ -154,6 +160,7 @@ pub(crate) fn announce<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64
         .announced
         .borrow_mut()
         .push_back((revision, receiver));
+    node.metadata.last_announced.set(revision);
     node.metadata.has_announced.notify();
 }
 
@@ -209,6 +216,7 @@ pub(crate) fn request<H: Host>(node: &Rc<Node<H>>, request: MetadataRequest, mut
                 .map(row)
                 .collect()
         }
+        MetadataRequest::Sync => return node.metadata.syncs.push(done),
         MetadataRequest::Change { .. } if node.metadata.changes.get() >= CHANGES_MAX => {
             return done.call(Err(MetadataError::Crowded));
         }

@@ -223,6 +223,7 @@ impl<H: Host> Node<H> {
         });
         self.spawn(async |node| node.serve().await);
         self.spawn(metadata::write_changes);
+        self.spawn(metadata::synchronize);
         let ended = self.ended.until(|| self.end.borrow().is_some());
         select(Box::pin(ended), Box::pin(self.tasks.run())).await;
         let replica = self.replica.borrow();

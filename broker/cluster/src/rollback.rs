@@ -52,7 +52,7 @@ pub(crate) fn too_old(evidence: &str) -> String {
     )
 }
 
-fn stamp_in(entries: &[Entry]) -> u64 {
+pub(crate) fn stamp_in(entries: &[Entry]) -> u64 {
     let stamp = entries.iter().rfind(|it| it.key == STAMP);
     stamp.map_or(0, |it| it.revision)
 }

@@ -69,6 +69,7 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
             effects.metadata.clear();
             effects.metadata_reads.clear();
             effects.metadata_lists.clear();
+            effects.metadata_sync = false;
             effects.released.clear();
             return false;
         }

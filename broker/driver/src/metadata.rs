@@ -19,6 +19,8 @@ pub enum Request {
     Read(u64, String),
     /// Lists keys: the shard that asks, its token, and what the keys begin with.
     List(ShardId, u64, String),
+    /// Waits until all cores have every change that the store has now.
+    Sync,
 }
 
 /// The result of a [`Request`], or the store's error.
@@ -30,6 +32,8 @@ pub enum Reply {
     Read(u64, Result<Option<(Bytes, u64)>, String>),
     /// The keys.
     List(ShardId, u64, Result<Vec<String>, String>),
+    /// Whether the cores have caught up. The store reports the cause of a failure.
+    Sync(bool),
 }
 
 /// A change in the store. All cores receive all changes, in the same order.
@@ -74,9 +78,11 @@ impl<T: Transport> Client<T> {
         if effects.metadata.is_empty()
             && effects.metadata_reads.is_empty()
             && effects.metadata_lists.is_empty()
+            && !effects.metadata_sync
         {
             return false;
         }
+        let wants_sync = take(&mut effects.metadata_sync);
         let reads = take(&mut effects.metadata_reads);
         let lists = take(&mut effects.metadata_lists);
         for request in take(&mut effects.metadata) {
@@ -94,6 +100,9 @@ impl<T: Transport> Client<T> {
             if let Err(error) = self.send(Request::List(shard, token, prefix)) {
                 engine.metadata_listed(shard, token, Err(error), now);
             }
+        }
+        if wants_sync && self.send(Request::Sync).is_err() {
+            engine.metadata_synced(false);
         }
         true
     }
@@ -128,6 +137,7 @@ impl<T: Transport> Client<T> {
                 Reply::Write(token, result) => engine.metadata_done(token, result, now),
                 Reply::Read(token, result) => engine.metadata_read(token, result, now),
                 Reply::List(shard, token, keys) => engine.metadata_listed(shard, token, keys, now),
+                Reply::Sync(is_current) => engine.metadata_synced(is_current),
             }
         }
         any

@@ -23,6 +23,8 @@ use super::message::{
     SendId, SessionRef, ShardId, ToCore, ToSession, ToShard, ToTopic, TopicAnswer,
 };
 use super::metadata::{Metadata, Rate, may_be_partitioned};
+pub use super::metadata_requests::{MetadataRequest, MetadataToken, WriteError};
+use super::metadata_sync::MetadataSync;
 use super::name::TopicName;
 use super::output_pool::OutputPool;
 use super::parts::ShardParts;
@@ -67,65 +69,6 @@ impl From<SessionRef> for ConnId {
     }
 }
 
-/// The requester that waits for the answer to a change of metadata. The runtime only hands it back.
-#[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum MetadataToken {
-    /// A shard that defines a name. It is answered when all cores have applied the change.
-    Definition(ShardId, u64),
-    /// The schema registry.
-    Schema(u64),
-    /// The deletion of a topic of this shard.
-    Deletion(ShardId, u64),
-    /// A shard that reserves ledger ids.
-    LedgerIds(ShardId),
-    /// The record of a group's member in a cluster.
-    Member(u64),
-    /// No requester: a key of a scalable topic, whose writer waits for its change.
-    Key(u64),
-    /// No requester: the end of the grace period is requested until it is announced.
-    Grace,
-    /// No requester: the deletion of a copy whose schema was erased while it was written.
-    Leftover,
-}
-
-/// A change of the metadata store that the engine asks for.
-#[derive(Clone, Debug)]
-pub struct MetadataRequest {
-    /// Comes back with the answer.
-    pub token: MetadataToken,
-    /// The key.
-    pub key: String,
-    /// The new value; `None` deletes.
-    pub value: Option<Bytes>,
-    /// The version that must be there, 0 = the key must be absent, `None` = any.
-    pub expected: Option<u64>,
-}
-
-impl MetadataRequest {
-    pub(crate) fn deletion(token: MetadataToken, key: String) -> Self {
-        Self {
-            token,
-            key,
-            value: None,
-            expected: None,
-        }
-    }
-}
-
-/// Why a [`MetadataRequest`] has no success.
-#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum WriteError {
-    /// The change is beyond a limit of the store. Its client must get a code that it does not retry.
-    #[error("{0}")]
-    Refused(String),
-    /// The change is not stored, and another attempt may succeed.
-    #[error("{0}")]
-    NotMade(String),
-    /// The change may or may not be stored, and another attempt may succeed.
-    #[error("{0}")]
-    Failed(String),
-}
-
 /// What the runtime has to do. Every list is drained by the runtime at the end of a turn; its bound is what one turn can produce.
 #[derive(Default, Debug)]
 pub struct Effects {
@@ -166,6 +109,9 @@ pub struct Effects {
     /// Keys of metadata to list: shard, token, prefix. Answered by
     /// [`Engine::metadata_listed`](super::Engine::metadata_listed).
     pub metadata_lists: Vec<(ShardId, u64, String)>,
+    /// The broker's copy of the metadata is to catch up with the store. Answered by
+    /// [`Engine::metadata_synced`](super::Engine::metadata_synced).
+    pub metadata_sync: bool,
     /// Shards that have left this core, and the core to attach each to.
     pub detached: Vec<(CoreId, ShardParts)>,
     /// Shards that have drained for another broker, and are dropped. The outcome of a sort or merge that still runs
@@ -222,6 +168,7 @@ pub struct Context {
     pub(super) wall_offset: WallOffset,
     last_id: u64,
     pub(super) key_writes: KeyWrites,
+    pub(super) metadata_sync: MetadataSync,
     /// The sessions that watch for created and deleted topics.
     pub(super) watch: WatchIndex,
     /// The sessions that follow the layout of a topic, or the scalable topics of a namespace.
@@ -275,6 +222,7 @@ impl Context {
             wall_offset: WallOffset::default(),
             last_id: 0,
             key_writes: KeyWrites::default(),
+            metadata_sync: MetadataSync::default(),
             watch: WatchIndex::default(),
             followers: Followers::default(),
             places: Places::default(),

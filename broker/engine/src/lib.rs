@@ -36,6 +36,8 @@ mod timers;
 pub use vela_config::endpoints as listeners;
 pub mod message;
 pub mod metadata;
+mod metadata_requests;
+mod metadata_sync;
 mod meter;
 mod murmur;
 pub mod name;
@@ -275,6 +277,11 @@ impl Engine {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.metadata_listed(cx, token, keys)
         });
+    }
+
+    /// The answer to [`Effects::metadata_sync`]. `is_current`: all cores have every change that the store had when it was asked.
+    pub fn metadata_synced(&mut self, is_current: bool) {
+        self.cx.metadata_sync.end(is_current);
     }
 
     /// A key of the metadata store has changed.

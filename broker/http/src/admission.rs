@@ -2,6 +2,7 @@
 //! response is charged until the client has read it.
 
 use crate::body::{PARSED_FACTOR, RequestBody};
+use crate::cluster::sync_metadata;
 use crate::pool::{Lease, MemoryPool};
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState};
@@ -152,6 +153,12 @@ pub(super) async fn admit(
     let (mut parts, _) = request.into_parts();
     let owner = owner_of(&mut parts, operation).await;
     parts.extensions.insert(owner);
+    // Reads and refused publishes change nothing, so only their refusals wait for current metadata.
+    let repeats_refusal =
+        !is_streamed && (parts.method == Method::GET || operation == Operation::Produce);
+    if !repeats_refusal && operation != Operation::CallFunctionsWorker {
+        sync_metadata(&api).await;
+    }
     if is_streamed {
         return Ok(run_streamed(&api, parts, next).await);
     }
@@ -172,7 +179,20 @@ pub(super) async fn admit(
         next.clone()
             .run(Request::from_parts(parts.clone(), Body::empty()))
     };
-    charged(&api.answers, owner, is_repeatable, respond).await
+    let response = charged(&api.answers, owner, is_repeatable, respond.clone()).await?;
+    if repeats_refusal && may_rest_on_metadata(response.status()) && sync_metadata(&api).await {
+        drop(response);
+        return charged(&api.answers, owner, is_repeatable, respond).await;
+    }
+    Ok(response)
+}
+
+/// Whether a status can say that the metadata lacks or forbids something.
+fn may_rest_on_metadata(status: StatusCode) -> bool {
+    matches!(
+        status,
+        StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::PRECONDITION_FAILED
+    )
 }
 
 /// Leaves the body to the handler. The client is authorized, so only time limits what is discarded for it to see a refusal.

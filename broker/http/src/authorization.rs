@@ -1,5 +1,6 @@
 //! Authorization of HTTP requests. Permissions are read from the metadata store for each request, so none is stale.
 
+use crate::cluster::sync_metadata;
 use crate::params::Params;
 use crate::response::{self, ApiError};
 use crate::target::{self, is_coordinator};
@@ -79,7 +80,23 @@ pub(super) async fn authorize(
     decide(api, &authorizer, principal, operation, resource).await
 }
 
+/// A cluster may have a permission that this broker has not seen yet.
 async fn decide(
+    api: &ApiState,
+    authorizer: &Authorizer,
+    principal: Option<&Principal>,
+    operation: Operation,
+    resource: Resource<'_>,
+) -> Result<(), ApiError> {
+    let attempt = || check_stored(api, authorizer, principal, operation, resource);
+    let outcome = attempt().await;
+    if outcome.is_err() && sync_metadata(api).await {
+        return attempt().await;
+    }
+    outcome
+}
+
+async fn check_stored(
     api: &ApiState,
     authorizer: &Authorizer,
     principal: Option<&Principal>,

@@ -68,6 +68,20 @@ impl MetaStore {
         }
     }
 
+    /// Answers without a value when all cores have every change that a cluster's store has now.
+    pub(super) fn sync(&self, done: impl FnOnce(MetaResult) + Send + 'static) {
+        match self {
+            Self::Local(_) => done(Ok(MetaReply::Value(None))),
+            Self::Cluster(node) => node.metadata(MetadataRequest::Sync, |outcome| {
+                done(match outcome {
+                    Ok(_) => Ok(MetaReply::Value(None)),
+                    Err(MetadataError::Unavailable(text)) => Err(MetaError::Unavailable(text)),
+                    Err(_) => Err(MetaError::Closed),
+                })
+            }),
+        }
+    }
+
     /// A cluster's condition is in the node's status.
     pub(super) fn status(&self) -> MetaStatus {
         match self {

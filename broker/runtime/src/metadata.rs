@@ -242,6 +242,11 @@ impl MetaChannel {
         })
     }
 
+    fn sync(&self) {
+        let done = self.callback(|result| Reply::Sync(result.is_ok()));
+        self.shared.service.sync(done);
+    }
+
     fn list(&self, shard: ShardId, token: u64, prefix: String) -> Result<(), MetaError> {
         let done = self.callback(move |result| {
             let keys = match result {
@@ -285,6 +290,10 @@ impl Transport for MetaChannel {
             Request::Write(request) => self.write(request),
             Request::Read(token, key) => self.read(token, key),
             Request::List(shard, token, prefix) => self.list(shard, token, prefix),
+            Request::Sync => {
+                self.sync();
+                Ok(())
+            }
         };
         sent.map_err(|error| error.to_string())
     }

@@ -80,6 +80,7 @@ impl Store {
 
     fn run(&mut self, request: Request) -> Reply {
         match request {
+            Request::Sync => Reply::Sync(true),
             Request::Read(token, key) => Reply::Read(token, Ok(self.entries.get(&key).cloned())),
             Request::List(shard, token, prefix) => {
                 let keys = self.entries.range(prefix.clone()..).map(|it| it.0.clone());

@@ -2,7 +2,7 @@
 
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use super::{Session, layouts};
+use super::{Connection, Session, layouts};
 use crate::authorization::{Operation, Resource};
 use crate::context::Context;
 use crate::layout::ordinary;
@@ -87,6 +87,11 @@ fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, Named<'_>, 
     }
 }
 
+/// The id in the response to a command that needs a permission.
+pub(super) fn response_id(kind: Type, command: &BaseCommand) -> Option<u64> {
+    required(kind, command).map(|(_, _, id)| id)
+}
+
 /// True if the command may be carried out. Otherwise it has been refused.
 pub(super) fn authorize(
     session: &mut Session,
@@ -122,9 +127,10 @@ pub(super) fn authorize(
     let Err((error, reason)) = checked else {
         return true;
     };
-    cx.counters.unauthorized += u64::from(error == ServerError::AuthorizationError);
+    cx.counters.unauthorized +=
+        u64::from(error == ServerError::AuthorizationError && !session.conn.is_repeating);
     tracing::debug!(peer = %session.conn.peer.address, ?reason, "command refused");
-    refuse_command(session, cx, kind, id, error, reason);
+    refuse_command(&mut session.conn, cx, kind, id, error, reason);
     false
 }
 
@@ -152,13 +158,16 @@ pub(super) fn check_and_record(
     now: Now,
 ) -> Result<(), String> {
     let (role, peer) = (session.principal(), session.conn.peer.address);
-    permits(session, cx, operation, resource)
-        .inspect_err(|_| cx.refusals.record(role, peer, operation, resource, now))
+    permits(session, cx, operation, resource).inspect_err(|_| {
+        if !session.conn.is_repeating {
+            cx.refusals.record(role, peer, operation, resource, now);
+        }
+    })
 }
 
 /// Clients expect the refusal of some commands in the command's own response type.
-fn refuse_command(
-    session: &mut Session,
+pub(super) fn refuse_command(
+    conn: &mut Connection,
     cx: &mut Context,
     kind: Type,
     id: u64,
@@ -171,13 +180,13 @@ fn refuse_command(
         Type::GetSchema => got(id, None, Some((error, reason))),
         Type::GetOrCreateSchema => got_or_created(id, Err((error, reason))),
         Type::ScalableTopicLookup => {
-            return layouts::refuse(&mut session.conn, cx, id, (error, reason));
+            return layouts::refuse(conn, cx, id, (error, reason));
         }
         Type::ScalableTopicSubscribe => {
-            return layouts::answer_member(&mut session.conn, cx, id, Err((error, reason)));
+            return layouts::answer_member(conn, cx, id, Err((error, reason)));
         }
         Type::WatchScalableTopics => reply::scalable_watch_failed(id, error, reason),
         _ => reply::error(id, error, reason),
     };
-    session.conn.send(cx, &answer);
+    conn.send(cx, &answer);
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use vela_codec::encode;
 use vela_proto::{BaseCommand, ServerError};
 
+use super::rechecks::{self, Id};
 use super::{
     Client, ClientState, Clients, ClosedByBroker, Failure, Opened, Session, addresses, migration,
 };
@@ -182,6 +183,7 @@ impl Session {
     /// Answers SUCCESS to a request, if there was one.
     fn succeed(&mut self, cx: &mut Context, request_id: Option<u64>) {
         if let Some(request_id) = request_id {
+            rechecks::forget(&mut self.conn, Id::Request(request_id));
             self.conn.out.encode(|buf| encode::success(buf, request_id));
             self.conn.touch(cx);
         }

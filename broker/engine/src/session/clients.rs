@@ -57,8 +57,14 @@ impl Session {
         match cx.metadata.check_partition(&name) {
             PartitionCheck::Plain => Ok((name, auto)),
             PartitionCheck::Partition => Ok((name, true)),
-            // Another broker may know the partition already. The shard waits for this broker's copy of the metadata.
-            check if check.is_unlisted() && cx.cluster.is_some() => Ok((name, true)),
+            // The partition is being added, and its shard waits for that.
+            check
+                if check.is_unlisted()
+                    && cx.cluster.is_some()
+                    && cx.metadata.closed(&name).is_some() =>
+            {
+                Ok((name, true))
+            }
             check => Err(check.refusal(&name, auto)),
         }
     }

@@ -7,7 +7,7 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::memory::{self, ConnectionCharge};
 use super::{
-    ClientState, Session, Stage, authorization, layouts, lookup, scalable_lists, schemas,
+    ClientState, Session, Stage, authorization, layouts, lookup, rechecks, scalable_lists, schemas,
     transactions, unsupported,
 };
 use crate::context::Context;
@@ -38,13 +38,18 @@ impl Session {
                 _ => self.conn.protocol_error(cx),
             };
         }
+        let kept = rechecks::keep(self, cx, (kind, &command), &frame);
         if authorization::authorize(self, cx, kind, &command, now) {
             self.request(cx, kind, command, frame, now);
+        }
+        // A held frame comes here again.
+        if let Some(id) = kept.filter(|_| self.conn.held_frame.is_some()) {
+            rechecks::forget(&mut self.conn, id);
         }
     }
 
     /// Handles an authorized command. `None` if it lacks the body of its type: such a command is ignored.
-    fn request(
+    pub(super) fn request(
         &mut self,
         cx: &mut Context,
         kind: Type,

@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 
+use vela_base::sparse::{Empty, Sparse};
 use vela_codec::{Frame, encode};
 use vela_proto::{BaseCommand, ServerError};
 
 use super::peer::Peer;
+use super::rechecks::{self, Rechecks};
 use crate::admin::replication;
 use crate::context::{ConnId, Context};
 use crate::message::SessionRef;
@@ -47,6 +49,9 @@ pub(super) struct Connection {
     pub(super) long_ack: Option<Box<super::long_ack::LongAck>>,
     /// LOOKUPs that wait on this core until their shard has an owner.
     pub(super) owner_lookups: u32,
+    pub(super) rechecks: Sparse<Rechecks>,
+    /// The current command was refused before, and that refusal has been counted.
+    pub(super) is_repeating: bool,
     pub(super) out: OutBuf,
     /// The runtime has been notified of the output.
     pub(super) dirty: bool,
@@ -63,6 +68,8 @@ impl Connection {
             held_frame: None,
             long_ack: None,
             owner_lookups: 0,
+            rechecks: Sparse::default(),
+            is_repeating: false,
             out: OutBuf::default(),
             dirty: false,
         }
@@ -82,6 +89,9 @@ impl Connection {
     }
 
     pub(super) fn send(&mut self, cx: &mut Context, command: &BaseCommand) {
+        if !self.rechecks.is_empty() && rechecks::withholds(self, cx, command) {
+            return;
+        }
         self.out.encode(|buf| encode::command(command, buf));
         self.touch(cx);
     }

@@ -1,11 +1,13 @@
 //! The data path of a session: SEND, FLOW and ACK come in; SEND_RECEIPT, MESSAGE and ACK_RESPONSE go out.
 
 use bytes::Buf;
+use vela_base::sparse::Empty;
 use vela_codec::entry::{self, Entry};
 use vela_codec::{Frame, encode, hot};
 use vela_proto::{ServerError, command_ack::AckType};
 
 use super::long_ack::{LongAck, SHORT_BYTES};
+use super::rechecks::{self, Id};
 use super::{Client, ClientState, Session, Stage, transactions};
 use crate::context::Context;
 use crate::lapses::Lapse;
@@ -92,6 +94,9 @@ impl Session {
         };
         if flow.permits == 0 || flow.permits > i32::MAX as u32 {
             return self.conn.protocol_error(cx);
+        }
+        if !self.conn.rechecks.is_empty() {
+            rechecks::cancel(self, cx, Id::Consumer(flow.consumer_id));
         }
         if let Some(client) = self.consumers.get(&flow.consumer_id)
             && !matches!(client.state, ClientState::Closing)

@@ -7,6 +7,7 @@ use vela_proto::ServerError;
 use vela_proto::command_topic_migrated::ResourceType;
 
 use super::client_events::{is_current, remove};
+use super::rechecks::{self, Id};
 use super::{ClientState, Session};
 use crate::context::Context;
 use crate::message::{ClientRef, ToTopic};
@@ -33,6 +34,7 @@ pub(super) fn redirect_producer(
     request_id: u64,
     to: &NewCluster,
 ) {
+    rechecks::forget(&mut session.conn, Id::Request(request_id));
     if remove(&mut session.producers, client).is_none() || !can_follow(session) {
         return refuse(session, cx, request_id, to);
     }
@@ -53,7 +55,9 @@ pub(super) fn redirect_consumer(
 ) {
     let follows = can_follow(session) && is_current(&session.consumers, client);
     match (request_id, session.consumers.get(&client.id)) {
-        (Some(_), _) if follows => {}
+        (Some(request_id), _) if follows => {
+            rechecks::forget(&mut session.conn, Id::Request(request_id))
+        }
         (Some(request_id), _) => {
             remove(&mut session.consumers, client);
             return refuse(session, cx, request_id, to);

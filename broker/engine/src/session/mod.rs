@@ -24,6 +24,7 @@ mod migration;
 pub(super) mod moves;
 mod outbound;
 mod peer;
+mod rechecks;
 mod revocation;
 pub(crate) mod scalable_lists;
 mod schemas;

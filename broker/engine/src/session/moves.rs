@@ -89,13 +89,14 @@ impl Moves {
 }
 
 /// Whether a session can move now. It cannot while its core holds something for it: a frame, a lookup, a topic list,
-/// a watch, a layout, or an opening that waits for its shard.
+/// a watch, a layout, a withheld refusal, or an opening that waits for its shard.
 pub(crate) fn is_possible(sessions: &mut Sessions, conn: ConnId) -> bool {
     sessions.get(conn).is_some_and(|session| {
         let mut clients = session.producers.values().chain(session.consumers.values());
         session.conn.stage == Stage::Connected
             && session.conn.held_frame.is_none()
             && session.lookups.is_empty()
+            && !session.conn.rechecks.has_withheld()
             && session.conn.owner_lookups == 0
             && session.topic_lists.is_idle()
             && vela_base::sparse::Empty::is_empty(&*session.layouts)

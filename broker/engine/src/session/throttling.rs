@@ -183,7 +183,7 @@ pub(crate) fn may_hide_life(frames: &VecDeque<Frame>) -> bool {
 
 impl Session {
     /// Whether the next frames wait for the response to a request.
-    fn awaits_answer(&self) -> bool {
+    pub(super) fn awaits_answer(&self) -> bool {
         self.topic_lists.holds_frames()
             || self.awaits_schema
             || self.lookups.len() >= MAX_LOOKUPS
@@ -253,6 +253,9 @@ impl Session {
         {
             let kind = hot::command_type(frame.command()).ok();
             self.handle(cx, kind, *frame, now);
+        }
+        if self.conn.rechecks.has_withheld() {
+            super::rechecks::answer_due(self, cx, now);
         }
         self.holds.check_answers(cx, self.conn.out.len(), now);
         let rule = self.read_rule();

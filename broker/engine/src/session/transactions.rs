@@ -494,6 +494,21 @@ fn response(
     }
 }
 
+/// The refusal of a command of this type about the transaction with these bits.
+pub(super) fn refusal(
+    kind: Type,
+    request_id: u64,
+    bits: (u64, u64),
+    failure: Failure,
+) -> BaseCommand {
+    let asked = Asked {
+        kind,
+        request_id,
+        bits,
+    };
+    response(asked, Err(failure))
+}
+
 /// Tells a client of the V5 API that all coordinators are here. That stays true, so no update follows.
 fn assignments(session: &Session, cx: &Context, watch_id: u64) -> BaseCommand {
     let listener =

@@ -11,7 +11,7 @@ use vela_codec::hot;
 use vela_proto::base_command::Type;
 
 use super::ending::Ending;
-use super::{Session, Sessions};
+use super::{Session, Sessions, rechecks};
 use crate::context::Context;
 use crate::message::SessionRef;
 use crate::time::Now;
@@ -106,6 +106,9 @@ impl Sessions {
         cx.turn_units = UNITS;
         self.turns.ending.advance(cx);
         self.turns.recheck.advance(&mut self.sessions, cx, now);
+        if cx.metadata_sync.has_work() {
+            rechecks::advance(self, cx, now);
+        }
         let mut waiting = self.turns.commands.len();
         while waiting > 0
             && cx.turn_units > 0
@@ -141,5 +144,6 @@ impl Sessions {
             || !self.turns.paused.is_empty()
             || !self.turns.ending.is_empty()
             || self.turns.recheck.is_pending()
+            || cx.metadata_sync.has_work()
     }
 }

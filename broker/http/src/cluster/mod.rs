@@ -12,6 +12,7 @@ pub(crate) mod placement;
 pub(crate) mod settings;
 mod tunnel;
 
+use crate::ApiState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -68,6 +69,16 @@ impl Cluster {
             // The node has ended, and the process will.
             std::future::pending().await
         }
+    }
+}
+
+/// Brings the broker's copy of the metadata up to date. Returns whether a refused request may now have another outcome.
+///
+/// False for a single broker, and if the store is unavailable: reads and diagnoses must then keep working from the copy.
+pub(crate) async fn sync_metadata(api: &ApiState) -> bool {
+    match &api.peers {
+        Some(peers) => peers.cluster.node.sync_metadata().await,
+        None => false,
     }
 }
 

@@ -222,6 +222,9 @@ impl Transport for Channel {
                 let done = move |outcome| answer(Reply::List(shard, token, keys(outcome)));
                 self.node.metadata(MetadataRequest::List(prefix), done);
             }
+            Request::Sync => self.node.metadata(MetadataRequest::Sync, move |outcome| {
+                answer(Reply::Sync(outcome.is_ok()))
+            }),
             Request::Read(token, key) => {
                 self.node
                     .metadata(MetadataRequest::Get(key), move |outcome| {

@@ -16,6 +16,7 @@ mod opening;
 mod pauses;
 mod points;
 mod postgres;
+mod refusals;
 mod repairs;
 mod restores;
 mod rollbacks;

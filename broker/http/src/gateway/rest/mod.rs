@@ -78,7 +78,7 @@ struct Destination {
 async fn produce(
     api: ApiState,
     caller: Caller,
-    target: TopicTarget,
+    mut target: TopicTarget,
     body: RequestBody,
 ) -> ApiResult {
     let gateway = &api.gateway;
@@ -88,7 +88,7 @@ async fn produce(
     let admitted = timeout(OPEN_TIMEOUT, account.admit(size)).await;
     let _charge = admitted.map_err(|_| crowded(&account))?;
     let request = Request::read(&body)?;
-    let topics = topics_of(&api, &target, request.messages.len()).await?;
+    let topics = confirmed_topics(&api, &mut target, request.messages.len()).await?;
     let name = claim_name(&gateway.producer_names, target.name.base(), &request).await?;
     let link = gateway
         .link(&caller, "REST")
@@ -141,6 +141,27 @@ fn crowded(account: &Account) -> ApiError {
     }
     let text = "Earlier messages of this tenant hold its share of the memory; try again";
     response::reason(StatusCode::TOO_MANY_REQUESTS, text).into()
+}
+
+/// Like [`topics_of`], but a cluster looks again with current metadata before it reports a missing topic or partition.
+async fn confirmed_topics(
+    api: &ApiState,
+    target: &mut TopicTarget,
+    messages: usize,
+) -> Result<Vec<(i64, Option<TopicName>)>, ApiError> {
+    let topics = topics_of(api, target, messages).await;
+    let is_complete = (topics.as_ref()).is_ok_and(|all| all.iter().all(|(_, name)| name.is_some()));
+    if is_complete || !crate::cluster::sync_metadata(api).await {
+        return topics;
+    }
+    let before = target.partitions.as_ref().map(|it| it.topic.count);
+    target.partitions = api.store.partitions(&target.name).await?;
+    match before == target.partitions.as_ref().map(|it| it.topic.count)
+        && target.name.partition() < 0
+    {
+        true => topics,
+        false => topics_of(api, target, messages).await,
+    }
 }
 
 /// The topics that the messages go to in turn, with their partition numbers. A partition that is not there has no name.

@@ -29,7 +29,7 @@ pub async fn ask(
     Some(answer.ok()?.command)
 }
 
-async fn connect(cluster: &Cluster, url: &str) -> Option<Connection> {
+pub async fn connect(cluster: &Cluster, url: &str) -> Option<Connection> {
     let is_it = |name: &str| url.starts_with(&format!("pulsar://{name}:"));
     let machine = cluster.machines.iter().find(|it| is_it(&it.name));
     let connection = machine.unwrap().process()?.connect()?;

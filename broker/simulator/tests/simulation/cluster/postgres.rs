@@ -20,7 +20,7 @@ use super::{MINUTE, Run};
 
 const LEASE_MS: u64 = 5000;
 
-fn start(seed: u64, planted: Planted, latency_ms: u64) -> Run {
+pub(super) fn start(seed: u64, planted: Planted, latency_ms: u64) -> Run {
     println!("VELA_SIM_SEED={seed}");
     let mut config = steady(seed);
     (config.brokers, config.planted, config.latency_ms) = (3, planted, latency_ms);

@@ -1,0 +1,71 @@
+//! Brings this broker's copy of the metadata up to date on request, so that a refusal does not rest on a copy that lags.
+//!
+//! Waiting requests share one read of the store, so clients cannot load the store with requests for names that do not exist.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use futures_util::future::join;
+
+use super::{CATCH_UP_MS, Done, MetadataError, MetadataReply};
+use crate::format::STAMP;
+use crate::host::Host;
+use crate::node::Node;
+use crate::rollback::stamp_in;
+use crate::store::CoordinationStore;
+use crate::tasks::{Signal, within};
+
+/// The least time between two reads, milliseconds.
+const INTERVAL_MS: u64 = 10;
+
+/// Each core and each HTTP request has one entry at most.
+#[derive(Default)]
+pub(super) struct Queue {
+    waiting: RefCell<Vec<Done>>,
+    has_work: Signal,
+}
+
+impl Queue {
+    pub(super) fn push(&self, done: Done) {
+        self.waiting.borrow_mut().push(done);
+        self.has_work.notify();
+    }
+}
+
+pub(crate) async fn synchronize<H: Host>(node: Rc<Node<H>>) {
+    let queue = &node.metadata.syncs;
+    loop {
+        (queue.has_work)
+            .until(|| !queue.waiting.borrow().is_empty())
+            .await;
+        let round = async {
+            let waiting = queue.waiting.take();
+            let outcome = within(node.clock(), CATCH_UP_MS, catch_up(&node))
+                .await
+                .unwrap_or_else(|| Err(format!("it takes longer than {CATCH_UP_MS} ms")))
+                .inspect_err(|error| {
+                    tracing::debug!(error, "cannot catch up with the metadata store")
+                })
+                .map(|()| MetadataReply::Found(Vec::new()))
+                .map_err(MetadataError::Unavailable);
+            for mut done in waiting {
+                done.call(outcome.clone());
+            }
+        };
+        join(round, node.sleep(INTERVAL_MS)).await;
+    }
+}
+
+async fn catch_up<H: Host>(node: &Node<H>) -> Result<(), String> {
+    // While the lease cannot be renewed, waiting for the store would only delay each refusal.
+    let outage = node.status.borrow().etcd_error.clone();
+    outage.map_or(Ok(()), Err)?;
+    // Every change of metadata sets the stamp. The revision of etcd also counts keys that this broker does not watch.
+    let (entries, _) = node.etcd.read(STAMP).await.map_err(|it| it.to_string())?;
+    let stamp = stamp_in(&entries);
+    node.until(|replica| replica.revision >= stamp).await;
+    let announced = node.metadata.last_announced.get();
+    node.until(|_| node.metadata.applied.get() >= announced)
+        .await;
+    Ok(())
+}

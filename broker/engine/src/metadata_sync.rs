@@ -1,0 +1,78 @@
+//! The sessions of one core that wait until the broker's copy of the metadata has caught up with the store.
+//!
+//! One synchronization runs at a time, and the sessions that join meanwhile share the next round.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use crate::message::SessionRef;
+
+/// See the module. Rounds are numbered from 1.
+#[derive(Default)]
+pub(crate) struct MetadataSync {
+    started: u64,
+    ended: u64,
+    succeeded: u64,
+    next: BTreeSet<SessionRef>,
+    running: BTreeSet<SessionRef>,
+    /// The sessions that wait for a turn after their round, each once.
+    ready: VecDeque<SessionRef>,
+    queued: BTreeSet<SessionRef>,
+}
+
+impl MetadataSync {
+    /// Adds a session to the next round, and returns its number. A running round may have read the store too early.
+    pub(crate) fn join(&mut self, session: SessionRef) -> u64 {
+        self.next.insert(session);
+        self.started + 1
+    }
+
+    fn can_start(&self) -> bool {
+        !self.next.is_empty() && self.started == self.ended
+    }
+
+    /// Starts the next round if it is due, and returns whether it was.
+    pub(crate) fn start(&mut self) -> bool {
+        let is_due = self.can_start();
+        if is_due {
+            self.started += 1;
+            self.running = std::mem::take(&mut self.next);
+        }
+        is_due
+    }
+
+    pub(crate) fn end(&mut self, is_current: bool) {
+        self.ended = self.started;
+        if is_current {
+            self.succeeded = self.started;
+        }
+        while let Some(session) = self.running.pop_first() {
+            self.postpone(session);
+        }
+    }
+
+    pub(crate) fn has_ended(&self, round: u64) -> bool {
+        round <= self.ended
+    }
+
+    /// Whether this round or a later one has succeeded.
+    pub(crate) fn has_succeeded(&self, round: u64) -> bool {
+        round <= self.succeeded
+    }
+
+    /// Queues a session for a later turn.
+    pub(crate) fn postpone(&mut self, session: SessionRef) {
+        if self.queued.insert(session) {
+            self.ready.push_back(session);
+        }
+    }
+
+    pub(crate) fn next_ready(&mut self) -> Option<SessionRef> {
+        self.queued.take(&self.ready.pop_front()?)
+    }
+
+    /// Whether the next turn has to start a round, or to let sessions continue.
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        self.can_start() || !self.ready.is_empty()
+    }
+}

@@ -1,0 +1,425 @@
+//! Confirms refusals in a cluster, where this broker's copy of the metadata may lag behind the store.
+//!
+//! The connection keeps each request that depends on metadata until it is answered. If the response is a refusal that clients do
+//! not retry, the connection withholds it. When the copy has caught up, the request is handled a second time, and the client gets
+//! that response. Other commands of the connection continue meanwhile.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use vela_base::invariant::broken;
+use vela_base::sparse::Empty;
+use vela_codec::{Frame, decode_command};
+use vela_limiter::{Charge, Kind};
+use vela_proto::{BaseCommand, ServerError, base_command::Type};
+
+use super::{Connection, Failure, Session, Sessions, Stage};
+use super::{authorization, memory, transactions, turns};
+use crate::context::Context;
+use crate::reply;
+use crate::time::Now;
+
+/// Withheld refusals of one connection. Further ones are sent unconfirmed, so that its other commands never wait.
+const MAX_WITHHELD: usize = 4096;
+/// The memory of a kept request without its frame, including the text of a usual refusal, in bytes.
+const REQUEST_BYTES: u64 = 512;
+
+/// An id that the client has chosen. Each variant has its own range of numbers.
+#[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd)]
+pub(super) enum Id {
+    Request(u64),
+    Producer(u64),
+    Consumer(u64),
+    Member(u64),
+    Layout(u64),
+    TopicWatcher(u64),
+    ScalableWatcher(u64),
+}
+
+struct Request {
+    kind: Type,
+    /// The id that its response carries.
+    number: u64,
+    /// What the request opens.
+    subject: Option<Id>,
+    /// The transaction that its response must name.
+    transaction: Option<(u64, u64)>,
+    /// The request asks whether something exists, so clients treat `TopicNotFound` as a normal answer.
+    is_probe: bool,
+    /// `None` if there was no memory to keep it.
+    frame: Option<(Frame, Charge)>,
+}
+
+struct Withheld {
+    request: Request,
+    refusal: Failure,
+    /// The synchronization that it waits for.
+    round: u64,
+}
+
+/// The requests of one connection that may have to be handled again.
+#[derive(Default)]
+pub(super) struct Rechecks {
+    /// By the id of the response.
+    unanswered: BTreeMap<Id, Request>,
+    /// The keys of `unanswered`, by subject.
+    by_subject: BTreeMap<Id, Id>,
+    /// Oldest first.
+    withheld: VecDeque<Withheld>,
+}
+
+impl Empty for Rechecks {
+    const EMPTY: &'static Self = &Self {
+        unanswered: BTreeMap::new(),
+        by_subject: BTreeMap::new(),
+        withheld: VecDeque::new(),
+    };
+
+    fn is_empty(&self) -> bool {
+        self.unanswered.is_empty() && self.withheld.is_empty()
+    }
+}
+
+impl Rechecks {
+    #[inline]
+    pub(super) fn has_withheld(&self) -> bool {
+        !self.withheld.is_empty()
+    }
+
+    fn remove(&mut self, id: Id) -> Option<Request> {
+        let request = self.unanswered.remove(&id)?;
+        if let Some(subject) = &request.subject {
+            self.by_subject.remove(subject);
+        }
+        Some(request)
+    }
+}
+
+/// What a command opens or closes.
+fn subject_of(kind: Type, command: &BaseCommand) -> Option<Id> {
+    Some(match kind {
+        Type::Producer => Id::Producer(command.producer.as_ref()?.producer_id),
+        Type::CloseProducer => Id::Producer(command.close_producer.as_ref()?.producer_id),
+        Type::Subscribe => Id::Consumer(command.subscribe.as_ref()?.consumer_id),
+        Type::CloseConsumer => Id::Consumer(command.close_consumer.as_ref()?.consumer_id),
+        Type::ScalableTopicSubscribe => {
+            Id::Member(command.scalable_topic_subscribe.as_ref()?.consumer_id)
+        }
+        Type::ScalableTopicUnsubscribe => {
+            Id::Member(command.scalable_topic_unsubscribe.as_ref()?.consumer_id)
+        }
+        Type::ScalableTopicLookup => Id::Layout(command.scalable_topic_lookup.as_ref()?.session_id),
+        Type::ScalableTopicClose => Id::Layout(command.scalable_topic_close.as_ref()?.session_id),
+        Type::WatchTopicList => Id::TopicWatcher(command.watch_topic_list.as_ref()?.watcher_id),
+        Type::WatchTopicListClose => {
+            Id::TopicWatcher(command.watch_topic_list_close.as_ref()?.watcher_id)
+        }
+        Type::WatchScalableTopics => {
+            Id::ScalableWatcher(command.watch_scalable_topics.as_ref()?.watch_id)
+        }
+        Type::WatchScalableTopicsClose => {
+            Id::ScalableWatcher(command.watch_scalable_topics_close.as_ref()?.watch_id)
+        }
+        _ => return None,
+    })
+}
+
+/// The id and the transaction of a request that names a topic or a namespace.
+fn request_of(kind: Type, command: &BaseCommand) -> Option<(u64, Option<(u64, u64)>)> {
+    Some(match kind {
+        Type::AddPartitionToTxn => {
+            let add = command.add_partition_to_txn.as_ref()?;
+            (
+                add.request_id,
+                Some((add.txnid_most_bits(), add.txnid_least_bits())),
+            )
+        }
+        Type::AddSubscriptionToTxn => {
+            let add = command.add_subscription_to_txn.as_ref()?;
+            (
+                add.request_id,
+                Some((add.txnid_most_bits(), add.txnid_least_bits())),
+            )
+        }
+        _ => (authorization::response_id(kind, command)?, None),
+    })
+}
+
+/// The id, the error code and the error text of a response to such a request.
+fn response_of(command: &BaseCommand) -> Option<(Id, Option<i32>, &str)> {
+    macro_rules! fields {
+        ($body:ident) => {
+            fields!($body, Request, request_id, error, message)
+        };
+        ($body:ident, $range:ident, $id:ident, $error:ident, $text:ident) => {
+            (command.$body.as_ref()).map(|it| (Id::$range(it.$id), it.$error, it.$text()))
+        };
+    }
+    let plain = |request_id| (Id::Request(request_id), None, "");
+    match Type::try_from(command.r#type).ok()? {
+        Type::Error => (command.error.as_ref())
+            .map(|it| (Id::Request(it.request_id), Some(it.error), &*it.message)),
+        Type::Success => Some(plain(command.success.as_ref()?.request_id)),
+        Type::ProducerSuccess => Some(plain(command.producer_success.as_ref()?.request_id)),
+        Type::GetTopicsOfNamespaceResponse => Some(plain(
+            command
+                .get_topics_of_namespace_response
+                .as_ref()?
+                .request_id,
+        )),
+        Type::WatchTopicListSuccess => {
+            Some(plain(command.watch_topic_list_success.as_ref()?.request_id))
+        }
+        Type::LookupResponse => fields!(lookup_topic_response),
+        Type::PartitionedMetadataResponse => fields!(partition_metadata_response),
+        Type::ScalableTopicSubscribeResponse => fields!(scalable_topic_subscribe_response),
+        Type::AddPartitionToTxnResponse => fields!(add_partition_to_txn_response),
+        Type::AddSubscriptionToTxnResponse => fields!(add_subscription_to_txn_response),
+        Type::GetSchemaResponse => fields!(
+            get_schema_response,
+            Request,
+            request_id,
+            error_code,
+            error_message
+        ),
+        Type::GetOrCreateSchemaResponse => fields!(
+            get_or_create_schema_response,
+            Request,
+            request_id,
+            error_code,
+            error_message
+        ),
+        Type::ScalableTopicUpdate => {
+            fields!(scalable_topic_update, Layout, session_id, error, message)
+        }
+        Type::WatchScalableTopicsUpdate => fields!(
+            watch_scalable_topics_update,
+            ScalableWatcher,
+            watch_id,
+            error,
+            message
+        ),
+        _ => None,
+    }
+}
+
+/// Whether an error says that something is missing or forbidden.
+fn is_denial(error: ServerError) -> bool {
+    matches!(
+        error,
+        ServerError::AuthorizationError
+            | ServerError::TopicNotFound
+            | ServerError::SubscriptionNotFound
+            | ServerError::NotAllowedError
+            | ServerError::IncompatibleSchema
+    )
+}
+
+/// Whether an error can say that the limit of a policy is reached.
+fn is_limit(error: ServerError) -> bool {
+    matches!(
+        error,
+        ServerError::ProducerBusy
+            | ServerError::ConsumerBusy
+            | ServerError::ProducerBlockedQuotaExceededError
+            | ServerError::ProducerBlockedQuotaExceededException
+    )
+}
+
+/// Keeps a command that is about to be handled for the first time, if its response depends on metadata. Returns the id of that response.
+pub(super) fn keep(
+    session: &mut Session,
+    cx: &mut Context,
+    (kind, command): (Type, &BaseCommand),
+    frame: &Frame,
+) -> Option<Id> {
+    // The pump retries every refusal.
+    if cx.cluster.is_none() || session.conn.is_pump() {
+        return None;
+    }
+    let subject = subject_of(kind, command);
+    if let Some(subject) = subject {
+        cancel(session, cx, subject);
+    }
+    let (number, transaction) = request_of(kind, command)?;
+    let id = match kind {
+        Type::ScalableTopicLookup | Type::WatchScalableTopics => subject?,
+        _ => Id::Request(number),
+    };
+    // The responses to two requests with the same id cannot be told apart.
+    if session.conn.rechecks.change(|it| it.remove(id)).is_some() {
+        return None;
+    }
+    let owner = memory::owner(session, Kind::Watchers);
+    let bytes = REQUEST_BYTES + frame.len() as u64;
+    let copy = || {
+        (
+            frame.compact(None),
+            cx.account.charge(Kind::Watchers, owner, bytes),
+        )
+    };
+    let lookup = command.partition_metadata.as_ref();
+    let request = Request {
+        kind,
+        number,
+        subject,
+        transaction,
+        is_probe: kind == Type::GetSchema
+            || lookup.is_some_and(|it| it.metadata_auto_creation_enabled == Some(false)),
+        frame: cx.account.has_room(Kind::Watchers, owner, bytes).then(copy),
+    };
+    session.conn.rechecks.change(|it| {
+        it.by_subject.extend(subject.map(|subject| (subject, id)));
+        it.unanswered.insert(id, request);
+    });
+    Some(id)
+}
+
+/// Forgets a request that gets no response through [`Connection::send`].
+pub(super) fn forget(conn: &mut Connection, id: Id) {
+    if !conn.rechecks.is_empty() {
+        conn.rechecks.change(|it| it.remove(id));
+    }
+}
+
+/// The client closes, reopens or uses something without waiting for the response to its opening. That opening must not be
+/// repeated, because it would then take effect after the later command.
+#[inline(never)]
+pub(super) fn cancel(session: &mut Session, cx: &mut Context, subject: Id) {
+    let withheld = session.conn.rechecks.change(|it| {
+        if let Some(id) = it.by_subject.remove(&subject) {
+            it.unanswered.remove(&id);
+        }
+        let index = (it.withheld.iter()).position(|it| it.request.subject == Some(subject))?;
+        it.withheld.remove(index)
+    });
+    if let Some(withheld) = withheld {
+        refuse(&mut session.conn, cx, &withheld.request, withheld.refusal);
+    }
+}
+
+/// Examines a command that is about to be sent. True if it is a refusal that is withheld or replaced.
+#[inline(never)]
+pub(super) fn withholds(conn: &mut Connection, cx: &mut Context, response: &BaseCommand) -> bool {
+    if let Some((id, error, text)) = response_of(response)
+        && let Some(request) = conn.rechecks.change(|it| it.remove(id))
+        && let Some(error) = error.and_then(|it| ServerError::try_from(it).ok())
+        && (is_denial(error) || is_limit(error))
+        && conn.stage == Stage::Connected
+    {
+        if request.frame.is_none() || conn.rechecks.withheld.len() >= MAX_WITHHELD {
+            refuse_unconfirmed(conn, cx, &request, (error, text.into()), "is overloaded");
+            return true;
+        }
+        let withheld = Withheld {
+            request,
+            // A text can quote a name of any length.
+            refusal: (error, text.chars().take(400).collect()),
+            round: cx.metadata_sync.join(conn.me),
+        };
+        conn.rechecks.change(|it| it.withheld.push_back(withheld));
+        return true;
+    }
+    false
+}
+
+/// Lets the sessions continue whose synchronization has ended, and starts the next synchronization.
+pub(super) fn advance(sessions: &mut Sessions, cx: &mut Context, now: Now) {
+    while cx.turn_units > 0
+        && let Some(target) = cx.metadata_sync.next_ready()
+    {
+        // The connection may have ended meanwhile.
+        if let Some(session) = sessions.find(target) {
+            session.settle(cx, now);
+        }
+    }
+    cx.effects.metadata_sync |= cx.metadata_sync.start();
+}
+
+/// Answers the withheld requests whose synchronization has ended. A session that cannot take a request now settles again later.
+#[inline(never)]
+pub(super) fn answer_due(session: &mut Session, cx: &mut Context, now: Now) {
+    while session.conn.stage == Stage::Connected
+        && session.conn.held_frame.is_none()
+        && !session.awaits_answer()
+        && (session.conn.rechecks.withheld.front())
+            .is_some_and(|it| cx.metadata_sync.has_ended(it.round))
+    {
+        if cx.turn_units == 0 {
+            return cx.metadata_sync.postpone(session.conn.me);
+        }
+        if let Some(withheld) = session.conn.rechecks.change(|it| it.withheld.pop_front()) {
+            let cost = turns::cost(withheld.request.kind).max(1);
+            cx.turn_units = cx.turn_units.saturating_sub(cost);
+            answer(session, cx, withheld, now);
+        }
+    }
+}
+
+fn answer(session: &mut Session, cx: &mut Context, withheld: Withheld, now: Now) {
+    let mut request = withheld.request;
+    match request.frame.take() {
+        Some((frame, _)) if cx.metadata_sync.has_succeeded(withheld.round) => {
+            repeat(session, cx, request.kind, frame, now)
+        }
+        _ => {
+            let cause = "cannot catch up with the metadata store";
+            refuse_unconfirmed(&mut session.conn, cx, &request, withheld.refusal, cause);
+        }
+    }
+}
+
+/// Sends a retriable error in place of a refusal, unless applications need the refusal to keep working without the store.
+fn refuse_unconfirmed(
+    conn: &mut Connection,
+    cx: &mut Context,
+    request: &Request,
+    (error, text): Failure,
+    cause: &str,
+) {
+    // While the Java client retries the schema of one message, all later messages of its producer wait.
+    let blocks_sends = request.kind == Type::GetOrCreateSchema;
+    if is_limit(error) || blocks_sends || (request.is_probe && error == ServerError::TopicNotFound)
+    {
+        return refuse(conn, cx, request, (error, text));
+    }
+    let retriable = match request.kind {
+        Type::Producer | Type::Subscribe => ServerError::ServiceNotReady,
+        _ if request.transaction.is_some() => ServerError::TransactionCoordinatorNotFound,
+        // After ServiceNotReady for a lookup, clients would close the connection.
+        _ => ServerError::MetadataError,
+    };
+    let text = format!(
+        "This broker {cause}, so it cannot confirm the following refusal; try again. {error:?}: {text}"
+    );
+    refuse(conn, cx, request, (retriable, text));
+}
+
+fn repeat(session: &mut Session, cx: &mut Context, kind: Type, frame: Frame, now: Now) {
+    let Ok(command) = decode_command(frame.command()) else {
+        broken!("a command of type {kind:?} cannot be decoded a second time");
+        return session.conn.close(cx);
+    };
+    session.conn.is_repeating = true;
+    if authorization::authorize(session, cx, kind, &command, now) {
+        session.request(cx, kind, command, frame, now);
+    }
+    session.conn.is_repeating = false;
+}
+
+fn refuse(conn: &mut Connection, cx: &mut Context, request: &Request, (error, text): Failure) {
+    let (kind, number) = (request.kind, request.number);
+    match request.transaction {
+        Some(bits) => conn.send(
+            cx,
+            &transactions::refusal(kind, number, bits, (error, text)),
+        ),
+        None => authorization::refuse_command(conn, cx, kind, number, error, text),
+    }
+    // See `Session::refuse_consumer`.
+    if let Some(Id::Consumer(id)) = request.subject
+        && error == ServerError::ServiceNotReady
+        && conn.peer.is_cpp()
+    {
+        conn.send(cx, &reply::close_consumer(id, reply::Urls::default()));
+    }
+}
