@@ -16,6 +16,7 @@ mod opening;
 mod pauses;
 mod points;
 mod postgres;
+mod refusals;
 mod repairs;
 mod restores;
 mod rollbacks;
@@ -226,7 +227,7 @@ impl Run {
             }
             _ => self.plan(),
         }
-        slow_bucket::strike(servers, &cuts.route, until);
+        slow_bucket::strike(servers, cuts, until);
         if servers.below(3) == 0 {
             servers.etcd.borrow_mut().compact();
         }
