@@ -149,7 +149,7 @@ fn a_large_frame_does_not_keep_the_pool_of_the_small_one_before_it() {
             .unwrap();
         assert_eq!(client.receive().1.len(), 12_000);
     };
-    (0..20).for_each(|_| _ = slow.call(ECHO, &[1; 50_000]));
+    (0..20).for_each(|_| slow.call(ECHO, &[1; 50_000]));
     send_in_two_parts(&mut slow, &large[..14_000]);
     slow.0.write_all(&large[14_000..1 << 20]).unwrap();
     eventually("it is read", || server.retained() >= 1 << 20);
