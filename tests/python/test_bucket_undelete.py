@@ -148,8 +148,9 @@ def test_an_offloaded_topic_comes_back_into_another_namespace(rig, tmp_path):
     publish(broker, SEGMENT, topic="persistent://public/default/other")
     await_offload(broker, SEGMENT // 2)
     await_backup(broker)
-    rig.vela("undelete", "t", "--at=0s", "--to-namespace=new/place", "--storage-url", rig.url, "--work-dir", tmp_path / "undo",
-             "--service-url", broker.url, "--admin-url", broker.admin)
+    said = rig.vela("undelete", "t", "--at=0s", "--to-namespace=new/place", "--storage-url", rig.url, "--work-dir", tmp_path / "undo",
+                    "--service-url", broker.url, "--admin-url", broker.admin)
+    assert "persistent://new/place/t is back." in said
     assert waiting(broker, "persistent://new/place/t") == numbers
 
 

@@ -338,6 +338,12 @@ def test_each_change_has_a_dry_run_and_a_report(vela):
             assert vela.report.splitlines()[0].endswith(f": {before} -> {after}"), line
             assert ("nothing was changed" in vela.report) == (flag == "--dry-run")
     assert "does not exist" in vela("tenants delete shop --dry-run", 1)
+    assert "not empty" in vela("tenants delete public --dry-run", 1)
+    vela("namespaces create public/full")
+    vela("topics create public/full/t")
+    assert "not empty: it has persistent://public/full/t" in vela("namespaces delete public/full --dry-run", 1)
+    for line, note in [("grants set public/full a,b consume", "is one role"), ("grants delete public/full a", "had no grant")]:
+        assert vela(line) == "" and note in vela.report
     assert "already exists" in vela("tenants create public --dry-run", 1)
     vela("api PUT persistent/public/default/t --dry-run")
     assert "--no-discard" in vela("api PUT persistent/public/default/t --no-discard", 1)

@@ -152,9 +152,9 @@ pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Outcome<bool> {
         (_, true) => {}
         (Copied::WithOmissions, false) => say(&format!(
             "Only a part of {} is restored, because of a quota, a TTL or its retention.",
-            it.name
+            it.target_name()
         ))?,
-        (Copied::Everything, false) => say(&format!("{} is back.", it.name))?,
+        (Copied::Everything, false) => say(&format!("{} is back.", it.target_name()))?,
     }
     Ok(worst == Copied::Everything)
 }
@@ -169,6 +169,15 @@ fn lock(dir: &Path) -> std::io::Result<File> {
 }
 
 impl Undelete {
+    /// The name under which the topic or namespace is restored.
+    fn target_name(&self) -> String {
+        match (&self.to_namespace, self.name.splitn(5, '/').nth(4)) {
+            (None, _) => self.name.clone(),
+            (Some(namespace), None) => namespace.clone(),
+            (Some(namespace), Some(topic)) => format!("persistent://{namespace}/{topic}"),
+        }
+    }
+
     /// The data directories that are still to be copied: one for each restore point.
     fn excerpts(&self) -> Outcome<Vec<PathBuf>> {
         let mut found = Vec::new();

@@ -37,8 +37,16 @@ fn replace(admin: &Admin, target: &Target, role: &Name, actions: Option<Value>) 
     let method = if actions.is_some() { "POST" } else { "DELETE" };
     let send = || admin.send(method, &format!("{target}/permissions/{role}"), actions);
     let subject = format!("Grant of role {} on {}", role.0, target.subject());
+    let before = read_own();
+    let is_missing = planned.is_none() && matches!(before, Ok(None));
     let output =
-        Change::new(subject, read_own(), planned.clone()).make_exactly(admin, send, read_own)?;
+        Change::new(subject, before, planned.clone()).make_exactly(admin, send, read_own)?;
+    if is_missing {
+        report("The role had no grant here; `vela grants list` shows the roles.");
+    }
+    if planned.is_some() && role.0.contains(',') {
+        report("The name with its commas is one role. Several roles need one command each.");
+    }
     if target.level == PolicyLevel::Topic && !admin.safeguards.dry_run {
         match read("") {
             Ok(Some(all)) if Some(&all) != planned.as_ref() => {

@@ -38,6 +38,24 @@ fn tenant_subject(tenant: &Name) -> String {
     format!("Tenant {}", tenant.0)
 }
 
+/// The deletion of something that must be empty. Only a dry run lists the `contents`.
+fn deletion(
+    admin: &Admin,
+    subject: String,
+    before: Outcome<State>,
+    contents: impl FnOnce() -> Outcome<Vec<String>>,
+) -> Outcome<Change> {
+    let contents = match before {
+        Ok(Some(_)) if admin.safeguards.dry_run => contents()?,
+        _ => Vec::new(),
+    };
+    let change = Change::of_existing(subject, before, None);
+    Ok(match contents.first() {
+        Some(name) => change.refused_if(true, &format!("it is not empty: it has {name}")),
+        None => change,
+    })
+}
+
 impl Tenant {
     /// The tenant with the given lists, and with those of `base` where none is given.
     fn document(&self, base: &Value) -> Value {
@@ -105,8 +123,10 @@ impl Tenants {
             Self::Delete { tenant } => {
                 let read = || read_tenant(admin, &tenant);
                 let send = || admin.send("DELETE", &format!("tenants/{tenant}"), None);
-                Change::of_existing(tenant_subject(&tenant), read(), None)
-                    .make_exactly(admin, send, read)
+                deletion(admin, tenant_subject(&tenant), read(), || {
+                    admin.names(&format!("namespaces/{tenant}"))
+                })?
+                .make_exactly(admin, send, read)
             }
         }
     }
@@ -187,8 +207,10 @@ impl Namespaces {
             Self::Delete { namespace } => {
                 let read = || read_namespace(admin, &namespace);
                 let send = || admin.send("DELETE", &format!("namespaces/{namespace}"), None);
-                Change::of_existing(namespace_subject(&namespace), read(), None)
-                    .make_exactly(admin, send, read)
+                deletion(admin, namespace_subject(&namespace), read(), || {
+                    super::topics::names(admin, &namespace)
+                })?
+                .make_exactly(admin, send, read)
             }
         }
     }

@@ -124,6 +124,11 @@ pub(super) fn of_each_partition(
 }
 
 fn list(admin: &Admin, namespace: &Namespace) -> Outcome {
+    names(admin, namespace).map(Output::names)
+}
+
+/// The topics of all kinds, without partitions and system topics.
+pub(super) fn names(admin: &Admin, namespace: &Namespace) -> Outcome<Vec<String>> {
     let mut all = admin.names(&format!("scalable/{namespace}"))?;
     for domain in ["persistent", "non-persistent"] {
         let partitioned =
@@ -140,7 +145,7 @@ fn list(admin: &Admin, namespace: &Namespace) -> Outcome {
         );
         all.extend(partitioned);
     }
-    Ok(Output::names(all))
+    Ok(all)
 }
 
 fn subject(topic: &Topic) -> String {
