@@ -4,6 +4,7 @@
 
 mod allow_settings;
 mod backup;
+mod dry_run;
 pub mod manage;
 mod relocate;
 pub mod repair;
@@ -95,7 +96,7 @@ fn showing(flags: &'static [&'static str]) -> impl FnOnce(Command) -> Command {
             let name = flag.get_long().unwrap_or_default();
             let reaches_etcd = name.starts_with("etcd-") && flags.contains(&"metadata-store-url");
             let matters = flag.is_positional()
-                || matches!(name, "conf" | "data-dir")
+                || matches!(name, "conf" | "data-dir" | dry_run::FLAG)
                 || reaches_etcd
                 || flags.contains(&name);
             flag.hide(!matters)
@@ -117,11 +118,13 @@ pub fn command() -> Command {
         .subcommand(Command::new("broker").about("Run the broker (what plain `vela` does)"))
         .subcommand(
             Command::new("reshard")
-                .about("Give the --data-dir of a stopped broker as many shards as --shards says"),
+                .about("Give the --data-dir of a stopped broker as many shards as --shards says")
+                .arg(dry_run::flag("write access, free space, and damage in stored messages")),
         )
         .subcommand(
             Command::new("migrate")
                 .about("Copy the --data-dir of a stopped broker into a new cluster")
+                .arg(dry_run::flag("write access, damage in stored messages, and what an interrupted run has uploaded"))
                 .after_help(
                     "--storage-url is the new cluster's; offloaded files are read from the directory's own bucket. If the \
                      command fails, run it again: it continues.\nExit code: 0 if the cluster is complete, 2 if it is not.",
@@ -200,7 +203,8 @@ pub fn interpret(
     let effective = config::resolve_with(&flags, &variables, conf)?;
     Ok(match name {
         "config" => Invocation::Config(effective, inner.get_flag("json")),
-        "reshard" => Invocation::Reshard(effective),
+        // A program that embeds the broker answers `Reshard` with the real command, so `repair::run` does the dry run.
+        "reshard" if !dry_run::is_set(inner) => Invocation::Reshard(effective),
         _ => Invocation::Broker(effective),
     })
 }

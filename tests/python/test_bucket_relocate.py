@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from bucket_rig import MIB, SEGMENT, TOPIC, await_backup, await_offload, publish, until
+from dry_runs import unchanged
 from numbered import waiting
 
 pytest_plugins = ["bucket_fixtures"]
@@ -41,6 +42,34 @@ def test_a_replaced_broker_keeps_all_its_messages_at_a_new_prefix(rig):
     assert "in use" in rig.vela("relocate", "--data-dir", broker.data, "--storage-url", f"{rig.url}-new", status=2)
     broker.kill()
     assert_moves(rig, "first", numbers)
+
+
+def test_dry_runs_change_neither_the_directory_nor_the_bucket(rig):
+    def dry(*words, url=rig.url, status=0):
+        return rig.vela(*words, "--dry-run", "--data-dir", broker.data, "--storage-url", url, status=status)
+
+    broker, _ = offloading(rig)
+    assert "is running" in rig.restore("second", "--dry-run", status=2)
+    assert "take the prefix" in rig.restore("second", "--dry-run", "--force")
+    assert "in use" in dry("reshard", "--shards=3", status=1)
+    await_backup(broker)
+    assert broker.stop() == 0
+    with unchanged(rig.folder, rig.bucket):
+        for flags in [], ["--force"], ["--copy"], ["--salvage"]:
+            assert "would restore" in rig.restore("second", "--dry-run", *flags)
+        assert "not empty" in dry("restore", status=2)
+        assert "3 shards instead of 1" in dry("reshard", "--shards=3")
+        assert "already" in dry("reshard", "--shards=1")
+        assert "would allow" in dry("allow-settings", "defaultRetentionSizeInMB=0")
+        assert "no guarded setting" in dry("allow-settings", "port=1", status=2)
+        assert "would move" in dry("relocate", url=f"file://{rig.folder}/new")
+        assert "nor a copy" in dry("relocate", f"--from={rig.url}-other", url=f"{rig.url}-new", status=2)
+        size = dry("relocate", url=f"{rig.url}-new").split("and copy ")[1].split(".")[0]
+    assert f" {size} were copied" in rig.vela("relocate", "--data-dir", broker.data, "--storage-url", f"{rig.url}-new")
+    (broker.data / "reshard").mkdir()
+    (broker.data / "reshard/committed").write_text("1")
+    with unchanged(rig.folder):
+        assert "last step" in dry("relocate", status=2)
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ from bucket_rig import until
 from certificates import Authority
 from cluster_load import Load
 from database_faults import QUICK_RETURN, await_store, pause_standbys, promote_after_a_kill
+from dry_runs import unchanged
 from harness.cluster import cluster_with_minio, folder_for_a_server
 from harness.cluster_proxies import Relay
 from harness.etcd import Etcd
@@ -254,3 +255,17 @@ def test_a_fallback_to_plain_text_is_logged(vela_binary, tmp_path):
         [broker] = cluster.start(1).brokers
         assert database.sql("select bool_or(ssl) from pg_stat_ssl join pg_stat_activity using (pid) where usename = 'vela'") == "f"
         assert "the connection to PostgreSQL is not encrypted" in broker.log(1000)
+
+
+@pytest.mark.long
+def test_a_dry_run_changes_no_row_and_creates_no_table(cluster):
+    broker, = cluster.start(1).brokers
+    await_store(cluster)
+    broker.kill()
+    with unchanged(cluster):
+        assert "would fence" in cluster.run("restore", "--dry-run", "--force")
+    cluster.database.sql("drop table vela_head, vela_keys, vela_leases, vela_journal cascade")
+    with unchanged(cluster):
+        assert "no table vela_journal" in cluster.run("restore", "--dry-run", "--force", status=2)
+        assert "replace 0 keys" in cluster.run("restore", "--dry-run", "--force", "--salvage")
+        assert "would restore" in cluster.run("restore", "--dry-run", f"--to={cluster.url}-new")

@@ -1,12 +1,15 @@
 """`vela restore` fills an empty etcd from a cluster's bucket."""
 
 import json
+import tarfile
 import urllib.request
 
 import pulsar
 import pytest
 from pulsar.schema import StringSchema
 
+from dry_runs import unchanged
+from harness.archives import extract
 from harness.cluster import PREFIX, SUITE_FLAGS, Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.polling import LIMIT_SECONDS, eventually
@@ -169,3 +172,28 @@ def test_a_lost_store_of_journals_is_given_up_only_with_salvage(empty, minio):
     broker = empty.add().start()
     assert received(broker, "kept", 1) == [b"uploaded"]
     assert send(broker, "kept", b"new") > ledger
+
+
+def test_dry_runs_change_neither_the_bucket_nor_the_metadata_store(empty, tmp_path):
+    with tarfile.open(STORED[-1] / "data.tar.gz") as archive:
+        extract(archive, tmp_path)
+    data = f"--data-dir={tmp_path / 'data'}"
+    with unchanged(empty, tmp_path):
+        assert "a new cluster with 4 shards" in empty.run("migrate", "--dry-run", data)
+        assert "knows no cluster" in empty.run("migrate", "--dry-run", data, "--cluster-name=other", status=2)
+    empty.run("migrate", data, "--segment-size-mb=8")
+    to = f"--to={empty.url}-new"
+    with unchanged(empty, tmp_path):
+        empty.run("migrate", "--dry-run", data, status=2)
+        empty.run("restore", "--dry-run", to, status=2)
+        assert "add --force" in empty.run("restore", "--dry-run", status=2)
+        assert "would fence" in empty.run("restore", "--dry-run", "--force")
+        assert "would allow" in empty.run("allow-settings", "--dry-run", "defaultRetentionSizeInMB=0")
+    empty.destroy()
+    with unchanged(empty, tmp_path):
+        empty.run("migrate", "--dry-run", data, status=2)
+        assert "replace 0 keys" in empty.run("restore", "--dry-run")
+        assert "in 4 shards" in empty.run("restore", "--dry-run", to)
+        assert "overlaps" in empty.run("restore", "--dry-run", f"--to={empty.url}/new", status=2)
+        assert "would restore" in empty.run("restore", "--dry-run", f"{data}-new", etcd=False)
+        assert "not empty" in empty.run("restore", "--dry-run", data, etcd=False, status=2)

@@ -20,8 +20,8 @@ pub use vela_bucket::Error;
 pub use vela_s3::{Objects, Report, connect, run};
 
 pub use self::check::{Checked, check, check_with};
-pub use self::relocate::relocate;
-pub use self::restore::{Mode, Restored, list, restore};
+pub use self::relocate::{check_relocation, relocate};
+pub use self::restore::{Mode, Restored, check_restore, list, restore};
 pub use self::service::{Limits, Service};
 pub use self::source::MetaHandle;
 pub use self::stored::{StoredPoint, offloaded, offloaded_or_lost};

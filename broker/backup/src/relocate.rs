@@ -61,8 +61,30 @@ pub fn relocate(
     salvages: bool,
     progress: Progress<'_>,
 ) -> Result<Relocated, Error> {
+    move_directory(settings, from, salvages, false, progress)
+}
+
+/// What [`relocate`] would do. The caller has checked that no `vela reshard` waits to be completed.
+///
+/// # Errors
+/// As `relocate`.
+pub fn check_relocation(
+    settings: &Settings,
+    from: Option<&str>,
+    salvages: bool,
+) -> Result<Relocated, Error> {
+    move_directory(settings, from, salvages, true, &|_, _, _| {})
+}
+
+fn move_directory(
+    settings: &Settings,
+    from: Option<&str>,
+    salvages: bool,
+    is_dry_run: bool,
+    progress: Progress<'_>,
+) -> Result<Relocated, Error> {
     let (to, dir) = (connect(settings)?, Path::new(&settings.data_dir));
-    let (data, damage) = DataDir::inspect(dir, true).map_err(local)?;
+    let (data, damage) = DataDir::inspect(dir, !is_dry_run).map_err(local)?;
     if let Some(damage) = damage {
         return Err(local(format!("{damage}. Run `vela repair` first")));
     }
@@ -79,7 +101,7 @@ pub fn relocate(
     }
     let from = connect(&old)?;
     let (url, writer) = (to.0.report().status().url, writer(dir)?);
-    if url != binding.url {
+    if url != binding.url && !is_dry_run {
         prepare(settings, dir).map_err(Error::Refused)?;
     }
     let binding = RefCell::new(binding);
@@ -94,5 +116,8 @@ pub fn relocate(
         applicant: &Applicant { url, writer },
         salvages,
     };
-    run(relocation.run(|done, all| progress("copying", done, all)))
+    match is_dry_run {
+        true => run(relocation.dry_run()),
+        false => run(relocation.run(|done, all| progress("copying", done, all))),
+    }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use vela_base::format::Format;
 use vela_bucket::format::{Binding, CHECKPOINT, File, Metadata};
-use vela_bucket::{Error, Restore, choose, take_over};
+use vela_bucket::{Error, Restore, check_take_over, choose, take_over};
 use vela_config::Settings;
 use vela_log::sorted::{FileId, complete};
 use vela_log::stored::StoredShard;
@@ -109,6 +109,21 @@ pub fn restore(
         .fill(restored.format, shards, binding.as_ref())
         .map_err(local)?;
     Ok(restored)
+}
+
+/// The read-only checks of [`restore`]. Returns the point that it would use.
+///
+/// # Errors
+/// As `restore`.
+pub fn check_restore(settings: &Settings, at: Option<u64>, mode: Mode) -> Result<Restore, Error> {
+    Vacancy::check(Path::new(&settings.data_dir)).map_err(local)?;
+    let point = StoredPoint::of(settings, async move |client| match mode {
+        Mode::Copy => Restore::whole(client, at).await,
+        Mode::Salvage => choose(client, at).await,
+        Mode::TakeOver { force } => Ok(check_take_over(client, at, force).await?.0),
+    })?;
+    point.metadata()?;
+    Ok(point.restore)
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> Error {

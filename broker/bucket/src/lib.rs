@@ -37,5 +37,5 @@ pub use self::claim::{Applicant, Directory, claim};
 pub use self::fence::Fence;
 pub use self::pressure::{Pressure, Volume};
 pub use self::relocate::{Relocated, Relocation, check_origin};
-pub use self::restore::{Restore, choose, take_over};
+pub use self::restore::{Restore, check_take_over, choose, take_over};
 pub use self::witness::{Witness, own_catalog};

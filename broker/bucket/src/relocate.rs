@@ -93,11 +93,7 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
     /// the old prefix as before, and another call continues.
     pub async fn run(&self, progress: impl Fn(u64, u64)) -> Result<Relocated, Error> {
         let (runs, url) = (self.directory.offloaded(), &self.applicant.url);
-        let target = self.target().await?;
-        let lacking = self.to.missing(runs.iter().copied()).await?;
-        if !lacking.is_empty() {
-            self.check_source(&target, &runs, &lacking).await?;
-        }
+        let (target, lacking) = self.check(&runs).await?;
         if let Target::New { writers, token } = target {
             let last = runs.iter().map(|run| run.generation).max().unwrap_or(0);
             self.reserve(writers + 1..=last + 1, token).await?;
@@ -129,6 +125,34 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
             Target::Copy => binding.url.clone_from(url),
         }
         self.directory.bind(binding).await.map(|()| relocated)
+    }
+
+    /// What [`Self::run`] would do if no object is damaged. Nothing is written.
+    ///
+    /// # Errors
+    /// As `run`.
+    pub async fn dry_run(&self) -> Result<Relocated, Error> {
+        let runs = self.directory.offloaded();
+        let (_, lacking) = self.check(&runs).await?;
+        if lacking.is_empty() {
+            return Ok(Relocated::default());
+        }
+        let lost = &self.from.0.missing(runs.iter().copied()).await? & &lacking;
+        let objects = runs.iter().flat_map(|run| run.objects());
+        let copies =
+            objects.filter(|it| lacking.contains(&it.object) && !lost.contains(&it.object));
+        let copied = copies.map(|it| it.len).sum();
+        Ok(Relocated { copied, lost })
+    }
+
+    /// Checks both prefixes. Returns what the new one has, and the objects that it lacks.
+    async fn check(&self, runs: &[Run]) -> Result<(Target, BTreeSet<ObjectId>), Error> {
+        let target = self.target().await?;
+        let lacking = self.to.missing(runs.iter().copied()).await?;
+        if !lacking.is_empty() {
+            self.check_source(&target, runs, &lacking).await?;
+        }
+        Ok((target, lacking))
     }
 
     /// Marks the writers of this move. A name has one content only among the objects of one prefix.

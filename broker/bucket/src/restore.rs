@@ -91,17 +91,15 @@ impl Restore {
     }
 }
 
-/// Makes `writer` the bucket's writer, and the chosen point the newest. Without `force` the last writer must have stopped.
+/// The read-only checks of [`take_over`]. Returns the chosen point, and the last writer with its generation.
 ///
 /// # Errors
-/// As [`Restore::whole`]; `Refused` if another process is writing. The call may be repeated with another token.
-pub async fn take_over(
+/// As `take_over`.
+pub async fn check_take_over(
     client: &Client<impl Bucket>,
-    writer: &Writer,
     at: Option<u64>,
     force: bool,
-) -> Result<Restore, Error> {
-    // A restore that cannot succeed must not fence a broker.
+) -> Result<(Restore, Option<(u64, Writer)>), Error> {
     let planned = Restore::whole(client, at).await?;
     let last = match client.last_writer().await {
         Err(Error::Damaged(_)) if force => {
@@ -125,6 +123,21 @@ pub async fn take_over(
     if let Some((generation, last)) = last.as_ref().filter(|_| !force) {
         await_silence(client, *generation, last).await?;
     }
+    Ok((planned, last))
+}
+
+/// Makes `writer` the bucket's writer, and the chosen point the newest. Without `force` the last writer must have stopped.
+///
+/// # Errors
+/// As [`Restore::whole`]; `Refused` if another process is writing. The call may be repeated with another token.
+pub async fn take_over(
+    client: &Client<impl Bucket>,
+    writer: &Writer,
+    at: Option<u64>,
+    force: bool,
+) -> Result<Restore, Error> {
+    // A restore that cannot succeed must not fence a broker.
+    let (planned, last) = check_take_over(client, at, force).await?;
     let (generation, last) = last.unwrap_or_default();
     let writer = Writer {
         // If this process is cut short, the next must know what the last writer has said.

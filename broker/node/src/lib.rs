@@ -13,6 +13,7 @@ mod probe;
 mod repair;
 mod restore;
 mod settings;
+mod snapshot;
 mod store;
 mod threads;
 
@@ -23,7 +24,7 @@ use join::{Buckets, founding};
 pub use metadata::MetadataStore;
 pub use probe::{Probes, Reach};
 pub use repair::{Purpose, check_restore_point, with_access};
-pub use restore::{is_cluster_prefix, restore};
-pub use settings::{admit, allow};
+pub use restore::{check_restore, is_cluster_prefix, restore};
+pub use settings::{admit, allow, check_allowance};
 pub use store::Store;
 pub use threads::{Caches, Running, start};

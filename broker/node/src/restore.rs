@@ -1,11 +1,13 @@
 //! Runs a restore in place against etcd and the buckets that the settings name.
 
 use vela_cluster::files::Files;
+use vela_cluster::format::ClusterRecord;
 use vela_cluster::restore::{self, Request, Restored};
 use vela_cluster::test_store;
 use vela_config::Settings;
 use vela_objects::Error;
 
+use crate::snapshot::{Snapshot, until_first_change};
 use crate::{Buckets, MetadataStore, founding};
 
 /// Whether `storageUrl` is the prefix of a cluster, and not that of a single broker's backup.
@@ -22,25 +24,51 @@ pub fn is_cluster_prefix(settings: &Settings) -> Result<bool, Error> {
 /// # Errors
 /// As [`restore::restore`].
 pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error> {
-    // No client connects to this command.
-    let settings = &Settings {
-        advertised_address: Some("localhost".into()),
-        ..settings.clone()
-    };
+    let settings = &of_command(settings);
     vela_s3::run(async {
         let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
         let buckets = Buckets::open(settings)?;
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         test_store(&buckets.journal, fresh.id).await?;
-        let request = Request {
-            secret: fresh.secret,
-            nonce: fresh.id,
-            journal_url: fresh.journal_url,
-            has_database: settings.journal_is_database(),
-            shards: settings.shards,
-            ..request
-        };
+        let request = completed(request, settings, fresh);
         let files = Files::new(buckets.storage.0, 0);
         restore::restore(&etcd, &files, &buckets.journal, &request).await
     })
+}
+
+/// The read-only checks of [`restore()`]. Returns how many keys of the metadata store it would replace.
+///
+/// # Errors
+/// As [`restore::restore`].
+pub fn check_restore(settings: &Settings, request: Request) -> Result<usize, Error> {
+    let settings = &of_command(settings);
+    vela_s3::run(async {
+        let (snapshot, buckets) = (Snapshot::take(settings).await?, Buckets::open(settings)?);
+        buckets.storage.0.create_no_tables();
+        let fresh = founding(settings, &buckets, Vec::new())?.record;
+        let request = completed(request, settings, fresh);
+        let files = Files::new(buckets.storage.0, 0);
+        // A restore initializes the metadata store before it writes to a bucket, and the snapshot stops it there.
+        until_first_change(restore::restore(&snapshot, &files, &buckets.journal, &request).await)?;
+        Ok(snapshot.entries.len())
+    })
+}
+
+fn of_command(settings: &Settings) -> Settings {
+    // No client connects to this command.
+    Settings {
+        advertised_address: Some("localhost".into()),
+        ..settings.clone()
+    }
+}
+
+fn completed(request: Request, settings: &Settings, fresh: ClusterRecord) -> Request {
+    Request {
+        secret: fresh.secret,
+        nonce: fresh.id,
+        journal_url: fresh.journal_url,
+        has_database: settings.journal_is_database(),
+        shards: settings.shards,
+        ..request
+    }
 }

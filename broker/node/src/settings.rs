@@ -43,6 +43,20 @@ pub fn allow(settings: &Settings, allowance: &Allowance, wall_ms: u64) -> Result
     })
 }
 
+/// The read-only checks of [`allow`].
+///
+/// # Errors
+/// A text for the operator.
+pub fn check_allowance(
+    settings: &Settings,
+    allowance: &Allowance,
+    wall_ms: u64,
+) -> Result<(), String> {
+    change(settings, &|so_far| so_far < COMMAND_WAIT, &|stored, _| {
+        allowance.apply(stored, wall_ms).map(|_| None)
+    })
+}
+
 fn change(
     settings: &Settings,
     waits: &dyn Fn(Duration) -> bool,

@@ -31,6 +31,7 @@ struct Shared {
     of_metadata: Option<Location>,
     /// See [`Database::for_inspection`].
     only_inspects: Cell<bool>,
+    creates_tables: Cell<bool>,
     report: Report,
     /// Kept, since a new client of a bucket takes milliseconds to read certificates.
     storage: Rc<Objects>,
@@ -78,6 +79,7 @@ impl Store {
                 .transpose()?,
             own: url.map(|it| locate("journalUrl", it)).transpose()?,
             only_inspects: Cell::new(false),
+            creates_tables: Cell::new(true),
             report: storage.report(),
             storage: Rc::new(storage),
             databases: RefCell::default(),
@@ -96,6 +98,11 @@ impl Store {
     /// Lets the databases that are opened from now on be read although they cannot commit.
     pub(crate) fn only_inspect(&self) {
         self.shared.only_inspects.set(true);
+    }
+
+    /// Keeps the databases that are opened from now on from creating their table. Not for use with [`Self::only_inspect`].
+    pub(crate) fn create_no_tables(&self) {
+        self.shared.creates_tables.set(false);
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
@@ -143,6 +150,9 @@ impl Shared {
             .upgrade()
             .unwrap_or_else(|| match self.only_inspects.get() {
                 true => Rc::new(Database::new(location).for_inspection()),
+                false if !self.creates_tables.get() => {
+                    Rc::new(Database::new(location).without_creation())
+                }
                 false => Rc::new(Database::new(location)),
             });
         *known = Rc::downgrade(&database);

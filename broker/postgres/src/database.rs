@@ -90,6 +90,13 @@ impl Database {
         self
     }
 
+    /// Makes a missing table an error. Otherwise the first request creates it, even a read.
+    #[must_use]
+    pub fn without_creation(mut self) -> Self {
+        self.target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Commit);
+        self
+    }
+
     async fn health(&self, connection: &mut Connection) -> Result<Health, Failure> {
         let health = Health::read(connection).await?;
         self.needs_standby

@@ -8,6 +8,7 @@ use vela_backup::{Error as BucketError, Mode};
 use vela_config::Settings;
 use vela_node::copy::At;
 
+use super::dry_run;
 use super::repair::{progress, say};
 
 /// A time, or an age as of `now`, in milliseconds since 1970.
@@ -58,6 +59,35 @@ fn size(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 
+fn explain(error: BucketError) -> String {
+    match error {
+        BucketError::Absent(_) | BucketError::Damaged(_) => {
+            format!(
+                "{error}. An older restore point may be whole (--list, --at), and --salvage fetches what is left"
+            )
+        }
+        other => other.to_string(),
+    }
+}
+
+fn plan_restore(settings: &Settings, at: Option<u64>, mode: Mode) -> Result<String, BucketError> {
+    let restore = vela_backup::check_restore(settings, at, mode)?;
+    let files = restore.catalog.shards.iter().flat_map(|it| &it.files);
+    let bytes = size(files.map(|it| it.bytes()).sum());
+    let effect = match mode {
+        Mode::TakeOver { .. } => {
+            format!("fetch up to {bytes}, and take the prefix from its broker")
+        }
+        Mode::Copy | Mode::Salvage => format!("and fetch {bytes}"),
+    };
+    let (dir, as_of) = (&settings.data_dir, time(restore.id.wall_ms));
+    let mut plan = format!("This would restore {dir} as of {as_of}, {effect}.");
+    if restore.point.is_partial {
+        plan.push_str(" A shard was out of service at that time, and would be older.");
+    }
+    Ok(plan)
+}
+
 pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     let mode = match flags.get_flag("copy") {
         _ if flags.get_flag("salvage") => Mode::Salvage,
@@ -67,12 +97,11 @@ pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, B
         },
     };
     let at = flags.get_one("at").copied();
-    let restored = vela_backup::restore(settings, at, mode, &progress()).map_err(|error| match error {
-        BucketError::Absent(_) | BucketError::Damaged(_) => {
-            format!("{error}. An older restore point may be whole (--list, --at), and --salvage fetches what is left")
-        }
-        other => other.to_string(),
-    })?;
+    if dry_run::is_set(flags) {
+        dry_run::report(&plan_restore(settings, at, mode).map_err(explain)?);
+        return Ok(true);
+    }
+    let restored = vela_backup::restore(settings, at, mode, &progress()).map_err(explain)?;
     say(&format!(
         "{} is restored as of {}: {} on the disk, {} only in the bucket.",
         settings.data_dir,

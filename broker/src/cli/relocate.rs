@@ -5,6 +5,7 @@ use std::error::Error;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use vela_config::Settings;
 
+use super::dry_run;
 use super::repair::{progress, say};
 
 pub(super) fn command() -> Command {
@@ -23,11 +24,16 @@ pub(super) fn command() -> Command {
              belongs to the new prefix, 2 if it stays with the old one.",
         )
         .args([from, salvage])
+        .arg(dry_run::flag("write access, damage in objects, and whether the folder of a file:// prefix may be created there"))
 }
 
 pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     crate::offline::reshard::check_owner(settings.data_dir.as_ref())?;
     let from = flags.get_one::<String>("from").map(String::as_str);
+    if dry_run::is_set(flags) {
+        dry_run::report(&plan(settings, from, flags.get_flag("salvage"))?);
+        return Ok(true);
+    }
     let moved = vela_backup::relocate(settings, from, flags.get_flag("salvage"), &progress())?;
     (moved.lost.iter()).try_for_each(|object| say(&format!("left out: {object}")))?;
     let (dir, url) = (
@@ -47,4 +53,18 @@ pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<d
         "Start the broker with this --storage-url. Keep the old prefix until the new one has a restore point.",
     )?;
     Ok(true)
+}
+
+fn plan(settings: &Settings, from: Option<&str>, salvages: bool) -> Result<String, Box<dyn Error>> {
+    crate::offline::reshard::inspect_directory(settings.data_dir.as_ref())?;
+    let moved = vela_backup::check_relocation(settings, from, salvages)?;
+    for object in &moved.lost {
+        super::manage::report(&format!("This would leave out {object}."));
+    }
+    Ok(format!(
+        "This would move {} to {}, and copy {} MiB.",
+        settings.data_dir,
+        settings.storage_url.as_deref().unwrap_or_default(),
+        moved.copied.div_ceil(1 << 20)
+    ))
 }

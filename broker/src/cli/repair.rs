@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::backup;
 use super::why::printable;
+use super::{backup, dry_run};
 use crate::offline::repair::{Examined, examine_with, fit_allocator};
 use vela_config::Settings;
 use vela_store::lock::DataDirError;
@@ -61,7 +61,8 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
         (name @ "restore", flags) => (name, super::restore::run(settings, matches, flags)),
         (name @ "repair", flags) => (name, repair(settings, matches, flags)),
         (name @ "undelete", flags) => (name, super::undelete::run(settings, flags)),
-        (name @ "migrate", _) => (name, migrate(settings)),
+        (name @ "migrate", flags) => (name, migrate(settings, flags)),
+        ("reshard", flags) if dry_run::is_set(flags) => return Some(plan_reshard(settings)),
         (name @ "relocate", flags) => (name, super::relocate::run(settings, flags)),
         (name @ "upgrade", flags) => (name, super::upgrade::run(matches, flags)),
         (name @ "allow-settings", flags) => (name, super::allow_settings::run(settings, flags)),
@@ -77,8 +78,25 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
     })
 }
 
-fn migrate(settings: &Settings) -> Result<bool, Box<dyn Error>> {
-    say(&crate::offline::migrate(settings)?)?;
+/// Fails with the exit code of the real `vela reshard`, which is not [`FAILED`].
+fn plan_reshard(settings: &Settings) -> ExitCode {
+    match crate::offline::reshard::plan_reshard(settings) {
+        Ok(plan) => {
+            dry_run::report(&plan);
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("vela reshard: {}", printable(&error.to_string()));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn migrate(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
+    match dry_run::is_set(flags) {
+        true => dry_run::report(&crate::offline::plan_migration(settings)?),
+        false => say(&crate::offline::migrate(settings)?)?,
+    }
     Ok(true)
 }
 

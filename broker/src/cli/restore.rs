@@ -9,8 +9,9 @@ use vela_config::Settings;
 use vela_metadata::Table;
 
 use super::backup::{self, time};
+use super::dry_run;
 use super::repair::{progress, say};
-use crate::offline::{copy_to_cluster, copy_to_directory};
+use crate::offline::{copy_to_cluster, copy_to_directory, plan_copy};
 
 /// The flags that the help shows.
 pub(super) const SHOWN: &[&str] = &[
@@ -38,6 +39,8 @@ From either:
 
 If the command fails, run it again.
 Exit code: 0 if the result is complete, 1 if shards of a cluster wait for `vela repair`, 2 if it has failed.";
+
+const UNCHECKED: &str = "write access, free space, lost or damaged messages and journals, and what another run is doing or has copied";
 
 pub(super) fn command() -> Command {
     let flag = |name: &'static str, help: &'static str| {
@@ -72,6 +75,7 @@ pub(super) fn command() -> Command {
             force,
             copy.conflicts_with("force"),
             salvage,
+            dry_run::flag(UNCHECKED),
         ])
         .arg(list.conflicts_with_all(["at", "to", "force", "copy", "salvage"]))
 }
@@ -149,6 +153,10 @@ pub(super) fn run(
 
 fn copy(settings: &Settings, flags: &ArgMatches, to: Option<&str>) -> Result<bool, Box<dyn Error>> {
     let at = backup::given_at(flags);
+    if dry_run::is_set(flags) {
+        dry_run::report(&plan_copy(settings, at.as_ref(), to)?);
+        return Ok(true);
+    }
     let lines = match to {
         Some(url) => copy_to_cluster(settings, at.as_ref(), url, &progress())?,
         None => copy_to_directory(settings, at.as_ref(), &progress())?,
@@ -179,6 +187,15 @@ fn in_place(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Err
         salvage: flags.get_flag("salvage"),
         ..Request::default()
     };
+    if dry_run::is_set(flags) {
+        let keys = counted(vela_node::check_restore(settings, request)? as u64, "key");
+        dry_run::report(&format!(
+            "This would fence the brokers of {}, replay their journals onto the newest readable restore point, and replace \
+             {keys} in the metadata store with the result.",
+            settings.cluster_name
+        ));
+        return Ok(true);
+    }
     let restored = vela_node::restore(settings, request).map_err(|error| match error {
         vela_backup::Error::Refused(text) => text,
         error => format!("{error}. Remove the cause and run the command again"),

@@ -10,7 +10,7 @@ use vela_store::meta::Meta;
 
 use super::migrate::of_command;
 use super::repair::wall_ms;
-use super::reshard::{open_directory, open_metadata};
+use super::reshard::{inspect_directory, inspect_metadata, open_directory, open_metadata};
 
 /// Changes the record of the cluster or the data directory that a broker with these settings would use.
 pub(crate) fn allow_settings(
@@ -32,5 +32,26 @@ pub(crate) fn allow_settings(
     let stored = meta.get(Table::Settings.all())?.map(|it| it.value);
     let record = allowance.apply(stored.as_deref(), wall_ms())?;
     meta.put(Table::Settings.all(), record.into(), None)?;
+    Ok(())
+}
+
+/// The read-only checks of [`allow_settings`].
+pub(crate) fn check_allowance(
+    settings: &Settings,
+    allowance: &Allowance,
+) -> Result<(), Box<dyn Error>> {
+    if settings.is_cluster() {
+        return Ok(vela_node::check_allowance(
+            &of_command(settings),
+            allowance,
+            wall_ms(),
+        )?);
+    }
+    if let Some(mistake) = settings.cluster_mistake() {
+        tracing::warn!("{mistake}");
+    }
+    let contents = inspect_metadata(&inspect_directory(Path::new(&settings.data_dir))?)?;
+    let stored = contents.entries.get(Table::Settings.all());
+    allowance.apply(stored.map(|it| &*it.value), wall_ms())?;
     Ok(())
 }

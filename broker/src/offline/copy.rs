@@ -15,7 +15,7 @@ use vela_store::lock::Filling;
 use vela_store::meta::{self, Contents, Versioned};
 use vela_store::reshard::Progress;
 
-use super::migrate::{copied_keys, of_command, open_cluster};
+use super::migrate::{copied_keys, find_cluster, of_command, open_cluster};
 use super::reshard::copy_options;
 
 /// Makes the data directory from a point at `storageUrl`, or continues doing so. Returns lines for the operator.
@@ -30,11 +30,7 @@ pub fn copy_to_directory(
     let path = Path::new(&settings.data_dir);
     let filling = Filling::lock(path)?;
     let source = Source::open(settings, at, filling.token().unwrap_or_default())?;
-    let cores = u16::try_from(vela_runtime::cpus(settings.cores)?.len()).unwrap_or(u16::MAX);
-    let shards = match settings.shards {
-        0 => Volume::of(path).shards(cores),
-        asked => asked,
-    };
+    let shards = directory_shards(settings)?;
     let copied = fill(settings, filling, &source, shards, &|_| true, progress)?;
     let start = "Start a broker on it without metadataStoreUrl and journalUrl, and without storageUrl or with a new prefix.";
     Ok(report(&source, &settings.data_dir, shards, &copied, start))
@@ -87,16 +83,7 @@ pub fn copy_to_cluster(
     to: &str,
     progress: Progress<'_>,
 ) -> Result<Vec<String>, Box<dyn Error>> {
-    let new = &Settings {
-        storage_url: Some(to.into()),
-        ..of_command(settings)
-    };
-    if !new.is_cluster() {
-        return Err(
-            "--to makes a cluster: name its metadata store with --metadata-store-url".into(),
-        );
-    }
-    vela_s3::connect(new).map_err(|error| format!("--to: {error}"))?;
+    let new = &new_cluster(settings, to)?;
     let source = Source::open(settings, at, &copy::unfinished_copy(new)?)?;
     source.refuse_overlap(new)?;
     copy::refuse_foreign_objects(new)?;
@@ -115,6 +102,64 @@ pub fn copy_to_cluster(
     let copied = source.copy(shards, &shard_of, Destination::Cluster(&cluster), progress)?;
     let start = format!("Start its brokers with --storage-url {to} and this --metadata-store-url.");
     Ok(report(&source, to, shards, &copied, &start))
+}
+
+/// What [`copy_to_cluster`] would do, or without `to`, [`copy_to_directory`].
+pub(crate) fn plan_copy(
+    settings: &Settings,
+    at: Option<&At>,
+    to: Option<&str>,
+) -> Result<String, Box<dyn Error>> {
+    let (source, shards) = match to {
+        None => {
+            let token = Filling::check(Path::new(&settings.data_dir))?;
+            (
+                Source::open(settings, at, &token)?,
+                directory_shards(settings)?,
+            )
+        }
+        Some(to) => {
+            let new = &new_cluster(settings, to)?;
+            let source = Source::open(settings, at, &copy::check_unfinished_copy(new)?)?;
+            source.refuse_overlap(new)?;
+            copy::refuse_foreign_objects(new)?;
+            let keys = copied_keys(restored_keys(&source.metadata, source.floors.ledger), true);
+            let record = find_cluster(new, source.cluster_shards(), &keys, copy::check_target)?;
+            (source, record.shards)
+        }
+    };
+    let mut topics = 0_u64;
+    source.visit_topics(&|_, _| true, &mut |_| topics += 1)?;
+    Ok(format!(
+        "This would restore {} as of {}: {} in {}.",
+        to.unwrap_or(&settings.data_dir),
+        time(&source),
+        vela_base::counted(topics, "topic"),
+        vela_base::counted(shards, "shard")
+    ))
+}
+
+fn directory_shards(settings: &Settings) -> Result<u32, Box<dyn Error>> {
+    let cores = u16::try_from(vela_runtime::cpus(settings.cores)?.len()).unwrap_or(u16::MAX);
+    Ok(match settings.shards {
+        0 => Volume::of(Path::new(&settings.data_dir)).shards(cores),
+        asked => asked,
+    })
+}
+
+/// The settings of the new cluster at the prefix `to`.
+fn new_cluster(settings: &Settings, to: &str) -> Result<Settings, Box<dyn Error>> {
+    let new = Settings {
+        storage_url: Some(to.into()),
+        ..of_command(settings)
+    };
+    if !new.is_cluster() {
+        return Err(
+            "--to makes a cluster: name its metadata store with --metadata-store-url".into(),
+        );
+    }
+    vela_s3::connect(&new).map_err(|error| format!("--to: {error}"))?;
+    Ok(new)
 }
 
 fn time(source: &Source) -> String {

@@ -14,11 +14,15 @@ use vela_engine::name::shard_of_stored;
 use vela_engine::schema::{SchemaId, SchemaRecord};
 use vela_metadata::keys::{Table, is_copied};
 use vela_node::copy::NewCluster;
-use vela_store::lock::AUTH_FOLDER;
-use vela_store::meta::Meta;
+use vela_store::lock::{AUTH_FOLDER, DataDir};
+use vela_store::meta::{Meta, Versioned};
 use vela_store::reshard::{Plan, staging};
 
-use super::reshard::{log_progress, open_directory, open_metadata};
+use super::reshard::{
+    inspect_directory, inspect_metadata, log_progress, open_directory, open_metadata,
+};
+
+const NO_CLUSTER: &str = "name the new cluster with --storage-url and --metadata-store-url";
 
 /// Migrates `settings.data_dir`, or continues doing so, and says what was done.
 ///
@@ -26,28 +30,13 @@ use super::reshard::{log_progress, open_directory, open_metadata};
 /// If the settings name no cluster or one that is in use, or something cannot be read or written.
 pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     if !settings.is_cluster() {
-        return Err("name the new cluster with --storage-url and --metadata-store-url".into());
+        return Err(NO_CLUSTER.into());
     }
     let (settings, path) = (&of_command(settings), Path::new(&settings.data_dir));
     let data = open_directory(path, 1)?;
     let mut meta = open_metadata(&data)?;
-    let own = Settings {
-        // A damaged binding matters only if files are offloaded, and is reported then.
-        storage_url: data.binding().ok().map(|it| it.url),
-        ..settings.clone()
-    };
-    let bucket = vela_backup::offloaded(&own, &data)?;
-    let keys = meta.list("")?.into_iter().map(|(key, it)| (key, it.value));
-    let keys = split_schemas(keys, data.format()).into_iter();
-    let has_only_folder =
-        meta.get(Table::Settings.all())?.is_none() && path.join(AUTH_FOLDER).is_dir();
-    let implied = has_only_folder.then(|| {
-        (
-            Table::Settings.all().into(),
-            Record::of_bootstrap().encode().into(),
-        )
-    });
-    let metadata = &copied_keys(keys.chain(implied), true);
+    let bucket = vela_backup::offloaded(&with_own_bucket(settings, &data), &data)?;
+    let metadata = &migrated_keys(&data, meta.list("")?);
 
     let record = open_cluster(settings, data.format(), None, metadata)?;
     if !record.migrating && !staging::exists(&data) {
@@ -78,6 +67,51 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
         metadata.len(),
         path.display()
     ))
+}
+
+/// What [`migrate`] would do.
+pub(crate) fn plan_migration(settings: &Settings) -> Result<String, Box<dyn Error>> {
+    if !settings.is_cluster() {
+        return Err(NO_CLUSTER.into());
+    }
+    let (settings, dir) = (&of_command(settings), &settings.data_dir);
+    let data = inspect_directory(Path::new(dir))?;
+    let metadata = migrated_keys(&data, inspect_metadata(&data)?.entries);
+    let bucket = vela_backup::offloaded(&with_own_bucket(settings, &data), &data)?;
+    let record = find_cluster(settings, None, &metadata, vela_node::copy::check_target)?;
+    if !record.migrating && !staging::exists(&data) {
+        return Err(EXISTS.into());
+    }
+    let shard_of = |name: &str| shard_of_stored(name, record.shards);
+    let plan = Plan::of_directory(&data, bucket.as_ref(), record.shards, &shard_of)?;
+    Ok(format!(
+        "This would copy {} and {} keys of metadata from {dir} into a new cluster with {}.",
+        vela_base::counted(plan.topic_count(), "topic"),
+        metadata.len(),
+        vela_base::counted(record.shards, "shard")
+    ))
+}
+
+fn with_own_bucket(settings: &Settings, data: &DataDir) -> Settings {
+    Settings {
+        // A damaged binding matters only if files are offloaded, and is reported then.
+        storage_url: data.binding().ok().map(|it| it.url),
+        ..settings.clone()
+    }
+}
+
+/// The metadata that the cluster gets for the `stored` keys of the directory.
+fn migrated_keys(
+    data: &DataDir,
+    stored: impl IntoIterator<Item = (String, Versioned)>,
+) -> Vec<(String, Bytes)> {
+    let keys = stored.into_iter().map(|(key, it)| (key, it.value));
+    let mut keys = split_schemas(keys, data.format());
+    if data.path().join(AUTH_FOLDER).is_dir() {
+        keys.entry(Table::Settings.all().into())
+            .or_insert_with(|| Record::of_bootstrap().encode().into());
+    }
+    copied_keys(keys.into_iter(), true)
 }
 
 /// A schema that has not changed since `vela upgrade` has all versions in its record, which may be
@@ -129,6 +163,18 @@ pub(super) fn open_cluster(
     usual_shards: Option<u32>,
     metadata: &[(String, Bytes)],
 ) -> Result<ClusterRecord, Box<dyn Error>> {
+    find_cluster(settings, usual_shards, metadata, |it| {
+        vela_node::open_target(it, format)
+    })
+}
+
+/// The checks of [`open_cluster`] before and after `open`, which a dry run replaces.
+pub(super) fn find_cluster(
+    settings: &Settings,
+    usual_shards: Option<u32>,
+    metadata: &[(String, Bytes)],
+    open: impl FnOnce(&Settings) -> Result<ClusterRecord, Box<dyn Error>>,
+) -> Result<ClusterRecord, Box<dyn Error>> {
     check_metadata(metadata)?;
     // Tenants and policies name their cluster, and would not apply under another name.
     let names = metadata
@@ -148,7 +194,7 @@ pub(super) fn open_cluster(
         shards,
         ..settings.clone()
     };
-    let record = vela_node::open_target(&target, format)?;
+    let record = open(&target)?;
     match [0, record.shards].contains(&settings.shards) {
         true => Ok(record),
         false => Err(format!(

@@ -7,10 +7,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
+use vela_log::REMEDY;
 use vela_runtime::{check_epoch, segment_bytes, shard_config, wal_options};
-use vela_store::file::{DiskThreads, FileOptions};
+use vela_store::file::{DiskThreads, FileOptions, FileWal};
 use vela_store::lock::{DataDir, DataDirError};
-use vela_store::meta::RedbMeta;
+use vela_store::meta::{self, Contents, RedbMeta};
 use vela_store::reshard::{Plan, Summary, staging};
 
 /// The time between two log lines about progress.
@@ -21,10 +22,7 @@ const REPORT: Duration = Duration::from_secs(5);
 /// # Errors
 /// If there is no such directory, a broker uses it, or it cannot be read or written.
 pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
-    let (path, shards) = (Path::new(&settings.data_dir), settings.shards);
-    if shards == 0 {
-        return Err("--shards must say how many shards the data directory is to have".into());
-    }
+    let (path, shards) = (Path::new(&settings.data_dir), wanted_shards(settings)?);
     let data = open_directory(path, shards)?;
     let before = data.shards();
     let number = vela_base::counted(shards, "shard");
@@ -41,6 +39,64 @@ pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
         "{} has {number} instead of {before}: {entries} entries, {copied} copied by this run",
         path.display()
     ))
+}
+
+/// What [`reshard`] would do.
+pub(crate) fn plan_reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
+    let (dir, shards) = (&settings.data_dir, wanted_shards(settings)?);
+    let data = inspect_directory(Path::new(dir))?;
+    let (before, number) = (data.shards(), vela_base::counted(shards, "shard"));
+    if before == shards {
+        return Ok(match staging::exists(&data) {
+            true => format!("{dir} has {number} already. This would discard an unfinished copy."),
+            false => format!("{dir} has {number} already."),
+        });
+    }
+    inspect_metadata(&data)?;
+    let bucket = vela_backup::offloaded(settings, &data)?;
+    let shard_of = |name: &str| shard_of_stored(name, shards);
+    let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
+    staging::check(&data)?;
+    let topics = vela_base::counted(plan.topic_count(), "topic");
+    Ok(format!(
+        "This would give {dir} {number} instead of {before}, and copy {topics}."
+    ))
+}
+
+fn wanted_shards(settings: &Settings) -> Result<u32, &'static str> {
+    match settings.shards {
+        0 => Err("--shards must say how many shards the data directory is to have"),
+        shards => Ok(shards),
+    }
+}
+
+/// [`open_directory`] for a dry run: nothing is written.
+pub(crate) fn inspect_directory(path: &Path) -> Result<DataDir, Box<dyn Error>> {
+    check_owner(path)?;
+    if staging::is_committed(path) {
+        return Err(
+            "a `vela reshard` has not finished its last step: run it again without --dry-run"
+                .into(),
+        );
+    }
+    vela_runtime::raise_open_files();
+    match DataDir::inspect(path, false)? {
+        (data, None) => Ok(data),
+        (_, Some(damage)) => Err(format!("{damage}. {REMEDY}").into()),
+    }
+}
+
+/// [`open_metadata`] for a dry run. Opening the store would write to its files.
+pub(super) fn inspect_metadata(data: &DataDir) -> Result<Contents, Box<dyn Error>> {
+    let file = data.path().join("meta.redb");
+    let Some(contents) = meta::inspect(&file)?.contents.filter(|_| file.exists()) else {
+        return Err(format!("{} is damaged or missing. {REMEDY}", file.display()).into());
+    };
+    let mut epochs = (0..data.shards()).filter_map(|shard| FileWal::last_epoch(data.path(), shard));
+    match epochs.any(|epoch| epoch > contents.epoch) {
+        true => Err(format!("{} is older than the log. {REMEDY}", file.display()).into()),
+        false => Ok(contents),
+    }
 }
 
 /// Opens and locks a directory that exists.

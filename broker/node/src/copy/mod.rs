@@ -8,7 +8,8 @@ mod upload;
 pub use self::choice::At;
 pub use self::source::{Destination, Source};
 pub use self::target::{
-    Copied, NewCluster, migrate, open_target, refuse_foreign_objects, unfinished_copy,
+    Copied, NewCluster, check_target, check_unfinished_copy, migrate, open_target,
+    refuse_foreign_objects, unfinished_copy,
 };
 
 type Failure = Box<dyn std::error::Error>;

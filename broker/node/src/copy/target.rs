@@ -4,10 +4,12 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
+use prost::Message;
 use vela_base::format::Format;
 use vela_cluster::files::{Files, Lane};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::import::{self, Import};
+use vela_cluster::store::CoordinationStore;
 use vela_cluster::{found_or_read, test_store};
 use vela_config::Settings;
 use vela_log::stored::StoredShard;
@@ -17,6 +19,7 @@ use vela_store::reshard::{Floors, Plan, Progress, Staged, Summary};
 
 use super::Failure;
 use super::upload::Upload;
+use crate::snapshot::{Snapshot, until_first_change};
 use crate::{Buckets, MetadataStore, founding};
 
 /// Bytes of the cache through which a copy reads a cluster's files: that of the source, and that of the target.
@@ -77,14 +80,7 @@ pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord,
     let open = async {
         let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
         let buckets = Buckets::open(settings)?;
-        // The shards that etcd records as done would be missing in this prefix.
-        if !is_marked(&buckets.storage).await? && !import::unfinished(&etcd).await?.is_empty() {
-            return Err(Error::Refused(format!(
-                "the metadata store has an unfinished copy whose objects are not at this prefix: give the prefix of that run, or delete \
-                 the keys below /vela/{}/ to begin anew",
-                settings.cluster_name
-            )));
-        }
+        check_prefix(settings, &etcd, &buckets).await?;
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;
         founding.record.format = format.in_cluster();
@@ -95,6 +91,58 @@ pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord,
     // An interrupted run may have copied a source of another format.
     record.format = format.in_cluster();
     Ok(record)
+}
+
+async fn check_prefix(
+    settings: &Settings,
+    etcd: &impl CoordinationStore,
+    buckets: &Buckets,
+) -> Result<(), Error> {
+    // The shards that etcd records as done would be missing in this prefix.
+    if !is_marked(&buckets.storage).await? && !import::unfinished(etcd).await?.is_empty() {
+        return Err(Error::Refused(format!(
+            "the metadata store has an unfinished copy whose objects are not at this prefix: give the prefix of that run, or delete \
+                 the keys below /vela/{}/ to begin anew",
+            settings.cluster_name
+        )));
+    }
+    Ok(())
+}
+
+/// [`unfinished_copy`] without creating the tables of a database.
+///
+/// # Errors
+/// As that.
+pub fn check_unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
+    run(async {
+        let mut snapshot = Snapshot::take(settings).await?;
+        snapshot.skips_initialize = true;
+        import::unfinished(&snapshot).await
+    })
+}
+
+/// The cluster that [`open_target`] would find or create. Nothing is written.
+///
+/// # Errors
+/// As `open_target`, but the id of an existing cluster is not compared with that in the buckets.
+pub fn check_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
+    let check = async {
+        let (mut snapshot, buckets) = (Snapshot::take(settings).await?, Buckets::open(settings)?);
+        snapshot.skips_initialize = true;
+        check_prefix(settings, &snapshot, &buckets).await?;
+        // With a record, `found_or_read` would mark the buckets.
+        if let Some(found) = snapshot.entries.iter().find(|it| it.key == CLUSTER) {
+            return ClusterRecord::decode(found.value.clone().unwrap_or_default())
+                .map_err(vela_s3::local);
+        }
+        let mut founding = founding(settings, &buckets, Vec::new())?;
+        founding.record.migrating = true;
+        until_first_change(
+            found_or_read(&snapshot, &buckets.storage, &buckets.journal, &founding).await,
+        )?;
+        Ok(founding.record)
+    };
+    Ok(run(check)?)
 }
 
 /// What a copy has done.

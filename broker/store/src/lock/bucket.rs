@@ -74,6 +74,21 @@ impl DataDir {
     }
 }
 
+fn check_empty(path: &Path) -> Result<(), DataDirError> {
+    let io = io_at(path);
+    for entry in fs::read_dir(path).map_err(io)? {
+        let name = entry.map_err(io)?.file_name();
+        if ![LOCK, AUTH_FOLDER, STAGING, "lost+found"]
+            .iter()
+            .any(|it| name == *it)
+        {
+            let (dir, found) = (path.to_path_buf(), name.into());
+            return Err(DataDirError::NotEmpty { dir, found });
+        }
+    }
+    Ok(())
+}
+
 /// A locked directory without data, which a restore is to fill.
 #[derive(Debug)]
 pub struct Vacancy {
@@ -89,16 +104,7 @@ impl Vacancy {
     pub fn lock(path: &Path) -> Result<Self, DataDirError> {
         let io = io_at(path);
         fs::create_dir_all(path).map_err(io)?;
-        for entry in fs::read_dir(path).map_err(io)? {
-            let name = entry.map_err(io)?.file_name();
-            if ![LOCK, AUTH_FOLDER, STAGING, "lost+found"]
-                .iter()
-                .any(|it| name == *it)
-            {
-                let (dir, found) = (path.to_path_buf(), name.into());
-                return Err(DataDirError::NotEmpty { dir, found });
-            }
-        }
+        check_empty(path)?;
         if !path.join(LOCK).exists() {
             make_private(path).map_err(io)?;
         }
@@ -112,6 +118,17 @@ impl Vacancy {
         }
         fs::create_dir(&staging).map_err(io_at(&staging))?;
         Ok(vacancy)
+    }
+
+    /// Checks that the directory is missing or has no data, without creating or locking it.
+    ///
+    /// # Errors
+    /// `NotEmpty`, as [`Self::lock`].
+    pub fn check(path: &Path) -> Result<(), DataDirError> {
+        match path.try_exists().map_err(io_at(path))? {
+            true => check_empty(path),
+            false => Ok(()),
+        }
     }
 
     /// The folder for the files.

@@ -45,6 +45,18 @@ impl Filling {
         Ok(Self { path, token, _lock })
     }
 
+    /// Reads the token of an earlier run, without creating or locking the directory. Empty if there is none.
+    ///
+    /// # Errors
+    /// `NotEmpty`, as [`Self::lock`].
+    pub fn check(path: &Path) -> Result<Vec<u8>, DataDirError> {
+        let file = path.join(STAGING).join(TOKEN);
+        match file.exists() {
+            true => regular::read(&file).map_err(io_at(path)),
+            false => Vacancy::check(path).map(|()| Vec::new()),
+        }
+    }
+
     /// The token with which an earlier run has begun.
     pub fn token(&self) -> Option<&[u8]> {
         self.token.as_deref()

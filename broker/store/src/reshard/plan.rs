@@ -155,6 +155,11 @@ impl<S: StoredShard> Plan<S> {
         ))
     }
 
+    /// The number of topics, including partitions and internal topics.
+    pub fn topic_count(&self) -> u64 {
+        self.targets.iter().map(|it| it.len() as u64).sum()
+    }
+
     /// The number of new shards.
     pub fn shards(&self) -> u32 {
         self.targets.len() as u32

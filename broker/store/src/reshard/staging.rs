@@ -26,7 +26,10 @@ pub(super) fn path(data: &DataDir) -> PathBuf {
 }
 
 /// Refuses shards that an operator has put on other volumes.
-pub(super) fn check(data: &DataDir) -> Result<(), ReshardError> {
+///
+/// # Errors
+/// `Elsewhere`, or errors of the file system.
+pub fn check(data: &DataDir) -> Result<(), ReshardError> {
     let device = data.path().metadata()?.dev();
     for dir in (0..data.shards()).map(|shard| shard_dir(data.path(), shard)) {
         if present(dir.symlink_metadata())?
@@ -68,6 +71,11 @@ pub(super) fn token(dir: &Path) -> io::Result<bytes::Bytes> {
 /// Whether there is a copy, finished or not.
 pub fn exists(data: &DataDir) -> bool {
     path(data).join(COPYING).exists()
+}
+
+/// Whether a switch is unfinished, so that opening the data directory would change it.
+pub fn is_committed(data: &Path) -> bool {
+    data.join(STAGING).join(COMMITTED).exists()
 }
 
 /// Removes an unfinished copy. To be called before the old logs are changed, because the copy would be out of date.

@@ -1,0 +1,76 @@
+//! A copy of the metadata store in memory, on which a dry run makes the checks of the real command.
+
+use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
+use vela_config::Settings;
+use vela_objects::Error;
+
+use crate::MetadataStore;
+
+const READ_ONLY: &str = "a dry run does not change the metadata store";
+
+/// Answers reads, and refuses every change.
+pub(crate) struct Snapshot {
+    pub(crate) entries: Vec<Entry>,
+    revision: u64,
+    /// `initialize` does nothing instead of failing.
+    pub(crate) skips_initialize: bool,
+}
+
+impl Snapshot {
+    /// A database without tables counts as empty.
+    pub(crate) async fn take(settings: &Settings) -> Result<Self, Error> {
+        let store = MetadataStore::new(settings).map_err(Error::Refused)?;
+        let (entries, revision) = match store.read("").await {
+            Err(StoreError::Uninitialized(_)) => (Vec::new(), 0),
+            read => read.map_err(vela_s3::local)?,
+        };
+        Ok(Self {
+            entries,
+            revision,
+            skips_initialize: false,
+        })
+    }
+}
+
+/// A procedure that has reached its first change of a [`Snapshot`] has passed its checks.
+pub(crate) fn until_first_change<T>(outcome: Result<T, Error>) -> Result<(), Error> {
+    match outcome {
+        Err(Error::Refused(text)) if text.contains(READ_ONLY) => Ok(()),
+        outcome => outcome.map(drop),
+    }
+}
+
+fn refusal() -> StoreError {
+    StoreError::Refused(READ_ONLY.into())
+}
+
+impl CoordinationStore for Snapshot {
+    async fn initialize(&self) -> Result<(), StoreError> {
+        self.skips_initialize.then_some(()).ok_or_else(refusal)
+    }
+
+    async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
+        let found = self.entries.iter().filter(|it| it.key.starts_with(prefix));
+        Ok((found.cloned().collect(), self.revision))
+    }
+
+    async fn commit(&self, _: &[Check], _: &[Op]) -> Result<Option<u64>, StoreError> {
+        Err(refusal())
+    }
+
+    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
+        refusal()
+    }
+
+    async fn grant(&self, _: u64) -> Result<Lease, StoreError> {
+        Err(refusal())
+    }
+
+    async fn renew(&self, _: Lease) -> Result<bool, StoreError> {
+        Err(refusal())
+    }
+
+    async fn revoke(&self, _: Lease) -> Result<(), StoreError> {
+        Err(refusal())
+    }
+}
