@@ -90,9 +90,8 @@ impl Database {
     /// table is not created, and the database counts as unreachable.
     #[must_use]
     pub fn at_former_address(mut self) -> Self {
-        self.target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Commit);
         self.is_former = true;
-        self
+        self.without_creation()
     }
 
     /// While no server commits, reads go to any that answers. Nothing may be changed on their word.
@@ -100,6 +99,13 @@ impl Database {
     pub fn for_inspection(mut self) -> Self {
         let target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Read);
         self.fallback = Some((target, Pool::new(1)));
+        self
+    }
+
+    /// Makes a missing table an error. Otherwise the first request creates it, even a read.
+    #[must_use]
+    pub fn without_creation(mut self) -> Self {
+        self.target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Commit);
         self
     }
 
