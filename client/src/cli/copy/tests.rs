@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
+use super::journal::Journal;
 use super::journal::Pending;
 use super::positions::{Position, Positions, Run};
 use super::*;
