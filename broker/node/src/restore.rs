@@ -7,7 +7,7 @@ use vela_cluster::test_store;
 use vela_config::Settings;
 use vela_objects::Error;
 
-use crate::snapshot::{Snapshot, until_first_change};
+use crate::snapshot::Snapshot;
 use crate::{Buckets, MetadataStore, founding};
 
 /// Whether `storageUrl` is the prefix of a cluster, and not that of a single broker's backup.
@@ -49,7 +49,9 @@ pub fn check_restore(settings: &Settings, request: Request) -> Result<usize, Err
         let request = completed(request, settings, fresh);
         let files = Files::new(buckets.storage.0, 0);
         // A restore initializes the metadata store before it writes to a bucket, and the snapshot stops it there.
-        until_first_change(restore::restore(&snapshot, &files, &buckets.journal, &request).await)?;
+        snapshot.until_first_change(
+            restore::restore(&snapshot, &files, &buckets.journal, &request).await,
+        )?;
         Ok(snapshot.entries.len())
     })
 }

@@ -1,17 +1,18 @@
 //! A copy of the metadata store in memory, on which a dry run makes the checks of the real command.
 
+use std::cell::Cell;
+
 use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
 use vela_config::Settings;
 use vela_objects::Error;
 
 use crate::MetadataStore;
 
-const READ_ONLY: &str = "a dry run does not change the metadata store";
-
 /// Answers reads, and refuses every change.
 pub(crate) struct Snapshot {
     pub(crate) entries: Vec<Entry>,
     revision: u64,
+    has_refused: Cell<bool>,
     /// `initialize` does nothing instead of failing.
     pub(crate) skips_initialize: bool,
 }
@@ -27,26 +28,30 @@ impl Snapshot {
         Ok(Self {
             entries,
             revision,
+            has_refused: Cell::new(false),
             skips_initialize: false,
         })
     }
-}
 
-/// A procedure that has reached its first change of a [`Snapshot`] has passed its checks.
-pub(crate) fn until_first_change<T>(outcome: Result<T, Error>) -> Result<(), Error> {
-    match outcome {
-        Err(Error::Refused(text)) if text.contains(READ_ONLY) => Ok(()),
-        outcome => outcome.map(drop),
+    /// A procedure that has reached its first change of the snapshot has passed its checks.
+    pub(crate) fn until_first_change<T>(&self, outcome: Result<T, Error>) -> Result<(), Error> {
+        match outcome {
+            Err(Error::Refused(_)) if self.has_refused.get() => Ok(()),
+            outcome => outcome.map(drop),
+        }
     }
-}
 
-fn refusal() -> StoreError {
-    StoreError::Refused(READ_ONLY.into())
+    fn refuse(&self) -> StoreError {
+        self.has_refused.set(true);
+        StoreError::Refused("a dry run does not change the metadata store".into())
+    }
 }
 
 impl CoordinationStore for Snapshot {
     async fn initialize(&self) -> Result<(), StoreError> {
-        self.skips_initialize.then_some(()).ok_or_else(refusal)
+        self.skips_initialize
+            .then_some(())
+            .ok_or_else(|| self.refuse())
     }
 
     async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
@@ -55,22 +60,22 @@ impl CoordinationStore for Snapshot {
     }
 
     async fn commit(&self, _: &[Check], _: &[Op]) -> Result<Option<u64>, StoreError> {
-        Err(refusal())
+        Err(self.refuse())
     }
 
     async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<Entry>)) -> StoreError {
-        refusal()
+        self.refuse()
     }
 
     async fn grant(&self, _: u64) -> Result<Lease, StoreError> {
-        Err(refusal())
+        Err(self.refuse())
     }
 
     async fn renew(&self, _: Lease) -> Result<bool, StoreError> {
-        Err(refusal())
+        Err(self.refuse())
     }
 
     async fn revoke(&self, _: Lease) -> Result<(), StoreError> {
-        Err(refusal())
+        Err(self.refuse())
     }
 }

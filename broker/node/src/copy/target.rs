@@ -19,7 +19,7 @@ use vela_store::reshard::{Floors, Plan, Progress, Staged, Summary};
 
 use super::Failure;
 use super::upload::Upload;
-use crate::snapshot::{Snapshot, until_first_change};
+use crate::snapshot::Snapshot;
 use crate::{Buckets, MetadataStore, founding};
 
 /// Bytes of the cache through which a copy reads a cluster's files: that of the source, and that of the target.
@@ -137,7 +137,7 @@ pub fn check_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
         }
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;
-        until_first_change(
+        snapshot.until_first_change(
             found_or_read(&snapshot, &buckets.storage, &buckets.journal, &founding).await,
         )?;
         Ok(founding.record)
