@@ -61,6 +61,8 @@ class Clients:
         """Tries again after an error that may pass, as a supervisor would."""
         options = json.loads(json.dumps(options).replace(KEYS, str(self.site.drivers.folder)))
         end = time.monotonic() + 2 * self.patience
+        # A Go producer that was closed during an outage can reconnect and keep its name (docs/compatibility.md).
+        unload_at = time.monotonic() + 15 if language == "go" and self.app.has("restart", "kill", "restore") else end
         while True:
             try:
                 client = await self._client(language, region, who if kind == "stream" else "")
@@ -71,6 +73,9 @@ class Clients:
                 # The V5 API shows the text of a refusal without its code.
                 if FINAL.search(str(error)) or re.search("selector|schema", str(error)) or time.monotonic() > end:
                     raise Refused(f"{who} ({language}) is refused: {error}") from None
+                if "ProducerBusy" in str(error) and time.monotonic() > unload_at:
+                    unload_at = end
+                    await self.site.admin(region or self.region, "PUT", f"{self.app.path}/unload")
                 await asyncio.sleep(0.5)
             else:
                 self.history.note(who, "is open")
