@@ -67,6 +67,9 @@ def is_ordered(sent: Sent, it: Subscription) -> bool:
         return False
     if sent.producer.reorders_first_sends and not it.app.has("plain"):  # Only the first send to one partition is awaited.
         return False
+    is_lazy = it.app.has("partitioned") and sent.producer.options.get("lazy_start_partitioned_producers")
+    if is_lazy and sent.producer.language == "python":  # See docs/compatibility.md.
+        return False
     if it.type == "Key_Shared":
         return bool(sent.key) and it.key_mode != "unordered" and sent.producer.packing != "batches" and not it.retries
     return bool(sent.key) or it.app.has("plain")
