@@ -48,7 +48,7 @@ def test_options(language, apps, tmp_path):
 
 
 def test_policies(apps):
-    table = (ROOT / "broker/metadata/src/policy/table.rs").read_text().partition("\npolicies! {")[2]
+    table = (ROOT / "broker/admin/metadata/src/policy/table.rs").read_text().partition("\npolicies! {")[2]
     rows = re.findall(r"^    ([A-Z_]+)\b(.*?);$", table, re.MULTILINE | re.DOTALL)
     check(broker.POLICIES, [name for name, row in rows if ".inert(" not in row], [app.policies for app in apps])
 

@@ -1,5 +1,5 @@
 /*
- * The switch of a journal between the bucket and a database (broker/cluster/src: journal/, reader.rs).
+ * The switch of a journal between the bucket and a database (broker/cluster/logic/src: journal/, reader.rs).
  *
  * Each object in the bucket states the detour: none, open or closed. The writer opens and closes it whenever it likes.
  * A row that it has abandoned may arrive at any later time. Two sealers end the journal at any time; they need no etcd,

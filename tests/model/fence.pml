@@ -1,5 +1,5 @@
 /*
- * The fence of a journal, and its take-over (broker/cluster/src: journal.rs, rounds.rs, reader.rs, take_over.rs).
+ * The fence of a journal, and its take-over (broker/cluster/logic/src: journal.rs, rounds.rs, reader.rs, take_over.rs).
  *
  * One writer appends to its journal and trims it. Two sealers take it over at any time, whether its lease has ended or
  * not. Spin tries every order of their steps. Each request to the bucket is a step of its own, so it may be as late as

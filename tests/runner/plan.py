@@ -162,7 +162,7 @@ LONG = {
         Step("flipped-bits", "200 flipped bits", faults(200, "test_repair.py -k flipped_bit"), needs="crash"),
         Step("small-disk", "a log on a file system that is really full",
              "tests/runner/small-disk " + nextest("test(a_really_full_disk)", "--run-ignored only"), after=AFTER_LIST,
-             only_here=("broker/store/src/file/tests/faults.rs::a_really_full_disk",)),
+             only_here=("broker/log/io/src/file/tests/faults.rs::a_really_full_disk",)),
     ],
     "crashes": [
         Step("bucket-whole", "all of `bucket`, with 50 restores", given(pytest(BUCKET, 3), VELA_FAULT_ROUNDS=50), needs="bucket"),
@@ -329,6 +329,6 @@ LONG = {
 STEPS = {step.name: step for step in sorted(chain(BASIC, FULL, BY_NAME, *LONG.values()), key=lambda step: step.kind is not Kind.COMPILES)}
 
 #: Other tests start these as processes, so no report has them.
-STARTED_BY_TESTS = ("broker/store/src/file/tests/crash.rs::crash_child", "tests/ecosystem/flink/", "tests/ecosystem/spring/",
+STARTED_BY_TESTS = ("broker/log/io/src/file/tests/crash.rs::crash_child", "tests/ecosystem/flink/", "tests/ecosystem/spring/",
                     "tests/ecosystem/rust/")
 ONLY_IN_LONG = STARTED_BY_TESTS + tuple(name for step in STEPS.values() for name in step.only_here)

@@ -28,7 +28,7 @@ def quota(kind: str, **limit: int) -> list[Any]:
                 *({**limit, "policy": it} for it in ("producer_request_hold", "producer_exception", "consumer_backlog_eviction")))
 
 
-#: By their names in broker/metadata/src/policy/table.rs. A value is a call below the namespace.
+#: By their names in broker/admin/metadata/src/policy/table.rs. A value is a call below the namespace.
 POLICIES: Table[Application] = {
     "RETENTION": lambda c: when(c.it.has("retention"), ("POST", "retention", KEEP_ALL)),
     "DEDUPLICATION": lambda c: ("POST", "deduplication", c.it.has("deduplication")),

@@ -21,12 +21,12 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("bench/src/report_page/page.rs latency_plot", 117),
     ("bench/src/result.rs new", 84),
     ("bench/src/result.rs rows", 113),
-    ("broker/http/src/stats/mod.rs subscription", 105),
-    ("broker/http/src/stats/mod.rs topic", 116),
-    ("broker/store/src/file/recover.rs open", 105),
-    ("broker/log/src/record/encoding.rs decode", 84),
-    ("broker/log/src/record/encoding.rs encode_head", 125),
-    ("broker/log/src/state.rs apply", 83),
+    ("broker/admin/http/src/stats/mod.rs subscription", 105),
+    ("broker/admin/http/src/stats/mod.rs topic", 116),
+    ("broker/log/io/src/file/recover.rs open", 105),
+    ("broker/log/logic/src/record/encoding.rs decode", 84),
+    ("broker/log/logic/src/record/encoding.rs encode_head", 125),
+    ("broker/log/logic/src/state.rs apply", 83),
     ("client/src/builder.rs build", 71),
     ("client/src/cli/produce.rs send_all", 72),
     ("client/src/core/consumer/chunks.rs add", 86),
@@ -243,7 +243,7 @@ fn named(me: &[String], text: &str) -> Vec<Module> {
 
 #[test]
 fn the_layers_of_the_engine_name_only_those_below() {
-    let engine = repository().join("broker/engine/src");
+    let engine = repository().join("broker/messaging/engine/src");
     let files: BTreeMap<Module, PathBuf> = sources(&engine)
         .into_iter()
         .map(|path| (module(&engine, &path), path))
@@ -302,7 +302,7 @@ fn http_layer(module: &[String]) -> Option<usize> {
 
 #[test]
 fn the_layers_of_http_name_only_those_below() {
-    let (http, mut upward, mut imports) = (repository().join("broker/http/src"), Vec::new(), 0);
+    let (http, mut upward, mut imports) = (repository().join("broker/admin/http/src"), Vec::new(), 0);
     for path in sources(&http)
         .iter()
         .filter(|it| !it.ends_with("src/lib.rs"))
@@ -325,7 +325,7 @@ fn only_the_model_of_metadata_spells_the_prefix_of_a_key() {
     // The settings are below the model, which takes their prefix from them.
     let is_checked = |it: &&str| {
         it.starts_with("broker")
-            && !["broker/metadata", "broker/config", "broker/simulator"].contains(it)
+            && !["broker/admin/metadata", "broker/config", "broker/simulator"].contains(it)
     };
     let prefixes = vela_metadata::Table::ALL
         .iter()
@@ -354,7 +354,7 @@ fn only_the_model_of_metadata_spells_the_prefix_of_a_key() {
 
 #[test]
 fn a_subscription_names_no_topic_and_a_topic_no_shard() {
-    let engine = repository().join("broker/engine/src");
+    let engine = repository().join("broker/messaging/engine/src");
     for (folder, above) in [
         ("subscription", &["topic", "shard", "host"][..]),
         ("topic", &["shard", "host"]),
@@ -407,7 +407,7 @@ fn a_type_is_implemented_in_few_files() {
             }
         }
     }
-    assert!(files["broker/engine Shard"] > 1);
+    assert!(files["broker/messaging/engine Shard"] > 1);
     files.retain(|_, count| *count > FILES_OF_A_TYPE);
     let bad = wrong(&files, SPREAD_TYPES, "files");
     assert!(bad.is_empty(), "{}", bad.join("\n"));

@@ -50,9 +50,9 @@ const ALLOWED: [(&str, &str); 6] = [
     // Read only after an invariant has broken, to decide whether that panics.
     ("base/src/invariant.rs", "std::env::"),
     // Buffers of blocks return to their pool on whichever thread drops them last.
-    ("log/src/block/pool.rs", "Mutex"),
+    ("log/logic/src/block/pool.rs", "Mutex"),
     // The disk of tests, which outlives the log that a simulated crash ends.
-    ("log/src/memory.rs", "Mutex"),
+    ("log/logic/src/memory.rs", "Mutex"),
     // The list of listeners: locked to register one, and on a change of the limiter's state; never while one is called, never on the
     // way of a message.
     ("limiter/src/notify.rs", "Mutex"),
@@ -95,16 +95,16 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
 #[test]
 fn engine_codec_limiter_and_log_are_pure() {
     let roots = [
-        "broker/base/src",
-        "broker/objects/src",
-        "broker/selector/src",
-        "broker/bucket/src",
-        "broker/cluster/src",
-        "broker/control/src",
-        "broker/driver/src",
-        "broker/engine/src",
-        "broker/log/src",
-        "broker/replication/src",
+        "broker/common/base/src",
+        "broker/object-store/logic/src",
+        "broker/messaging/selector/src",
+        "broker/backup/logic/src",
+        "broker/cluster/logic/src",
+        "broker/admin/control/src",
+        "broker/messaging/driver/src",
+        "broker/messaging/engine/src",
+        "broker/log/logic/src",
+        "broker/replication/logic/src",
         "codec/src",
         "limiter/src",
     ];

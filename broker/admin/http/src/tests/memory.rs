@@ -112,7 +112,7 @@ fn no_route_parses_its_body_into_a_tree() {
             "clusters.rs namespaces.rs scalable/policy.rs",
         ),
     ];
-    let root = vela_simulator::repository().join("broker/http/src");
+    let root = vela_simulator::repository().join("broker/admin/http/src");
     let mut paths = vec![root.clone()];
     while let Some(path) = paths.pop() {
         if path.is_dir() {

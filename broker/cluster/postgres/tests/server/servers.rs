@@ -63,7 +63,7 @@ impl Servers {
             ])
             .arg(standbys.to_string())
             .args(["server.pem", "server.key"].iter().filter(|_| has_tls))
-            .env("PYTHONPATH", package.join("../../tests/python"))
+            .env("PYTHONPATH", package.join("../../../tests/python"))
             .current_dir(&folder)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

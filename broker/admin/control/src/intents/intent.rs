@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn stored_intents_keep_their_form() {
-        for line in include_str!("../../../../tests/data/admin/intents.jsonl").lines() {
+        for line in include_str!("../../../../../tests/data/admin/intents.jsonl").lines() {
             let StoredIntent { call, .. } = serde_json::from_str(line).unwrap();
             let closed = call.closed();
             assert_eq!(

@@ -13,7 +13,7 @@ fn avro(value: &Value) -> Avro {
 fn pairs_are_judged_as_apache_pulsar_judges_them() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../../tests/data/schemas/avro-can-read.json"
+        "/../../../tests/data/schemas/avro-can-read.json"
     );
     let pairs: Vec<Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     assert!(pairs.len() > 600);

@@ -136,6 +136,6 @@ pub(crate) async fn vacuum(connection: &mut Connection, truncates: bool) -> Resu
 mod tests {
     #[test]
     fn the_manual_shows_the_table_that_is_made() {
-        assert!(include_str!("../../../docs/postgres-connection.md").contains(super::CREATE));
+        assert!(include_str!("../../../../docs/postgres-connection.md").contains(super::CREATE));
     }
 }

@@ -1,4 +1,4 @@
-//! The web page at `/`: the files of `broker/http/ui`, built into the binary. They hold no data, so they are public.
+//! The web page at `/`: the files of `broker/admin/http/ui`, built into the binary. They hold no data, so they are public.
 
 use crate::response;
 use crate::routes::{Operation, Routes, get};
