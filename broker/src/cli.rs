@@ -214,7 +214,7 @@ pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
     let known = |name: &str| name == CONF || DEFINITIONS.iter().any(|d| d.variable() == name);
     let mut lines: Vec<_> = names
         .filter(|name| name.starts_with("VELA_") && !known(name))
-        .filter(|name| !name.starts_with(vela_s3::JOURNAL_VARIABLES))
+        .filter(|name| !name.starts_with(vela_object_store_io::JOURNAL_VARIABLES))
         .map(|name| format!("environment variable {name} is no setting and has no effect: `vela config --json` names those that are"))
         .collect();
     lines.sort();

@@ -31,5 +31,5 @@ pub use vela_security::tls;
 pub mod store {
     pub use vela_log as log;
     pub use vela_log::{block, memory, wal};
-    pub use vela_store::*;
+    pub use vela_log_io::*;
 }

@@ -140,7 +140,7 @@ class Manual(unittest.TestCase):
         self.assertEqual(manual - packed, set())
 
     def test_the_list_of_errors_quotes_texts_of_the_broker(self) -> None:
-        sources = [*ROOT.glob("broker/src/**/*.rs"), *ROOT.glob("broker/*/src/**/*.rs")]
+        sources = [*ROOT.glob("broker/src/**/*.rs"), *ROOT.glob("broker/*/src/**/*.rs"), *ROOT.glob("broker/*/*/src/**/*.rs")]
         code = re.sub(r"\\\n\s*", "", "".join(file.read_text() for file in sources))
         # The last column is the remedy.
         cells = [line.rsplit(" | ", 1)[0] for line in prose(ROOT / "docs/errors.md").splitlines() if line.startswith("| `")]

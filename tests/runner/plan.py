@@ -117,7 +117,7 @@ FULL = [
     Step("draws", "random applications draw each option, policy and setting; their rules notice violations",
          pytest("tests/applications"), needs="applications", after=AFTER_DOWNLOADS),
     Step("etcd", "the client of etcd against real members",
-         nextest("package(vela-node)", "--run-ignored only"), Kind.TIMED, "servers", AFTER_LIST),
+         nextest("package(vela-cluster-io)", "--run-ignored only"), Kind.TIMED, "servers", AFTER_LIST),
     Step("postgres", "journals and metadata against real servers: fail-overs, PgBouncer, TLS, privileges",
          nextest("package(vela-postgres)", "--run-ignored only"), Kind.TIMED, "pooler", AFTER_LIST),
     Step("compare", "what scripts/compare decides and calculates",

@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use vela_bucket::{Bucket, Clock, Error, WHOLE_MAX};
+use vela_backup::{Bucket, Clock, Error, WHOLE_MAX};
 
 use crate::rng::Rng;
 
@@ -156,7 +156,7 @@ impl Store {
         match objects.get(&name) {
             Some(_) if only_new => return Err(Error::Exists(name)),
             Some(old) => assert!(
-                *old == data || vela_bucket::object::decode(&name, 0, old).is_err(),
+                *old == data || vela_backup::object::decode(&name, 0, old).is_err(),
                 "{name} is written again with other bytes"
             ),
             None => {}

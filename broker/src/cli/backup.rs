@@ -4,9 +4,9 @@ use std::error::Error;
 
 use clap::{Arg, ArgMatches};
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use vela_backup::{Error as BucketError, Mode};
+use vela_backup_io::{Error as BucketError, Mode};
+use vela_cluster_io::copy::At;
 use vela_config::Settings;
-use vela_node::copy::At;
 
 use super::dry_run;
 use super::repair::{progress, say};
@@ -71,7 +71,7 @@ fn explain(error: BucketError) -> String {
 }
 
 fn plan_restore(settings: &Settings, at: Option<u64>, mode: Mode) -> Result<String, BucketError> {
-    let restore = vela_backup::check_restore(settings, at, mode)?;
+    let restore = vela_backup_io::check_restore(settings, at, mode)?;
     let files = restore.catalog.shards.iter().flat_map(|it| &it.files);
     let bytes = size(files.map(|it| it.bytes()).sum());
     let effect = match mode {
@@ -101,7 +101,7 @@ pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, B
         dry_run::report(&plan_restore(settings, at, mode).map_err(explain)?);
         return Ok(true);
     }
-    let restored = vela_backup::restore(settings, at, mode, &progress()).map_err(explain)?;
+    let restored = vela_backup_io::restore(settings, at, mode, &progress()).map_err(explain)?;
     say(&format!(
         "{} is restored as of {}: {} on the disk, {} only in the bucket.",
         settings.data_dir,
@@ -132,7 +132,7 @@ pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, B
 pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     let (at, mut lost) = (flags.get_one("at").copied(), Vec::new());
     let mut note = |shard, report| lost.extend(crate::offline::repair::lines(shard, &report));
-    let checked = vela_backup::check_with(settings, at, &progress(), &mut note)?;
+    let checked = vela_backup_io::check_with(settings, at, &progress(), &mut note)?;
     (checked.damage.iter()).try_for_each(|what| say(&format!("damaged: {what}")))?;
     lost.iter().try_for_each(|line| say(line))?;
     say(&match checked.damage.is_empty() {

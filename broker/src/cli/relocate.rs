@@ -34,7 +34,7 @@ pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<d
         dry_run::report(&plan(settings, from, flags.get_flag("salvage"))?);
         return Ok(true);
     }
-    let moved = vela_backup::relocate(settings, from, flags.get_flag("salvage"), &progress())?;
+    let moved = vela_backup_io::relocate(settings, from, flags.get_flag("salvage"), &progress())?;
     (moved.lost.iter()).try_for_each(|object| say(&format!("left out: {object}")))?;
     let (dir, url) = (
         &settings.data_dir,
@@ -57,7 +57,7 @@ pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<d
 
 fn plan(settings: &Settings, from: Option<&str>, salvages: bool) -> Result<String, Box<dyn Error>> {
     crate::offline::reshard::inspect_directory(settings.data_dir.as_ref())?;
-    let moved = vela_backup::check_relocation(settings, from, salvages)?;
+    let moved = vela_backup_io::check_relocation(settings, from, salvages)?;
     for object in &moved.lost {
         super::manage::report(&format!("This would leave out {object}."));
     }

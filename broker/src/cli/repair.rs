@@ -15,7 +15,7 @@ use super::why::printable;
 use super::{backup, dry_run};
 use crate::offline::repair::{Examined, examine_with, fit_allocator};
 use vela_config::Settings;
-use vela_store::lock::DataDirError;
+use vela_log_io::lock::DataDirError;
 
 /// The time between two progress lines of the same phase.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
@@ -142,8 +142,8 @@ fn has_directory(settings: &Settings) -> bool {
 
 fn check_bucket(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     // A cluster in format 1 that has lost its mark is known only to etcd.
-    match vela_node::is_cluster_prefix(settings)?
-        || (settings.is_cluster() && vela_backup::list(settings)?.is_empty())
+    match vela_cluster_io::is_cluster_prefix(settings)?
+        || (settings.is_cluster() && vela_backup_io::list(settings)?.is_empty())
     {
         true => cluster::check(settings, flags),
         false => backup::check(settings, flags),

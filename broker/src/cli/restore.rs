@@ -142,7 +142,7 @@ pub(super) fn run(
         settings,
         outer,
         flags,
-        vela_node::is_cluster_prefix(settings)?,
+        vela_cluster_io::is_cluster_prefix(settings)?,
     )? {
         Plan::Backup => backup::restore(settings, flags),
         Plan::InPlace => in_place(settings, flags),
@@ -166,9 +166,9 @@ fn copy(settings: &Settings, flags: &ArgMatches, to: Option<&str>) -> Result<boo
 }
 
 fn list(settings: &Settings) -> Result<bool, Box<dyn Error>> {
-    let points = vela_backup::list(settings)?;
+    let points = vela_backup_io::list(settings)?;
     if points.is_empty() {
-        return Err(match vela_node::is_cluster_prefix(settings)? {
+        return Err(match vela_cluster_io::is_cluster_prefix(settings)? {
             true => {
                 "the cluster has no restore point: it stores them once all its brokers are upgraded"
                     .into()
@@ -188,7 +188,10 @@ fn in_place(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Err
         ..Request::default()
     };
     if dry_run::is_set(flags) {
-        let keys = counted(vela_node::check_restore(settings, request)? as u64, "key");
+        let keys = counted(
+            vela_cluster_io::check_restore(settings, request)? as u64,
+            "key",
+        );
         dry_run::report(&format!(
             "This would fence the brokers of {}, replay their journals onto the newest readable restore point, and replace \
              {keys} in the metadata store with the result.",
@@ -196,8 +199,8 @@ fn in_place(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Err
         ));
         return Ok(true);
     }
-    let restored = vela_node::restore(settings, request).map_err(|error| match error {
-        vela_backup::Error::Refused(text) => text,
+    let restored = vela_cluster_io::restore(settings, request).map_err(|error| match error {
+        vela_backup_io::Error::Refused(text) => text,
         error => format!("{error}. Remove the cause and run the command again"),
     })?;
     report(&restored).iter().try_for_each(|line| say(line))?;

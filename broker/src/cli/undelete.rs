@@ -12,9 +12,9 @@ use std::process;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use vela_cluster_io::copy::At;
 use vela_config::Settings;
 use vela_engine::name::TopicName;
-use vela_node::copy::At;
 
 use self::points::Points;
 use self::search::Request;

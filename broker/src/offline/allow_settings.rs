@@ -5,8 +5,8 @@ use std::path::Path;
 
 use vela_config::Settings;
 use vela_config::record::Allowance;
+use vela_log_io::meta::Meta;
 use vela_metadata::Table;
-use vela_store::meta::Meta;
 
 use super::migrate::of_command;
 use super::repair::wall_ms;
@@ -18,7 +18,7 @@ pub(crate) fn allow_settings(
     allowance: &Allowance,
 ) -> Result<(), Box<dyn Error>> {
     if settings.is_cluster() {
-        return Ok(vela_node::allow(
+        return Ok(vela_cluster_io::allow(
             &of_command(settings),
             allowance,
             wall_ms(),
@@ -41,7 +41,7 @@ pub(crate) fn check_allowance(
     allowance: &Allowance,
 ) -> Result<(), Box<dyn Error>> {
     if settings.is_cluster() {
-        return Ok(vela_node::check_allowance(
+        return Ok(vela_cluster_io::check_allowance(
             &of_command(settings),
             allowance,
             wall_ms(),

@@ -5,15 +5,15 @@ use std::path::Path;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use vela_cluster_io::copy::{self, At, Copied, Destination, NewCluster, Source};
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
+use vela_log_io::file::FileWal;
+use vela_log_io::lock::Filling;
+use vela_log_io::meta::{self, Contents, Versioned};
+use vela_log_io::reshard::Progress;
 use vela_metadata::keys::LEDGER_FLOOR;
-use vela_node::copy::{self, At, Copied, Destination, NewCluster, Source};
 use vela_runtime::Volume;
-use vela_store::file::FileWal;
-use vela_store::lock::Filling;
-use vela_store::meta::{self, Contents, Versioned};
-use vela_store::reshard::Progress;
 
 use super::migrate::{copied_keys, find_cluster, of_command, open_cluster};
 use super::reshard::copy_options;
@@ -158,7 +158,7 @@ fn new_cluster(settings: &Settings, to: &str) -> Result<Settings, Box<dyn Error>
             "--to makes a cluster: name its metadata store with --metadata-store-url".into(),
         );
     }
-    vela_s3::connect(&new).map_err(|error| format!("--to: {error}"))?;
+    vela_object_store_io::connect(&new).map_err(|error| format!("--to: {error}"))?;
     Ok(new)
 }
 

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use vela_cluster_io::copy::{At, Source};
 use vela_config::{Definition, Effective, Settings};
 use vela_engine::admin::transactions::COORDINATOR_TOPIC;
 use vela_engine::name::topic_of_stored;
+use vela_log_io::lock::{AUTH_FOLDER, Filling};
+use vela_log_io::reshard::Progress;
 use vela_metadata::Table;
-use vela_node::copy::{At, Source};
 use vela_runtime::StartError;
 use vela_security::authentication::bootstrap;
-use vela_store::lock::{AUTH_FOLDER, Filling};
-use vela_store::reshard::Progress;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 

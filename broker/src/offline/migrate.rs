@@ -8,15 +8,15 @@ use bytes::Bytes;
 use vela_base::format::Format;
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::import::{EXISTS, check_metadata};
+use vela_cluster_io::copy::NewCluster;
 use vela_config::Settings;
 use vela_config::record::Record;
 use vela_engine::name::shard_of_stored;
 use vela_engine::schema::{SchemaId, SchemaRecord};
+use vela_log_io::lock::{AUTH_FOLDER, DataDir};
+use vela_log_io::meta::{Meta, Versioned};
+use vela_log_io::reshard::{Plan, staging};
 use vela_metadata::keys::{Table, is_copied};
-use vela_node::copy::NewCluster;
-use vela_store::lock::{AUTH_FOLDER, DataDir};
-use vela_store::meta::{Meta, Versioned};
-use vela_store::reshard::{Plan, staging};
 
 use super::reshard::{
     inspect_directory, inspect_metadata, log_progress, open_directory, open_metadata,
@@ -35,7 +35,7 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     let (settings, path) = (&of_command(settings), Path::new(&settings.data_dir));
     let data = open_directory(path, 1)?;
     let mut meta = open_metadata(&data)?;
-    let bucket = vela_backup::offloaded(&with_own_bucket(settings, &data), &data)?;
+    let bucket = vela_backup_io::offloaded(&with_own_bucket(settings, &data), &data)?;
     let metadata = &migrated_keys(&data, meta.list("")?);
 
     let record = open_cluster(settings, data.format(), None, metadata)?;
@@ -54,7 +54,8 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
         floors,
         metadata,
     };
-    let copied = vela_s3::run(async { Ok(cluster.fill(plan, &log_progress()).await) })??;
+    let copied =
+        vela_object_store_io::run(async { Ok(cluster.fill(plan, &log_progress()).await) })??;
     staging::remove(&data)?;
     let shards = vela_base::counted(shards, "shard");
     Ok(format!(
@@ -77,8 +78,13 @@ pub(crate) fn plan_migration(settings: &Settings) -> Result<String, Box<dyn Erro
     let (settings, dir) = (&of_command(settings), &settings.data_dir);
     let data = inspect_directory(Path::new(dir))?;
     let metadata = migrated_keys(&data, inspect_metadata(&data)?.entries);
-    let bucket = vela_backup::offloaded(&with_own_bucket(settings, &data), &data)?;
-    let record = find_cluster(settings, None, &metadata, vela_node::copy::check_target)?;
+    let bucket = vela_backup_io::offloaded(&with_own_bucket(settings, &data), &data)?;
+    let record = find_cluster(
+        settings,
+        None,
+        &metadata,
+        vela_cluster_io::copy::check_target,
+    )?;
     if !record.migrating && !staging::exists(&data) {
         return Err(EXISTS.into());
     }
@@ -164,7 +170,7 @@ pub(super) fn open_cluster(
     metadata: &[(String, Bytes)],
 ) -> Result<ClusterRecord, Box<dyn Error>> {
     find_cluster(settings, usual_shards, metadata, |it| {
-        vela_node::open_target(it, format)
+        vela_cluster_io::open_target(it, format)
     })
 }
 

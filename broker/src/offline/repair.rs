@@ -17,10 +17,10 @@ use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
 use vela_engine::unclaimed_views;
 use vela_log::TopicState;
 use vela_log::summary::COMPACTION_CURSOR;
-use vela_store::file::{keep, shard_dir};
-use vela_store::lock::DataDir;
-use vela_store::repair::{self, Checked, Context, Lost, Report};
-use vela_store::reshard::staging;
+use vela_log_io::file::{keep, shard_dir};
+use vela_log_io::lock::DataDir;
+use vela_log_io::repair::{self, Checked, Context, Lost, Report};
+use vela_log_io::reshard::staging;
 
 /// The folder of the data directory in which each repair keeps what it has replaced.
 const ASIDE: &str = "damaged";
@@ -70,8 +70,8 @@ pub(crate) fn examine_with(
         super::reshard::check_owner(path)?;
     }
     let (data, format) = DataDir::inspect(path, to_repair)?;
-    let bucket = vela_backup::offloaded_or_lost(settings, &data, is_bucket_lost)?;
-    let memory = vela_backup::command_memory(settings);
+    let bucket = vela_backup_io::offloaded_or_lost(settings, &data, is_bucket_lost)?;
+    let memory = vela_backup_io::command_memory(settings);
     let mut examined = Examined {
         metadata: Metadata::inspect(path, &settings.cluster_name)?,
         format,
@@ -131,7 +131,7 @@ pub(crate) fn examine_with(
 
 /// Has a command give freed memory back as a broker with these settings does.
 pub(crate) fn fit_allocator(settings: &Settings) {
-    vela_runtime::tune_allocator(vela_backup::command_memory(settings));
+    vela_runtime::tune_allocator(vela_backup_io::command_memory(settings));
 }
 
 /// What becomes of the compacted views that a loss has cut off from their topics, a sentence each.
@@ -282,6 +282,6 @@ fn new_folder(data: &Path, report: &[String]) -> io::Result<PathBuf> {
         .ok_or(io::ErrorKind::AlreadyExists)?;
     fs::create_dir_all(&folder)?;
     let text = report.join("\n") + "\n";
-    vela_store::file::write_atomically(&folder, "report.txt", &[text.as_bytes()])?;
+    vela_log_io::file::write_atomically(&folder, "report.txt", &[text.as_bytes()])?;
     Ok(folder)
 }

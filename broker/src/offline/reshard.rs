@@ -1,4 +1,4 @@
-//! `vela reshard`: the settings and the engine's placement of topics, applied to [`vela_store::reshard`].
+//! `vela reshard`: the settings and the engine's placement of topics, applied to [`vela_log_io::reshard`].
 
 use std::cell::Cell;
 use std::error::Error;
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
 use vela_log::REMEDY;
+use vela_log_io::file::{DiskThreads, FileOptions, FileWal};
+use vela_log_io::lock::{DataDir, DataDirError};
+use vela_log_io::meta::{self, Contents, RedbMeta};
+use vela_log_io::reshard::{Plan, Summary, staging};
 use vela_runtime::{check_epoch, segment_bytes, shard_config, wal_options};
-use vela_store::file::{DiskThreads, FileOptions, FileWal};
-use vela_store::lock::{DataDir, DataDirError};
-use vela_store::meta::{self, Contents, RedbMeta};
-use vela_store::reshard::{Plan, Summary, staging};
 
 /// The time between two log lines about progress.
 const REPORT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
         return Ok(format!("{} has {number}", path.display()));
     }
     let (mut meta, options) = (open_metadata(&data)?, copy_options(settings, path, shards)?);
-    let bucket = vela_backup::offloaded(settings, &data)?;
+    let bucket = vela_backup_io::offloaded(settings, &data)?;
     let shard_of = |name: &str| shard_of_stored(name, shards);
     let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
     let Summary { entries, copied } = plan.replace(data, &mut meta, &options, &log_progress())?;
@@ -53,7 +53,7 @@ pub(crate) fn plan_reshard(settings: &Settings) -> Result<String, Box<dyn Error>
         });
     }
     inspect_metadata(&data)?;
-    let bucket = vela_backup::offloaded(settings, &data)?;
+    let bucket = vela_backup_io::offloaded(settings, &data)?;
     let shard_of = |name: &str| shard_of_stored(name, shards);
     let plan = Plan::of_directory(&data, bucket.as_ref(), shards, &shard_of)?;
     staging::check(&data)?;
@@ -137,7 +137,7 @@ pub(super) fn copy_options(
         segment_bytes: segment_bytes(settings, path, shards, &config),
         threads: Some(DiskThreads::start(
             || {},
-            vela_store::file::plain_threads(0),
+            vela_log_io::file::plain_threads(0),
         )?),
         ..wal_options(settings, &config)
     })

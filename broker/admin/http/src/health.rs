@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use vela_cluster::Status;
 use vela_engine::{ShardHealth, ShardStats};
-use vela_store::meta::MetaError;
+use vela_log_io::meta::MetaError;
 
 /// How long storage may take to finish any write before it counts as hung.
 const HUNG: Duration = Duration::from_secs(30);
@@ -122,7 +122,7 @@ pub(super) async fn storage(api: &ApiState, sample: &Sample) -> serde_json::Valu
         "size": sample.disk.map(|disk| disk.size),
         "room": sample.disk.map(|disk| disk.room),
         "failure": failure,
-        "backupLagMs": bucket.map(vela_objects::Status::lag_ms),
+        "backupLagMs": bucket.map(vela_object_store::Status::lag_ms),
         "backupFailure": bucket.and_then(|it| it.failure.as_ref()),
         "offloaded": bucket.filter(|_| api.peers.is_none()).map(|it| it.offloaded_bytes),
     })

@@ -106,9 +106,9 @@ use vela_control::Control;
 use vela_engine::admin::{Request, Responder};
 use vela_engine::message::CoreId;
 use vela_limiter::{Account, MemoryLimiter};
+use vela_log_io::meta::{MetaError, MetaRequest, MetaResult};
 use vela_security::authentication::Authenticator;
 use vela_security::handshakes::Handshaker;
-use vela_store::meta::{MetaError, MetaRequest, MetaResult};
 use vela_system::sockets::SocketBudget;
 
 pub use self::cluster::Cluster;

@@ -62,7 +62,7 @@ async fn set_plan(
     {
         return Err(invalid(&format!("A URL may have {URL_MAX} bytes at most")));
     }
-    vela_remote::check_urls(&urls)
+    vela_replication_io::check_urls(&urls)
         .map_err(|why| invalid(&format!("Clients cannot go to the new cluster: {why}")))?;
     let plan = MigrationPlan {
         migrated: params.flag("migrated"),

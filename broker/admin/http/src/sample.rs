@@ -2,9 +2,9 @@
 
 use crate::{DiskSample, TurnSample, WriteSample};
 use vela_engine::EngineStats;
+use vela_log_io::meta::MetaStatus;
 use vela_security::tls::TlsCounts;
 use vela_security::unauthenticated::UnauthenticatedCounts;
-use vela_store::meta::MetaStatus;
 
 /// The metrics of one core.
 #[derive(Debug, Clone, Default)]
@@ -86,7 +86,7 @@ pub struct Sample {
     /// The volume of the data directory, if it reports its size.
     pub disk: Option<DiskSample>,
     /// The backup and offloading, if the broker has a bucket.
-    pub bucket: Option<vela_objects::Status>,
+    pub bucket: Option<vela_object_store::Status>,
     /// The reads, writes, jobs and threads that have made no progress for a minute.
     pub stalls: Vec<vela_system::stalls::Stall>,
     /// All cores, by number.

@@ -10,10 +10,10 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_objects::Error;
-use vela_objects::cache::{Medium, Slots};
-use vela_objects::object::{CHUNK_BYTES, Chunk, stored_len};
-use vela_s3::{Report, blocking};
+use vela_object_store::Error;
+use vela_object_store::cache::{Medium, Slots};
+use vela_object_store::object::{CHUNK_BYTES, Chunk, stored_len};
+use vela_object_store_io::{Report, blocking};
 
 const SLOT_BYTES: u64 = stored_len(CHUNK_BYTES);
 

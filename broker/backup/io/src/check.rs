@@ -1,11 +1,11 @@
 //! `vela check --storage-url`: reads every object of a restore point, and replays its logs. It writes nothing to the bucket.
 
-use vela_bucket::Error;
+use vela_backup::Error;
 use vela_config::Settings;
 use vela_log::repair::{self, Context, Report};
 use vela_log::sorted::complete;
 use vela_log::stored::StoredShard;
-use vela_s3::local;
+use vela_object_store_io::local;
 
 use crate::{Progress, StoredPoint};
 

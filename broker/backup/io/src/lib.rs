@@ -16,8 +16,8 @@ mod service;
 mod source;
 mod stored;
 
-pub use vela_bucket::Error;
-pub use vela_s3::{Objects, Report, connect, run};
+pub use vela_backup::Error;
+pub use vela_object_store_io::{Objects, Report, connect, run};
 
 pub use self::check::{Checked, check, check_with};
 pub use self::relocate::{check_relocation, relocate};

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::spawn_local;
+use vela_backup::format::File;
+use vela_backup::{Client, Error, Fence, Pressure, Volume};
 use vela_base::invariant::invariant;
-use vela_bucket::format::File;
-use vela_bucket::{Client, Error, Fence, Pressure, Volume};
-use vela_s3::{Objects, local};
-use vela_store::file::Mirror;
+use vela_log_io::file::Mirror;
+use vela_object_store_io::{Objects, local};
 
 use crate::source::Broker;
 

@@ -11,12 +11,12 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 use vela_log::sorted::FileId;
-use vela_objects::cache::{Origin, ReadAhead, ReadCache};
-use vela_objects::object::Chunk;
-use vela_objects::salvage::Losses;
-use vela_objects::{Client, Error};
-use vela_s3::Objects;
-use vela_store::file::RemoteRead;
+use vela_log_io::file::RemoteRead;
+use vela_object_store::cache::{Origin, ReadAhead, ReadCache};
+use vela_object_store::object::Chunk;
+use vela_object_store::salvage::Losses;
+use vela_object_store::{Client, Error};
+use vela_object_store_io::Objects;
 use vela_system::RateLimitedWarning;
 
 use crate::cache_file::CacheFile;

@@ -3,13 +3,13 @@
 use std::cell::RefCell;
 use std::path::Path;
 
+use vela_backup::format::{Binding, File, Run};
+use vela_backup::{Applicant, Directory, Error, Relocated, Relocation};
 use vela_base::format::Format;
-use vela_bucket::format::{Binding, File, Run};
-use vela_bucket::{Applicant, Directory, Error, Relocated, Relocation};
 use vela_config::Settings;
-use vela_s3::{connect, local, prepare, run};
-use vela_store::file::offloaded_files;
-use vela_store::lock::DataDir;
+use vela_log_io::file::offloaded_files;
+use vela_log_io::lock::DataDir;
+use vela_object_store_io::{connect, local, prepare, run};
 
 use crate::Progress;
 use crate::source::writer;

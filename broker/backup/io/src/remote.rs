@@ -6,15 +6,15 @@ use std::ops::Range;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::mpsc;
-use vela_bucket::format::{Binding, File, Metadata, Run};
-use vela_bucket::{Client, Error, Witness, own_catalog};
+use vela_backup::format::{Binding, File, Metadata, Run};
+use vela_backup::{Client, Error, Witness, own_catalog};
 use vela_config::Settings;
 use vela_log::sorted::FileId;
 use vela_log::stored::Salvaged;
 use vela_log::wal::WalError;
-use vela_objects::salvage::{Part, Reader};
-use vela_s3::{Objects, local, run};
-use vela_store::file::Offloaded;
+use vela_log_io::file::Offloaded;
+use vela_object_store::salvage::{Part, Reader};
+use vela_object_store_io::{Objects, local, run};
 
 /// Bytes of memory for what a command has read of the bucket, at most.
 const CACHE_BYTES: u64 = 64 << 20;

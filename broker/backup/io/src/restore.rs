@@ -7,18 +7,18 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use vela_backup::format::{Binding, CHECKPOINT, File, Metadata};
+use vela_backup::{Error, Restore, check_take_over, choose, take_over};
 use vela_base::format::Format;
-use vela_bucket::format::{Binding, CHECKPOINT, File, Metadata};
-use vela_bucket::{Error, Restore, check_take_over, choose, take_over};
 use vela_config::Settings;
 use vela_log::sorted::{FileId, complete};
 use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
+use vela_log_io::file::RestoredShard;
+use vela_log_io::lock::Vacancy;
+use vela_log_io::meta::{self, Contents, Versioned};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
-use vela_s3::local;
-use vela_store::file::RestoredShard;
-use vela_store::lock::Vacancy;
-use vela_store::meta::{self, Contents, Versioned};
+use vela_object_store_io::local;
 
 use crate::source::writer;
 use crate::{Progress, StoredPoint, connect, run};

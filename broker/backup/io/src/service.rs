@@ -10,14 +10,14 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
-use vela_bucket::format::{Binding, Catalog, Writer};
-use vela_bucket::object::{CHUNK_BYTES, OBJECT_BYTES};
-use vela_bucket::{Applicant, Backup, Client, Config, End, Error, Fence, Source, Volume, claim};
+use vela_backup::format::{Binding, Catalog, Writer};
+use vela_backup::object::{CHUNK_BYTES, OBJECT_BYTES};
+use vela_backup::{Applicant, Backup, Client, Config, End, Error, Fence, Source, Volume, claim};
 use vela_config::Settings;
+use vela_log_io::file::{Mirror, Remote, RemoteRead};
+use vela_log_io::lock::{DataDir, FormatFile};
 use vela_metadata::Table;
-use vela_s3::{Objects, Report, local};
-use vela_store::file::{Mirror, Remote, RemoteRead};
-use vela_store::lock::{DataDir, FormatFile};
+use vela_object_store_io::{Objects, Report, local};
 use vela_system::{Niceness, give_way_to_cores};
 
 use crate::offload::{self, room};
@@ -112,7 +112,7 @@ impl Service {
             ended,
         };
         if !service.is_bound {
-            vela_s3::prepare(settings, &dir).map_err(Error::Refused)?;
+            vela_object_store_io::prepare(settings, &dir).map_err(Error::Refused)?;
         }
         let (size, _) = room(&dir)?;
         let cache =

@@ -13,17 +13,17 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
+use vela_backup::format::{Binding, CHECKPOINT, Entry, File, Metadata, Run, Shard, Writer};
+use vela_backup::{Directory, Error, Snapshot, Source, Status};
 use vela_base::format::Format;
-use vela_bucket::format::{Binding, CHECKPOINT, Entry, File, Metadata, Run, Shard, Writer};
-use vela_bucket::{Directory, Error, Snapshot, Source, Status};
 use vela_log::sorted::FileId;
 use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
+use vela_log_io::file::{Mirror, StoredSnapshot, random_nonce};
+use vela_log_io::lock::{self, FormatFile};
+use vela_log_io::meta::{MetaReply, MetaRequest, MetaService};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
-use vela_s3::{Report, blocking, local};
-use vela_store::file::{Mirror, StoredSnapshot, random_nonce};
-use vela_store::lock::{self, FormatFile};
-use vela_store::meta::{MetaReply, MetaRequest, MetaService};
+use vela_object_store_io::{Report, blocking, local};
 
 /// The least time between two rounds, when the disk asks for them sooner than the interval does.
 const ROUND_GAP: Duration = Duration::from_millis(100);

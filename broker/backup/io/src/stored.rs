@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use url::Url;
-use vela_bucket::format::{Binding, File, Metadata};
-use vela_bucket::{Client, Error, Restore, Witness, check_origin, choose};
+use vela_backup::format::{Binding, File, Metadata};
+use vela_backup::{Client, Error, Restore, Witness, check_origin, choose};
 use vela_config::Settings;
 use vela_log::stored::Salvaged;
 use vela_log::wal::WalError;
-use vela_s3::{Objects, connect, local};
-use vela_store::file::{Offloaded, StoredFiles, has_offloaded};
-use vela_store::lock::DataDir;
+use vela_log_io::file::{Offloaded, StoredFiles, has_offloaded};
+use vela_log_io::lock::DataDir;
+use vela_object_store_io::{Objects, connect, local};
 
 use crate::remote::{Remote, Trust};
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::Message;
 use vela_base::format::Format;
-pub use vela_objects::format::{CLUSTER, Run, seal, unseal};
+pub use vela_object_store::format::{CLUSTER, Run, seal, unseal};
 
 use crate::object::{CHUNK_BYTES, Chunk, OBJECT_BYTES, ObjectId};
 

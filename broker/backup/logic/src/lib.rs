@@ -27,8 +27,8 @@ mod restore;
 mod sweep;
 mod witness;
 
-pub use vela_objects::LEDGER_MARGIN;
-pub use vela_objects::{
+pub use vela_object_store::LEDGER_MARGIN;
+pub use vela_object_store::{
     Bucket, Client, Clock, Error, PointId, ReadAhead, Requests, Slots, Status, WHOLE_MAX, object,
 };
 

@@ -9,8 +9,8 @@ use vela_base::format::Format;
 use vela_cluster::format::{ClusterRecord, DEFAULT_SHARDS};
 use vela_cluster::{Founding, found_or_read, test_store};
 use vela_config::Settings;
-use vela_objects::{Bucket, Client, Error};
-use vela_s3::Report;
+use vela_object_store::{Bucket, Client, Error};
+use vela_object_store_io::Report;
 
 use crate::MetadataStore;
 use crate::store::{Store, journal_bucket_url};
@@ -138,7 +138,7 @@ pub fn read_cluster(
             }
         }
     };
-    let (record, report) = vela_s3::run(read).map_err(|error| error.to_string())?;
+    let (record, report) = vela_object_store_io::run(read).map_err(|error| error.to_string())?;
     if record.migrating {
         return Err(
             "`vela migrate` or `vela restore --to` has begun to fill this cluster and has not ended: run it again".into(),

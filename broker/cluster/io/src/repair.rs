@@ -5,7 +5,7 @@ use std::rc::Rc;
 use vela_cluster::format::CLUSTER;
 use vela_cluster::repair::{Access, Command, Findings, check_point, read_record};
 use vela_config::Settings;
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 use crate::{Buckets, MetadataStore, Store};
 
@@ -33,7 +33,7 @@ pub fn with_access<T>(
         advertised_address: Some("localhost".into()),
         ..settings.clone()
     };
-    vela_s3::run(async {
+    vela_object_store_io::run(async {
         let etcd = MetadataStore::new(&settings).map_err(Error::Refused)?;
         etcd.end_overdue_leases()
             .await
@@ -73,5 +73,5 @@ pub fn check_restore_point(
     command: &dyn Command,
 ) -> Result<Findings, Error> {
     let storage = Rc::new(Store::connect(settings)?);
-    vela_s3::run(check_point(&storage, at, command))
+    vela_object_store_io::run(check_point(&storage, at, command))
 }

@@ -5,7 +5,7 @@ use vela_cluster::format::ClusterRecord;
 use vela_cluster::restore::{self, Request, Restored};
 use vela_cluster::test_store;
 use vela_config::Settings;
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use crate::snapshot::Snapshot;
 use crate::{Buckets, MetadataStore, founding};
@@ -15,8 +15,8 @@ use crate::{Buckets, MetadataStore, founding};
 /// # Errors
 /// If the bucket cannot be reached.
 pub fn is_cluster_prefix(settings: &Settings) -> Result<bool, Error> {
-    let storage = vela_s3::connect(settings)?;
-    vela_s3::run(restore::is_cluster(&storage))
+    let storage = vela_object_store_io::connect(settings)?;
+    vela_object_store_io::run(restore::is_cluster(&storage))
 }
 
 /// Fills etcd from the bucket. Of `request`, only `name_key`, `force` and `salvage` count.
@@ -25,7 +25,7 @@ pub fn is_cluster_prefix(settings: &Settings) -> Result<bool, Error> {
 /// As [`restore::restore`].
 pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error> {
     let settings = &of_command(settings);
-    vela_s3::run(async {
+    vela_object_store_io::run(async {
         let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
         let buckets = Buckets::open(settings)?;
         let fresh = founding(settings, &buckets, Vec::new())?.record;
@@ -42,7 +42,7 @@ pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error>
 /// As [`restore::restore`].
 pub fn check_restore(settings: &Settings, request: Request) -> Result<usize, Error> {
     let settings = &of_command(settings);
-    vela_s3::run(async {
+    vela_object_store_io::run(async {
         let (snapshot, buckets) = (Snapshot::take(settings).await?, Buckets::open(settings)?);
         buckets.storage.0.create_no_tables();
         let fresh = founding(settings, &buckets, Vec::new())?.record;

@@ -7,7 +7,7 @@ use vela_cluster::store::{Check, CoordinationStore, Entry, Op, StoreError};
 use vela_config::Settings;
 use vela_config::record::{Allowance, Profile, Record, Values};
 use vela_metadata::Table;
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use crate::MetadataStore;
 
@@ -63,7 +63,7 @@ fn change(
     decide: Decide<'_>,
 ) -> Result<(), String> {
     let began = Instant::now();
-    let outcome = vela_s3::run(async {
+    let outcome = vela_object_store_io::run(async {
         let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
         loop {
             match attempt(&etcd, decide).await {

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
 use vela_config::Settings;
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use crate::MetadataStore;
 
@@ -23,7 +23,7 @@ impl Snapshot {
         let store = MetadataStore::new(settings).map_err(Error::Refused)?;
         let (entries, revision) = match store.read("").await {
             Err(StoreError::Uninitialized(_)) => (Vec::new(), 0),
-            read => read.map_err(vela_s3::local)?,
+            read => read.map_err(vela_object_store_io::local)?,
         };
         Ok(Self {
             entries,

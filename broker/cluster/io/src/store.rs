@@ -8,9 +8,9 @@ use std::rc::{Rc, Weak};
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use vela_config::{Settings, is_database_url};
-use vela_objects::{Bucket, Client, Clock, Error, Status};
+use vela_object_store::{Bucket, Client, Clock, Error, Status};
+use vela_object_store_io::{Objects, Report};
 use vela_postgres::{Database, Location};
-use vela_s3::{Objects, Report};
 
 /// A store of a cluster, for the runtime of one thread.
 pub struct Store {
@@ -46,7 +46,9 @@ pub(crate) fn locate(setting: &str, url: &str) -> Result<Location, Error> {
 
 /// The recorded form of `journalUrl` if it is a bucket other than `storageUrl`, and else nothing.
 pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, Error> {
-    let url = |text| vela_s3::connect_journal(settings, text).map(|it| it.0.report().status().url);
+    let url = |text| {
+        vela_object_store_io::connect_journal(settings, text).map(|it| it.0.report().status().url)
+    };
     match settings.journal_url.as_deref() {
         Some(text) if !is_database_url(text) => {
             let own = url(text)?;
@@ -59,12 +61,17 @@ pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, Error> {
 impl Store {
     /// The bucket of `storageUrl`.
     pub(crate) fn connect(settings: &Settings) -> Result<Client<Self>, Error> {
-        Self::new(settings, vela_s3::connect(settings)?.0).map(Client)
+        Self::new(settings, vela_object_store_io::connect(settings)?.0).map(Client)
     }
 
     /// The same, with its requests counted in a report.
     pub(crate) fn counted_in(settings: &Settings, report: Report) -> Result<Self, Error> {
-        Self::new(settings, vela_s3::connect(settings)?.0.counted_in(report))
+        Self::new(
+            settings,
+            vela_object_store_io::connect(settings)?
+                .0
+                .counted_in(report),
+        )
     }
 
     fn new(settings: &Settings, storage: Objects) -> Result<Self, Error> {
@@ -257,7 +264,7 @@ impl Bucket for Store {
         } else if is_database_url(url) {
             Kind::Database(shared.database(url)?)
         } else {
-            let bucket = vela_s3::connect_journal(&shared.settings, url)?;
+            let bucket = vela_object_store_io::connect_journal(&shared.settings, url)?;
             Kind::Bucket(bucket.0.counted_in(self.report()).into())
         };
         Ok(Self { kind, shared })

@@ -7,8 +7,8 @@ use vela_cluster::format::ClusterRecord;
 use vela_cluster::points::Schedule;
 use vela_cluster::{Config, DetourConfig, End, Handle, Host, Node, Stores};
 use vela_config::Settings;
-use vela_objects::{Bucket, Error};
-use vela_s3::Report;
+use vela_object_store::{Bucket, Error};
+use vela_object_store_io::Report;
 use vela_system::Niceness;
 
 use crate::{MetadataStore, Store};
@@ -47,7 +47,7 @@ fn spawn<T: Send + 'static, F: Future<Output = ()>>(
             work.await;
             Ok(())
         };
-        if let Err(error) = vela_s3::run(work) {
+        if let Err(error) = vela_object_store_io::run(work) {
             drop(sender.send(Err(error.to_string())));
         }
     };
@@ -140,7 +140,7 @@ pub fn start(
     let writes = lanes("vela-uploads", caches.jobs, false)?;
     let (settings, record, report) = (settings.clone(), record.clone(), report.clone());
     spawn("vela-journal", move || {
-        vela_s3::spread_connections("vela-send", caches.threads)?;
+        vela_object_store_io::spread_connections("vela-send", caches.threads)?;
         let etcd = MetadataStore::new(&settings).map_err(Error::Refused)?;
         if let MetadataStore::Etcd(checker) =
             MetadataStore::new(&settings).map_err(Error::Refused)?

@@ -22,7 +22,7 @@
 //!
 //! [`points`](crate::points) has the names of restore points.
 //!
-//! Every object has the checksums of [`vela_objects::object`]. Only committed blocks are uploaded, and those have one
+//! Every object has the checksums of [`vela_object_store::object`]. Only committed blocks are uploaded, and those have one
 //! content for ever, so a segment's name determines its bytes, whoever writes it.
 //!
 //! Format 2 only adds fields and names. Brokers write the fields in a cluster of format 1 too, where earlier versions
@@ -38,7 +38,7 @@ use prost::Message;
 use vela_base::format::{Feature, Format};
 use vela_log::sorted::FileId;
 use vela_log::wal::Segment;
-use vela_objects::{Error, object};
+use vela_object_store::{Error, object};
 
 use crate::BrokerId;
 pub use crate::namespaces::Namespaces;
@@ -47,7 +47,7 @@ pub use crate::namespaces::Namespaces;
 pub const DEFAULT_SHARDS: u32 = 64;
 
 /// The key and the object that name the cluster.
-pub const CLUSTER: &str = vela_objects::format::CLUSTER;
+pub const CLUSTER: &str = vela_object_store::format::CLUSTER;
 pub(crate) const STARTS: &str = "starts";
 pub(crate) const STAMP: &str = "stamp";
 pub(crate) const LOCK: &str = "lock";

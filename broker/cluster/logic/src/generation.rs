@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use vela_objects::{Bucket, Client, Error, object};
+use vela_object_store::{Bucket, Client, Error, object};
 
 use crate::format::key;
 use crate::host::Host;

@@ -1,7 +1,7 @@
 //! What a node needs from its broker.
 
 use bytes::Bytes;
-use vela_objects::Bucket;
+use vela_object_store::Bucket;
 
 use crate::metadata::Applied;
 use crate::store::CoordinationStore;

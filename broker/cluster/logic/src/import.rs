@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use vela_base::format::Feature;
 use vela_base::invariant::invariant;
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 use crate::format::{
     CLUSTER, ClusterRecord, META, Manifest, SHARD_FOLDERS, SHARDS, STARTS, ShardRecord, key,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use prost::Message;
 use vela_base::format::Feature;
-use vela_objects::{Bucket, Client, Error, object};
+use vela_object_store::{Bucket, Client, Error, object};
 
 use crate::format::{CLUSTER, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts};
 use crate::store::{Check, CoordinationStore, Op, StoreError};

@@ -24,7 +24,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use vela_base::invariant::{invariant, subtract};
 use vela_log::block::Block;
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use self::backlog::{Backlog, Load, Tickets};
 use self::changes::Changes;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use prost::Message;
-use vela_objects::Clock;
+use vela_object_store::Clock;
 
 use crate::balance::{Item, plan};
 use crate::format::{JournalRecord, SHARDS, ShardRecord, key};

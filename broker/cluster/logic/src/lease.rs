@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use prost::Message;
 use vela_base::format::{Feature, Format};
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use crate::format::{
     APPLIED, BROKERS, BrokerRecord, CLUSTER, ClusterRecord, JOURNALS, JournalRecord, STARTS, key,

@@ -1,7 +1,7 @@
 //! A cluster on a bucket and a metadata store: the journal, the shards' files, ownership, take-over, and metadata.
 //!
 //! A [`Node`] is one broker's part in it. The crate has no IO, clock or thread. Its procedures are `async` functions
-//! over a [`Bucket`](vela_objects::Bucket), an [`CoordinationStore`] and a [`Host`], so the broker and the simulator run the same code.
+//! over a [`Bucket`](vela_object_store::Bucket), an [`CoordinationStore`] and a [`Host`], so the broker and the simulator run the same code.
 //! [`format`] has what is stored where.
 //!
 //! This crate is internal: any release may change its API.

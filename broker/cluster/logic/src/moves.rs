@@ -1,6 +1,6 @@
 //! Planned moves: of one shard on request, and of all when the broker stops.
 
-use vela_objects::{Clock, Error};
+use vela_object_store::{Clock, Error};
 
 use crate::balance::Scales;
 use crate::format::{JOURNALS, ShardRecord, key};

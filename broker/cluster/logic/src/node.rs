@@ -9,7 +9,7 @@ use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::select;
 use vela_log::{LedgerIds, ShardState};
-use vela_objects::{Bucket, Client, Clock, Error};
+use vela_object_store::{Bucket, Client, Clock, Error};
 
 use crate::files::Lane;
 use crate::format::JournalRecord;

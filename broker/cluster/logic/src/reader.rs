@@ -13,7 +13,7 @@ use std::fmt;
 use std::ops::Range;
 
 use prost::Message;
-use vela_objects::{Bucket, Client, Contact, Error};
+use vela_object_store::{Bucket, Client, Contact, Error};
 
 pub(crate) use self::buckets::Buckets;
 use self::chain::Chain;
@@ -101,7 +101,7 @@ pub(crate) async fn create_fence(
     fence: &JournalObject,
 ) -> Result<bool, Error> {
     let name = journal_name(broker, number);
-    let stored = vela_objects::object::encode(&name, &fence.encode_to_vec());
+    let stored = vela_object_store::object::encode(&name, &fence.encode_to_vec());
     match (bucket.retry(async || bucket.0.put(&name, stored.clone(), true).await)).await {
         Err(Error::Exists(_)) => Ok(false),
         outcome => outcome.map(|()| true),

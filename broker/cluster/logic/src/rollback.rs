@@ -15,7 +15,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 use self::failover::Binding;
 pub(crate) use self::failover::{anchor, connect};

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use prost::Message;
 use vela_base::invariant::invariant;
-use vela_objects::Bucket;
+use vela_object_store::Bucket;
 
 use crate::format::{JOURNALS, JournalRecord, Manifest, journal_name, key};
 use crate::host::Host;

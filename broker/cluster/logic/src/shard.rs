@@ -13,7 +13,7 @@ use vela_log::ShardState;
 use vela_log::block::Block;
 use vela_log::sorted::{Done, FileId, Job, Output, Work};
 use vela_log::wal::{Wake, WalError, WalEvent};
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use crate::files::{Files, Needed, ShardDisk, may_delete, unpack};
 use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
@@ -189,7 +189,7 @@ impl Shard {
     }
 
     /// What makes the shard's files, as they are now, readable on another thread.
-    fn disk<B: vela_objects::Bucket + 'static>(
+    fn disk<B: vela_object_store::Bucket + 'static>(
         &self,
     ) -> impl FnOnce(Rc<Files<B>>) -> ShardDisk<B> + Send + use<B> {
         let (state, number, closed) = (self.state.borrow(), self.number, Arc::clone(&self.closed));

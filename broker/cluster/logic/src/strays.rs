@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use prost::Message;
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use crate::format::{JOURNALS, JournalRecord, SHARDS, ShardRecord, key};
 use crate::host::Host;

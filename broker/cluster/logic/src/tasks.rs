@@ -9,7 +9,7 @@ use std::task::{Poll, Waker};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::future::{Either, LocalBoxFuture, select};
-use vela_objects::Clock;
+use vela_object_store::Clock;
 
 /// Starts tasks. Whoever starts one bounds their number.
 pub(crate) struct Spawner {

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use prost::Message;
 use vela_base::format::{Feature, Format};
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use crate::format::{
     CLUSTER, ClusterRecord, JournalRecord, STARTS, parse_starts, starts_value, upgrade_suffix,

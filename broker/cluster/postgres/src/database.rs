@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, Type};
-use vela_objects::{Bucket, Clock, Contact, DatabaseStatus, Error};
+use vela_object_store::{Bucket, Clock, Contact, DatabaseStatus, Error};
 
 use crate::Location;
 use crate::bloat::Bloat;

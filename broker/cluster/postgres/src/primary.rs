@@ -15,7 +15,7 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
-use vela_objects::Contact;
+use vela_object_store::Contact;
 
 use crate::connection::{Access, Connection, Schema};
 use crate::location::{Location, Server};

@@ -21,7 +21,7 @@ use tokio_postgres::{AsyncMessage, CancelToken, Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::either::Either;
 use vela_net::{Progress, Tracked};
-use vela_objects::Contact;
+use vela_object_store::Contact;
 
 use crate::linger::Linger;
 

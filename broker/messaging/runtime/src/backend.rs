@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use vela_backup::{Report, Service};
+use vela_backup_io::{Report, Service};
 use vela_codec::Sizes;
 use vela_config::record::Profile;
 use vela_config::{Settings, Switch};
 use vela_engine::{Message, Metadata, RoutingTable};
 use vela_limiter::{BufferMemory, MemoryLimiter};
-use vela_store::lock::DataDir;
+use vela_log_io::lock::DataDir;
 
 use super::cluster::{Found, Member};
 use super::dynamic::{Dynamic, Targets, buffer_budget, publish_buffer};

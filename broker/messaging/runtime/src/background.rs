@@ -20,7 +20,7 @@ use glommio::{
 };
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use vela_log::block::{PAGE, padded};
-use vela_store::file::{
+use vela_log_io::file::{
     Dispatch, FileIo, OPEN_FOR, Task, TaskKind, Worker, enable_direct_io, plain_threads,
 };
 use vela_system::stalls::{STALLS, Subject};

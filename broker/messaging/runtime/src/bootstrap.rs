@@ -13,10 +13,10 @@ use std::sync::Arc;
 use vela_config::Settings;
 use vela_config::record::{Profile, Record};
 use vela_engine::{Metadata, RoutingTable};
+use vela_log_io::file::Mirror;
+use vela_log_io::lock::DataDir;
+use vela_log_io::meta::{Meta, MetaError, MetaService, RedbMeta};
 use vela_metadata::Table;
-use vela_store::file::Mirror;
-use vela_store::lock::DataDir;
-use vela_store::meta::{Meta, MetaError, MetaService, RedbMeta};
 
 /// The namespaces of a new data directory, as in a Pulsar standalone.
 const NAMESPACES: [&str; 3] = ["public/default", "public/functions", "pulsar/system"];
@@ -125,7 +125,7 @@ fn copy_record(dir: &Path, record: &[u8]) {
     let file = dir.join(RECORD_COPY);
     let is_current = file.is_file() && std::fs::read(&file).is_ok_and(|it| it == record);
     if !is_current
-        && let Err(error) = vela_store::file::write_atomically(dir, RECORD_COPY, &[record])
+        && let Err(error) = vela_log_io::file::write_atomically(dir, RECORD_COPY, &[record])
     {
         tracing::warn!(
             "{} is not written until the next start: {error}",

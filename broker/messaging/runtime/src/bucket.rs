@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use vela_backup::{Limits, Service};
+use vela_backup_io::{Limits, Service};
 use vela_config::{OffloadPolicy, Settings};
-use vela_store::lock::DataDir;
+use vela_log_io::lock::DataDir;
 
 use super::error::StartError;
 use super::shards::{segment_bytes, shard_config, share};

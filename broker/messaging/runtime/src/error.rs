@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_store::meta::MetaError;
+use vela_log_io::meta::MetaError;
 
 /// Start-up failed; nothing is left running.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +99,7 @@ pub enum StartError {
     },
     /// The data directory is in use, or was made for something else.
     #[error(transparent)]
-    Directory(#[from] vela_store::lock::DataDirError),
+    Directory(#[from] vela_log_io::lock::DataDirError),
     /// A message of the largest size would not fit a log segment.
     #[error(
         "maxMessageSize {message} does not fit a log segment of segmentSizeMb {segment_mb}, which takes messages of {largest} bytes at most: raise segmentSizeMb or lower maxMessageSize"

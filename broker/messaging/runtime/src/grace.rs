@@ -10,8 +10,8 @@ use vela_engine::Metadata;
 use vela_engine::metadata::grace::{self, GRACE_OVER, GRACE_RUNNING};
 use vela_engine::name::TopicName;
 use vela_log::ShardState;
+use vela_log_io::meta::{Meta, MetaError};
 use vela_metadata::Table;
-use vela_store::meta::{Meta, MetaError};
 
 const RETENTION: &str = "retention_policies";
 /// Policies of namespaces that had no effect either, and that act at once because nothing is lost by them.

@@ -16,7 +16,7 @@ use vela_driver::{Logs, MovingShard, ShardSet};
 use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::{CoreId, Message, RoutingTable};
 use vela_log::wal::{Wake, WalError};
-use vela_store::file::DiskThreads;
+use vela_log_io::file::DiskThreads;
 
 type Shard = MovingShard<AnyWal, WriteMeter>;
 

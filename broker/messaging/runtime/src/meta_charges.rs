@@ -7,8 +7,8 @@ use std::sync::{Mutex, PoisonError};
 use vela_config::Settings;
 use vela_engine::metadata::footprint;
 use vela_limiter::{Account, Charge, Kind};
+use vela_log_io::meta::{Meta, MetaError};
 use vela_metadata::keys::{KeyResidence, Table};
-use vela_store::meta::{Meta, MetaError};
 
 /// See the module.
 pub(super) struct MetaCharges {
@@ -65,7 +65,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use vela_store::meta::MemoryMeta;
+    use vela_log_io::meta::MemoryMeta;
 
     #[test]
     fn a_start_charges_the_same_keys_as_their_writes_did() {

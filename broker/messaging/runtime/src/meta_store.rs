@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use vela_cluster::{Handle, MetadataError, MetadataReply, MetadataRequest};
-use vela_store::meta::{
+use vela_log_io::meta::{
     MetaError, MetaReply, MetaRequest, MetaResult, MetaService, MetaStatus, Versioned,
 };
 

@@ -11,8 +11,8 @@ use vela_base::invariant::broken;
 use vela_driver::metadata::{Change, IN_FLIGHT_MAX, Reply, Request, Transport};
 use vela_engine::{MetadataRequest, MetadataToken, ShardId, WriteError};
 use vela_log::wal::Wake;
+use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
 use vela_metadata::Table;
-use vela_store::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
 
 /// Changes that may wait for a core. When a core lags further, the metadata thread blocks.
 const CHANGES: usize = 4096;
@@ -332,7 +332,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
     use vela_engine::MetadataToken::Key;
-    use vela_store::meta::{MemoryMeta, MetaService};
+    use vela_log_io::meta::{MemoryMeta, MetaService};
 
     const LIMIT: Duration = Duration::from_secs(60);
     const KEY: &str = "config/maxConsumerMetadataSize";

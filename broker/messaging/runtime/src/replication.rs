@@ -15,9 +15,9 @@ use vela_engine::message::CoreId;
 use vela_engine::{Now, RoutingTable};
 use vela_http::Broker;
 use vela_limiter::Account;
+use vela_log_io::meta::{MetaReply, MetaRequest};
 use vela_metadata::Table;
-use vela_remote::{Done, Host, Replication};
-use vela_store::meta::{MetaReply, MetaRequest};
+use vela_replication_io::{Done, Host, Replication};
 
 /// Starts geo-replication. It reaches the cores as the HTTP server does.
 pub(super) fn start(broker: Arc<Web>, clusters_changed: Arc<Notify>) -> Replication {

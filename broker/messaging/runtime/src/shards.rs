@@ -21,14 +21,14 @@ use vela_log::{
     RecoverError, ShardConfig, ShardLog, ShardState, recover::recover_shard_packing,
     shard::READS_MAX,
 };
-use vela_metadata::Table;
-use vela_store::file::{
+use vela_log_io::file::{
     Faults, FileOptions, FileWal, Mirror, Neighbours, Operation, PlainIo, SyncMode, Worker,
     random_nonce, shard_dir,
 };
-use vela_store::lock::DataDir;
-use vela_store::meta::{Meta, MetaError, RedbMeta};
-use vela_store::reshard::ledger_floor;
+use vela_log_io::lock::DataDir;
+use vela_log_io::meta::{Meta, MetaError, RedbMeta};
+use vela_log_io::reshard::ledger_floor;
+use vela_metadata::Table;
 
 /// Bytes of a block beside its records' payloads.
 const BLOCK_OVERHEAD: usize = 64 * 1024;

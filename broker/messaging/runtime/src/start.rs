@@ -25,14 +25,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
-use vela_backup::Service;
+use vela_backup_io::Service;
 use vela_config::Settings;
 use vela_config::record::Profile;
 use vela_engine::{EngineConfig, Message, SharedRates};
 use vela_http as admin;
+use vela_log_io::lock::DataDir;
+use vela_log_io::reshard::staging;
 use vela_security::handshakes::Handshakes;
-use vela_store::lock::DataDir;
-use vela_store::reshard::staging;
 use vela_system::RateTable;
 
 /// Runs the broker until SIGTERM, SIGINT or SIGHUP, and returns whether it stopped cleanly.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use vela_base::format::Format;
-use vela_store::lock::{DataDir, DataDirError, FormatFile};
+use vela_log_io::lock::{DataDir, DataDirError, FormatFile};
 
 use super::hosts::Host;
 

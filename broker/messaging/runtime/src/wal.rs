@@ -5,7 +5,7 @@ use vela_cluster::BucketWal;
 use vela_log::block::Block;
 use vela_log::sorted::{FileId, Work};
 use vela_log::wal::{FileWrite, Offloadable, Segment, Space, Wal, WalError, WalEvent};
-use vela_store::file::FileWal;
+use vela_log_io::file::FileWal;
 
 /// See the module.
 #[allow(clippy::large_enum_variant)] // A core keeps each log in a box.

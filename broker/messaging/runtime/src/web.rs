@@ -21,10 +21,10 @@ use vela_engine::message::CoreId;
 use vela_engine::{Message, ToCore};
 use vela_http::{Broker, Configuration, CoreSample, Dialer, MemorySample, Sample, Topology};
 use vela_limiter::{Holder, MemoryLimiter};
+use vela_log_io::meta::{MetaError, MetaRequest, MetaResult};
 use vela_security::authentication::Authenticator;
 use vela_security::tls::Tls;
 use vela_security::unauthenticated::Unauthenticated;
-use vela_store::meta::{MetaError, MetaRequest, MetaResult};
 use vela_system::sockets::SocketBudget;
 use vela_system::stalls::STALLS;
 
@@ -42,7 +42,7 @@ pub(super) struct Web {
     pub(super) startup: Arc<vela_http::Startup>,
     /// Weak: the store closes with the last core, not with a connection of HTTP.
     pub(super) meta: Weak<SharedMeta>,
-    pub(super) bucket: Option<vela_s3::Report>,
+    pub(super) bucket: Option<vela_object_store_io::Report>,
     /// Weak, because the hosts close logs when they are dropped.
     pub(super) format: Option<Weak<DirectoryFormat>>,
     pub(super) cluster: Option<vela_http::Cluster>,
@@ -107,7 +107,10 @@ impl Broker for Web {
             disk: (self.cluster.is_none())
                 .then(|| disk_sample(Path::new(&self.dynamic.settings().data_dir), &shards))
                 .flatten(),
-            bucket: self.bucket.as_ref().map(vela_s3::Report::status),
+            bucket: self
+                .bucket
+                .as_ref()
+                .map(vela_object_store_io::Report::status),
             stalls: STALLS.current(),
             cores,
         }

@@ -7,7 +7,7 @@ use std::sync::mpsc::sync_channel;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use crate::{local, run};
 

@@ -14,7 +14,7 @@ mod transport;
 use std::fmt::Display;
 
 use vela_config::Settings;
-use vela_objects::{Client, Error};
+use vela_object_store::{Client, Error};
 
 pub use self::amazon::JOURNAL_VARIABLES;
 pub use self::carriers::spread_connections;

@@ -14,7 +14,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 use url::Url;
 use vela_config::Settings;
-use vela_objects::Status;
+use vela_object_store::Status;
 
 use crate::amazon::Options;
 use crate::keys::Keys;
@@ -224,7 +224,7 @@ pub(crate) fn open(url: Url, role: Role, settings: &Settings) -> Result<Objects,
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let fail = |error: &dyn std::fmt::Display| format!("{url} cannot be used: {error}");
     let bucket = url.host_str().unwrap_or_default();
-    // `vela_objects::Client` repeats requests, so that the simulator sees it.
+    // `vela_object_store::Client` repeats requests, so that the simulator sees it.
     let once = RetryConfig {
         max_retries: 0,
         ..RetryConfig::default()

@@ -12,7 +12,7 @@ use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, PutMode, PutPayload, PutResult};
 use url::Url;
 use vela_config::Settings;
-use vela_objects::{Bucket, Clock, Error, Requests, Status, WHOLE_MAX};
+use vela_object_store::{Bucket, Clock, Error, Requests, Status, WHOLE_MAX};
 
 use crate::amazon::is_directory_bucket;
 use crate::blocking;

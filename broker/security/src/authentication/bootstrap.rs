@@ -12,7 +12,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use vela_config::{DEFINITIONS, Effective, Settings, Source};
-use vela_store::lock::{AUTH_FOLDER, DataDir};
+use vela_log_io::lock::{AUTH_FOLDER, DataDir};
 
 /// The role of the token.
 const ADMIN: &str = "admin";

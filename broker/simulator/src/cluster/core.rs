@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use vela_bucket::Clock;
+use vela_backup::Clock;
 use vela_cluster::{Applied, BrokerId, Loaded, Outbox};
 use vela_driver::{Driver, Logs, MovingShard, ShardIo, ShardSet};
 use vela_engine::cluster::ClusterMap;

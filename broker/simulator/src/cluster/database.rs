@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message;
-use vela_bucket::{Error, object};
+use vela_backup::{Error, object};
 use vela_cluster::format::{JournalObject, parse_journal_name};
 
 use super::{Link, Planted, Servers};

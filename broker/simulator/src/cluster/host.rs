@@ -9,7 +9,7 @@ use futures_channel::oneshot;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use futures_util::lock::Mutex;
 use send_wrapper::SendWrapper;
-use vela_bucket::Clock;
+use vela_backup::Clock;
 use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
 use vela_config::Settings;
 use vela_control::forward::{self, InventoryCall, ShardCall};

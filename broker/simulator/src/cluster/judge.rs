@@ -287,7 +287,7 @@ impl Servers {
             self.books.borrow_mut().journals.insert(place, object);
         }
         if let Some((shard, File::Segment(first, last))) = parse_file(name) {
-            let mut content = vela_bucket::object::decode(name, 0, data).unwrap();
+            let mut content = vela_backup::object::decode(name, 0, data).unwrap();
             // The rows of an open detour may be committed before a log has told its engine.
             let (manifest, stored) = self.stored(shard);
             for (seq, block) in (manifest.last + 1..=last).zip(&stored) {

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
-use vela_bucket::{Bucket, Clock, Error, Status};
+use vela_backup::{Bucket, Clock, Error, Status};
 use vela_cluster::format::{File, journal_name, parse_journal_name};
 
 use super::database::{self, Other};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_bucket::Client;
-use vela_bucket::format::unseal;
+use vela_backup::Client;
+use vela_backup::format::unseal;
 use vela_cluster::format::{Manifest, parse_journal_name};
 use vela_cluster::points::Point;
 use vela_log::sorted::complete;

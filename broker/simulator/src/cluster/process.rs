@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_bucket::{Bucket, Client, Clock, Error};
+use vela_backup::{Bucket, Client, Clock, Error};
 use vela_cluster::files::{Files, Lane};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::{

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use vela_bucket::{Bucket, Client, Error};
+use vela_backup::{Bucket, Client, Error};
 use vela_cluster::CoordinationStore;
 use vela_cluster::files::Files;
 use vela_cluster::restore::{Request, Restored, restore};

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use vela_bucket::format::{Binding, Catalog, File, Metadata, Point, Run, Writer, unseal};
-use vela_bucket::object::OBJECT_BYTES;
-use vela_bucket::{
+use vela_backup::format::{Binding, Catalog, File, Metadata, Point, Run, Writer, unseal};
+use vela_backup::object::OBJECT_BYTES;
+use vela_backup::{
     Applicant, Backup, Client, Clock, Config, End, Error, Restore, choose, claim, take_over,
 };
 use vela_log::Format;

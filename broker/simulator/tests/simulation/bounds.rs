@@ -7,6 +7,8 @@ use vela_config::{DEFINITIONS, Settings};
 use vela_engine::lapses::Lapse;
 use vela_simulator::repository;
 
+use super::crates::{crate_name, members};
+
 /// The limits that users meet, and all other bounds.
 const PAGES: [&str; 2] = ["docs/limits.md", "docs/internals/bounds.md"];
 
@@ -102,11 +104,10 @@ fn constant(source: &str, name: &str) -> Option<u64> {
 /// A path of the documents: `engine/lib.rs` is in the sources of that crate, others are below `broker/src` or the repository.
 fn find(path: &str) -> Option<PathBuf> {
     let (root, (package, rest)) = (repository(), path.split_once('/')?);
-    let broker = root.join("broker");
+    let folder = members().into_iter().find(|it| crate_name(it) == package);
     let places = [
-        broker.join(package).join("src").join(rest),
-        broker.join("src").join(path),
-        root.join(package).join("src").join(rest),
+        root.join(folder.unwrap_or(package)).join("src").join(rest),
+        root.join("broker/src").join(path),
         root.join(path),
     ];
     places.into_iter().find(|place| place.is_file())

@@ -6,15 +6,22 @@ use vela_simulator::repository;
 const LAYERS: &[&[&str]] = &[
     &["proto", "limiter", "input"],
     &["codec", "base", "config"],
-    &["log", "objects", "metadata", "selector"],
-    &["bucket"],
+    &["log", "object-store", "metadata", "selector"],
+    &["backup"],
     &["engine", "cluster"],
     &["driver", "replication", "control"],
     // The crates from here on use sockets, data files or threads.
     &["system", "net", "client"],
-    &["store", "s3", "postgres", "remote", "simulator", "bench"],
-    &["security", "backup"],
-    &["http", "node"],
+    &[
+        "log-io",
+        "object-store-io",
+        "postgres",
+        "replication-io",
+        "simulator",
+        "bench",
+    ],
+    &["security", "backup-io"],
+    &["http", "cluster-io"],
     &["runtime"],
     &["broker"],
     &["manual", "fuzz", "released"],
@@ -23,6 +30,13 @@ const LAYERS: &[&[&str]] = &[
 /// The folders of the workspace's crates.
 pub fn members() -> Vec<&'static str> {
     workspace_list("members")
+}
+
+/// The name of the crate in a folder, without the prefix `vela-`.
+pub fn crate_name(folder: &str) -> String {
+    let manifest = std::fs::read_to_string(repository().join(folder).join("Cargo.toml")).unwrap();
+    let (_, rest) = manifest.split_once("\nname = \"vela-").unwrap();
+    rest.split_once('"').unwrap().0.to_owned()
 }
 
 fn workspace_list(key: &str) -> Vec<&'static str> {
@@ -53,8 +67,8 @@ fn layer(name: &str) -> usize {
 fn every_crate_depends_only_on_lower_layers() {
     let members = members();
     for folder in &members {
-        let name = folder.rsplit('/').next().unwrap();
-        let own = layer(name);
+        let name = crate_name(folder);
+        let own = layer(&name);
         let path = repository().join(folder).join("Cargo.toml");
         for used in dependencies(&std::fs::read_to_string(path).unwrap()) {
             assert!(layer(used) < own, "{name} must not depend on {used}");
@@ -106,7 +120,7 @@ fn a_stable_crate_depends_only_on_stable_ones() {
 #[test]
 fn the_scan_of_a_manifest_finds_all_dependencies_but_those_of_tests() {
     let manifest = "[package]\n[dependencies]\nvela-log.workspace = true\nbytes = '1'\n\
-        [dev-dependencies]\nvela-store.workspace = true\n\
+        [dev-dependencies]\nvela-log-io.workspace = true\n\
         [target.'cfg(loom)'.dependencies]\nvela-base = { path = '.' }\n";
     assert_eq!(dependencies(manifest), ["log", "base"]);
 }

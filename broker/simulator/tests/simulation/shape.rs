@@ -302,7 +302,8 @@ fn http_layer(module: &[String]) -> Option<usize> {
 
 #[test]
 fn the_layers_of_http_name_only_those_below() {
-    let (http, mut upward, mut imports) = (repository().join("broker/admin/http/src"), Vec::new(), 0);
+    let (http, mut upward, mut imports) =
+        (repository().join("broker/admin/http/src"), Vec::new(), 0);
     for path in sources(&http)
         .iter()
         .filter(|it| !it.ends_with("src/lib.rs"))

@@ -10,7 +10,7 @@ use vela_cluster::repair::{self, Command, Findings};
 use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
 use vela_log::repair::{Checked, LOST_AND_FOUND, Report};
-use vela_store::file::random_nonce;
+use vela_log_io::file::random_nonce;
 
 use super::{backup, confirmed, progress, say};
 use crate::offline::repair::{lines, lost_entries, namespace_keys, orphaned_views};
@@ -91,7 +91,7 @@ impl<P: Fn(&str, u64, u64)> Command for Terminal<'_, P> {
     }
 
     fn memory(&self) -> u64 {
-        vela_backup::command_memory(self.settings)
+        vela_backup_io::command_memory(self.settings)
     }
 
     fn random(&self) -> u64 {
@@ -133,10 +133,12 @@ pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box
     );
     let command = &terminal(settings, false, is_journal_lost);
     let findings = match settings.is_cluster() && at.is_none() {
-        true => vela_node::with_access(settings, vela_node::Purpose::Check, async |access| {
-            repair::check(access, command).await
-        })??,
-        false => vela_node::check_restore_point(settings, at, command)?,
+        true => vela_cluster_io::with_access(
+            settings,
+            vela_cluster_io::Purpose::Check,
+            async |access| repair::check(access, command).await,
+        )??,
+        false => vela_cluster_io::check_restore_point(settings, at, command)?,
     };
     if let Some(wall_ms) = findings.point_ms {
         say(&format!(
@@ -171,7 +173,7 @@ pub(super) fn repair(settings: &Settings, flags: &ArgMatches) -> Result<bool, Bo
         ["yes", "bucket-is-lost", "journal-is-lost"].map(|it| flags.get_flag(it));
     let command = &terminal(settings, yes, is_journal_lost);
     let again = |error| format!("{error}. Remove the cause and run the command again");
-    vela_node::with_access(settings, vela_node::Purpose::Repair, async |access| {
+    vela_cluster_io::with_access(settings, vela_cluster_io::Purpose::Repair, async |access| {
         let mut findings = repair::check(access, command).await?;
         let was_sound = findings.is_sound();
         repair::save(access, command, &mut findings)

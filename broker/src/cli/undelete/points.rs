@@ -220,7 +220,7 @@ impl<'a> Points<'a> {
         broker: &'a WebClient,
         name: &'a str,
     ) -> Outcome<Self> {
-        let times = vela_backup::list(settings)?;
+        let times = vela_backup_io::list(settings)?;
         if times.is_empty() {
             return Err("--storage-url has no restore point".into());
         }
@@ -295,7 +295,7 @@ impl<'a> Points<'a> {
         }
         let topics = match self.read(self.time(index)) {
             // The oldest points expire during a search.
-            Err(_) if !vela_backup::list(self.settings)?.contains(&self.time(index)) => {
+            Err(_) if !vela_backup_io::list(self.settings)?.contains(&self.time(index)) => {
                 Topics::new()
             }
             read => read?,

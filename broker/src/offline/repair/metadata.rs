@@ -15,12 +15,12 @@ use vela_engine::metadata::grace::GRACE_OVER;
 use vela_engine::metadata::scalable::record_key;
 use vela_engine::name::TopicName;
 use vela_log::TopicState;
+use vela_log_io::file::keep;
+use vela_log_io::lock::AUTH_FOLDER;
+use vela_log_io::meta::{self, Contents, Inspection, MetaError, Versioned};
+use vela_log_io::repair::{Checked, LOST_AND_FOUND};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_runtime::RECORD_COPY;
-use vela_store::file::keep;
-use vela_store::lock::AUTH_FOLDER;
-use vela_store::meta::{self, Contents, Inspection, MetaError, Versioned};
-use vela_store::repair::{Checked, LOST_AND_FOUND};
 
 /// Ledger ids that are left out after a store was lost: topics that are deleted by now may have had them.
 const LEDGERS_SKIPPED: i64 = 1 << 24;

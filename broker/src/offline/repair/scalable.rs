@@ -8,8 +8,8 @@ use vela_engine::metadata::scalable::{
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{FoundLog, ScalableTopic};
 use vela_log::TopicState;
+use vela_log_io::meta::Contents;
 use vela_metadata::Table;
-use vela_store::meta::Contents;
 
 use super::metadata::add;
 

@@ -7,7 +7,7 @@ use vela_engine::admin::diagnosis::BucketCause::{
     ReadFails, SweepFails,
 };
 use vela_engine::admin::diagnosis::{Cause, Finding, Severity, Subject, Unit, Wait};
-use vela_objects::Status;
+use vela_object_store::Status;
 
 /// A backup is behind when its lag is so many intervals.
 const LAG_INTERVALS: u64 = 3;

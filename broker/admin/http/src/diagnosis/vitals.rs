@@ -29,7 +29,7 @@ pub(super) async fn of_broker(api: &ApiState, sample: &Sample) -> Value {
     })
 }
 
-fn bucket(status: &vela_objects::Status) -> Value {
+fn bucket(status: &vela_object_store::Status) -> Value {
     let requests = [status.puts, status.gets, status.lists, status.deletes];
     json!({
         "url": status.url,

@@ -17,7 +17,7 @@ use vela_log::summary::COMPACTION_CURSOR;
 use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::namespace;
 use vela_metadata::{Document, Table};
-use vela_remote::{RemoteCluster, encode, topic_path};
+use vela_replication_io::{RemoteCluster, encode, topic_path};
 
 /// Topics that are copied at once. The others wait.
 const AT_ONCE: usize = 8;

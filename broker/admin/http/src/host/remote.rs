@@ -12,7 +12,7 @@ use vela_control::migration::MigrationPlan;
 use vela_control::{Control, ErrorKind, Result};
 use vela_engine::name::TopicName;
 use vela_metadata::{Document, Table};
-use vela_remote::RemoteCluster;
+use vela_replication_io::RemoteCluster;
 
 async fn remote(control: &Control, cluster: &str) -> Result<RemoteCluster> {
     let record = control.store.document(Table::Cluster.key(cluster)).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use vela_control::host::{Guard, MetadataStore, Versioned};
 use vela_control::{ControlError, ErrorKind, Refusal, Result};
-use vela_store::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
+use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
 
 /// How long a change may take to be stored and applied by every core.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,7 +50,7 @@ fn failure(result: MetaResult) -> ControlError {
 }
 
 fn versioned(
-    vela_store::meta::Versioned { value, version }: vela_store::meta::Versioned,
+    vela_log_io::meta::Versioned { value, version }: vela_log_io::meta::Versioned,
 ) -> Versioned {
     Versioned { value, version }
 }

@@ -3,7 +3,7 @@
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use std::time::Instant;
-use vela_objects::Status;
+use vela_object_store::Status;
 
 const REQUESTS: &str = "vela_bucket_requests_total";
 const ERRORS: &str = "vela_bucket_errors_total";

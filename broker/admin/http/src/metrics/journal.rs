@@ -3,7 +3,7 @@
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use vela_cluster::DetourStatus;
-use vela_objects::DatabaseStatus;
+use vela_object_store::DatabaseStatus;
 
 const AVOIDED: &str = "vela_journal_store_avoided";
 

@@ -24,7 +24,7 @@ use vela_engine::{
 };
 use vela_limiter::{Reason, Throttle};
 use vela_log::{ShardConfig, ShardLog, ShardState};
-use vela_store::meta::{MemoryMeta, Meta, MetaReply};
+use vela_log_io::meta::{MemoryMeta, Meta, MetaReply};
 
 /// A broker without threads: metadata in memory, an engine whose disk is done at once, and a sample that tests change.
 pub(super) struct Fake {

@@ -1,7 +1,7 @@
 //! Which restore point a copy is made from. A run that repeats an interrupted one must find the same.
 
 use bytes::Bytes;
-use vela_objects::{Error, PointId};
+use vela_object_store::{Error, PointId};
 
 /// The value of `--at`.
 #[derive(Clone, Debug)]

@@ -6,9 +6,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use vela_backup::StoredPoint;
+use vela_backup::LEDGER_MARGIN;
+use vela_backup_io::StoredPoint;
 use vela_base::format::Format;
-use vela_bucket::LEDGER_MARGIN;
 use vela_cluster::files::Files;
 use vela_cluster::format::Manifest;
 use vela_cluster::points::{Hold, Point};
@@ -18,10 +18,10 @@ use vela_config::Settings;
 use vela_log::stored::{self, StoredShard};
 use vela_log::wal::WalError;
 use vela_log::{RecoverError, TopicState};
-use vela_objects::{Client, Error, PointId};
-use vela_s3::{Objects, connect, connect_journal, run};
-use vela_store::file::{FileOptions, random_nonce};
-use vela_store::reshard::{Floors, Plan, Progress, ReshardError, write_shards};
+use vela_log_io::file::{FileOptions, random_nonce};
+use vela_log_io::reshard::{Floors, Plan, Progress, ReshardError, write_shards};
+use vela_object_store::{Client, Error, PointId};
+use vela_object_store_io::{Objects, connect, connect_journal, run};
 
 use super::Failure;
 use super::choice::{At, Request};

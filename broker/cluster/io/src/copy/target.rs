@@ -13,9 +13,9 @@ use vela_cluster::store::CoordinationStore;
 use vela_cluster::{found_or_read, test_store};
 use vela_config::Settings;
 use vela_log::stored::StoredShard;
-use vela_objects::{Bucket, Client, Error};
-use vela_s3::{connect, run};
-use vela_store::reshard::{Floors, Plan, Progress, Staged, Summary};
+use vela_log_io::reshard::{Floors, Plan, Progress, Staged, Summary};
+use vela_object_store::{Bucket, Client, Error};
+use vela_object_store_io::{connect, run};
 
 use super::Failure;
 use super::upload::Upload;
@@ -133,7 +133,7 @@ pub fn check_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
         // With a record, `found_or_read` would mark the buckets.
         if let Some(found) = snapshot.entries.iter().find(|it| it.key == CLUSTER) {
             return ClusterRecord::decode(found.value.clone().unwrap_or_default())
-                .map_err(vela_s3::local);
+                .map_err(vela_object_store_io::local);
         }
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;

@@ -16,8 +16,8 @@ use vela_log::block::{BLOCK_LEN_MAX, Block};
 use vela_log::sorted::{Disk, FileId, Output, Tables};
 use vela_log::wal::{Checkpoint, WalError};
 use vela_log::{Format, checkpoint};
-use vela_s3::Objects;
-use vela_store::reshard::{Layout, NewShard, ReshardError};
+use vela_log_io::reshard::{Layout, NewShard, ReshardError};
+use vela_object_store_io::Objects;
 
 use super::target::NewCluster;
 use crate::MetadataStore;
@@ -60,7 +60,7 @@ impl<'a> Upload<'a> {
         self.segments.last().map_or(0, |it| it.last)
     }
 
-    async fn put_segment(&mut self) -> Result<(), vela_objects::Error> {
+    async fn put_segment(&mut self) -> Result<(), vela_object_store::Error> {
         let (blocks, bytes) = std::mem::take(&mut self.waiting);
         if !blocks.is_empty() {
             self.import.check().await?;

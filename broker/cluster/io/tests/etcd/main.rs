@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use vela_cluster::store::{Check, CoordinationStore, Entry, Op, StoreError, TRANSACTION_OPS_MAX};
-use vela_node::EtcdClient;
+use vela_cluster_io::EtcdClient;
 
 const LIMIT: Duration = Duration::from_secs(30);
 

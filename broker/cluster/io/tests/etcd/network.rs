@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use vela_cluster::store::{CoordinationStore, StoreError};
-use vela_node::EtcdClient;
+use vela_cluster_io::EtcdClient;
 
 #[derive(Default)]
 struct Relay {

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use vela_cluster_io::EtcdClient;
 use vela_config::{Settings, definition};
-use vela_node::EtcdClient;
 
 pub(crate) struct Servers {
     folder: TempDir,

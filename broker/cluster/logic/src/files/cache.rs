@@ -8,9 +8,9 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_log::sorted::FileId;
 use vela_log::wal::WalError;
-use vela_objects::cache::{Memory, Origin, ReadAhead, ReadCache};
-use vela_objects::object::FRAME_BYTES;
-use vela_objects::{Bucket, Error};
+use vela_object_store::cache::{Memory, Origin, ReadAhead, ReadCache};
+use vela_object_store::object::FRAME_BYTES;
+use vela_object_store::{Bucket, Error};
 
 use super::{Files, PART_BYTES, log_error};
 use crate::format::{File, SegmentRef};

@@ -13,7 +13,7 @@ use vela_log::block::{Block, BlockHeader, HEADER_LEN};
 use vela_log::sorted::{Disk, Done, FileId, Job, JobLimits, Output, SegmentMap, Table, Work};
 use vela_log::stored::{LiveSegment, Span};
 use vela_log::wal::WalError;
-use vela_objects::{Bucket, Error};
+use vela_object_store::{Bucket, Error};
 
 use super::cache::Interest;
 use super::offsets::STRIDE;

@@ -11,7 +11,7 @@ use vela_log::idle::Packing;
 use vela_log::recover::{recover_packing, replay, replay_damaged};
 use vela_log::wal::WalError;
 use vela_log::{RecoverError, ShardState};
-use vela_objects::Bucket;
+use vela_object_store::Bucket;
 
 use super::{Files, ShardDisk, damage, packed_len};
 use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};

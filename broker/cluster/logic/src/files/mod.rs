@@ -24,8 +24,8 @@ use prost::Message;
 use vela_log::block::{BlockHeader, HEADER_LEN};
 use vela_log::sorted::PageCache;
 use vela_log::wal::WalError;
-use vela_objects::salvage::Losses;
-use vela_objects::{Bucket, Client, Error, object};
+use vela_object_store::salvage::Losses;
+use vela_object_store::{Bucket, Client, Error, object};
 
 use self::cache::Cache;
 pub use self::disk::ShardDisk;
@@ -99,7 +99,7 @@ impl<B: 'static> Lane<B> {
 pub struct Files<B> {
     pub(crate) bucket: Client<B>,
     /// Only commands read through it, in place of the cache.
-    pub(crate) salvage: vela_objects::salvage::Reader,
+    pub(crate) salvage: vela_object_store::salvage::Reader,
     cache: Cache,
     pages: PageCache,
     offsets: Offsets,
@@ -115,7 +115,7 @@ impl<B: Bucket + 'static> Files<B> {
     pub fn new(bucket: B, cache_bytes: usize) -> Rc<Self> {
         Rc::new(Self {
             bucket: Client(bucket),
-            salvage: vela_objects::salvage::Reader::new(cache_bytes),
+            salvage: vela_object_store::salvage::Reader::new(cache_bytes),
             cache: Cache::new(cache_bytes),
             pages: PageCache::new(cache_bytes / 8),
             offsets: Offsets::default(),

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use vela_log::wal::WalError;
-use vela_objects::{Bucket, Error};
+use vela_object_store::{Bucket, Error};
 
 use super::cache::CHUNK_BYTES;
 use super::{Files, PART_BYTES, log_error};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use vela_base::invariant::invariant;
 use vela_log::sorted::FileId;
-use vela_objects::{Bucket, Error};
+use vela_object_store::{Bucket, Error};
 
 use super::{Files, PART_BYTES};
 use crate::format::{File, Manifest, SegmentRef, shard_folder};

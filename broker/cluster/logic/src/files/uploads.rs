@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use vela_objects::{Clock, Error};
+use vela_object_store::{Clock, Error};
 
 use crate::tasks::Limit;
 

@@ -16,7 +16,7 @@ use futures_util::stream::FuturesOrdered;
 use prost::Message;
 use vela_base::format::Feature;
 use vela_base::invariant::{broken, subtract};
-use vela_objects::{Bucket, Contact, Error, object};
+use vela_object_store::{Bucket, Contact, Error, object};
 
 use super::fitness::{Meter, next_wait_ms};
 use super::pace::{Demand, Pace};

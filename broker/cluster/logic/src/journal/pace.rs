@@ -1,6 +1,6 @@
 //! When the next object is written: on a beat, or as soon as the last one is answered.
 
-use vela_objects::Clock;
+use vela_object_store::Clock;
 
 use super::WINDOW;
 use crate::tasks::{Signal, within};

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
-use vela_objects::{Bucket, Error, object};
+use vela_object_store::{Bucket, Error, object};
 
 use super::times::Took;
 use super::{OBJECT_BYTES_MAX, commit};

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use super::inventory::{INVENTORIES, Inventory, InventoryId};
 use super::keeper::{failure, report, report_failures};

@@ -9,7 +9,7 @@ use std::fmt;
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use vela_objects::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, Client, Error, PointId};
 
 use super::{Counter, Point, delete, has, list, numbers};
 

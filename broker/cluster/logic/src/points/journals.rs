@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 use super::{Point, delete, intact, list, losses};
 use crate::format::{

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::{join4, select};
-use vela_objects::{Bucket, Error, Status};
+use vela_object_store::{Bucket, Error, Status};
 
 use super::journals::{Journals, Stores};
 use super::losses::Losses;

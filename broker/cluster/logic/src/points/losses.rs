@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use vela_objects::PointId;
+use vela_object_store::PointId;
 
 use super::keeper::report;
 use crate::host::Host;

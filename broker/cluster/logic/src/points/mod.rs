@@ -21,7 +21,7 @@ mod writer;
 
 use std::collections::BTreeSet;
 
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 pub(crate) use self::audit::audit;
 pub use self::hold::Hold;

@@ -5,7 +5,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use prost::Message;
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 use super::{Counter, intact, numbers};
 use crate::replica::{Replica, Stored};

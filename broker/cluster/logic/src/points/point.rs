@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
-use vela_objects::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, Client, Error, PointId};
 
 use super::parts::{self, Key, PARTS_AT_ONCE, Part};
 use crate::BrokerId;

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_objects::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, Client, Error, PointId};
 
 use super::inventory::{INVENTORIES, Inventory, InventoryId};
 use super::keeper::report;

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use vela_objects::{Clock, Error, PointId};
+use vela_object_store::{Clock, Error, PointId};
 
 use super::parts::Ranges;
 use super::point::{is_possible, unknown_point};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use vela_base::format::Feature;
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 use super::{brokers_after, find, list};
 use crate::BrokerId;

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use vela_log::block::BlockHeader;
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 use super::{Contents, Loss, create_fence, get, list};
 use crate::BrokerId;

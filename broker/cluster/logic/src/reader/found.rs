@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use vela_base::invariant;
-use vela_objects::{Bucket, Error};
+use vela_object_store::{Bucket, Error};
 
 use crate::files::Files;
 use crate::format::Manifest;

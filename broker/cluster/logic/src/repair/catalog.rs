@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
 use prost::Message;
-use vela_objects::{Bucket, Client, Error, PointId, object};
+use vela_object_store::{Bucket, Client, Error, PointId, object};
 
 use super::folder::READS_AT_ONCE;
 use super::{Access, or_loss};

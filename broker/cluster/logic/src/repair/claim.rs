@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use futures_util::future::{Either, select};
 use prost::Message;
-use vela_objects::{Clock, Error};
+use vela_object_store::{Clock, Error};
 
 use crate::format::{BROKERS, BrokerRecord};
 use crate::join::etcd_error;

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_objects::{Bucket, Client, Clock, Error};
+use vela_object_store::{Bucket, Client, Clock, Error};
 
 use crate::files::Files;
 

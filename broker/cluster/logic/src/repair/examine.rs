@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use vela_log::repair::{self, Checked, Context};
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 use super::catalog::{self, Flaw};
 use super::create_only::{CreateOnly, files};

@@ -8,8 +8,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use vela_log::checkpoint;
 use vela_log::wal::Checkpoint;
-use vela_objects::salvage::{Part, content_len};
-use vela_objects::{Bucket, Error};
+use vela_object_store::salvage::{Part, content_len};
+use vela_object_store::{Bucket, Error};
 
 use super::frames;
 use crate::files::{Files, PART_BYTES};

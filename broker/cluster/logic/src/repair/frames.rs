@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use vela_log::block::salvage::correct;
-use vela_objects::object::{self, FRAME_BYTES, stored_len};
-use vela_objects::salvage::content_len;
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::object::{self, FRAME_BYTES, stored_len};
+use vela_object_store::salvage::content_len;
+use vela_object_store::{Bucket, Client, Error};
 
 /// What is left of an object.
 pub(super) struct Corrected {

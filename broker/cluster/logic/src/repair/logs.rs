@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 use vela_log::stored::header_in;
-use vela_objects::{Bucket, Error};
+use vela_object_store::{Bucket, Error};
 
 use super::claim::Claim;
 use super::{Access, Command, Log, catalog, frames};

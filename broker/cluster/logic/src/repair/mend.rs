@@ -2,7 +2,7 @@
 
 use prost::Message;
 use vela_log::repair::{LOST_AND_FOUND, Lost, Report};
-use vela_objects::{Bucket, Error};
+use vela_object_store::{Bucket, Error};
 
 use super::claim::{Claim, Request};
 use super::examine::{Examiner, check_shards};

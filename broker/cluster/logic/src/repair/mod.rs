@@ -25,7 +25,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_log::repair::{Checked, Report};
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 
 pub(crate) use self::assist::assist;
 pub(crate) use self::claim::{REPAIR, Request};

@@ -9,7 +9,7 @@ use vela_log::LedgerIds;
 use vela_log::block::Block;
 use vela_log::idle::Packing;
 use vela_log::repair::Target;
-use vela_objects::{Bucket, Error};
+use vela_object_store::{Bucket, Error};
 
 use super::create_only::files;
 use super::examine::{Examined, Examiner};

@@ -10,7 +10,7 @@ use vela_log::TopicState;
 use vela_log::sorted::{FileId, Tables};
 use vela_log::stored::{Inventory, Salvaged, Span, StoredShard};
 use vela_log::wal::{Checkpoint, WalError};
-use vela_objects::{Bucket, Error};
+use vela_object_store::{Bucket, Error};
 
 use super::folder::{BLOCKS_SKIPPED, Base, Folder, READS_AT_ONCE};
 use crate::files::{Files, PART_BYTES};

@@ -10,7 +10,7 @@ mod target;
 use std::ops::Range;
 
 use bytes::Bytes;
-use vela_objects::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, Client, Error, PointId};
 
 use self::replay::{Replayed, replay};
 use self::source::Base;

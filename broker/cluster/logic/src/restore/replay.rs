@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use vela_objects::{Bucket, Client, Error, LEDGER_MARGIN};
+use vela_object_store::{Bucket, Client, Error, LEDGER_MARGIN};
 
 use super::source::{Base, LISTS_AT_ONCE};
 use super::{JOURNALS_AT_ONCE, READ_BYTES, Restored, SALVAGE, STARTS_MARGIN, Sources};

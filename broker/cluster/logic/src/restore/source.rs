@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_base::counted;
-use vela_objects::{Bucket, Client, Error, PointId};
+use vela_object_store::{Bucket, Client, Error, PointId};
 
 use super::{JOURNALS_AT_ONCE, READ_BYTES, Request, SALVAGE, STARTS_MARGIN, overtaken, refuse};
 use crate::format::{CLUSTER, ClusterRecord, JournalRecord, Kind};

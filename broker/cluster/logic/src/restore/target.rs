@@ -1,7 +1,7 @@
 //! The etcd that a restore fills. Meanwhile it has the key `restore` in place of `cluster`, so no broker starts.
 
 use prost::Message;
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use super::{overtaken, refuse};
 use crate::format::{CLUSTER, ClusterRecord, JOURNALS, META, SHARDS, STARTS, key};

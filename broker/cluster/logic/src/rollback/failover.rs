@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use futures_util::future::select;
 use vela_base::format::Feature;
-use vela_objects::Error;
+use vela_object_store::Error;
 
 use super::{check_start, stamp_in, too_old};
 use crate::format::{ClusterRecord, STAMP, key};

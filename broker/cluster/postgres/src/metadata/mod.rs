@@ -19,7 +19,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
 use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
-use vela_objects::Contact;
+use vela_object_store::Contact;
 
 use self::expiry::{SWEEP, Witness};
 use self::renewals::Renewals;

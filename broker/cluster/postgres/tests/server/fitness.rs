@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use vela_objects::{Bucket, Contact, Error};
+use vela_object_store::{Bucket, Contact, Error};
 use vela_postgres::Database;
 
 use super::servers::Servers;

@@ -11,7 +11,7 @@ use std::fs;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use servers::{Servers, write};
-use vela_objects::{Bucket, Client, Error};
+use vela_object_store::{Bucket, Client, Error};
 use vela_postgres::{Database, Location};
 
 const WAITING: &str = "from pg_stat_activity where wait_event = 'SyncRep'";

@@ -11,8 +11,8 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use vela_bucket::Pressure;
-use vela_bucket::format::{File, Run, Shard};
+use vela_backup::Pressure;
+use vela_backup::format::{File, Run, Shard};
 use vela_log::sorted::{FileId, Table};
 use vela_log::wal::{LedgerMark, OffloadState, Offloadable, Segment, WalError};
 

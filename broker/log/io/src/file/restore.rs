@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_bucket::format::{CHECKPOINT, File, Shard};
+use vela_backup::format::{CHECKPOINT, File, Shard};
 use vela_log::idle::Packing;
 use vela_log::recover::recover_packing;
 use vela_log::sorted::FileId;

@@ -49,7 +49,7 @@ pub(super) enum Completion {
     /// Background work has ended.
     Done(Box<Done>),
     /// The backup wants a snapshot.
-    Snapshot(oneshot::Sender<vela_bucket::format::Shard>),
+    Snapshot(oneshot::Sender<vela_backup::format::Shard>),
     /// The mirror has news for the engine.
     Offload,
     /// It is time to repeat the writes that were refused.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use vela_bucket::format::{CHECKPOINT, File, Shard};
+use vela_backup::format::{CHECKPOINT, File, Shard};
 use vela_log::block::PAGE;
 use vela_log::sorted::FileId;
 use vela_log::wal::WalError;

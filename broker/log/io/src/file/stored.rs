@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use vela_bucket::format::{CHECKPOINT, File, Shard};
+use vela_backup::format::{CHECKPOINT, File, Shard};
 use vela_log::block::PAGE;
 use vela_log::sorted::FileId;
 use vela_log::stored::{Inventory, Salvaged, StoredShard};

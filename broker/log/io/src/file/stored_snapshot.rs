@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use vela_bucket::format::{CHECKPOINT, File, Shard};
+use vela_backup::format::{CHECKPOINT, File, Shard};
 use vela_log::sorted::FileId;
 use vela_log::stored::{Inventory, Salvaged, StoredShard};
 use vela_log::wal::{Checkpoint, WalError};

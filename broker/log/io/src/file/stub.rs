@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_bucket::format::{self, File};
+use vela_backup::format::{self, File};
 use vela_log::sorted::FileId;
 use vela_log::wal::WalError;
 

@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use vela_backup::format::{self, Binding};
 use vela_base::format::Format;
-use vela_bucket::format::{self, Binding};
 
 use super::{
     AUTH_FOLDER, DataDir, DataDirError, LOCK, OFFLOAD_SINCE, io_at, lock, make_private,

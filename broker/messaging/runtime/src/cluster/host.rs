@@ -7,14 +7,14 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use tokio::sync::watch;
 use vela_cluster::{Applied, BrokerId, Handle, Loaded, View};
+use vela_cluster_io::{MetadataStore, Probes, Reach};
 use vela_driver::{MovingShard, ShardIo};
 use vela_engine::cluster::{ClusterMap, Placement};
 use vela_engine::{RoutingTable, ShardParts};
 use vela_limiter::{Account, Holder, MemoryLimiter};
 use vela_log::wal::Wal;
 use vela_log::{ShardConfig, ShardLog};
-use vela_node::{MetadataStore, Probes, Reach};
-use vela_store::file::random_nonce;
+use vela_log_io::file::random_nonce;
 
 use super::address;
 use crate::hosts::Host;
@@ -126,7 +126,7 @@ impl NodeHost {
 }
 
 impl vela_cluster::Host for NodeHost {
-    type Bucket = vela_node::Store;
+    type Bucket = vela_cluster_io::Store;
     type CoordinationStore = MetadataStore;
 
     fn is_healthy(&self) -> bool {

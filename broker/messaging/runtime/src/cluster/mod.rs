@@ -14,6 +14,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::{Config, End, Handle};
+use vela_cluster_io::Caches;
 use vela_config::endpoints::authority;
 use vela_config::record::Profile;
 use vela_config::{ClusterSettings, Settings};
@@ -21,11 +22,10 @@ use vela_engine::metadata::grace::GRACE_OVER;
 use vela_http::Topology;
 use vela_limiter::{Account, MemoryLimiter};
 use vela_log::ShardConfig;
+use vela_log_io::file::random_nonce;
+use vela_log_io::lock::DataDir;
 use vela_metadata::Table;
-use vela_node::Caches;
-use vela_s3::Report;
-use vela_store::file::random_nonce;
-use vela_store::lock::DataDir;
+use vela_object_store_io::Report;
 
 use self::host::{Maps, NodeHost};
 use super::bootstrap::first_keys;
@@ -88,7 +88,7 @@ pub(super) fn admit(
     profile: &Profile,
     stop: &UnixStream,
 ) -> Result<(), StartError> {
-    vela_node::admit(settings, profile, &waits(stop)).map_err(StartError::Cluster)
+    vela_cluster_io::admit(settings, profile, &waits(stop)).map_err(StartError::Cluster)
 }
 
 /// Reads the cluster's record, and makes the cluster if it is new.
@@ -105,7 +105,7 @@ pub(super) fn find(
     }
     let mut keys = first_keys(&settings.cluster_name);
     keys.push((Table::Grace.all().to_owned(), GRACE_OVER.into()));
-    let read = vela_node::read_cluster(settings, keys, &waits(stop));
+    let read = vela_cluster_io::read_cluster(settings, keys, &waits(stop));
     let (record, report) = read.map_err(StartError::Cluster)?;
     Ok(Found {
         settings: cluster,
@@ -208,7 +208,7 @@ impl Member {
             End::Replaced => give_way(),
         };
         let known = (&found.record, &found.report);
-        let running = vela_node::start(
+        let running = vela_cluster_io::start(
             settings,
             (config, caches),
             known,

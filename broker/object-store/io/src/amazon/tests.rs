@@ -7,7 +7,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientOptions, ObjectStore};
-use vela_objects::{Bucket, Status};
+use vela_object_store::{Bucket, Status};
 
 use super::*;
 use crate::transport::Connector;

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use object_store::aws::AmazonS3Builder;
 use object_store::memory::InMemory;
-use vela_objects::Client;
+use vela_object_store::Client;
 
 use super::*;
 use crate::transport::POOL_AGE_MIN;

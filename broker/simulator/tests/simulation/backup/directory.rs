@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_bucket::format::{Binding, Entry, File, Metadata, Run, Shard};
-use vela_bucket::{Clock, Directory, Error, Restore, Snapshot, Source, Status};
+use vela_backup::format::{Binding, Entry, File, Metadata, Run, Shard};
+use vela_backup::{Clock, Directory, Error, Restore, Snapshot, Source, Status};
 use vela_log::Format;
 use vela_simulator::bucket::{Link, Store};
 

@@ -1,6 +1,6 @@
 //! A directory with offloaded files moves to another prefix.
 
-use vela_bucket::{Relocated, Relocation};
+use vela_backup::{Relocated, Relocation};
 
 use super::losses::names;
 use super::*;

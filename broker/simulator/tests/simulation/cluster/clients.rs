@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use vela_bucket::Clock;
+use vela_backup::Clock;
 use vela_simulator::client::{Got, say};
 use vela_simulator::cluster::{Cluster, Connection, Nothing, Servers};
 

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::mpsc::channel;
 
-use vela_bucket::Clock;
+use vela_backup::Clock;
 use vela_engine::admin::transactions::{
     Decision, TransactionAnswer, TransactionRequest, coordinator_topic,
 };

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use vela_bucket::Client;
+use vela_backup::Client;
 use vela_cluster::format::{JournalObject, JournalRecord, META, journal_name, parse_journal_name};
 use vela_cluster::reader::{MetadataLog, Reader};
 use vela_cluster::{BrokerId, MetadataRequest};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use prost::Message;
-use vela_bucket::{Error, PointId, Status};
+use vela_backup::{Error, PointId, Status};
 use vela_cluster::MetadataRequest;
 use vela_cluster::format::{File, journal_name};
 use vela_cluster::points::{Counter, Hold, Key, Point, Schedule, choose};

@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_bucket::Error;
+use vela_backup::Error;
 use vela_cluster::files::Files;
 use vela_cluster::format::{journal_name, parse_journal_name};
 use vela_cluster::repair::{ClusterShard, Finding, Findings};

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use prost::Message;
-use vela_bucket::Error;
+use vela_backup::Error;
 use vela_cluster::format::{ClusterRecord, JournalObject, parse_journal_name};
 use vela_cluster::restore::Restored;
 use vela_simulator::cluster::{Cluster, ClusterConfig, DATABASE, Planted, Remains, Servers, Spare};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use vela_bucket::{Client, Error};
+use vela_backup::{Client, Error};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::{Founding, found_or_read};
 use vela_simulator::cluster::etcd::Value;

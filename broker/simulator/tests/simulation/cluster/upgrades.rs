@@ -77,7 +77,7 @@ fn check_points(cluster: &Cluster) {
         .iter()
         .filter(|(name, _)| name.starts_with("points/"));
     for (name, stored) in points.rev().take(2) {
-        let point: Point = vela_bucket::format::unseal(name, stored).unwrap();
+        let point: Point = vela_backup::format::unseal(name, stored).unwrap();
         assert!(
             point.cluster.format() >= record(cluster).unwrap().written_format(),
             "{name}"
@@ -186,7 +186,7 @@ fn outdate_objects(cluster: &Cluster, broker: BrokerId) {
             kind,
             ..JournalObject::default()
         };
-        let stored = vela_bucket::object::encode(&name, &object.encode_to_vec());
+        let stored = vela_backup::object::encode(&name, &object.encode_to_vec());
         cluster
             .servers
             .store

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use vela_bucket::Pressure;
-use vela_bucket::format::{File, Run, Shard};
+use vela_backup::Pressure;
+use vela_backup::format::{File, Run, Shard};
 use vela_log::sorted::{Disk, FileId, JobLimits, Tables, complete};
 use vela_log::stored::{Blocks, StoredShard, contract};
 use vela_log::wal::Offloadable;

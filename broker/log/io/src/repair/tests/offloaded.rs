@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use vela_bucket::format::{CHECKPOINT, File, Run, Shard};
+use vela_backup::format::{CHECKPOINT, File, Run, Shard};
 use vela_log::sorted::FileId;
 use vela_log::stored::contract::violations;
 use vela_log::stored::{Framing, Salvaged};

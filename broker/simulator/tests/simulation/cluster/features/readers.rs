@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use vela_bucket::Clock;
+use vela_backup::Clock;
 use vela_engine::admin::{Answer, CompactionStatus, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_proto::ServerError;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message;
-use vela_bucket::{Client, Error, object};
+use vela_backup::{Client, Error, object};
 use vela_cluster::CoordinationStore;
 use vela_cluster::format::{Detour, JournalObject, JournalRecord, Kind, Manifest, journal_name};
 use vela_cluster::reader::Reader;

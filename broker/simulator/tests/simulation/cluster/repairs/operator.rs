@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_bucket::{Client, Error};
+use vela_backup::{Client, Error};
 use vela_cluster::repair::{self, Access, Command, Findings};
 use vela_log::repair::{Checked, Report};
 use vela_simulator::cluster::Link;
