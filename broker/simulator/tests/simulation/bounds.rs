@@ -167,7 +167,7 @@ const GIVES_UP: [&str; 5] = [
 const NO_LAPSE: [&str; 9] = [
     // Caches and reports.
     "security/authentication/basic.rs REMEMBERED",
-    "objects/cache/ahead.rs STREAMS_MAX",
+    "object-store/cache/ahead.rs STREAMS_MAX",
     "net/resolver.rs NAMES_MAX",
     "engine/authorization/refusals.rs REFUSALS_MAX",
     "http/diagnosis/events.rs EVENTS",
