@@ -112,7 +112,7 @@ class Architecture(unittest.TestCase):
         self.assertEqual(set(ROOT.glob("docs/internals/*.md")) - {ROOT / target for target in links(self.PAGE)}, set())
 
     def test_every_crate_is_listed_in_its_layer(self) -> None:
-        layers = re.findall(r"(?ms)^    &\[(.*?)\],$", (ROOT / "broker/simulator/tests/simulation/crates.rs").read_text())
+        layers = re.findall(r"(?ms)^    &\[(.*?)\],$", (ROOT / "tests/house-rules/src/crates.rs").read_text())
         enforced = [(str(number), name) for number, layer in enumerate(layers, 1) for name in re.findall(r"[\w-]+", layer)]
         listed = []
         for number, folder in re.findall(r"(?m)^\| (\d+) \| `([\w/-]+)`", self.PAGE.read_text()):

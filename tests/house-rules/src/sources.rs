@@ -111,7 +111,7 @@ fn engine_codec_limiter_and_log_are_pure() {
     let mut bad = Vec::new();
     for root in roots {
         let mut found = Vec::new();
-        sources(&vela_simulator::repository().join(root), &mut found);
+        sources(&crate::repository().join(root), &mut found);
         assert!(!found.is_empty(), "no sources in {root}");
         for path in found {
             let text = std::fs::read_to_string(&path).unwrap();

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use vela_simulator::repository;
-
 use super::crates::members;
+use crate::repository;
 
 /// Lines of a function, and of a file, at most.
 const FUNCTION: usize = 70;

@@ -4,10 +4,9 @@
 use std::path::PathBuf;
 
 use vela_config::{DEFINITIONS, Settings};
-use vela_engine::lapses::Lapse;
-use vela_simulator::repository;
 
 use super::crates::{crate_name, members};
+use crate::repository;
 
 /// The limits that users meet, and all other bounds.
 const PAGES: [&str; 2] = ["docs/limits.md", "docs/internals/bounds.md"];
@@ -179,20 +178,31 @@ const NO_LAPSE: [&str; 9] = [
     "client/src/core/consumer/joined.rs MAX_ENDED_CHUNKS",
 ];
 
+/// The names of all lapses. They are read from the source, so that these tests do not have to compile the engine.
+fn lapses() -> Vec<String> {
+    let source = std::fs::read_to_string(find("engine/lapses.rs").unwrap()).unwrap();
+    let (_, arms) = source.split_once("fn texts(").unwrap();
+    let (arms, _) = arms.split_once("\n    }\n").unwrap();
+    let name = |arm: &str| arm.split('"').nth(1).unwrap().to_owned();
+    arms.split(" => ").skip(1).map(name).collect()
+}
+
 #[test]
 fn a_bound_that_gives_something_up_names_its_lapse() {
     let page = pages();
-    let names = |text: &str, lapse: &Lapse| text.contains(&format!("lapse `{}`", lapse.name()));
+    let lapses = lapses();
+    assert!(lapses.len() > 10, "only {lapses:?} were found");
+    let names = |text: &str, lapse: &str| text.contains(&format!("lapse `{lapse}`"));
     for line in page.lines() {
         if let [row] = &rows(line)[..]
             && let Some((_, outcome)) = line.rsplit_once(" | ")
             && GIVES_UP.iter().any(|word| outcome.contains(word))
         {
-            let is_reported = Lapse::ALL.iter().any(|lapse| names(outcome, lapse));
+            let is_reported = lapses.iter().any(|lapse| names(outcome, lapse));
             assert_ne!(is_reported, NO_LAPSE.contains(&row.set_by), "{line}");
         }
     }
-    for lapse in Lapse::ALL {
+    for lapse in &lapses {
         assert!(names(&page, lapse), "{lapse:?} has no row");
     }
 }

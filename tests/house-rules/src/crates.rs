@@ -1,6 +1,6 @@
 //! Which crate of the workspace may depend on which, and which are stable, as tests.
 
-use vela_simulator::repository;
+use crate::repository;
 
 /// Each crate depends only on those of earlier layers.
 const LAYERS: &[&[&str]] = &[
@@ -24,7 +24,7 @@ const LAYERS: &[&[&str]] = &[
     &["http", "cluster-io"],
     &["runtime"],
     &["broker"],
-    &["manual", "fuzz", "released"],
+    &["manual", "fuzz", "house-rules", "released"],
 ];
 
 /// The folders of the workspace's crates.
