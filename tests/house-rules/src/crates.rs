@@ -5,7 +5,7 @@ use crate::repository;
 /// Each crate depends only on those of earlier layers.
 const LAYERS: &[&[&str]] = &[
     &["proto", "limiter", "input"],
-    &["codec", "base", "config"],
+    &["codec", "base", "config", "topic-name"],
     &["log", "object-store", "metadata", "selector"],
     &["backup"],
     &["engine", "cluster"],

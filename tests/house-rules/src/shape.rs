@@ -60,8 +60,8 @@ const LAYERS: [&str; 16] = [
     "peers",
     "engine",
 ];
-const NAMES: [&str; 8] = [
-    "client", "cost", "discards", "keys", "meter", "murmur", "name", "time",
+const NAMES: [&str; 7] = [
+    "client", "cost", "discards", "keys", "meter", "murmur", "time",
 ];
 
 /// The layers of `http`. A module names only those of its own layer and of earlier ones, and the state in the crate's root.

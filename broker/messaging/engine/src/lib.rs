@@ -40,7 +40,6 @@ mod metadata_requests;
 mod metadata_sync;
 mod meter;
 mod murmur;
-pub mod name;
 pub mod output;
 mod output_pool;
 pub mod principal;
@@ -91,6 +90,7 @@ use vela_log::block::Block;
 use vela_log::sorted::Done;
 use vela_log::wal::{OffloadState, Segment, Space, WalError};
 use vela_metadata::Table;
+pub use vela_topic_name as name;
 
 /// One core's broker.
 pub struct Engine {

@@ -1,9 +1,7 @@
 //! How requests and answers are written between brokers, where serde's derived form does not do.
 
 use serde::de::Error;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::name::TopicName;
+use serde::{Deserialize, Deserializer};
 
 /// One of Pulsar's names in [`WORDS`]. The alias keeps serde from borrowing it from the input.
 pub(super) type Word = &'static str;
@@ -34,18 +32,6 @@ pub(super) fn word<'de, D: Deserializer<'de>>(input: D) -> Result<Word, D::Error
 pub(super) fn optional_word<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Word>, D::Error> {
     let text = Option::<String>::deserialize(input)?;
     text.as_deref().map(known).transpose()
-}
-
-impl Serialize for TopicName {
-    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        output.serialize_str(self.as_str())
-    }
-}
-
-impl<'de> Deserialize<'de> for TopicName {
-    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        Self::parse(&String::deserialize(input)?).map_err(D::Error::custom)
-    }
 }
 
 /// Bytes as base64.

@@ -1,7 +1,12 @@
 //! Topic names: parsing, partitions, segments, and the shard a topic lives on.
+//!
+//! This crate is internal: any release may change its API.
 
 use std::fmt;
 use std::sync::Arc;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// How the messages of a topic are kept.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
@@ -13,10 +18,11 @@ pub enum Domain {
 }
 
 impl Domain {
-    pub(crate) const ALL: [Domain; 2] = [Domain::Persistent, Domain::NonPersistent];
+    /// Both domains.
+    pub const ALL: [Domain; 2] = [Domain::Persistent, Domain::NonPersistent];
 
     /// The beginning of the full names of a namespace's topics in this domain.
-    pub(crate) fn prefix(self, namespace: &str) -> String {
+    pub fn prefix(self, namespace: &str) -> String {
         format!("{}://{namespace}/", self.scheme())
     }
 
@@ -200,7 +206,7 @@ impl TopicName {
     }
 
     /// A partition of this topic, which is neither a partition nor a segment.
-    pub(crate) fn with_partition(&self, index: u64) -> TopicName {
+    pub fn with_partition(&self, index: u64) -> TopicName {
         TopicName {
             full: format!("{self}{PARTITION}{index}").into(),
             partition: i32::try_from(index).unwrap_or(i32::MAX),
@@ -320,7 +326,7 @@ pub fn topic_of_stored(name: &str) -> &str {
 
 /// The `tenant/namespace` and the local name of a persistent topic of the log, without the cost of parsing. A segment
 /// has those of its scalable topic.
-pub(crate) fn split_stored(name: &str) -> (&str, &str) {
+pub fn split_stored(name: &str) -> (&str, &str) {
     let rest = match name.strip_prefix(SEGMENT_SCHEME) {
         Some(rest) => rest.rsplit_once('/').map_or(rest, |(path, _)| path),
         None => name.strip_prefix("persistent://").unwrap_or(name),
@@ -331,7 +337,7 @@ pub(crate) fn split_stored(name: &str) -> (&str, &str) {
 /// Longest local name, bytes: a bound on what one name can hold in memory.
 const MAX_LOCAL: usize = 4096;
 /// Longest name of a tenant or of a namespace, bytes.
-pub(crate) const MAX_ENTITY: usize = 1024;
+pub const MAX_ENTITY: usize = 1024;
 
 fn is_entity(text: &str) -> bool {
     !text.is_empty()
@@ -352,7 +358,7 @@ fn split_partition(name: &str) -> Option<(&str, i32)> {
 }
 
 /// A name without `-partition-N`, if it has one.
-pub(crate) fn base_of(name: &str) -> &str {
+pub fn base_of(name: &str) -> &str {
     split_partition(name).map_or(name, |(base, _)| base)
 }
 
@@ -375,6 +381,18 @@ pub fn is_system_topic(local: &str) -> bool {
     ) || local.starts_with("__transaction_log_")
         || local.ends_with("__transaction_pending_ack")
         || is_package_topic(local)
+}
+
+impl Serialize for TopicName {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        output.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for TopicName {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Self::parse(&String::deserialize(input)?).map_err(D::Error::custom)
+    }
 }
 
 impl fmt::Display for TopicName {
