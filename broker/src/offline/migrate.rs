@@ -12,11 +12,11 @@ use vela_cluster_io::copy::NewCluster;
 use vela_config::Settings;
 use vela_config::record::Record;
 use vela_engine::name::shard_of_stored;
-use vela_engine::schema::{SchemaId, SchemaRecord};
 use vela_log_io::lock::{AUTH_FOLDER, DataDir};
 use vela_log_io::meta::{Meta, Versioned};
 use vela_log_io::reshard::{Plan, staging};
 use vela_metadata::keys::{Table, is_copied};
+use vela_schema::{SchemaId, SchemaRecord};
 
 use super::reshard::{
     inspect_directory, inspect_metadata, log_progress, open_directory, open_metadata,

@@ -1,7 +1,7 @@
 //! Avro definitions: parsing, equality and compatibility. The input is two definitions with a zero byte between them.
 
 use bytes::Bytes;
-use vela_broker::engine::schema::{Put, Schema, SchemaType, Strategy, Versions};
+use vela_schema::{Put, Schema, SchemaType, Strategy, Versions};
 
 /// Registers the first definition, then the second.
 pub fn run(data: &[u8]) {

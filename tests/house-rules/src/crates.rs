@@ -7,7 +7,7 @@ const LAYERS: &[&[&str]] = &[
     &["proto", "limiter", "input"],
     &["codec", "base", "config", "topic-name"],
     &["log", "object-store", "metadata", "selector"],
-    &["backup"],
+    &["backup", "schema"],
     &["engine", "cluster"],
     &["driver", "replication", "control"],
     // The crates from here on use sockets, data files or threads.

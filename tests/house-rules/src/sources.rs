@@ -99,6 +99,7 @@ fn engine_codec_limiter_and_log_are_pure() {
         "broker/object-store/logic/src",
         "broker/messaging/selector/src",
         "broker/messaging/topic-name/src",
+        "broker/messaging/schema/src",
         "broker/backup/logic/src",
         "broker/cluster/logic/src",
         "broker/admin/control/src",

@@ -14,9 +14,9 @@ use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::metadata::global::is_events_topic;
 use vela_engine::metadata::{ClosedTopic, Metadata};
 use vela_engine::name::TopicName;
-use vela_engine::schema::SchemaId;
 use vela_metadata::Table;
 use vela_metadata::keys::{self, DOMAINS, KeySet};
+use vela_schema::SchemaId;
 
 /// The condition on which a topic is deleted.
 #[derive(Clone, Copy, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use crate::store::StoreClient;
 use crate::{Control, ControlError, Result, error};
-use vela_engine::schema::{SchemaError, SchemaId, SchemaRecord, StoredSchema, Versions};
+use vela_schema::{SchemaError, SchemaId, SchemaRecord, StoredSchema, Versions};
 
 fn unreadable(error: SchemaError) -> ControlError {
     error::internal(&error.to_string())

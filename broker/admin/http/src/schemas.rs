@@ -16,11 +16,11 @@ use vela_control::error;
 use vela_control::schemas::{delete_leftovers, read_record, read_version, save};
 use vela_control::store::StoreClient;
 use vela_engine::name::TopicName;
-use vela_engine::schema::{
-    Put, Schema, SchemaError, SchemaId, SchemaRecord, SchemaType, StoredSchema, Strategy, Versions,
-};
 use vela_metadata::Table;
 use vela_metadata::policy::PolicySources;
+use vela_schema::{
+    Put, Schema, SchemaError, SchemaId, SchemaRecord, SchemaType, StoredSchema, Strategy, Versions,
+};
 
 /// Attempts of a conditional write that conflicts with other writers.
 const TRIES: usize = 8;

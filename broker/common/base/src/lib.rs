@@ -14,3 +14,14 @@ pub fn counted(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
+
+/// The tree that parsing a JSON text builds: a node of a map for each object, and a slot for each value.
+pub fn json_tree(text: &[u8]) -> u64 {
+    let cost = |byte: &u8| match byte {
+        b'{' => 640,
+        b'[' => 128,
+        b',' | b':' => 48,
+        _ => 1,
+    };
+    text.iter().map(cost).sum()
+}

@@ -3,6 +3,7 @@
 //! The figures are rather too low than too high. The runtime measures the rest, whereas too high a charge would refuse
 //! clients while there is memory.
 
+pub use vela_base::json_tree;
 use vela_limiter::{OutOfMemory, Owner};
 use vela_proto::ServerError;
 
@@ -40,17 +41,6 @@ pub fn pairs(pairs: &[(String, String)]) -> u64 {
 /// One property, with a value of this length.
 pub(crate) fn pair(key: &str, length: usize) -> u64 {
     ITEM + (key.len() + length) as u64
-}
-
-/// The tree that parsing a JSON text builds: a node of a map for each object, and a slot for each value.
-pub fn json_tree(text: &[u8]) -> u64 {
-    let cost = |byte: &u8| match byte {
-        b'{' => 640,
-        b'[' => 128,
-        b',' | b':' => 48,
-        _ => 1,
-    };
-    text.iter().map(cost).sum()
 }
 
 /// The tenant in `tenant/...` or `domain://tenant/...`.

@@ -48,7 +48,7 @@ mod reply;
 mod routing;
 mod runs;
 mod scalable_changes;
-pub mod schema;
+mod schema;
 mod sealing;
 mod session;
 pub mod settings;

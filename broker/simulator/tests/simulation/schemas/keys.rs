@@ -4,9 +4,9 @@ use vela_codec::entry::Entry;
 use vela_engine::WriteError;
 use vela_engine::admin::TopicRequest;
 use vela_engine::name::TopicName;
-use vela_engine::schema::SchemaRecord;
 use vela_log::Format;
 use vela_metadata::Table;
+use vela_schema::SchemaRecord;
 use vela_simulator::rng::{Rng, seeds};
 
 use super::*;

@@ -62,7 +62,7 @@ fn a_change_in_between_is_not_overwritten() {
     scene.open(&topic, 1, None).unwrap();
     let id = SchemaId::of(&vela_engine::name::TopicName::parse(&topic).unwrap());
     let mut theirs = Versions::default();
-    let schema = vela_engine::schema::Schema::from_wire(&avro(&["z:int"])).unwrap();
+    let schema = vela_schema::Schema::from_wire(&avro(&["z:int"])).unwrap();
     theirs.put(schema, Default::default(), 0).unwrap();
     scene.client.say(
         &mut scene.world,

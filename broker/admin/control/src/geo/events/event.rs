@@ -3,9 +3,9 @@
 use crate::Result;
 use serde_json::{Value, json};
 use vela_engine::name::TopicName;
-use vela_engine::schema::avro::{Avro, AvroError};
 use vela_metadata::Document;
 use vela_metadata::policy::events;
+use vela_schema::avro::{Avro, AvroError};
 
 /// The schema that Pulsar 5.0 registers for `__change_events`.
 pub(super) const DEFINITION: &[u8] = include_bytes!("pulsar_event.avsc");

@@ -16,10 +16,10 @@ use vela_engine::cost::json_tree;
 use vela_engine::metadata::cluster_list::{CONFIRMED, OF_TOPIC};
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
-use vela_engine::schema::avro::Avro;
-use vela_engine::schema::{SchemaId, read_version};
 use vela_metadata::Document;
 use vela_metadata::policy::topic::GLOBAL;
+use vela_schema::avro::Avro;
+use vela_schema::{SchemaId, read_version};
 
 /// Applies the next events of a namespace.
 pub(crate) async fn apply_waiting(control: &Control, namespace: &str) -> Result<()> {

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 use vela_client::schema::{KeyValue, SchemaType};
 use vela_client::{Schema, SchemaInfo};
-use vela_engine::schema::{self as stored, avro::Avro};
+use vela_schema::{self as stored, avro::Avro};
 
 /// A schema for a producer whose values are encoded already.
 pub(crate) struct Declared(pub(crate) Option<SchemaInfo>);

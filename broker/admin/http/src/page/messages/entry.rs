@@ -15,9 +15,9 @@ use vela_codec::entry::Entry;
 use vela_codec::headers::Headers;
 use vela_codec::weight::decode_abridged;
 use vela_engine::name::TopicName;
-use vela_engine::schema::read_version;
 use vela_log::Position;
 use vela_proto::{CompressionType, MessageMetadata, SingleMessageMetadata};
+use vela_schema::read_version;
 use vela_selector::{Budget, Selector};
 
 /// Largest payload that is decompressed. A larger one is listed as it is stored.

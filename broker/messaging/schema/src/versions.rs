@@ -151,12 +151,12 @@ impl Versions {
     }
 
     /// The number that the next version or deletion gets.
-    pub(super) fn next(&self) -> u64 {
+    pub fn next(&self) -> u64 {
         self.next
     }
 
     /// Adds an earlier version that was stored apart.
-    pub(super) fn insert(&mut self, stored: StoredSchema) {
+    pub fn insert(&mut self, stored: StoredSchema) {
         let at = self.all.partition_point(|it| it.version < stored.version);
         self.all.insert(at, stored);
     }

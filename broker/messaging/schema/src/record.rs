@@ -50,7 +50,8 @@ pub struct SchemaChange {
 }
 
 impl SchemaRecord {
-    pub(super) fn is_deleted(&self, version: u64) -> bool {
+    /// Whether a version belongs to a schema that has since been deleted.
+    pub fn is_deleted(&self, version: u64) -> bool {
         version < self.unread.start && self.versions.get(version).is_none()
     }
 
@@ -103,7 +104,7 @@ impl SchemaRecord {
     }
 
     /// If the schema is deleted: its last version, and the key of that.
-    pub(super) fn last_deleted(&self) -> Option<(u64, String)> {
+    pub fn last_deleted(&self) -> Option<(u64, String)> {
         // The deletion has used up a number.
         let version = self.versions.next().checked_sub(2)?;
         self.versions
@@ -126,7 +127,7 @@ impl SchemaRecord {
     }
 
     /// Takes missing versions from an earlier state of the record.
-    pub(super) fn inherit(&mut self, old: &Self) {
+    pub fn inherit(&mut self, old: &Self) {
         while self.series == old.series
             && !self.unread.is_empty()
             && let Some(stored) = old.versions.get(self.unread.start)

@@ -1,20 +1,16 @@
 //! Schemas: validation, compatibility, and the versions of a topic's schema.
 //!
-//! Everything but [`registry`] is pure, so a REST handler uses [`Versions`] and [`SchemaRecord`] as
-//! a core does.
+//! Everything here is pure, so a REST handler uses [`Versions`] and [`SchemaRecord`] as a core does.
+//!
+//! This crate is internal: any release may change its API.
 
-mod answers;
 pub mod avro;
-mod cache;
 mod check;
-mod decision;
 mod json;
 mod key_value;
 mod native;
 mod policy;
 mod record;
-pub mod registry;
-pub(super) mod request;
 mod versions;
 
 use std::fmt;
@@ -22,11 +18,11 @@ use std::fmt;
 use bytes::Bytes;
 use vela_metadata::Table;
 use vela_proto as proto;
+use vela_topic_name::TopicName;
 
 pub use self::policy::{SchemaPolicy, Strategy};
 pub use self::record::{SchemaChange, SchemaRecord};
 pub use self::versions::{Put, StoredSchema, Versions};
-use super::name::TopicName;
 
 /// Largest schema, bytes: definition and properties together.
 pub const MAX_SCHEMA: usize = 1 << 20;
@@ -63,7 +59,7 @@ impl SchemaId {
     }
 
     /// The id that the key of a version is for.
-    fn from_version_key(key: &str) -> Option<SchemaId> {
+    pub fn from_version_key(key: &str) -> Option<SchemaId> {
         let (id, _) = Table::SchemaVersion.name(key)?.rsplit_once('/')?;
         Some(SchemaId(id.to_owned()))
     }
@@ -260,7 +256,7 @@ impl Schema {
 
     /// About what checking it takes for a moment, in bytes.
     pub fn parsed_size(&self) -> u64 {
-        self.size() as u64 + crate::cost::json_tree(&self.data)
+        self.size() as u64 + vela_base::json_tree(&self.data)
     }
 
     /// Checks that the definition is valid for its type.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 
 use super::{Avro, AvroError, Field, Kind, MAX_NAME, MAX_NAMES, MAX_NODES, Node, strict};
-use crate::schema::json;
+use crate::json;
 
 /// Attributes of a type that have a meaning of their own.
 const TYPE_WORDS: [&str; 11] = [

@@ -220,7 +220,7 @@ fn unions_of_many_branches_are_too_complex_to_compare() {
 
 #[test]
 fn records_nest_up_to_the_depth_limit() {
-    use crate::schema::json::MAX_JSON_DEPTH;
+    use crate::json::MAX_JSON_DEPTH;
 
     let nested = |records: usize| {
         let text = (0..records).fold(String::from("\"int\""), |inner, n| {

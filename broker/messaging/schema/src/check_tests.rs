@@ -238,7 +238,7 @@ fn the_root_message_of_a_native_schema_stays() {
 /// the first: defaults of every type, comments, repeated definitions, names, aliases and orders.
 #[test]
 fn definitions_are_judged_as_apache_pulsar_judges_them() {
-    let text = include_str!("../../../../../tests/data/schemas/avro-definitions.json");
+    let text = include_str!("../../../../tests/data/schemas/avro-definitions.json");
     let cases: Vec<(String, String)> = serde_json::from_str(text).unwrap();
     assert!(cases.len() > 200);
     for kind in [SchemaType::Avro, SchemaType::Json] {

@@ -1,0 +1,13 @@
+//! The schema registry of a core: it caches schemas and answers the requests of clients. [`vela_schema`] has the checks
+//! and the stored format.
+
+mod answers;
+mod cache;
+mod decision;
+pub(crate) mod registry;
+pub(super) mod request;
+
+pub(crate) use vela_schema::{
+    Put, Schema, SchemaChange, SchemaError, SchemaId, SchemaPolicy, SchemaRecord, SchemaType,
+    StoredSchema, Versions, read_version, version_bytes,
+};
