@@ -6,7 +6,13 @@ use crate::repository;
 const LAYERS: &[&[&str]] = &[
     &["proto", "limiter", "input"],
     &["codec", "base", "config", "topic-name"],
-    &["log", "object-store", "metadata", "selector"],
+    &[
+        "log",
+        "object-store",
+        "metadata",
+        "selector",
+        "topic-pattern",
+    ],
     &["backup", "schema"],
     &["engine", "cluster"],
     &["driver", "replication", "control"],

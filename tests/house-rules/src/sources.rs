@@ -100,6 +100,7 @@ fn engine_codec_limiter_and_log_are_pure() {
         "broker/messaging/selector/src",
         "broker/messaging/topic-name/src",
         "broker/messaging/schema/src",
+        "broker/messaging/topic-pattern/src",
         "broker/backup/logic/src",
         "broker/cluster/logic/src",
         "broker/admin/control/src",

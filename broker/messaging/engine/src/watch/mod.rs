@@ -1,16 +1,15 @@
 //! Topic lists as clients see them: patterns, the hash of a list, and watchers of changes (PIP-145).
 
 mod index;
-mod java;
-mod pattern;
 mod tally;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub(crate) use vela_topic_pattern::{PatternError, TopicPattern};
+
 pub(crate) use self::index::WatchIndex;
-pub use self::pattern::{PatternError, TopicPattern};
 pub use self::tally::Tally;
 pub(crate) use self::watchers::Watcher;
 use super::client::SessionRef;

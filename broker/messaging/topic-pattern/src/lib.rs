@@ -1,9 +1,13 @@
 //! Patterns of topic names.
+//!
+//! This crate is internal: any release may change its API.
+
+mod java;
 
 use vela_proto::ServerError;
+use vela_topic_name::base_of;
 
-use super::java::{self, STEP};
-use crate::name::base_of;
+use self::java::STEP;
 
 /// Size classes of automata, in bytes. A pattern counts as the smallest that it fits in, and is
 /// matched by backtracking beyond the largest.
@@ -53,7 +57,7 @@ pub enum PatternError {
 
 impl PatternError {
     /// The code with which a watcher is refused. That of an invalid pattern is Pulsar's.
-    pub(crate) fn code(self) -> ServerError {
+    pub fn code(self) -> ServerError {
         match self {
             Self::Invalid(_) => ServerError::InvalidTopicName,
             Self::Unsupported(_) | Self::TooManySteps => ServerError::NotAllowedError,
