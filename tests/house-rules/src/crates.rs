@@ -11,6 +11,7 @@ const LAYERS: &[&[&str]] = &[
         "object-store",
         "metadata",
         "selector",
+        "scalable",
         "topic-pattern",
     ],
     &["backup", "schema"],

@@ -101,6 +101,7 @@ fn engine_codec_limiter_and_log_are_pure() {
         "broker/messaging/topic-name/src",
         "broker/messaging/schema/src",
         "broker/messaging/topic-pattern/src",
+        "broker/messaging/scalable/src",
         "broker/backup/logic/src",
         "broker/cluster/logic/src",
         "broker/admin/control/src",

@@ -7,20 +7,15 @@
 
 pub(super) mod groups;
 mod renewals;
-pub mod scalable;
 
 use std::sync::Arc;
 
 use vela_proto::{self as proto, ServerError};
+pub use vela_scalable as scalable;
 
-use self::scalable::ScalableTopic;
 use self::scalable::shares::Part;
+use self::scalable::{SEGMENT_BYTES, ScalableTopic, equal_range};
 use super::name::{Domain, TopicName};
-
-/// Hashes of keys that the segments of a layout divide among them.
-const HASHES: u32 = 1 << 16;
-/// Bytes of a segment in an answer, besides the topic's name.
-const SEGMENT_BYTES: usize = 64;
 
 /// Parses a name that may be that of a scalable topic, which becomes the ordinary name with its path.
 ///
@@ -40,16 +35,6 @@ pub(super) fn ordinary(text: &str) -> Result<TopicName, (ServerError, String)> {
 /// `persistent://t/n/x-DLQ`, which all clients can read, unless a scalable topic was created under that name.
 pub(super) fn means_scalable(text: &str) -> bool {
     text.starts_with("topic://") && !text.ends_with("-DLQ")
-}
-
-/// The first and the last hash of one of `count` equal ranges. The last range takes the remainder.
-fn equal_range(index: u32, count: u32) -> (u32, u32) {
-    let width = (HASHES / count).max(1);
-    let start = index.saturating_mul(width).min(HASHES - 1);
-    match index + 1 == count {
-        true => (start, HASHES - 1),
-        false => (start, start + width - 1),
-    }
 }
 
 /// The segments of an ordinary topic.

@@ -3,11 +3,13 @@
 //! A segment is never changed. It is sealed, and its *children* take its hashes over. A scalable topic is named by the
 //! ordinary name with its path, `persistent://TENANT/NAMESPACE/TOPIC`, under which it has its policies, permissions
 //! and schema.
+//!
+//! This crate is internal: any release may change its API.
 
 mod change;
 mod recover;
 pub mod scaling;
-pub(crate) mod shares;
+pub mod shares;
 #[cfg(test)]
 mod tests;
 
@@ -15,11 +17,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use vela_proto as proto;
+use vela_topic_name::{SegmentName, TopicName, is_system_topic};
 
 pub use self::change::{Change, Refused};
 pub use self::recover::FoundLog;
-use super::{HASHES, SEGMENT_BYTES};
-use crate::name::{SegmentName, TopicName, is_system_topic};
+
+/// Hashes of keys that the segments of a layout divide among them.
+pub const HASHES: u32 = 1 << 16;
+/// Bytes of a segment in an answer, besides the topic's name.
+pub const SEGMENT_BYTES: usize = 64;
 
 /// Segments of a layout, sealed ones included. A change that would make more is refused.
 pub const MAX_SEGMENTS: usize = 1024;
@@ -196,7 +202,7 @@ impl ScalableTopic {
     fn add_equal(&mut self, count: u32, buckets: u32, parents: &[u64], now_ms: u64) {
         let count = count.clamp(1, MAX_ACTIVE as u32);
         for index in 0..count {
-            let (first, last) = super::equal_range(index, count);
+            let (first, last) = equal_range(index, count);
             let hashes = (first as u16, last as u16);
             self.add(hashes, buckets / count, parents, now_ms);
         }
@@ -326,7 +332,7 @@ impl ScalableTopic {
     }
 
     /// The layout for SCALABLE_TOPIC_UPDATE.
-    pub(crate) fn dag(&self, name: &TopicName) -> proto::ScalableTopicDag {
+    pub fn dag(&self, name: &TopicName) -> proto::ScalableTopicDag {
         let mut children = self.children();
         let describe = |segment: &Segment| proto::SegmentInfoProto {
             segment_id: segment.id,
@@ -350,5 +356,15 @@ impl ScalableTopic {
             segments: self.segments.iter().map(describe).collect(),
             ..Default::default()
         }
+    }
+}
+
+/// The first and the last hash of one of `count` equal ranges. The last range takes the remainder.
+pub fn equal_range(index: u32, count: u32) -> (u32, u32) {
+    let width = (HASHES / count).max(1);
+    let start = index.saturating_mul(width).min(HASHES - 1);
+    match index + 1 == count {
+        true => (start, HASHES - 1),
+        false => (start, start + width - 1),
     }
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use vela_topic_name::TopicName;
+
 use super::{HASHES, Moment, ScalableTopic, Segment};
-use crate::name::TopicName;
 
 /// Ids from here on are no broker's work, and would overflow the epoch.
 const ID_END: u64 = 1 << 60;

@@ -5,16 +5,17 @@
 use std::collections::BTreeSet;
 
 use vela_proto as proto;
+use vela_topic_name::TopicName;
 
 use super::{HASHES, ScalableTopic, Segment};
-use crate::name::TopicName;
 
 /// A segment in a member's share.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub(crate) struct Part {
-    pub(crate) id: u64,
+pub struct Part {
+    /// The segment's id.
+    pub id: u64,
     /// Other members read it too, each the keys of some buckets.
-    pub(crate) is_shared: bool,
+    pub is_shared: bool,
 }
 
 impl ScalableTopic {
@@ -33,7 +34,7 @@ impl ScalableTopic {
     }
 
     /// A share for SCALABLE_TOPIC_SUBSCRIBE_RESPONSE and SCALABLE_TOPIC_ASSIGNMENT_UPDATE.
-    pub(crate) fn assignment(
+    pub fn assignment(
         &self,
         name: &TopicName,
         parts: &[Part],
@@ -71,7 +72,7 @@ fn bucket_ranges(segment: &Segment) -> Vec<proto::IntRange> {
 
 /// The share of each of so many members. Segments are dealt out in the order of their hashes. With `by_bucket`, further
 /// members share the segments that have buckets to spare; those beyond get nothing.
-pub(crate) fn deal(mut segments: Vec<&Segment>, members: usize, by_bucket: bool) -> Vec<Vec<Part>> {
+pub fn deal(mut segments: Vec<&Segment>, members: usize, by_bucket: bool) -> Vec<Vec<Part>> {
     segments.sort_unstable_by_key(|it| (it.hashes, it.id));
     let mut places = Vec::from_iter(segments.iter().map(|it| it.id));
     let (mut shared, mut spare) = (BTreeSet::new(), segments);
