@@ -23,12 +23,12 @@ use vela_broker::engine::{
 };
 use vela_broker::engine::{CoreEngine as _, Output as _};
 use vela_broker::store::log::{ShardConfig, ShardLog, ShardState};
-use vela_broker::store::memory::{MemoryOptions, MemoryWal};
 use vela_broker::store::wal::{Wal, WalEvent};
 use vela_codec::{Accounting, Cumulation, FrameDecoder, IN_PLACE_MIN, Sizes};
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode, over_share};
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::client::say;
+use vela_test_support::memory::{MemoryOptions, MemoryWal};
 
 /// Bytes of receive memory that may be retained: what is published here stays far below.
 const LIMIT: i64 = 256 << 20;

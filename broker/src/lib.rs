@@ -30,6 +30,6 @@ pub use vela_security::tls;
 #[doc(hidden)]
 pub mod store {
     pub use vela_log as log;
-    pub use vela_log::{block, memory, wal};
+    pub use vela_log::{block, wal};
     pub use vela_log_io::*;
 }

@@ -14,7 +14,7 @@ use vela_engine::cluster::{ClusterMap, Peer, Placement};
 use vela_engine::name::TopicName;
 use vela_engine::watch::Tally;
 use vela_engine::{CoreEngine as _, CoreId};
-use vela_log::memory::MemoryDisk;
+use vela_test_support::memory::MemoryDisk;
 
 use crate::rng::Rng;
 use crate::{World, WorldConfig};

@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use vela_codec::{Accounting, decode_command};
 use vela_engine::{ConnId, CoreId, ReadRule};
 
-use vela_log::memory::Lane;
+use vela_test_support::memory::Lane;
 
 use super::{Fault, Incoming, Peer, Step, World};
 

@@ -46,9 +46,9 @@ use vela_codec::{Accounting, Cumulation, Frame, FrameDecoder, Sizes};
 use vela_engine::admin::{Answer, Request, Responder, TopicRequest};
 use vela_engine::{ConnId, CoreId, Engine, Message, Now, ServiceAddress, Settings, ToCore};
 use vela_log::idle::Packing;
-use vela_log::memory::{MemoryOptions, MemoryWal};
 use vela_log::{Position, ShardConfig, ShardState};
 use vela_proto::BaseCommand;
+use vela_test_support::memory::{MemoryOptions, MemoryWal};
 
 pub use self::faults::Fault;
 use self::storage::Shard;

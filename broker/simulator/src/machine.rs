@@ -6,11 +6,11 @@ use std::sync::Arc;
 use vela_codec::{Accounting, Cumulation, FrameDecoder};
 use vela_driver::Driver;
 use vela_engine::{CoreEngine as _, Engine, EngineConfig};
-use vela_log::memory::Kept;
 use vela_log::recover::recover_shard_packing;
 use vela_log::wal::{Recovery, Space, Wal, WalError};
 use vela_log::{LedgerIds, Record, ShardLog, ShardState};
 use vela_metadata::Table;
+use vela_test_support::memory::Kept;
 
 use super::replay::Replay;
 use super::{Core, Shard, World};

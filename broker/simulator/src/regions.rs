@@ -7,8 +7,8 @@ use bytes::BytesMut;
 use vela_engine::CoreId;
 use vela_engine::admin::replication::LOCAL_ADDRESS;
 use vela_engine::admin::{Answer, Request};
-use vela_log::memory::Kept;
 use vela_replication::{Action, Config, LinkId, Pump, Target};
+use vela_test_support::memory::Kept;
 
 use crate::rng::Rng;
 use crate::scenario::NAMESPACE;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use vela_log::block::Block;
 use vela_log::catalog::CatalogChange;
-use vela_log::memory::MemoryWal;
 use vela_log::{Record, ShardState, TopicId, TopicState, checkpoint};
+use vela_test_support::memory::MemoryWal;
 
 /// One shard's log, replayed as far as the last checkpoint. Nothing is packed here.
 #[derive(Clone, Default)]

@@ -6,7 +6,7 @@ use vela_engine::admin::{Answer, InternalStats, TopicRequest, TopicStats};
 use vela_engine::lapses::Lapse;
 use vela_engine::{CoreEngine as _, CoreId, Settings};
 use vela_log::TopicState;
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use crate::client::Client;
 use crate::rng::Rng;

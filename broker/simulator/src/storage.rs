@@ -10,9 +10,9 @@ use bytes::Bytes;
 use vela_driver::{Logs, MovingShard, ShardIo, ShardSet};
 use vela_engine::CoreId;
 use vela_log::block::Block;
-use vela_log::memory::{Lane, MemoryOptions, MemoryWal};
 use vela_log::sorted::{FileId, Work};
 use vela_log::wal::{Offloadable, Segment, Space, Wal, WalError, WalEvent};
+use vela_test_support::memory::{Lane, MemoryOptions, MemoryWal};
 
 use super::replay::Replay;
 use super::{Fault, Step, World, WorldConfig};

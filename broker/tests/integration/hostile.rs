@@ -249,7 +249,7 @@ fn many_wide_ack_sets_survive_a_restart() {
     assert_eq!(ids.len() as u64, count);
     // Small enough for one frame, 8 MiB as words.
     client.ack(&mut world, 1, ids, false);
-    world.crash(|_, _| vela_log::memory::Kept::Nothing);
+    world.crash(|_, _| vela_test_support::memory::Kept::Nothing);
     world.restart();
     let mut client = Client::connect(&mut world, 0);
     client.subscribe(&mut world, TOPIC, "s", true, 1);

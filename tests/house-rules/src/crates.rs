@@ -16,7 +16,7 @@ const LAYERS: &[&[&str]] = &[
     ],
     &["backup", "schema"],
     &["engine", "cluster"],
-    &["driver", "replication", "control"],
+    &["driver", "replication", "control", "test-support"],
     // The crates from here on use sockets, data files or threads.
     &["system", "net", "client"],
     &[

@@ -46,13 +46,11 @@ fn code(text: &str) -> String {
 }
 
 /// What one file may name all the same, and why.
-const ALLOWED: [(&str, &str); 6] = [
+const ALLOWED: [(&str, &str); 5] = [
     // Read only after an invariant has broken, to decide whether that panics.
     ("base/src/invariant.rs", "std::env::"),
     // Buffers of blocks return to their pool on whichever thread drops them last.
     ("log/logic/src/block/pool.rs", "Mutex"),
-    // The disk of tests, which outlives the log that a simulated crash ends.
-    ("log/logic/src/memory.rs", "Mutex"),
     // The list of listeners: locked to register one, and on a change of the limiter's state; never while one is called, never on the
     // way of a message.
     ("limiter/src/notify.rs", "Mutex"),

@@ -9,7 +9,6 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
 mod balance;
-pub mod contract;
 pub mod files;
 pub mod format;
 mod generation;
@@ -48,8 +47,9 @@ pub use self::handle::{Handle, Lock};
 pub use self::host::Host;
 pub use self::join::{Founding, found_or_read, test_store};
 pub use self::journal::DetourConfig;
-pub use self::metadata::{Applied, MetadataError, MetadataReply, MetadataRequest};
+pub use self::metadata::{Applied, ENTRY_BYTES_MAX, MetadataError, MetadataReply, MetadataRequest};
 pub use self::node::{Config, End, Loaded, Node, Stores};
 pub use self::status::{BrokerId, DetourStatus, Member, Placement, Reason, Status, View};
 pub use self::store::CoordinationStore;
+pub use self::tasks::Signal;
 pub use self::wal::{BucketWal, Outbox};

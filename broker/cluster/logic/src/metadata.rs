@@ -25,7 +25,7 @@ use crate::store::{Check, CoordinationStore, Entry, Op, StoreError};
 use crate::tasks::{Signal, within};
 
 /// Bytes of a key and its value. etcd takes requests of 1.5 MiB.
-pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 20;
+pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Keys of metadata in a cluster. Every broker has them all in memory.
 pub(crate) const KEYS_MAX: usize = 1_000_000;
 /// Bytes of those keys and their values.

@@ -41,7 +41,7 @@ impl Spawner {
 
 /// Wakes the tasks that wait for some state to change.
 #[derive(Default)]
-pub(crate) struct Signal {
+pub struct Signal {
     /// One for each wait, by its ticket. Wakers cannot be compared: in an optimised build a clone may differ from its original.
     wakers: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
@@ -72,12 +72,13 @@ impl Drop for Wait<'_> {
 }
 
 impl Signal {
-    pub(crate) fn notify(&self) {
+    /// Wakes all waiting tasks.
+    pub fn notify(&self) {
         self.wakers.take().into_values().for_each(Waker::wake);
     }
 
     /// Returns when `holds` does. It is tried now, and after each notification.
-    pub(crate) async fn until(&self, mut holds: impl FnMut() -> bool) {
+    pub async fn until(&self, mut holds: impl FnMut() -> bool) {
         let mut wait = Wait {
             signal: self,
             ticket: 0,

@@ -16,6 +16,9 @@
     )
 )]
 
+#[cfg(test)]
+extern crate self as vela_log;
+
 pub mod block;
 pub mod cache;
 pub mod catalog;
@@ -26,7 +29,11 @@ pub mod given_up;
 pub mod idle;
 pub mod ids;
 pub mod ledgers;
-pub mod memory;
+// A dev-dependency on `vela-test-support` would bring a second copy of this crate, with distinct types.
+#[cfg(test)]
+#[allow(dead_code, unreachable_pub, unused_imports)]
+#[path = "../../../test-support/src/memory/mod.rs"]
+mod memory;
 mod pieces;
 pub mod position;
 pub mod positions;

@@ -7,8 +7,8 @@ use vela_engine::{
     CoreEngine, EngineConfig, Metadata, MetadataRequest, MetadataToken, ServiceAddress, Settings,
 };
 use vela_log::block::{Block, BlockBuilder, BufferPool};
-use vela_log::memory::{MemoryOptions, MemoryWal};
 use vela_log::{Ledgers, Position, Read, ReadHint, Record, ShardConfig, ShardLog, ShardState};
+use vela_test_support::memory::{MemoryOptions, MemoryWal};
 
 use super::metadata::{Change, IN_FLIGHT_MAX, Reply, Request};
 use super::*;

@@ -4,11 +4,11 @@ use std::rc::Rc;
 
 use vela_driver::{MovingShard, ShardIo};
 use vela_engine::{CoreId, ShardParts};
-use vela_log::memory::{Kept, MemoryDisk, MemoryWal};
 use vela_log::recover::recover_shard_packing;
 use vela_log::wal::Wal as _;
 use vela_log::{LedgerIds, ShardLog};
 use vela_metadata::Table;
+use vela_test_support::memory::{Kept, MemoryDisk, MemoryWal};
 
 use super::{Shard, SimulatedWal, wal_options};
 use crate::World;

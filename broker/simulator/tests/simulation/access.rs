@@ -1,7 +1,7 @@
 //! Access modes and topic epochs (PIP-68).
 
-use vela_log::memory::Kept;
 use vela_proto::{self as proto, ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use vela_simulator::World;
 use vela_simulator::client::{Client, say};

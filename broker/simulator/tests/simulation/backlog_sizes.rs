@@ -2,8 +2,8 @@
 
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::QuotaKind;
-use vela_log::memory::Kept;
 use vela_proto::base_command::Type;
+use vela_test_support::memory::Kept;
 
 use super::policies::world_with;
 use super::quotas::quota;

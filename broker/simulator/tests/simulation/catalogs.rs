@@ -3,12 +3,12 @@
 use vela_engine::CoreEngine as _;
 use vela_limiter::Kind;
 use vela_log::idle::Packing;
-use vela_log::memory::{Kept, Lane};
 use vela_log::sorted::FileId;
 use vela_log::wal::{Space, Wal, WalError};
 use vela_simulator::client::{Client, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{Step, World, WorldConfig};
+use vela_test_support::memory::{Kept, Lane};
 
 use super::merging::{next_timer, step, topic, wait};
 use super::retention::MINUTE;

@@ -1,7 +1,7 @@
 //! Checkpoints that take many turns. The harness compares each with a replay of the log.
 
 use vela_engine::admin::TopicRequest;
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use crate::merging::topic;
 use vela_simulator::client::Client;

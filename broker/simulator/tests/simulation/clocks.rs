@@ -1,7 +1,7 @@
 //! Producers with wrong clocks, under everything that removes messages by their age.
 
 use vela_engine::admin::{Answer, QuotaKind, TopicRequest};
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use super::policies::world_with;
 use super::quotas::quota;

@@ -9,10 +9,10 @@ use vela_engine::CoreEngine;
 use vela_engine::admin::{
     Answer, CompactionStatus, InternalStats, SubscriptionRequest, TopicRequest,
 };
-use vela_log::memory::Kept;
 use vela_log::wal::Wal;
 use vela_proto::base_command::Type;
 use vela_proto::{CommandSubscribe, MessageIdData, MessageMetadata, SingleMessageMetadata};
+use vela_test_support::memory::Kept;
 
 use super::merging;
 use super::restart::small;

@@ -1,8 +1,8 @@
 //! Deduplication: a resent message is stored once, whatever happens in between.
 
 use bytes::BytesMut;
-use vela_log::memory::Kept;
 use vela_proto::{self as proto, ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::{Client, say};
 use vela_simulator::rng::{Rng, seeds};

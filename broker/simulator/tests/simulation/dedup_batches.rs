@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 use vela_codec::batch::{BatchReader, BatchWriter};
 use vela_codec::{compress, entry};
-use vela_log::memory::Kept;
 use vela_proto::{self as proto, CompressionType, Exact, ServerError, Strings};
+use vela_test_support::memory::Kept;
 
 use super::dedup::{one, open, receipts, with_named_producer};
 use vela_simulator::World;

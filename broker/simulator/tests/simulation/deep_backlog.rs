@@ -3,12 +3,12 @@
 
 use vela_engine::{CoreEngine as _, TableStats};
 use vela_log::ledgers::AGE_STEP;
-use vela_log::memory::{Kept, Lane};
 use vela_log::sorted::FileId;
 use vela_log::wal::{Wal, WalError};
 use vela_simulator::client::{Client, Got, say};
 use vela_simulator::scenario::policies_key;
 use vela_simulator::{Step, World, WorldConfig};
+use vela_test_support::memory::{Kept, Lane};
 
 use super::merging::{self, acknowledge_all, connect, moved, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all, reader, retain};

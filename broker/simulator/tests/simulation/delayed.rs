@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use vela_engine::Settings;
 use vela_engine::admin::{Answer, Scheduled, SubscriptionRequest, TopicRequest};
-use vela_log::memory::Kept;
 use vela_proto::MessageMetadata;
 use vela_proto::command_subscribe::SubType;
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::{Client, say};
 use vela_simulator::scenario::NAMESPACE;

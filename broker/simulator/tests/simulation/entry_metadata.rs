@@ -6,8 +6,8 @@ use vela_codec::encode;
 use vela_codec::entry::{self, Entry};
 use vela_config::Interceptors;
 use vela_engine::admin::TopicRequest;
-use vela_log::memory::Kept;
 use vela_proto::{self as proto, BrokerEntryMetadata, MessageMetadata, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use crate::merging;
 use crate::retention::HOUR;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_engine::admin::{QuotaKind, SubscriptionStats};
 use vela_engine::metadata::grace;
-use vela_log::memory::Kept;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{MessageIdData, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use super::restart::small;
 use vela_simulator::client::{Client, Got, say};

@@ -2,10 +2,10 @@
 
 use vela_engine::admin::{Answer, CompactionStatus, TopicRequest};
 use vela_engine::{CoreEngine as _, ShardHealth};
-use vela_log::memory::Kept;
 use vela_log::wal::{Space, Wal, WalError};
 use vela_proto::base_command::Type;
 use vela_proto::{MessageMetadata, ServerError};
+use vela_test_support::memory::Kept;
 
 use super::merging::wait;
 use super::retention::{MINUTE, read_all, reader, retain};

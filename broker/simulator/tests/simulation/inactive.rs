@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use vela_engine::admin::{Answer, TopicRequest};
-use vela_log::memory::Kept;
 use vela_proto::{ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::{Client, Got, say};
 use vela_simulator::rng::{Rng, seeds};

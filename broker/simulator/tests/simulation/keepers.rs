@@ -4,12 +4,12 @@ use serde_json::json;
 use vela_engine::admin::diagnosis::{Cause, Filter, Keeper};
 use vela_engine::admin::{QuotaKind, TopicRequest};
 use vela_engine::name::TopicName;
-use vela_log::memory::Kept;
 use vela_log::wal::{Space, Wal};
 use vela_proto::MessageMetadata;
 use vela_simulator::client::{Client, Got, transactions as txn};
 use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
+use vela_test_support::memory::Kept;
 
 use super::diagnosis::causes_of;
 use super::merging::{self, wait};

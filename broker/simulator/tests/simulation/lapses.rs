@@ -2,9 +2,9 @@
 
 use vela_engine::admin::TopicRequest;
 use vela_engine::lapses::Lapse;
-use vela_log::memory::Kept;
 use vela_log::transactions::{Change, OUTCOMES_MAX};
 use vela_proto::{BaseCommand, MessageMetadata, ServerError};
+use vela_test_support::memory::Kept;
 
 use super::dedup::{self, open};
 use vela_simulator::client::{Client, say, transactions as txn};

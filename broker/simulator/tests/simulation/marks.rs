@@ -7,9 +7,9 @@ use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED, stamp};
 use vela_engine::admin::TopicRequest;
 use vela_engine::cluster::{ClusterMap, Peer, Placement};
 use vela_engine::lapses::Lapse;
-use vela_log::memory::Kept;
 use vela_log::summary::Summary;
 use vela_proto::{self as proto, ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::{Client, say};
 use vela_simulator::rng::{Rng, seeds};

@@ -3,8 +3,8 @@
 use vela_engine::CoreEngine as _;
 use vela_log::block::PAGE;
 use vela_log::ledgers::ENTRY_OVERHEAD;
-use vela_log::memory::{Kept, Lane};
 use vela_log::wal::{Space, Wal};
+use vela_test_support::memory::{Kept, Lane};
 
 use super::retention::{HOUR, MINUTE, read_all, reader};
 use vela_simulator::client::{Client, Got, say};

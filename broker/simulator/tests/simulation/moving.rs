@@ -12,12 +12,12 @@ use std::sync::mpsc::Receiver;
 use vela_engine::CoreId;
 use vela_engine::admin::{Answer, Request, TopicRequest};
 use vela_engine::name::TopicName;
-use vela_log::memory::Kept;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandGetTopicsOfNamespace, ServerError};
 use vela_simulator::client::{Client, Got, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{Fault, Incoming, World};
+use vela_test_support::memory::Kept;
 
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 enum State {

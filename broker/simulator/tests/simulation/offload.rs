@@ -3,11 +3,11 @@
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{Answer, OffloadStatus, TopicRequest};
 use vela_log::Position;
-use vela_log::memory::Kept;
 use vela_log::wal::{LedgerMark, OffloadState, Space, Wal};
 use vela_simulator::World;
 use vela_simulator::client::Client;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
+use vela_test_support::memory::Kept;
 
 use super::merging::{config, connect, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all};

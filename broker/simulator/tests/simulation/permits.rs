@@ -1,7 +1,7 @@
 //! Conservation of permits: reused consumer ids, batches returned whole, limits of unacknowledged messages, holes. The
 //! accounts of every subscription are audited after every turn of every world; these tests provide the corner cases.
 
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use super::consume::filled;
 use vela_simulator::client::{Client, Got, say};

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::Receiver;
 use vela_codec::batch::BatchReader;
 use vela_engine::admin::{Answer, TopicRequest};
-use vela_log::memory::Kept;
 use vela_proto::{ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use super::access::{EXCLUSIVE, FENCING, WAIT};
 use super::dedup_batches::Packed;

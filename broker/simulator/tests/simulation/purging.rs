@@ -1,13 +1,13 @@
 //! Merges remove the acknowledged entries among delayed ones, and never one that something may still need.
 
 use vela_engine::admin::TopicRequest;
-use vela_log::memory::Kept;
 use vela_log::sorted::FileId;
 use vela_proto::{CommandSubscribe, MessageMetadata};
 use vela_simulator::client::{Client, Got, say, transactions as txn};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::policies_key;
 use vela_simulator::{Step, World, WorldConfig};
+use vela_test_support::memory::Kept;
 
 use super::merging::{self, moved, step, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all, retain};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use vela_engine::admin::{QuotaKind, Request};
 use vela_engine::metadata::grace;
-use vela_log::memory::Kept;
 use vela_proto::{ProducerAccessMode, ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use super::restart::small;
 use vela_simulator::World;

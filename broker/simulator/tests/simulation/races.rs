@@ -1,8 +1,8 @@
 //! Races: an operation is in progress while its topic, subscription, ledger or connection is removed.
 
 use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
-use vela_log::memory::Kept;
 use vela_proto::{ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use super::consume::filled;
 use super::restart::small;

@@ -6,8 +6,8 @@ use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::authorization::Authorizer;
 use vela_engine::lapses::Lapse;
 use vela_log::Position;
-use vela_log::memory::Kept;
 use vela_proto::{self as proto, MessageMetadata, ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::{Client, say};
 use vela_simulator::rng::{Rng, seeds};

@@ -1,7 +1,7 @@
 //! Ledgers, checkpoints, and what a restart finds.
 
-use vela_log::memory::Kept;
 use vela_log::wal::Wal;
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::{Client, say};
 use vela_simulator::{World, WorldConfig};

@@ -2,7 +2,7 @@
 
 use vela_engine::admin::TopicRequest;
 use vela_engine::metadata::grace;
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::{Client, Got, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};

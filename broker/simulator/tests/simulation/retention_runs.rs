@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use super::merging::{assert_bound, config, connect, moved, next_timer, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all, retain};

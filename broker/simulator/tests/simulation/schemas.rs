@@ -6,9 +6,9 @@ mod metadata_store;
 mod versions;
 
 use bytes::Bytes;
-use vela_log::memory::Kept;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 use vela_schema::{SchemaId, SchemaType, Versions};
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::{Client, say};
 use vela_simulator::scenario::NAMESPACE;

@@ -5,7 +5,7 @@ mod checks;
 
 use vela_engine::CoreEngine as _;
 use vela_engine::{CoreId, Now};
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use super::actor::{Actor, Consumer, MAX_DELAY_MS, Shared};
 use super::last_message::admin_view;

@@ -6,9 +6,9 @@ use std::sync::mpsc::Receiver;
 
 use vela_engine::admin::{Answer, CursorTarget, SkippedId, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
-use vela_log::memory::Kept;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandSubscribe, MessageIdData};
+use vela_test_support::memory::Kept;
 
 use super::sim::config;
 use vela_simulator::client::{Client, Got, say};

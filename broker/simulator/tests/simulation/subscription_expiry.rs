@@ -2,7 +2,7 @@
 
 use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use vela_simulator::client::Client;
 use vela_simulator::scenario::NAMESPACE;

@@ -7,8 +7,8 @@ mod site;
 mod worker;
 
 use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
-use vela_log::memory::Kept;
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata, ServerError, base_command::Type};
+use vela_test_support::memory::Kept;
 
 use super::restart::small;
 use vela_simulator::client::transactions::{self as txn, Txn};

@@ -1,8 +1,8 @@
 //! A truncation or a trim that answers success has done its work.
 
 use vela_engine::admin::{Answer, TopicRequest};
-use vela_log::memory::Kept;
 use vela_proto::base_command::Type;
+use vela_test_support::memory::Kept;
 
 use super::policies::world_with;
 use vela_simulator::Step;

@@ -2,7 +2,6 @@
 
 use vela_engine::admin::{Answer, TopicRequest, Unreadable, UnreadableSearch};
 use vela_log::Position;
-use vela_log::memory::Kept;
 use vela_log::sorted::FileId;
 use vela_log::wal::Wal;
 use vela_proto::MessageMetadata;
@@ -10,6 +9,7 @@ use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
 use vela_simulator::client::{Client, Got, say};
 use vela_simulator::rng::{Rng, seeds};
+use vela_test_support::memory::Kept;
 
 use super::merging::{self, wait};
 use super::retention::{MINUTE, read_all, retain};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::{Buf, Bytes, BytesMut};
 use vela_client::core::{ConnKey, Event, MILLIS, Machine, MachineConfig, Nanos, Ticket};
 use vela_codec::encode;
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use vela_simulator::rng::Rng;
 use vela_simulator::{Peer, World, WorldConfig};

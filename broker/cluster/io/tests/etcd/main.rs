@@ -136,7 +136,7 @@ async fn etcd_keeps_the_contract_of_a_metadata_store() {
     let servers = Servers::start(1, "http", &[]);
     let broken = timeout(
         4 * LIMIT,
-        vela_cluster::contract::violations(&servers.client(&[])),
+        vela_test_support::coordination_contract::violations(&servers.client(&[])),
     )
     .await;
     assert_eq!(broken, Ok(Ok(vec![])));

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
-use vela_cluster::contract::violations;
 use vela_cluster::store::{CoordinationStore, Op, StoreError};
 use vela_postgres::Metadata;
+use vela_test_support::coordination_contract::violations;
 
 use super::locate;
 use super::servers::Servers;

@@ -4,7 +4,6 @@
 //! [`StoredShard`], which gives whatever bytes are left. [`Scan`] finds the records in them whatever is damaged, while
 //! [`recover`], [`Blocks`] and [`Intact`] fail at the first damage.
 
-pub mod contract;
 mod intact;
 mod live;
 mod packed;

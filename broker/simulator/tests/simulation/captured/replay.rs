@@ -14,7 +14,7 @@ use vela_codec::proto::{
 use vela_engine::name::TopicName;
 use vela_engine::{CoreId, Metadata, ServiceAddress};
 use vela_log::Position;
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use super::compare::{Names, set_fields};
 use super::party::{Class, Party, named, request_id};

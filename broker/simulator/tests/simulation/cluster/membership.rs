@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use vela_cluster::Status;
-use vela_cluster::contract::violations;
 use vela_simulator::cluster::{Cluster, ClusterConfig, Link, Machine, Planted, Process};
 use vela_simulator::rng::seeds;
+use vela_test_support::coordination_contract::violations;
 
 use super::clients::Topic;
 use super::journals::outcome;

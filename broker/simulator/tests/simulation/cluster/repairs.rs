@@ -17,10 +17,10 @@ use vela_cluster::repair::{ClusterShard, Finding, Findings};
 use vela_cluster::store::Op;
 use vela_cluster::{CoordinationStore, DetourConfig};
 use vela_log::Position;
-use vela_log::stored::contract::violations;
 use vela_simulator::client::{Got, say};
 use vela_simulator::cluster::{Cluster, DATABASE, Planted};
 use vela_simulator::rng::seeds;
+use vela_test_support::stored_shard_contract::violations;
 
 use self::operator::Operator;
 use super::clients::Topic;

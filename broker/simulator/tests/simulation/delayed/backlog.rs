@@ -1,11 +1,11 @@
 //! Delayed backlogs that memory has no room for: what they cost in reads, and what is counted of them.
 
 use vela_engine::admin::{SubscriptionRequest, TopicRequest};
-use vela_log::memory::Kept;
 use vela_log::state::BOOKMARKS;
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
 use vela_simulator::client::{Client, say};
+use vela_test_support::memory::Kept;
 
 use super::{BOTH, join, look_ahead, metadata, send, strict};
 use crate::merging::{self, wait};

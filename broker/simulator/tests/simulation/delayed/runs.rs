@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_log::memory::Kept;
 use vela_proto::MessageIdData;
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::SubType;
@@ -10,6 +9,7 @@ use vela_simulator::World;
 use vela_simulator::client::transactions::{self as txn, Txn};
 use vela_simulator::client::{Client, Got, say};
 use vela_simulator::rng::{Rng, seeds};
+use vela_test_support::memory::Kept;
 
 use super::{BOTH, LISTED, join, look_ahead, metadata};
 use crate::merging;

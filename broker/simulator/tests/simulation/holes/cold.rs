@@ -3,11 +3,11 @@
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{Answer, TopicRequest};
 use vela_limiter::Kind;
-use vela_log::memory::Kept;
 use vela_proto::MessageMetadata;
 use vela_simulator::World;
 use vela_simulator::client::Client;
 use vela_simulator::rng::{Rng, seeds};
+use vela_test_support::memory::Kept;
 
 use super::{backlog, exhaust, plain};
 use crate::merging::wait;

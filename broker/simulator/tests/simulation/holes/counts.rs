@@ -2,12 +2,12 @@
 
 use vela_engine::admin::{SubscriptionRequest, TopicRequest};
 use vela_limiter::Kind;
-use vela_log::memory::Kept;
 use vela_log::wal::Space;
 use vela_proto::MessageIdData;
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
 use vela_simulator::client::{Client, say};
+use vela_test_support::memory::Kept;
 
 use super::{backlog, exhaust, plain};
 use crate::catalogs::set_space;

@@ -1,12 +1,12 @@
 //! What travels of a subscription between two Velas, where the model of a topic does not look.
 
 use vela_engine::admin::{CursorTarget, SubscriptionRequest, TopicRequest};
-use vela_log::memory::Kept;
 use vela_log::{Format, Position};
 use vela_simulator::WorldConfig;
 use vela_simulator::client::{Client, Got, say, transactions as txn};
 use vela_simulator::regions::Regions;
 use vela_simulator::scenario::policies_key;
+use vela_test_support::memory::Kept;
 
 use super::{PATIENCE, TOPIC, TOPICS, publish, stored, subscribed};
 use crate::topic_model::coordinate;

@@ -2,10 +2,10 @@
 
 use vela_engine::admin::TopicRequest;
 use vela_limiter::{Kind, Owner};
-use vela_log::memory::Kept;
 use vela_simulator::WorldConfig;
 use vela_simulator::client::Client;
 use vela_simulator::regions::Regions;
+use vela_test_support::memory::Kept;
 
 use super::{PATIENCE, TOPIC, outbound, publish, stored, subscribed};
 use crate::retention::{MINUTE, read_all};

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use vela_engine::admin::TopicRequest;
-use vela_log::memory::Kept;
 use vela_proto::MessageMetadata;
 use vela_simulator::WorldConfig;
 use vela_simulator::client::{Client, say};
 use vela_simulator::regions::{NAMES, Regions};
 use vela_simulator::rng::{Rng, seeds};
+use vela_test_support::memory::Kept;
 
 use super::{PATIENCE, TOPICS, outbound, stored, subscribed};
 

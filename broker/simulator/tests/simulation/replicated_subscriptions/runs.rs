@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use vela_engine::admin::TopicRequest;
-use vela_log::memory::Kept;
 use vela_proto::MessageMetadata;
+use vela_test_support::memory::Kept;
 
 use super::{config, consume};
 use vela_simulator::World;

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_log::memory::Kept;
 use vela_proto::MessageIdData;
 use vela_simulator::client::transactions as txn;
 use vela_simulator::rng::{Rng, seeds};
+use vela_test_support::memory::Kept;
 
 use super::*;
 use crate::topic_model::coordinate;

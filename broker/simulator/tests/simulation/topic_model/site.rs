@@ -6,12 +6,12 @@ use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest
 use vela_engine::metadata::scalable::record_key;
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{Change, ScalableTopic};
-use vela_log::memory::Kept;
 use vela_log::{Format, Position};
 use vela_simulator::regions::{NAMES, Regions};
 use vela_simulator::rng::Rng;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{World, control};
+use vela_test_support::memory::Kept;
 
 const TOPIC: &str = "persistent://public/default/t";
 pub(super) const SUBSCRIPTION: &str = "jobs";

@@ -4,12 +4,12 @@ use vela_engine::admin::transactions::{TransactionAnswer, TransactionRequest, co
 use vela_engine::admin::{Answer, TopicRequest};
 use vela_limiter::{Kind, Owner};
 use vela_log::Position;
-use vela_log::memory::Kept;
 use vela_log::transactions::Change;
 use vela_proto::ServerError;
 use vela_simulator::World;
 use vela_simulator::client::Client;
 use vela_simulator::client::transactions as txn;
+use vela_test_support::memory::Kept;
 
 use super::{Scene, TIMEOUT_MS, config};
 

@@ -2,7 +2,7 @@
 
 use vela_engine::admin::transactions::{TopicTransactions, TransactionAnswer, TransactionRequest};
 use vela_engine::admin::{Answer, TopicRequest};
-use vela_log::memory::Kept;
+use vela_test_support::memory::Kept;
 
 use vela_simulator::World;
 use vela_simulator::brokers::Brokers;

@@ -16,10 +16,10 @@ use vela_config::Settings;
 use vela_engine::admin::{Answer, Request, Responder};
 use vela_engine::{CoreId, RoutingTable};
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode};
-use vela_log::memory::Kept;
 use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult, Versioned};
 use vela_simulator::rng::Rng;
 use vela_simulator::{Step, World, WorldConfig};
+use vela_test_support::memory::Kept;
 
 const CORES: CoreId = 2;
 const SHARDS: u32 = 4;

@@ -6,8 +6,9 @@ use std::sync::Mutex;
 use vela_backup::Pressure;
 use vela_backup::format::{File, Run, Shard};
 use vela_log::sorted::{Disk, FileId, JobLimits, Tables, complete};
-use vela_log::stored::{Blocks, StoredShard, contract};
+use vela_log::stored::{Blocks, StoredShard};
 use vela_log::wal::Offloadable;
+use vela_test_support::stored_shard_contract::violations;
 
 use super::*;
 
@@ -277,5 +278,5 @@ fn a_snapshot_keeps_the_contract_of_a_stored_shard() {
     let (mut wal, _) = open(data.path(), shard.wal.epoch() + 1, options);
     wal.keep_only(&shard.state.tables).unwrap();
     let stored = StoredSnapshot::new(Arc::clone(&mirror), wal.snapshot(&mirror));
-    assert_eq!(complete(contract::violations(&stored)), Ok(vec![]));
+    assert_eq!(complete(violations(&stored)), Ok(vec![]));
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use vela_backup::format::{CHECKPOINT, File, Run, Shard};
 use vela_log::sorted::FileId;
-use vela_log::stored::contract::violations;
 use vela_log::stored::{Framing, Salvaged};
 use vela_log::wal::WalError;
+use vela_test_support::stored_shard_contract::violations;
 
 use super::tables::sample;
 use super::*;

@@ -1,6 +1,8 @@
-use super::*;
-use crate::block::{FRAME_LEN, HEADER_LEN};
-use crate::wal::Wal;
+use bytes::Bytes;
+use vela_log::block::{Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN};
+use vela_log::wal::{Space, Wal, WalError};
+
+use crate::memory::*;
 
 fn block(wal: &MemoryWal, bodies: &[&[u8]]) -> Block {
     let mut builder = BlockBuilder::new(&BufferPool::new(wal.epoch(), 0), 1 << 20);

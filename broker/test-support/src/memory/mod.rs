@@ -6,6 +6,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use vela_log::block::salvage::pieces;
+use vela_log::block::{Block, BlockBuilder, BufferPool, HEADER_LEN, padded};
+use vela_log::sorted::FileId;
+use vela_log::stored::header_in;
+use vela_log::tail::{self, End, Seen};
+use vela_log::wal::{
+    BlockSource, Checkpoint, Recovery, Segment, Space, TornTail, Wake, WalError, WalEvent,
+};
 
 mod files;
 mod wal;
@@ -14,14 +22,6 @@ use vela_base::invariant::invariant;
 
 pub use self::files::Lane;
 use self::files::{MemoryFile, Task};
-use super::block::salvage::pieces;
-use super::block::{Block, BlockBuilder, BufferPool, HEADER_LEN, padded};
-use super::sorted::FileId;
-use super::stored::header_in;
-use super::tail::{self, End, Seen};
-use super::wal::{
-    BlockSource, Checkpoint, Recovery, Segment, Space, TornTail, Wake, WalError, WalEvent,
-};
 
 /// Bounds of a [`MemoryWal`].
 #[derive(Debug, Clone, Copy)]
@@ -532,6 +532,3 @@ impl MemoryWal {
         state.disk.clone()
     }
 }
-
-#[cfg(test)]
-mod tests;

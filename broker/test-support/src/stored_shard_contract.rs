@@ -1,10 +1,10 @@
 //! What every [`StoredShard`] promises, for the tests of each layout.
 
-use super::{Blocks, StoredShard, recover};
-use crate::RecoverError;
-use crate::repair::{Context, check};
-use crate::sorted::FileId;
-use crate::wal::WalError;
+use vela_log::RecoverError;
+use vela_log::repair::{Context, check};
+use vela_log::sorted::FileId;
+use vela_log::stored::{Blocks, StoredShard, recover};
+use vela_log::wal::WalError;
 
 /// The promises that a small, undamaged shard breaks, a sentence each.
 ///

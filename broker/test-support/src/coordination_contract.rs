@@ -6,10 +6,8 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
-
-use crate::metadata::ENTRY_BYTES_MAX;
-use crate::store::{Check, CoordinationStore, Entry, Op, StoreError, TRANSACTION_OPS_MAX};
-use crate::tasks::Signal;
+use vela_cluster::store::{Check, CoordinationStore, Entry, Op, StoreError, TRANSACTION_OPS_MAX};
+use vela_cluster::{ENTRY_BYTES_MAX, Signal};
 
 type Keys = BTreeMap<String, Entry>;
 

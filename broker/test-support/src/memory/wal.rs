@@ -1,10 +1,10 @@
 //! [`Wal`] for the log in memory.
 
 use bytes::Bytes;
+use vela_log::block::Block;
+use vela_log::sorted::{FileId, Work};
+use vela_log::wal::{Checkpoint, Segment, Space, Wal, WalError, WalEvent};
 
-use super::super::block::Block;
-use super::super::sorted::{FileId, Work};
-use super::super::wal::{Checkpoint, Segment, Space, Wal, WalError, WalEvent};
 use super::{Lane, MemoryWal, Task};
 
 impl Wal for MemoryWal {

@@ -9,13 +9,13 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use vela_base::invariant::invariant;
+use vela_log::ShardState;
+use vela_log::block::{BlockHeader, PAGE, padded};
+use vela_log::catalog::Lost;
+use vela_log::sorted::{Disk, Done, FileId, Job, Output, PageCache, SegmentMap, Work, complete};
+use vela_log::wal::{WalError, WalEvent};
 
 use super::{MemoryDisk, MemoryWal, State};
-use crate::ShardState;
-use crate::block::{BlockHeader, PAGE, padded};
-use crate::catalog::Lost;
-use crate::sorted::{Disk, Done, FileId, Job, Output, PageCache, SegmentMap, Work, complete};
-use crate::wal::{WalError, WalEvent};
 
 /// A sorted file.
 #[derive(Clone, Debug, Default)]
@@ -101,7 +101,7 @@ impl MemoryDisk {
     }
 
     fn segment_maps(&self, with_pages: bool) -> Vec<SegmentMap> {
-        let map = |segment: &crate::wal::Segment| {
+        let map = |segment: &vela_log::wal::Segment| {
             let mut blocks = self.blocks.range(segment.first_seq..=segment.last_seq);
             let known = blocks.clone().take_while(|_| with_pages);
             let pages = known.scan(1, |next, (_, bytes)| {
