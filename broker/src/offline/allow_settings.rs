@@ -7,9 +7,9 @@ use vela_config::Settings;
 use vela_config::record::Allowance;
 use vela_log_io::meta::Meta;
 use vela_metadata::Table;
+use vela_system::wall_ms;
 
 use super::migrate::of_command;
-use super::repair::wall_ms;
 use super::reshard::{inspect_directory, inspect_metadata, open_directory, open_metadata};
 
 /// Changes the record of the cluster or the data directory that a broker with these settings would use.

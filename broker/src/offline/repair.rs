@@ -8,7 +8,6 @@ use std::error::Error;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use self::metadata::Metadata;
 pub(crate) use self::metadata::namespace_keys;
@@ -21,6 +20,7 @@ use vela_log_io::file::{keep, shard_dir};
 use vela_log_io::lock::DataDir;
 use vela_log_io::repair::{self, Checked, Context, Lost, Report};
 use vela_log_io::reshard::staging;
+use vela_system::wall_ms;
 
 /// The folder of the data directory in which each repair keeps what it has replaced.
 const ASIDE: &str = "damaged";
@@ -147,11 +147,6 @@ pub(crate) fn orphaned_views<'a>(topics: impl Iterator<Item = Cow<'a, TopicState
         )
     });
     views.collect()
-}
-
-pub(super) fn wall_ms() -> u64 {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn with_context<T>(

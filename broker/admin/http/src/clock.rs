@@ -1,15 +1,9 @@
 //! The time of day, and its text.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 /// The end of the year 9999, milliseconds since the Unix epoch.
 const LAST_MS: u64 = 253_402_300_799_999;
-
-/// Milliseconds since the Unix epoch.
-pub(super) fn wall_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-}
 
 /// A time in the format of Pulsar's headers: without trailing zeros in the fraction.
 pub(super) fn time(milliseconds: u64) -> String {

@@ -79,7 +79,6 @@ mod upgrade;
 mod urls;
 mod write_timeout;
 
-use self::clock::wall_ms;
 use self::cluster::peers::Peers;
 use self::health::{health, ready, status};
 use self::metrics::Metrics;
@@ -110,6 +109,7 @@ use vela_log_io::meta::{MetaError, MetaRequest, MetaResult};
 use vela_security::authentication::Authenticator;
 use vela_security::handshakes::Handshaker;
 use vela_system::sockets::SocketBudget;
+use vela_system::wall_ms;
 
 pub use self::cluster::Cluster;
 pub use self::gateway::Dialer;

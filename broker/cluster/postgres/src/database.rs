@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio_postgres::Row;
@@ -243,10 +243,7 @@ impl Clock for Database {
     }
 
     fn wall_ms(&self) -> u64 {
-        SystemTime::UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .as_millis() as u64
+        vela_system::wall_ms()
     }
 
     async fn sleep(&self, ms: u64) {

@@ -4,6 +4,7 @@
 //! This crate is internal: any release may change its API.
 
 pub mod capacity;
+mod clock;
 mod descriptors;
 mod priority;
 mod rates;
@@ -12,6 +13,7 @@ pub mod stalls;
 pub mod usage;
 mod warning;
 
+pub use clock::wall_ms;
 pub use descriptors::connection_descriptors;
 pub use priority::{Niceness, give_way_to_cores};
 pub use rates::RateTable;

@@ -1,7 +1,7 @@
 //! The two clocks of the process.
 
 use super::contract::Now;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 /// Reads the clocks; copies agree with each other.
 #[derive(Debug, Clone, Copy)]
@@ -24,12 +24,9 @@ impl Clock {
 
     /// The engine's time for a value that [`Self::us`] has just returned.
     pub(super) fn at(us: u64) -> Now {
-        let wall = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
         Now {
             ms: us / 1000,
-            wall_ms: u64::try_from(wall.as_millis()).unwrap_or(u64::MAX),
+            wall_ms: vela_system::wall_ms(),
         }
     }
 }

@@ -304,8 +304,7 @@ fn check_segment(
 }
 
 pub(crate) fn first_ledger(cluster: &str) -> i64 {
-    let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    vela_log::ids::floor_of_cluster(cluster, wall.as_millis() as u64)
+    vela_log::ids::floor_of_cluster(cluster, vela_system::wall_ms())
 }
 
 /// Reserves ledger ids for each shard, above all that its topics have. No id may be assigned before this returns.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -321,8 +321,7 @@ impl Clock for Objects {
     }
 
     fn wall_ms(&self) -> u64 {
-        let since = SystemTime::UNIX_EPOCH.elapsed();
-        since.unwrap_or_default().as_millis() as u64
+        vela_system::wall_ms()
     }
 
     async fn sleep(&self, ms: u64) {

@@ -21,10 +21,11 @@ mod token;
 
 use self::outcomes::{Failure, Outcomes};
 use std::net::IpAddr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use vela_config::Settings;
 use vela_config::record::Trust;
 use vela_engine::authentication::{AuthError, Credentials, Identity, ProxyRoles};
+use vela_system::wall_ms;
 
 /// Longest role, in bytes. Credentials with a longer one are refused.
 const ROLE_MAX: usize = 1024;
@@ -239,12 +240,6 @@ fn identity(role: &str, expires_ms: Option<u64>) -> Result<Identity, Failure> {
         role: role.into(),
         expires_ms,
     })
-}
-
-/// Milliseconds since the Unix epoch.
-fn wall_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A panic ends the process, so no lock is ever poisoned.
