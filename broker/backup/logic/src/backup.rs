@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use prost::Message;
+use vela_base::backoff::Backoff;
 use vela_base::format::{Feature, Format};
 
 use crate::buffers::Buffers;
@@ -221,7 +222,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
     }
 
     async fn rounds(&mut self, has_point: &Cell<bool>, losses: &Losses) -> Result<End, Error> {
-        let mut pause_ms = PAUSE_MS;
+        let mut backoff = Backoff::new(PAUSE_MS, self.config.interval_ms.max(PAUSE_MS));
         loop {
             let (began, is_last) = (self.client.0.now_ms(), self.source.has_stopped());
             let outcome = self.round(is_last, losses).await;
@@ -236,13 +237,13 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
                 Ok(Some(end)) => return Ok(end),
                 Ok(None) => {
                     has_point.set(true);
-                    pause_ms = PAUSE_MS;
+                    backoff.reset();
                     let due = began + self.config.interval_ms;
                     (self.source.wait(due.saturating_sub(self.client.0.now_ms()))).await;
                 }
                 Err(_) => {
-                    self.source.wait(pause_ms).await;
-                    pause_ms = (2 * pause_ms).min(self.config.interval_ms.max(PAUSE_MS));
+                    self.source.wait(backoff.delay()).await;
+                    backoff.increase();
                 }
             }
         }

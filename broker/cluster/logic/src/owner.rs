@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures_channel::mpsc;
 use futures_util::future::join;
 use prost::Message;
+use vela_base::backoff::Backoff;
 use vela_log::idle::Packing;
 use vela_log::wal::WalError;
 use vela_log::{CLUSTER_REMEDY, Feature, LedgerIds, REMEDY, RecoverError};
@@ -113,7 +114,8 @@ async fn load<H: Host>(
     manifest: &Manifest,
     is_wanted: impl Fn() -> bool,
 ) -> Option<Recovered> {
-    let (number, mut loaded, mut pause) = (manifest.shard, None, RELOAD_MS);
+    let (number, mut loaded) = (manifest.shard, None);
+    let mut backoff = Backoff::new(RELOAD_MS, STUCK_RELOAD_MS);
     let forget_error = || {
         let errors = &mut node.status.borrow_mut().load_errors;
         errors.extract_if(.., |(shard, _)| *shard == number).count() > 0
@@ -138,7 +140,7 @@ async fn load<H: Host>(
         };
         let is_stuck = !matches!(error, RecoverError::Log(WalError::Bucket(_)));
         let error = error.to_string();
-        if !forget_error() || (is_stuck && pause == RELOAD_MS) {
+        if !forget_error() || (is_stuck && backoff.delay() == RELOAD_MS) {
             let error = error.replace(REMEDY, CLUSTER_REMEDY);
             tracing::error!(
                 shard = number,
@@ -151,12 +153,12 @@ async fn load<H: Host>(
             .push((number, error.replace(&format!(". {REMEDY}"), "")));
         if is_stuck {
             stuck::note_load(node, manifest, true);
-            pause = STUCK_RELOAD_MS.min(2 * pause);
+            backoff.increase();
         } else {
             // If it cannot reach the bucket, the write that this begins costs it the lease, and another broker gets the shard.
             node.journal.probe(node.now());
         }
-        node.until_within(pause, |_| !is_wanted()).await;
+        node.until_within(backoff.delay(), |_| !is_wanted()).await;
     }
     forget_error();
     stuck::note_load(node, manifest, false);

@@ -3,6 +3,7 @@
 //!
 //! This crate is internal: any release may change its API.
 
+pub mod backoff;
 pub mod format;
 pub mod histogram;
 pub mod invariant;

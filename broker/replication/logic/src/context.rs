@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use vela_base::backoff::Backoff;
 use vela_engine::admin::replication::WaitCause;
 use vela_engine::name::{Domain, TopicName};
 use vela_log::Position;
@@ -26,7 +27,7 @@ const TEXT_MAX: usize = 400;
 
 /// The pause after so many failures in a row, milliseconds.
 pub(crate) fn pause_ms(failures: u32) -> u64 {
-    (PAUSE_MIN_MS << failures.saturating_sub(1).min(16)).min(PAUSE_MAX_MS)
+    Backoff::new(PAUSE_MIN_MS, PAUSE_MAX_MS).delay_after(failures.saturating_sub(1))
 }
 
 pub(crate) fn slot_of(id: u64) -> usize {

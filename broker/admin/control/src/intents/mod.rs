@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
+use vela_base::backoff::Backoff;
 use vela_engine::cluster::ClusterMap;
 use vela_engine::metadata::ClosedTopic;
 use vela_engine::name::TopicName;
@@ -177,14 +178,14 @@ pub async fn complete_first(control: &Control, scope: Scope) -> Result<()> {
 /// Every broker tries once, because the leader may be of a release without intents. Only the leader
 /// and the broker whose call has failed keep trying, because each attempt holds the lock.
 pub(crate) async fn watch(control: Control) {
-    let (mut has_failed, mut pause) = (false, PAUSE);
+    let (mut has_failed, mut backoff) = (false, Backoff::new(PAUSE, PAUSE_MAX));
     loop {
         let map = control.host.map();
         let is_done = complete_all(&control, has_failed).await;
         has_failed &= !is_done;
         let due = async {
             match !is_done && (has_failed || control.is_leader()) {
-                true => control.sleep(pause).await,
+                true => control.sleep(backoff.delay()).await,
                 false => std::future::pending().await,
             }
         };
@@ -192,15 +193,17 @@ pub(crate) async fn watch(control: Control) {
             members_changed(&*control.host, map),
             control.interrupted.raised(),
         );
-        pause = match before(due, news).await {
-            None => (2 * pause).min(PAUSE_MAX),
-            Some(None) => PAUSE,
+        match before(due, news).await {
+            None => backoff.increase(),
+            Some(None) => backoff.reset(),
             Some(Some(())) => {
                 has_failed = true;
                 control.sleep(PAUSE).await;
-                if is_done { PAUSE } else { pause }
+                if is_done {
+                    backoff.reset();
+                }
             }
-        };
+        }
     }
 }
 

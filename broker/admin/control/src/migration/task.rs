@@ -9,6 +9,7 @@ use crate::{Control, Result, error};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
+use vela_base::backoff::Backoff;
 use vela_engine::metadata::migration::{FIELD, Migration};
 use vela_metadata::{Document, Table};
 
@@ -18,7 +19,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
 /// Runs for as long as the server.
 pub(crate) async fn watch(control: Control) {
-    let mut pause = PAUSE;
+    let mut backoff = Backoff::new(PAUSE, LONGEST_PAUSE);
     loop {
         let outcome = pass(&control).await;
         let polls = control.host.map().is_some() || !matches!(outcome, Ok(None));
@@ -27,10 +28,10 @@ pub(crate) async fn watch(control: Control) {
                 .host
                 .report(JobReport::Migration(failures.clone().unwrap_or_default()));
         }
-        pause = match outcome {
-            Ok(None | Some(Failures { count: 0, .. })) => PAUSE,
-            _ => (2 * pause).min(LONGEST_PAUSE),
-        };
+        match outcome {
+            Ok(None | Some(Failures { count: 0, .. })) => backoff.reset(),
+            _ => backoff.increase(),
+        }
         if let Err(error) = outcome {
             // The metadata store reports its own failures.
             let error = error.to_string();
@@ -39,8 +40,11 @@ pub(crate) async fn watch(control: Control) {
         let changed = control.migration_changed.raised();
         if !polls {
             changed.await;
-        } else if before(control.sleep(pause), changed).await.is_some() {
-            pause = PAUSE;
+        } else if before(control.sleep(backoff.delay()), changed)
+            .await
+            .is_some()
+        {
+            backoff.reset();
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::ApiState;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
+use vela_base::backoff::Backoff;
 use vela_config::record::{self, Profile, Record};
 
 /// The call for a peer's [`Profile`].
@@ -35,17 +36,17 @@ pub(crate) async fn watch(api: ApiState) {
 
 /// Never returns.
 async fn lead(api: &ApiState, peers: &Peers) {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     while peers.cluster.is_leader() {
-        tokio::time::sleep(pause).await;
-        pause = match compare(api, peers).await {
+        tokio::time::sleep(backoff.delay()).await;
+        match compare(api, peers).await {
             // Repeated, because a broker may change the record and then fail to join.
-            Ok(()) => LONGEST_PAUSE,
+            Ok(()) => backoff.saturate(),
             Err(error) => {
                 tracing::debug!(error, "the brokers' settings are compared again later");
-                LONGEST_PAUSE.min(pause * 2)
+                backoff.increase();
             }
-        };
+        }
     }
     api.diagnostics.differences.lock().await.clear();
     std::future::pending().await

@@ -15,6 +15,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
+use vela_base::backoff::Backoff;
 use vela_object_store::{Bucket, Error, object};
 
 use super::times::Took;
@@ -187,7 +188,7 @@ pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes)
                 Some(error),
             );
         }
-        let pause_ms = PAUSE_MS << PAUSE_DOUBLINGS.min(failures);
+        let pause_ms = Backoff::new(PAUSE_MS, PAUSE_MS << PAUSE_DOUBLINGS).delay_after(failures);
         if let Some(write) = node.journal.state.borrow_mut().write(number) {
             write.attempts = Attempts {
                 vain: write.attempts.vain + u32::from(write.attempts.is_overtaken),

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
+use vela_base::backoff::Backoff;
 use vela_client::{Client, Error, MessageId, Producer, SchemaInfo, SendFuture};
 use vela_control::partitioned::partition;
 use vela_engine::admin::{Answer, TopicRequest};
@@ -286,7 +287,8 @@ async fn open_one(
     schema: Option<&SchemaInfo>,
     name: Option<&str>,
 ) -> Result<Producer<Bytes>, Error> {
-    let (deadline, mut pause) = (Instant::now() + NAME_GRACE, REOPEN_FIRST);
+    let deadline = Instant::now() + NAME_GRACE;
+    let mut backoff = Backoff::new(REOPEN_FIRST, NAME_GRACE);
     loop {
         let builder = client.producer(topic.as_str()).batching(false);
         let mut builder = builder.schema(Declared(schema.cloned()));
@@ -301,8 +303,8 @@ async fn open_one(
             }) if message.contains("is already connected") && Instant::now() < deadline => {}
             outcome => return outcome,
         }
-        sleep_until(deadline.min(Instant::now() + pause)).await;
-        pause *= 2;
+        sleep_until(deadline.min(Instant::now() + backoff.delay())).await;
+        backoff.increase();
     }
 }
 
