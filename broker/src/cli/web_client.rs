@@ -6,15 +6,14 @@ use clap::Args;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use std::fmt::Display;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use ureq::Agent;
 use ureq::http::{HeaderValue, Request, StatusCode, Uri, header};
-use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
-use vela_security::tls::pem;
+use ureq::tls::{Certificate, ClientCert, PrivateKey};
+use vela_security::tls::{agent_builder, pem};
 
 /// Longer than the broker waits for a core, so that its own explanation arrives first.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -131,11 +130,16 @@ impl WebClient {
     }
 
     fn agent(&self) -> Result<Agent, String> {
+        let roots = self.tls_trust_cert_path.as_deref().map(certificates);
+        let roots = roots.transpose()?.map(|roots| for_ureq(&roots));
+        let files = self
+            .tls_certificate_file
+            .as_ref()
+            .zip(self.tls_key_file.as_ref());
+        let identity = files.map(|(chain, key)| identity(chain, key)).transpose()?;
         // Credentials go to the address that was named and to no other.
-        let config = Agent::config_builder()
-            .proxy(None)
+        let config = agent_builder(roots, identity)
             .max_redirects(0)
-            .tls_config(self.tls()?)
             .timeout_global(Some(TIMEOUT))
             .http_status_as_error(false)
             .accept("application/json, */*");
@@ -239,22 +243,6 @@ impl WebClient {
         let value =
             HeaderValue::try_from(text).map_err(|_| "the token must be one line of text")?;
         Ok(Some(value))
-    }
-
-    fn tls(&self) -> Result<TlsConfig, String> {
-        let roots = match &self.tls_trust_cert_path {
-            Some(path) => RootCerts::new_with_certs(&for_ureq(&certificates(path)?)),
-            None => RootCerts::WebPki,
-        };
-        let files = self
-            .tls_certificate_file
-            .as_ref()
-            .zip(self.tls_key_file.as_ref());
-        let config = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(vela_security::tls::provider()))
-            .root_certs(roots)
-            .client_cert(files.map(|(chain, key)| identity(chain, key)).transpose()?);
-        Ok(config.build())
     }
 }
 

@@ -17,6 +17,7 @@ use tokio_rustls::rustls::{
     self, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore,
     SignatureScheme,
 };
+use vela_net::tls::{read_pem, system_roots};
 
 use crate::Location;
 
@@ -76,7 +77,7 @@ fn fault(name: &str, path: &Path, error: impl Display) -> String {
 
 /// The items of a PEM file; there is at least one.
 fn read<T: PemObject>(name: &str, path: &Path) -> Result<Vec<T>, String> {
-    match T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+    match read_pem(path) {
         Ok(all) if all.is_empty() => Err(fault(name, path, "it has no PEM section of that kind")),
         outcome => outcome.map_err(|error| fault(name, path, error)),
     }
@@ -85,13 +86,7 @@ fn read<T: PemObject>(name: &str, path: &Path) -> Result<Vec<T>, String> {
 /// The trusted certificates. If there are any, every mode verifies the server's.
 fn roots(location: &Location) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
     match location.file("sslrootcert", ".postgresql/root.crt") {
-        Some(path) if path == Path::new("system") => {
-            let system = rustls_native_certs::load_native_certs();
-            for error in system.errors {
-                tracing::debug!("a certificate of the system cannot be read: {error}");
-            }
-            Ok(Some(system.certs))
-        }
+        Some(path) if path == Path::new("system") => Ok(Some(system_roots())),
         Some(path) => read("sslrootcert", &path).map(Some),
         None if location
             .get("sslmode")

@@ -7,6 +7,7 @@
 mod dialer;
 mod progress;
 mod resolver;
+pub mod tls;
 
 pub use dialer::Dialer;
 pub use progress::{Progress, Tracked};

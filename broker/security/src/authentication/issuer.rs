@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
-use ureq::tls::{PemItem, RootCerts, TlsConfig};
+use ureq::tls::{Certificate, PemItem};
 use vela_config::Settings;
 
 /// Clients that wait for the keys of one issuer. Further ones are told to try again, so that a slow issuer does not
@@ -196,28 +196,22 @@ fn key_set(bytes: &[u8]) -> Result<KeySet, String> {
 }
 
 fn agent(settings: &Settings) -> Result<ureq::Agent, String> {
-    let roots = match &settings.open_id_token_issuer_trust_certs_file_path {
-        Some(path) => {
-            roots(path).map_err(|cause| format!("openIDTokenIssuerTrustCertsFilePath: {cause}"))?
-        }
-        None => RootCerts::WebPki,
-    };
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(crate::tls::provider()))
-        .root_certs(roots);
+    let path = settings
+        .open_id_token_issuer_trust_certs_file_path
+        .as_deref();
+    let roots = path.map(roots).transpose();
+    let roots = roots.map_err(|cause| format!("openIDTokenIssuerTrustCertsFilePath: {cause}"))?;
     let connect = Duration::from_millis(settings.open_id_http_connection_timeout_millis);
     let read = Duration::from_millis(settings.open_id_http_read_timeout_millis);
-    let config = ureq::Agent::config_builder()
-        .tls_config(tls.build())
+    let config = crate::tls::agent_builder(roots, None)
         .https_only(settings.open_id_require_issuers_use_https)
         .timeout_connect(Some(connect))
         .timeout_global(Some(connect + read))
-        .max_idle_connections(0)
-        .proxy(None);
+        .max_idle_connections(0);
     Ok(config.build().into())
 }
 
-fn roots(path: &str) -> Result<RootCerts, String> {
+fn roots(path: &str) -> Result<Vec<Certificate<'static>>, String> {
     let mut certificates = Vec::new();
     for item in ureq::tls::parse_pem(&source::read_file(path)?) {
         if let PemItem::Certificate(certificate) = item.map_err(|_| format!("{path} is not PEM"))? {
@@ -226,6 +220,6 @@ fn roots(path: &str) -> Result<RootCerts, String> {
     }
     match certificates.is_empty() {
         true => Err(format!("{path} holds no certificate")),
-        false => Ok(certificates.into()),
+        false => Ok(certificates),
     }
 }

@@ -1,5 +1,6 @@
 //! TLS for the binary protocol and for HTTP: certificates, their renewal, and the record layer of a connection.
 
+mod agent;
 mod config;
 pub mod pem;
 mod session;
@@ -10,6 +11,7 @@ mod tests;
 mod validity;
 mod verifier;
 
+pub use self::agent::agent_builder;
 pub use self::session::{MAX_WRITE, Scratch, TlsSession};
 pub use self::signatures::provider;
 pub use self::stream::TlsStream;

@@ -8,6 +8,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use vela_config::{Password, Settings};
+use vela_net::tls::{read_pem, system_roots};
 
 #[derive(Debug)]
 pub(super) struct Credentials {
@@ -68,11 +69,7 @@ impl Credentials {
     fn roots(&self) -> Result<RootCertStore, String> {
         let mut roots = RootCertStore::empty();
         let Some(path) = &self.authorities else {
-            let system = rustls_native_certs::load_native_certs();
-            for error in system.errors {
-                tracing::debug!("a certificate of the system cannot be read: {error}");
-            }
-            roots.add_parsable_certificates(system.certs);
+            roots.add_parsable_certificates(system_roots());
             if roots.is_empty() {
                 return Err("the system trusts no authority: set etcdTrustCertsFilePath".to_owned());
             }
@@ -88,8 +85,7 @@ impl Credentials {
 
 /// The certificates of a PEM file; there is at least one.
 fn certificates(setting: &str, path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    match read {
+    match read_pem(path) {
         Ok(all) if all.is_empty() => Err(format!("{setting} {path} has no PEM certificate")),
         Ok(all) => Ok(all),
         Err(error) => Err(format!("{setting} {path} cannot be read: {error}")),

@@ -1,0 +1,22 @@
+//! The common set-up of the blocking HTTP clients: that of OpenID issuers, and that of the subcommands.
+
+use std::sync::Arc;
+
+use ureq::Agent;
+use ureq::config::ConfigBuilder;
+use ureq::tls::{Certificate, ClientCert, RootCerts, TlsConfig};
+use ureq::typestate::AgentScope;
+
+/// Starts the configuration of an agent that uses the broker's cryptography and ignores the environment's proxy.
+///
+/// The agent trusts only `authorities`, or the built-in public authorities if that is `None`.
+pub fn agent_builder(
+    authorities: Option<Vec<Certificate<'static>>>,
+    identity: Option<ClientCert>,
+) -> ConfigBuilder<AgentScope> {
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(super::provider()))
+        .root_certs(authorities.map_or(RootCerts::WebPki, RootCerts::from))
+        .client_cert(identity);
+    Agent::config_builder().tls_config(tls.build()).proxy(None)
+}
