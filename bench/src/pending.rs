@@ -3,8 +3,7 @@
 use std::collections::VecDeque;
 
 use thiserror::Error;
-
-use crate::wire::Receipt;
+use vela_codec::hot::ReceiptView;
 
 /// What makes a run invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -79,7 +78,7 @@ impl Pending {
     }
 
     /// Settles a send, the oldest if all is well.
-    pub(crate) fn settle(&mut self, receipt: &Receipt) -> Settlement {
+    pub(crate) fn settle(&mut self, receipt: &ReceiptView) -> Settlement {
         let (got, expected) = (receipt.sequence_id, self.oldest);
         let mut settlement = Settlement::default();
         if got != expected {
@@ -98,7 +97,7 @@ impl Pending {
         }
         self.oldest = got + self.step;
         let position = receipt
-            .position
+            .message_id
             .filter(|position| *position != (u64::MAX, u64::MAX));
         settlement.mismatch = match position {
             None => Some(Mismatch::NotStored { got }),
@@ -120,11 +119,12 @@ impl Pending {
 mod tests {
     use super::*;
 
-    fn receipt(sequence_id: u64, ledger: u64, entry: u64) -> Receipt {
-        Receipt {
+    fn receipt(sequence_id: u64, ledger: u64, entry: u64) -> ReceiptView {
+        ReceiptView {
             producer_id: 0,
             sequence_id,
-            position: Some((ledger, entry)),
+            message_id: Some((ledger, entry)),
+            highest_sequence_id: 0,
         }
     }
 
@@ -199,10 +199,11 @@ mod tests {
         let mut pending = pending(0, 1, 2);
         let settlement = pending.settle(&receipt(0, u64::MAX, u64::MAX));
         assert_eq!(settlement.mismatch, Some(Mismatch::NotStored { got: 0 }));
-        let without = Receipt {
+        let without = ReceiptView {
             producer_id: 0,
             sequence_id: 1,
-            position: None,
+            message_id: None,
+            highest_sequence_id: 0,
         };
         let settlement = pending.settle(&without);
         assert_eq!(settlement.mismatch, Some(Mismatch::NotStored { got: 1 }));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use vela_codec::hot::ReceiptView;
 use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
 
@@ -16,7 +17,7 @@ use crate::pending::{Pending, Sent};
 use crate::schedule::Schedule;
 use crate::setup::{DevicePart, ProducerPart};
 use crate::verify::{Kind, Offence, Verification};
-use crate::wire::{RawFrame, Receipt};
+use crate::wire::RawFrame;
 
 /// A connection with more than this to write takes no more sends, in bytes: the socket is full, and the broker decides.
 const MAX_BACKLOG: usize = 512 * 1024;
@@ -215,7 +216,7 @@ impl Publisher {
         out: &mut BytesMut,
         now: u64,
     ) -> Result<()> {
-        let Some(receipt) = Receipt::parse(frame.command) else {
+        let Ok(receipt) = ReceiptView::parse(frame.command) else {
             return other_command(frame, out);
         };
         let Some(producer) = self.producers.get_mut(receipt.producer_id as usize) else {

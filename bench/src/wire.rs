@@ -1,8 +1,6 @@
 //! Reading frames and the commands that arrive per message, in place and without allocating.
-//!
-//! Only the form that encoders write is read here: the type first, then its body. Anything else goes through
-//! [`vela_codec::decode_command`], which reads every form.
 
+use vela_codec::hot::MessageView;
 use vela_proto::base_command::Type;
 
 use crate::error::{Result, fail};
@@ -109,35 +107,6 @@ fn split_u32(bytes: &[u8]) -> Option<(usize, &[u8])> {
     Some((u32::from_be_bytes(*size) as usize, rest))
 }
 
-/// A SEND_RECEIPT.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Receipt {
-    pub(crate) producer_id: u64,
-    pub(crate) sequence_id: u64,
-    /// Ledger and entry.
-    pub(crate) position: Option<(u64, u64)>,
-}
-
-impl Receipt {
-    /// Reads an encoded `BaseCommand`; `None` if it is no SEND_RECEIPT of the usual form.
-    pub(crate) fn parse(command: &[u8]) -> Option<Self> {
-        let (mut producer_id, mut sequence_id, mut position) = (None, None, None);
-        fields(body(command, Type::SendReceipt)?, |number, value| {
-            match (number, value) {
-                (1, Value::Uint(id)) => producer_id = Some(id),
-                (2, Value::Uint(id)) => sequence_id = Some(id),
-                (3, Value::Bytes(id)) => position = read_position(id),
-                _ => {}
-            }
-        })?;
-        Some(Self {
-            producer_id: producer_id?,
-            sequence_id: sequence_id?,
-            position,
-        })
-    }
-}
-
 /// What a MESSAGE says about the entry behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Delivery {
@@ -150,88 +119,18 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// Reads an encoded `BaseCommand`; `None` if it is no MESSAGE of the usual form.
+    /// Reads an encoded `BaseCommand`; `None` if it is no well-formed MESSAGE.
     pub(crate) fn parse(command: &[u8]) -> Option<Self> {
-        let (mut consumer_id, mut position) = (None, None);
-        let (mut redelivery_count, mut permits) = (0, None);
-        fields(body(command, Type::Message)?, |number, value| {
-            match (number, value) {
-                (1, Value::Uint(id)) => consumer_id = Some(id),
-                (2, Value::Bytes(id)) => position = read_position(id),
-                (3, Value::Uint(count)) => redelivery_count = count,
-                (6, Value::Uint(count)) => permits = Some(count),
-                _ => {}
-            }
-        })?;
-        let (ledger, entry) = position?;
+        let (view, redelivery_count) = MessageView::parse_with_redelivery_count(command).ok()?;
+        let (ledger, entry) = view.message_id;
         Some(Self {
-            consumer_id: consumer_id?,
+            consumer_id: view.consumer_id,
             ledger,
             entry,
-            redelivery_count,
-            permits,
+            redelivery_count: redelivery_count.into(),
+            permits: view.permits.map(u64::from),
         })
     }
-}
-
-fn read_position(id: &[u8]) -> Option<(u64, u64)> {
-    let (mut ledger, mut entry) = (None, None);
-    fields(id, |number, value| match (number, value) {
-        (1, Value::Uint(id)) => ledger = Some(id),
-        (2, Value::Uint(id)) => entry = Some(id),
-        _ => {}
-    })?;
-    Some((ledger?, entry?))
-}
-
-/// The body of a command of the wanted type: the field whose number is the type's.
-fn body(command: &[u8], wanted: Type) -> Option<&[u8]> {
-    let (&[0x08, number], mut rest) = command.split_first_chunk()? else {
-        return None;
-    };
-    if i32::from(number) != wanted as i32 || varint(&mut rest)? != u64::from(number) << 3 | 2 {
-        return None;
-    }
-    let len = usize::try_from(varint(&mut rest)?).ok()?;
-    (rest.len() == len).then_some(rest)
-}
-
-enum Value<'a> {
-    Uint(u64),
-    Bytes(&'a [u8]),
-}
-
-/// Calls `field` with each field; `None` if the bytes are malformed or use a fixed-size type, which these commands do not.
-#[inline]
-fn fields<'a>(mut bytes: &'a [u8], mut field: impl FnMut(u64, Value<'a>)) -> Option<()> {
-    while !bytes.is_empty() {
-        let key = varint(&mut bytes)?;
-        match key & 7 {
-            0 => field(key >> 3, Value::Uint(varint(&mut bytes)?)),
-            2 => {
-                let len = usize::try_from(varint(&mut bytes)?).ok()?;
-                let (value, rest) = bytes.split_at_checked(len)?;
-                bytes = rest;
-                field(key >> 3, Value::Bytes(value));
-            }
-            _ => return None,
-        }
-    }
-    Some(())
-}
-
-#[inline]
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (&byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
 }
 
 #[cfg(test)]
@@ -239,6 +138,7 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
     use bytes::BytesMut;
     use vela_codec::encode::{self, MessageHead};
+    use vela_codec::hot::ReceiptView;
 
     use super::*;
 
@@ -262,12 +162,13 @@ mod tests {
         let mut input = input_of(&out);
         let frame = input.next().unwrap().unwrap();
         assert!(frame.type_is(Type::SendReceipt));
-        let expected = Receipt {
+        let expected = ReceiptView {
             producer_id: 3,
             sequence_id: 300,
-            position: Some((70_000, 9)),
+            message_id: Some((70_000, 9)),
+            highest_sequence_id: u64::MAX,
         };
-        assert_eq!(Receipt::parse(frame.command), Some(expected));
+        assert_eq!(ReceiptView::parse(frame.command).ok(), Some(expected));
         assert!(input.next().unwrap().is_none());
     }
 
@@ -303,11 +204,11 @@ mod tests {
         encode::send_receipt(&mut out, 3, 300, 0, 7, 9);
         let whole = &out[8..];
         for cut in 0..whole.len() {
-            assert_eq!(Receipt::parse(&whole[..cut]), None, "{cut}");
+            assert_eq!(ReceiptView::parse(&whole[..cut]).ok(), None, "{cut}");
         }
         out.clear();
         encode::ping(&mut out);
-        assert_eq!(Receipt::parse(&out[8..]), None);
+        assert_eq!(ReceiptView::parse(&out[8..]).ok(), None);
     }
 
     #[test]
@@ -327,7 +228,7 @@ mod tests {
                     input.filled(n);
                     rest = &rest[n..];
                     while let Some(frame) = input.next().unwrap() {
-                        assert_eq!(Receipt::parse(frame.command).unwrap().sequence_id, seen);
+                        assert_eq!(ReceiptView::parse(frame.command).unwrap().sequence_id, seen);
                         seen += 1;
                     }
                 }

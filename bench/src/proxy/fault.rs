@@ -7,10 +7,10 @@ use clap::Args;
 use vela_codec::checksum::crc32c;
 use vela_codec::encode;
 use vela_codec::entry::Entry;
-use vela_codec::hot::SendView;
+use vela_codec::hot::{ReceiptView, SendView};
 use vela_proto::base_command::Type;
 
-use crate::wire::{Delivery, RawFrame, Receipt};
+use crate::wire::{Delivery, RawFrame};
 
 /// Which faults to make; each number counts frames of one kind through the whole proxy, from 1.
 #[derive(Debug, Clone, Copy, Default, Args)]
@@ -100,7 +100,7 @@ impl Link {
         append(frame, out);
         if frame.type_is(Type::SendReceipt)
             && faults.drops_sends()
-            && let Some(receipt) = Receipt::parse(frame.command)
+            && let Ok(receipt) = ReceiptView::parse(frame.command)
         {
             self.answered(&receipt);
             self.forge(receipt.producer_id, out);
@@ -197,8 +197,8 @@ impl Link {
     }
 
     /// A real receipt has come: everything up to it is answered.
-    fn answered(&mut self, receipt: &Receipt) {
-        if let Some(position) = receipt.position {
+    fn answered(&mut self, receipt: &ReceiptView) {
+        if let Some(position) = receipt.message_id {
             self.positions.insert(receipt.producer_id, position);
         }
         if let Some(queue) = self.unanswered.get_mut(&receipt.producer_id) {

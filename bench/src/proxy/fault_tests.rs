@@ -195,7 +195,7 @@ fn a_swallowed_send_gets_its_receipt_in_its_turn() {
     }
     let answered: Vec<_> = frames(&to_client)
         .iter()
-        .map(|(command, _)| Receipt::parse(command).unwrap().sequence_id)
+        .map(|(command, _)| ReceiptView::parse(command).unwrap().sequence_id)
         .collect();
     assert_eq!(answered, [0, 1, 2]);
 }

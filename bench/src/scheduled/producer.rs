@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use vela_codec::hot::ReceiptView;
 use vela_codec::{encode, entry};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata};
@@ -13,7 +14,7 @@ use super::timetable::Timetable;
 use crate::connection::{Address, Connection};
 use crate::error::{Result, fail};
 use crate::measure::unix_ms;
-use crate::wire::{BUSY_MAX, Receipt};
+use crate::wire::BUSY_MAX;
 
 /// SENDs without a receipt. Their receipts fit into a socket's buffers, so a blocking write cannot deadlock.
 const WINDOW: u64 = 4000;
@@ -54,8 +55,8 @@ pub(super) fn publish(
         }
         let before = stored;
         connection.poll(|frame| {
-            let receipt = Receipt::parse(frame.command);
-            let is_next = receipt.is_some_and(|receipt| receipt.sequence_id == stored);
+            let receipt = ReceiptView::parse(frame.command);
+            let is_next = receipt.is_ok_and(|receipt| receipt.sequence_id == stored);
             stored += u64::from(is_next);
             is_next
         })?;

@@ -26,11 +26,18 @@ impl MessageView {
     /// # Errors
     /// If it is no well-formed MESSAGE.
     pub fn parse(command: &[u8]) -> Result<Self, Malformed> {
+        Self::parse_with_redelivery_count(command).map(|(view, _)| view)
+    }
+
+    /// [`Self::parse`] for `vela-bench`, which also needs the redelivery count. A new field would break the stable API.
+    #[doc(hidden)]
+    pub fn parse_with_redelivery_count(command: &[u8]) -> Result<(Self, u32), Malformed> {
         const CONSUMER_ID: u32 = key(1, VARINT);
         const MESSAGE_ID: u32 = key(2, LEN);
+        const REDELIVERY_COUNT: u32 = key(3, VARINT);
         const CONSUMER_EPOCH: u32 = key(5, VARINT);
         const PERMITS: u32 = key(6, VARINT);
-        let mut view = Self::default();
+        let (mut view, mut redelivery_count) = (Self::default(), 0);
         envelope(command, Type::Message, |body| {
             let mut reader = Reader::new(body);
             let mut seen = 0;
@@ -44,6 +51,7 @@ impl MessageView {
                         view.message_id = message_id(reader.bytes()?)?;
                         seen |= SECOND;
                     }
+                    REDELIVERY_COUNT => redelivery_count = reader.varint()? as u32,
                     CONSUMER_EPOCH => view.consumer_epoch = Some(reader.varint()?),
                     PERMITS => view.permits = Some(reader.varint()? as u32),
                     other => {
@@ -53,7 +61,7 @@ impl MessageView {
             }
             check_seen(&tables::COMMAND_MESSAGE, seen)
         })?;
-        Ok(view)
+        Ok((view, redelivery_count))
     }
 }
 
