@@ -297,3 +297,26 @@ def test_a_database_is_used_only_with_its_authority_and_password_and_a_missing_s
                 assert not broker.figure("vela_journal_store_objects_total")
             load.check()
     assert PASSWORD not in broker.log_path.read_text()
+
+
+def test_only_the_first_use_of_a_database_creates_the_journal_table(make_cluster):
+    """A table that appears during a `pg_restore` would fail that restore."""
+    with folder_for_a_server() as data, Postgres(data, standbys=0, cheap_logins=True) as database:
+        cluster = make_cluster(url=database.url).start(1)
+        [broker] = cluster.brokers
+        await_store(cluster)
+        assert "has no table" not in broker.log(1000)
+        assert broker.stop() == 0
+        database.sql("drop table vela_journal")
+        cluster.run("check")
+        broker.start()
+        until(lambda: "has no table vela_journal" in why(cluster), lambda: why(cluster), pause=0.2)
+        with connected(broker) as connection:
+            furnish(connection, TOPIC)
+            connection.publish(b"x")
+        assert database.sql("select to_regclass('vela_journal') is null") == "t"
+
+        # A database that the cluster has stopped using is a new one when it returns.
+        restart(broker, "")
+        restart(broker, database.url)
+        await_store(cluster)

@@ -44,8 +44,9 @@ pub fn with_access<T>(
             journal,
             journal_url,
         } = Buckets::open(&settings)?;
-        if purpose == Purpose::Check {
-            storage.0.only_inspect();
+        match purpose {
+            Purpose::Check => storage.0.only_inspect(),
+            Purpose::Repair => storage.0.create_missing_tables(),
         }
         let is_known = journal_url.is_empty() || journal_url == recorded;
         if !is_known && !journal.retry(async || journal.0.has(CLUSTER).await).await? {

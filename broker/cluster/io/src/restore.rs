@@ -28,6 +28,7 @@ pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error>
     vela_object_store_io::run(async {
         let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
         let buckets = Buckets::open(settings)?;
+        buckets.storage.0.create_missing_tables();
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         test_store(&buckets.journal, fresh.id).await?;
         let request = completed(request, settings, fresh);
@@ -44,7 +45,6 @@ pub fn check_restore(settings: &Settings, request: Request) -> Result<usize, Err
     let settings = &of_command(settings);
     vela_object_store_io::run(async {
         let (snapshot, buckets) = (Snapshot::take(settings).await?, Buckets::open(settings)?);
-        buckets.storage.0.create_no_tables();
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         let request = completed(request, settings, fresh);
         let files = Files::new(buckets.storage.0, 0);

@@ -86,7 +86,7 @@ impl Store {
                 .transpose()?,
             own: url.map(|it| locate("journalUrl", it)).transpose()?,
             only_inspects: Cell::new(false),
-            creates_tables: Cell::new(true),
+            creates_tables: Cell::new(false),
             report: storage.report(),
             storage: Rc::new(storage),
             databases: RefCell::default(),
@@ -107,9 +107,9 @@ impl Store {
         self.shared.only_inspects.set(true);
     }
 
-    /// Keeps the databases that are opened from now on from creating their table. Not for use with [`Self::only_inspect`].
-    pub(crate) fn create_no_tables(&self) {
-        self.shared.creates_tables.set(false);
+    /// Lets the databases that are opened from now on create a missing table. A restore and a repair need the table for their fences.
+    pub(crate) fn create_missing_tables(&self) {
+        self.shared.creates_tables.set(true);
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
@@ -166,9 +166,8 @@ impl Shared {
             let mut database = Database::new(location);
             if self.relocated(url).is_some() {
                 database = database.at_former_address();
-            }
-            if !self.creates_tables.get() {
-                database = database.without_creation();
+            } else if self.creates_tables.get() {
+                database = database.with_creation();
             }
             if self.only_inspects.get() {
                 database = database.for_inspection();
@@ -272,6 +271,10 @@ impl Bucket for Store {
 
     fn relocated(&self, url: &str) -> Option<String> {
         self.shared.relocated(url)
+    }
+
+    async fn initialize(&self) -> Result<(), Error> {
+        either!(self, it => Box::pin(it.initialize()).await)
     }
 
     fn reconnect(&self) {

@@ -15,6 +15,7 @@
 //!         migration                            names the copy of a data directory that the cluster was filled from
 //!         restore, ended/G                     the ClusterRecord during a restore; empty for each earlier generation, or why this one stopped
 //!         servers/ID                           the revision and the stamp at which a server of PostgreSQL began
+//!         journal-store                        the URL of the `journalUrl` that a broker has last initialized
 //!         journals/B                           a JournalRecord, until the journal is no longer needed
 //!         shards/S                             a ShardRecord
 //!         meta/KEY                             metadata, with the keys and values of a data directory
@@ -51,6 +52,7 @@ pub const CLUSTER: &str = vela_object_store::format::CLUSTER;
 pub(crate) const STARTS: &str = "starts";
 pub(crate) const STAMP: &str = "stamp";
 pub(crate) const LOCK: &str = "lock";
+pub(crate) const JOURNAL_STORE: &str = "journal-store";
 pub(crate) const BROKERS: &str = "brokers/";
 pub(crate) const APPLIED: &str = "applied/";
 pub(crate) const LOADS: &str = "loads/";

@@ -8,6 +8,7 @@
 //!
 //! During a [`detour`] the blocks go to a faster store, and the bucket gets all the rest within a second.
 
+mod adoption;
 mod backlog;
 mod changes;
 pub(crate) mod detour;

@@ -43,6 +43,8 @@ pub(crate) struct Replica {
     pub(crate) lock: Option<Stored<BrokerId>>,
     pub(crate) metadata: BTreeMap<String, Stored<Bytes>>,
     pub(crate) metadata_bytes: u64,
+    /// The URL of the journal store that the cluster has initialized.
+    pub(crate) journal_store: Option<Bytes>,
 }
 
 /// The value of a key that holds one number.
@@ -96,6 +98,7 @@ impl Replica {
             (COUNTER, _) => self.counter = (record(entry).unwrap_or_default(), revision),
             (format::STARTS, _) => self.starts = starts_in(entry),
             (repair::REPAIR, _) => self.repair = record(entry).map(|it| (it, revision)),
+            (format::JOURNAL_STORE, _) => self.journal_store = entry.value.clone(),
             (format::LOCK, _) => self.lock = value.map(|holder| (holder, revision)),
             (format::BROKERS, Ok(id)) => {
                 set(&mut self.brokers, id, record(entry));

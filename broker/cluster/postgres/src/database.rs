@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, Type};
@@ -49,6 +51,8 @@ pub struct Database {
     bloat: Cell<Bloat>,
     login_due_ms: Cell<u64>,
     started: Instant,
+    /// Notified after each write of the journal, whatever its result.
+    has_appended: Notify,
 }
 
 fn failed(failure: Failure) -> Error {
@@ -71,7 +75,7 @@ impl Database {
     /// Makes no request.
     pub fn new(location: Location) -> Self {
         Self {
-            target: Target::new(location.into(), &SCHEMA, Access::Create),
+            target: Target::new(location.into(), &SCHEMA, Access::Commit),
             writers: Pool::new(WRITERS_MAX),
             readers: Pool::new(READERS_MAX),
             chores: Pool::new(1),
@@ -83,6 +87,7 @@ impl Database {
             bloat: Cell::default(),
             login_due_ms: Cell::new(0),
             started: Instant::now(),
+            has_appended: Notify::new(),
         }
     }
 
@@ -91,7 +96,7 @@ impl Database {
     #[must_use]
     pub fn at_former_address(mut self) -> Self {
         self.is_former = true;
-        self.without_creation()
+        self
     }
 
     /// While no server commits, reads go to any that answers. Nothing may be changed on their word.
@@ -102,11 +107,15 @@ impl Database {
         self
     }
 
-    /// Makes a missing table an error. Otherwise the first request creates it, even a read.
+    /// Lets the first request create a missing table, even a read. Otherwise only [`Bucket::initialize`] creates the table.
     #[must_use]
-    pub fn without_creation(mut self) -> Self {
-        self.target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Commit);
+    pub fn with_creation(mut self) -> Self {
+        self.target = self.creating_target();
         self
+    }
+
+    fn creating_target(&self) -> Target {
+        Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Create)
     }
 
     async fn health(&self, connection: &mut Connection) -> Result<Health, Failure> {
@@ -156,6 +165,10 @@ impl Database {
 
     /// Calls [`Self::tend`] until it is dropped, and reports each state.
     pub async fn keep_tending(&self, mut report: impl FnMut(DatabaseStatus)) {
+        // A new database has no table until the journal's first write, and that is no error to report.
+        timeout(Duration::from_millis(TEND_MS), self.has_appended.notified())
+            .await
+            .unwrap_or_default();
         let mut before = DatabaseStatus::default();
         loop {
             let status = self.tend().await;
@@ -286,10 +299,11 @@ impl Bucket for Database {
             Ok(obstacle.or(Some("the database has lost rows that it had committed")))
         };
         let obstacle = match self.bloat.get().obstacle() {
-            None => self.run(&self.writers, append).await?,
-            obstacle => obstacle,
+            None => self.run(&self.writers, append).await,
+            obstacle => Ok(obstacle),
         };
-        obstacle.map_or(Ok(()), |text| Err(Error::Refused(text.into())))
+        self.has_appended.notify_one();
+        obstacle?.map_or(Ok(()), |text| Err(Error::Refused(text.into())))
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
@@ -380,6 +394,13 @@ impl Bucket for Database {
             &[(&start, Type::TEXT), (&before.min(&end), Type::TEXT)],
         )
         .await
+    }
+
+    async fn initialize(&self) -> Result<(), Error> {
+        // Connecting creates the table. The connection then serves the first write.
+        let target = self.creating_target();
+        let connected = self.writers.run(&target, async |_| Ok(())).await;
+        connected.map_err(failed)
     }
 
     fn reconnect(&self) {

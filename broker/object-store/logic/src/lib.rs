@@ -180,6 +180,11 @@ pub trait Bucket: Clock {
         None
     }
 
+    /// Creates what a new store needs before its first request, such as a database's table.
+    async fn initialize(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Has later requests made on new connections.
     fn reconnect(&self) {}
 

@@ -11,13 +11,14 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::{Either, join, select};
+use futures_util::future::{Either, join3, select};
 use futures_util::stream::FuturesOrdered;
 use prost::Message;
 use vela_base::format::Feature;
 use vela_base::invariant::{broken, subtract};
 use vela_object_store::{Bucket, Contact, Error, object};
 
+use super::adoption::{self, Adoption};
 use super::fitness::{Meter, next_wait_ms};
 use super::pace::{Demand, Pace};
 use super::{FOLLOW_MS, give_up, object_bytes};
@@ -66,13 +67,14 @@ struct Switch<'a, H: Host> {
     config: &'a DetourConfig,
     store: H::Bucket,
     meter: RefCell<Meter>,
+    adoption: Adoption,
 }
 
 /// Has the journal in the faster store whenever that is fit for it, until the broker stops.
 pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
     let (node, journal) = (&*node, &node.journal);
     let Some(config) = node.detour.get() else {
-        return;
+        return adoption::forget(node).await;
     };
     let switch = match node.bucket.0.open(&config.url) {
         Ok(store) => Switch {
@@ -80,15 +82,17 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
             config,
             store,
             meter: RefCell::default(),
+            adoption: Adoption::default(),
         },
         Err(error) => return report(node, Some(failed(error))),
     };
     let work = async {
         let is_stopping =
             node.until(|_| node.lease.has_closed.get() || node.etcd.guard().has_gone_back());
+        let record = switch.adoption.record(node, &config.url);
         select(
             pin!(is_stopping),
-            pin!(join(switch.alternate(), switch.trim())),
+            pin!(join3(switch.alternate(), switch.trim(), record)),
         )
         .await;
         switch.leave(Reason::Stopping).await;
@@ -197,7 +201,12 @@ impl<H: Host> Switch<'_, H> {
     }
 
     async fn test(&self) -> Result<(), Reason> {
-        let (node, began_ms, timeout_ms) = (self.node, self.node.now(), self.config.timeout_ms);
+        let (node, timeout_ms) = (self.node, self.config.timeout_ms);
+        let initialized = self
+            .adoption
+            .initialize(node, &self.store, &self.config.url);
+        initialized.await.map_err(failed)?;
+        let began_ms = node.now();
         let number = node.journal.state.borrow_mut().rows.take_number();
         let empty = JournalObject {
             kind: Kind::Data.into(),

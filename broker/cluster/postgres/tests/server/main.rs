@@ -22,7 +22,7 @@ fn locate(url: &str) -> Location {
 }
 
 fn open(url: &str) -> Database {
-    Database::new(locate(url))
+    Database::new(locate(url)).with_creation()
 }
 
 async fn create(database: &Database, name: &str) -> Result<(), Error> {

@@ -1,0 +1,68 @@
+//! Initializes the store of `journalUrl` when a cluster uses it for the first time, and never again.
+//!
+//! A database that later lacks the journal table is probably being restored from a dump, and creating the table would fail that
+//! restore. So the key [`JOURNAL_STORE`] records the URL of the initialized store.
+
+use std::cell::Cell;
+
+use vela_object_store::{Bucket, Error};
+
+use crate::format::JOURNAL_STORE;
+use crate::host::Host;
+use crate::node::Node;
+use crate::store::{CoordinationStore, Op};
+use crate::tasks::Signal;
+
+/// Whether this broker knows that its journal store has been initialized.
+#[derive(Default)]
+pub(super) struct Adoption {
+    is_initialized: Cell<bool>,
+    initialized: Signal,
+}
+
+impl Adoption {
+    /// Initializes the store at `url`, unless any broker of the cluster has done that.
+    pub(super) async fn initialize<H: Host>(
+        &self,
+        node: &Node<H>,
+        store: &H::Bucket,
+        url: &str,
+    ) -> Result<(), Error> {
+        if !self.is_initialized.get() && !is_recorded(node, Some(url)) {
+            store.initialize().await?;
+        }
+        self.is_initialized.set(true);
+        self.initialized.notify();
+        Ok(())
+    }
+
+    /// Records the URL once the store is initialized. The journal does not wait for this, so it needs no metadata store.
+    pub(super) async fn record<H: Host>(&self, node: &Node<H>, url: &str) {
+        self.initialized.until(|| self.is_initialized.get()).await;
+        set_record(node, Some(url)).await;
+    }
+}
+
+/// Deletes the record for a broker without `journalUrl`, because the operator may then drop the table.
+pub(super) async fn forget<H: Host>(node: &Node<H>) {
+    set_record(node, None).await;
+}
+
+fn is_recorded<H: Host>(node: &Node<H>, url: Option<&str>) -> bool {
+    node.replica.borrow().journal_store.as_deref() == url.map(str::as_bytes)
+}
+
+/// Commits at most once, since brokers have different URLs during a rolling restart.
+async fn set_record<H: Host>(node: &Node<H>, url: Option<&str>) {
+    while !is_recorded(node, url) {
+        let op = match url {
+            Some(url) => Op::Put(JOURNAL_STORE.into(), url.to_owned().into(), None),
+            None => Op::Delete(JOURNAL_STORE.into()),
+        };
+        let seen = node.replica.borrow().revision;
+        match node.etcd.commit(&[], &[op]).await {
+            Ok(Some(_)) => return,
+            outcome => node.settle(seen, &outcome).await,
+        }
+    }
+}
