@@ -37,6 +37,8 @@ const SPREAD_MS: u64 = 15_000;
 /// How long the replica is waited for after a conflict, and the lock, milliseconds.
 const CATCH_UP_MS: u64 = 2000;
 const LOCK_MS: u64 = 20_000;
+/// How long a report of the applied revision waits to share a transaction with queued changes, milliseconds.
+const SHARE_MS: u64 = 100;
 
 /// A request about metadata. A version is the revision of a key's last change; 0 stands for a key that does not exist.
 #[derive(Clone, Debug)]
@@ -182,26 +184,42 @@ pub(crate) async fn report_applied<H: Host>(node: Rc<Node<H>>) {
             }
         }
     });
-    let me = node.me.get();
-    let is_behind = |replica: &Replica| {
-        let is_registered = replica
-            .brokers
-            .get(&me)
-            .is_some_and(|it| it.lease == node.lease.id.get());
-        is_registered
-            && replica.applied.get(&me).copied().unwrap_or(0) < node.metadata.applied.get()
-    };
     loop {
-        node.until(is_behind).await;
-        let seen = node.replica.borrow().revision;
-        let put = Op::Put(
-            key(APPLIED, me),
+        node.until(|replica| is_report_due(&node, replica)).await;
+        // PostgreSQL commits one transaction at a time, so separate reports would take half of its capacity during a wave of changes.
+        let applied = node.metadata.applied.get();
+        let is_reported = |replica: &Replica| reported(&node, replica) >= applied;
+        if !node.metadata.queue.is_empty() && node.until_within(SHARE_MS, is_reported).await {
+            continue;
+        }
+        if let Some(report) = applied_report(&node) {
+            let seen = node.replica.borrow().revision;
+            node.settle(seen, &node.etcd.commit(&[], &[report]).await)
+                .await;
+        }
+    }
+}
+
+/// Returns the applied revision of this broker that the other brokers can see.
+fn reported<H: Host>(node: &Node<H>, replica: &Replica) -> u64 {
+    replica.applied.get(&node.me.get()).copied().unwrap_or(0)
+}
+
+fn is_report_due<H: Host>(node: &Node<H>, replica: &Replica) -> bool {
+    let record = replica.brokers.get(&node.me.get());
+    record.is_some_and(|it| it.lease == node.lease.id.get())
+        && reported(node, replica) < node.metadata.applied.get()
+}
+
+/// Returns the change that reports this broker's applied revision, or `None` if the store has that revision.
+fn applied_report<H: Host>(node: &Node<H>) -> Option<Op> {
+    is_report_due(node, &node.replica.borrow()).then(|| {
+        Op::Put(
+            key(APPLIED, node.me.get()),
             node.metadata.applied.get().to_string().into(),
             Some(node.lease.id.get()),
-        );
-        node.settle(seen, &node.etcd.commit(&[], &[put]).await)
-            .await;
-    }
+        )
+    })
 }
 
 pub(crate) fn request<H: Host>(node: &Rc<Node<H>>, request: MetadataRequest, mut done: Done) {

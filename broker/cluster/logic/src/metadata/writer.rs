@@ -8,7 +8,7 @@ use std::rc::Rc;
 use futures_channel::oneshot;
 use prost::Message;
 
-use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, Held, MetadataError};
+use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, Held, MetadataError, applied_report};
 use crate::BrokerId;
 use crate::format::{BROKERS, LOCK, META, key};
 use crate::host::Host;
@@ -87,6 +87,10 @@ pub(super) struct Queue {
 }
 
 impl Queue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.changes.borrow().is_empty()
+    }
+
     fn take_batch(&self) -> Vec<Change> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let mut changes = self.changes.borrow_mut();
@@ -126,10 +130,7 @@ pub(super) async fn commit<H: Host>(
 pub(crate) async fn write_changes<H: Host>(node: Rc<Node<H>>) {
     let (queue, mut yielded_to) = (&node.metadata.queue, BTreeSet::new());
     loop {
-        queue
-            .has_work
-            .until(|| !queue.changes.borrow().is_empty())
-            .await;
+        queue.has_work.until(|| !queue.is_empty()).await;
         yield_to_takeovers(&node, &mut yielded_to).await;
         if let Err(error) = write_batch(&node, queue.take_batch()).await {
             let mut changes = queue.changes.borrow_mut();
@@ -268,7 +269,13 @@ async fn commit_as_member<H: Host>(
                 Err(error) => return Err(unavailable(error)),
             }
         }
-        let outcome = node.etcd.commit(&[&is_current, checks].concat(), ops).await;
+        // A full etcd would refuse deletions together with a report.
+        let report = applied_report(node).filter(|_| matches!(ops, [Op::Put(..), ..]));
+        let ops = [ops, report.as_slice()].concat();
+        let outcome = node
+            .etcd
+            .commit(&[&is_current, checks].concat(), &ops)
+            .await;
         let outcome = outcome.inspect_err(|_| doubted.update(|it| it.max(revision)));
         if let Some(changed) = outcome.map_err(unavailable)? {
             return Ok(Some(changed));
