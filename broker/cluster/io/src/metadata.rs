@@ -52,6 +52,13 @@ macro_rules! ask {
 
 #[deny(clippy::missing_trait_methods)]
 impl CoordinationStore for MetadataStore {
+    fn transaction_ops_max(&self) -> usize {
+        match self {
+            Self::Etcd(it) => it.transaction_ops_max(),
+            Self::Postgres(it) => it.transaction_ops_max(),
+        }
+    }
+
     async fn initialize(&self) -> Result<(), StoreError> {
         ask!(self.initialize())
     }

@@ -100,6 +100,10 @@ fn kind_of(ops: &[Op]) -> String {
 }
 
 impl<E: CoordinationStore> CoordinationStore for Monitor<E> {
+    fn transaction_ops_max(&self) -> usize {
+        self.etcd.transaction_ops_max()
+    }
+
     async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
         self.noted("read keys", self.etcd.read(prefix).await)
     }

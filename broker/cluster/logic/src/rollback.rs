@@ -233,6 +233,10 @@ fn is_lasting(op: &Op) -> bool {
 }
 
 impl<E: CoordinationStore> CoordinationStore for Guard<E> {
+    fn transaction_ops_max(&self) -> usize {
+        self.etcd.transaction_ops_max()
+    }
+
     async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError> {
         let (known, stamp) = (self.revision.get(), self.stamp.get());
         let (entries, revision) = self.binding.request(self.etcd.read(prefix)).await?;

@@ -5,6 +5,8 @@ use bytes::Bytes;
 
 /// Operations, and checks, in one transaction: etcd's default `--max-txn-ops`.
 pub const TRANSACTION_OPS_MAX: usize = 128;
+/// The same limit for a store that commits one transaction at a time, such as PostgreSQL. Only larger transactions raise its throughput.
+pub const SERIAL_TRANSACTION_OPS_MAX: usize = 1024;
 
 /// The id of a lease.
 pub type Lease = i64;
@@ -63,6 +65,11 @@ pub enum Op {
 /// Single attempts at requests. Each but [`CoordinationStore::watch`] ends within a bounded time.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait CoordinationStore {
+    /// Returns the largest number of operations, and of checks, that one transaction may have.
+    fn transaction_ops_max(&self) -> usize {
+        TRANSACTION_OPS_MAX
+    }
+
     /// Prepares the store for a cluster that is being created or restored.
     async fn initialize(&self) -> Result<(), StoreError> {
         Ok(())

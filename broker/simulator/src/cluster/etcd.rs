@@ -8,7 +8,9 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use prost::Message;
 use vela_cluster::CoordinationStore;
-use vela_cluster::store::{Check, Entry, Lease, Op, StoreError, TRANSACTION_OPS_MAX};
+use vela_cluster::store::{
+    Check, Entry, Lease, Op, SERIAL_TRANSACTION_OPS_MAX, StoreError, TRANSACTION_OPS_MAX,
+};
 
 use super::postgres::Postgres;
 use super::{Link, Planted, Servers};
@@ -213,10 +215,10 @@ impl Servers {
 }
 
 /// What etcd refuses of any client.
-pub(super) fn check_transaction(checks: &[Check], ops: &[Op]) {
+pub(super) fn check_transaction(checks: &[Check], ops: &[Op], ops_max: usize) {
     let keys = ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key);
     assert_eq!(keys.collect::<BTreeSet<_>>().len(), ops.len(), "{ops:?}");
-    assert!(checks.len().max(ops.len()) <= TRANSACTION_OPS_MAX);
+    assert!(checks.len().max(ops.len()) <= ops_max);
 }
 
 fn merged(mut entries: Vec<Entry>) -> Vec<Entry> {
@@ -265,6 +267,13 @@ impl Link {
 }
 
 impl CoordinationStore for Link {
+    fn transaction_ops_max(&self) -> usize {
+        match self.servers.etcd.borrow().postgres {
+            Some(_) => SERIAL_TRANSACTION_OPS_MAX,
+            None => TRANSACTION_OPS_MAX,
+        }
+    }
+
     async fn bind(&self) -> Result<Option<u64>, StoreError> {
         if self.servers.server_id().is_some() {
             self.server.set(self.ask_etcd(|it| it.server_id()).await?);
@@ -279,7 +288,7 @@ impl CoordinationStore for Link {
     }
 
     async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
-        check_transaction(checks, ops);
+        check_transaction(checks, ops, self.transaction_ops_max());
         let (checks, ops) = (checks.to_vec(), ops.to_vec());
         self.ask_bound(true, move |it| it.commit(&checks, ops))
             .await?

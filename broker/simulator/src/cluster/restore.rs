@@ -86,7 +86,7 @@ impl CoordinationStore for Spare {
     }
 
     async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError> {
-        check_transaction(checks, ops);
+        check_transaction(checks, ops, self.transaction_ops_max());
         let (checks, ops) = (checks.to_vec(), ops.to_vec());
         let commit = move |state: &mut State| {
             let holds = checks.iter().all(|it| state.holds(it));

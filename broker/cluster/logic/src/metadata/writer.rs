@@ -14,11 +14,9 @@ use crate::format::{BROKERS, LOCK, META, key};
 use crate::host::Host;
 use crate::node::Node;
 use crate::replica::Replica;
-use crate::store::{Check, CoordinationStore, Op, StoreError, TRANSACTION_OPS_MAX};
+use crate::store::{Check, CoordinationStore, Op, StoreError};
 use crate::tasks::Signal;
 
-/// A change has up to two checks, and the transaction has a few of its own.
-const BATCH_CHANGES: usize = TRANSACTION_OPS_MAX / 2 - 4;
 /// When a transaction fails, the changes that have waited for so many milliseconds fail too, without being sent.
 const PATIENCE_MS: u64 = 4000;
 /// Changes wait for one takeover for so many milliseconds at most.
@@ -91,10 +89,13 @@ impl Queue {
         self.changes.borrow().is_empty()
     }
 
-    fn take_batch(&self) -> Vec<Change> {
+    /// Takes the oldest changes that fit into a transaction of `ops_max` operations.
+    fn take_batch(&self, ops_max: usize) -> Vec<Change> {
+        // A change has up to two checks, and the transaction has a few of its own.
+        let changes_max = ops_max / 2 - 4;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let mut changes = self.changes.borrow_mut();
-        while batch.len() < BATCH_CHANGES
+        while batch.len() < changes_max
             && let Some(next) = changes.pop_front_if(|next| {
                 batch
                     .iter()
@@ -132,7 +133,8 @@ pub(crate) async fn write_changes<H: Host>(node: Rc<Node<H>>) {
     loop {
         queue.has_work.until(|| !queue.is_empty()).await;
         yield_to_takeovers(&node, &mut yielded_to).await;
-        if let Err(error) = write_batch(&node, queue.take_batch()).await {
+        let batch = queue.take_batch(node.etcd.transaction_ops_max());
+        if let Err(error) = write_batch(&node, batch).await {
             let mut changes = queue.changes.borrow_mut();
             while let Some(overdue) =
                 changes.pop_front_if(|it| it.queued_ms + PATIENCE_MS <= node.now())

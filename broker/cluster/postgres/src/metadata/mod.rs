@@ -18,7 +18,9 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
-use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
+use vela_cluster::store::{
+    Check, CoordinationStore, Entry, Lease, Op, SERIAL_TRANSACTION_OPS_MAX, StoreError,
+};
 use vela_object_store::Contact;
 
 use self::expiry::{SWEEP, Witness};
@@ -382,6 +384,10 @@ impl Metadata {
 }
 
 impl CoordinationStore for Metadata {
+    fn transaction_ops_max(&self) -> usize {
+        SERIAL_TRANSACTION_OPS_MAX
+    }
+
     async fn initialize(&self) -> Result<(), StoreError> {
         // A failed `pg_restore` can leave keys above the head, which every watch would then bring again.
         let text = "insert into vela_head select $1, coalesce(max(revision), 1) from vela_keys where cluster = $1 and revision > 0 \
