@@ -20,7 +20,7 @@ from guest import DATA, SCRATCH
 from harness.broker import BrokerProcess
 from harness.children import run
 from harness.polling import eventually
-from raw_websocket import WebSocket
+from helpers.raw_websocket import WebSocket
 
 GROUP = Path("/sys/fs/cgroup/vela")
 BACKLOG, FLOODED, QUIET = (f"persistent://{name}" for name in ("public/default/backlog", "public/default/flooded", "quiet/default/t"))

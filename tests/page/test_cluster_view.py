@@ -9,9 +9,9 @@ import pytest
 from playwright.sync_api import expect
 
 from controls import BOTH, button, column, confirm, link, region
-from database_faults import QUICK_RETURN, restart_primary
 from harness.cluster import SUITE_FLAGS, cluster_with_minio, folder_for_a_server
 from harness.postgres import PASSWORD, Postgres
+from helpers.database_faults import QUICK_RETURN, restart_primary
 from publishing import make_partitions
 
 

@@ -4,7 +4,7 @@ import pytest
 from playwright.sync_api import expect
 
 from controls import link
-from stored_directory import call
+from stored_data.stored_directory import call
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from pathlib import Path
 from playwright.sync_api import expect
 
 from controls import BOTH, column, region
-from geo_topics import new_topic, publish
 from harness.regions import Region, Regions
+from helpers.geo_topics import new_topic, publish
 
 
 def test_an_outage_of_the_target_shows_as_lag_until_it_ends(page, broker, look, tmp_path):

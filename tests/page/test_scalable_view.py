@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from controls import BOTH, button, column, confirm, link, region
 from harness.polling import eventually
-from scalable_topic import ScalableTopic
+from helpers.scalable_topic import ScalableTopic
 
 MARKUP = "<img src=x onerror=alert(1)> a+b"
 

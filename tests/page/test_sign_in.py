@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from certificates import openssl
 from controls import BOTH, button, column, confirm, link, press, region
-from secured import Secured
+from helpers.secured import Secured
 from tokens import SecretKey
 
 PASSWORD = "sésame"

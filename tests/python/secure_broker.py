@@ -17,7 +17,7 @@ from typing import Any
 from certificates import Authority
 from harness.broker import BrokerProcess
 from harness.polling import eventually
-from oidc_issuer import AUDIENCE, Issuer
+from helpers.oidc_issuer import AUDIENCE, Issuer
 from tokens import SecretKey, bearer, openssl
 
 # It may produce and consume in public/default and no more, so whatever works shows that an ordinary role can do it.

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from harness.polling import eventually
+from helpers.web_port import WebPort, path_of
 from rawpulsar import RawConnection
-from web_port import WebPort, path_of
 
 pytestmark = pytest.mark.vela_only
 

@@ -17,7 +17,7 @@ import pytest
 
 from certificates import Authority
 from harness.polling import eventually
-from oidc_issuer import AUDIENCE, Issuer
+from helpers.oidc_issuer import AUDIENCE, Issuer
 from rawpulsar import RawConnection
 from tokens import TOKEN_PROVIDER, KeyPair, SecretKey, bearer, encode, openssl
 

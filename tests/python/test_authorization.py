@@ -6,8 +6,8 @@ import pulsar
 import pytest
 
 from harness.polling import eventually
+from helpers.secured import COMMANDS, NAMESPACE, TOPIC, TOPICS, answer, secured_broker
 from rawpulsar.frames import command_frame
-from secured import COMMANDS, NAMESPACE, TOPIC, TOPICS, answer, secured_broker
 
 pytestmark = pytest.mark.vela_only
 

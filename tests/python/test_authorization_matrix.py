@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from helpers.secured import COMMANDS, TOPIC, TOPICS, answer, secured_broker
 from rawpulsar.frames import command_frame, entry_bytes, send_frame
-from secured import COMMANDS, TOPIC, TOPICS, answer, secured_broker
 
 pytestmark = pytest.mark.vela_only
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from helpers.secured import COMMANDS, answer, secured_broker
 from rawpulsar.frames import command_frame
-from secured import COMMANDS, answer, secured_broker
 from transacting import begin
 
 pytestmark = pytest.mark.vela_only

@@ -10,13 +10,13 @@ import time
 
 import pytest
 
-from bucket_rig import await_backup, until
 from harness.polling import LIMIT_SECONDS
+from helpers.bucket_rig import await_backup, until
+from helpers.web_port import WebPort
 from numbered import body, connected, seeded
 from rawpulsar import ConnectionClosed, UnexpectedFrame
-from web_port import WebPort
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = [pytest.mark.restart, pytest.mark.timeout(3600)]
 
 ROUNDS = int(os.environ.get("VELA_FAULT_ROUNDS", "3"))

@@ -4,11 +4,11 @@ import os
 
 import pytest
 
-from bucket_rig import MIB, PREFIX, SEGMENT, TOPIC, await_backup, await_offload, publish, until
+from helpers.bucket_rig import MIB, PREFIX, SEGMENT, TOPIC, await_backup, await_offload, publish, until
+from helpers.web_port import WebPort
 from numbered import waiting
-from web_port import WebPort
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 

@@ -7,14 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pulsar
 import pytest
 
-from bucket_rig import MIB, MIXED, PREFIX, SEGMENT, TOPIC, await_backup, await_offload, message_bytes, publish, until
 from harness.polling import LIMIT_MS, LIMIT_SECONDS
+from helpers.bucket_rig import MIB, MIXED, PREFIX, SEGMENT, TOPIC, await_backup, await_offload, message_bytes, publish, until
+from helpers.web_port import WebPort
 from numbered import body, connected, seeded, waiting
 from sorting import Scatterer, scattered
-from stored_directory import connect
-from web_port import WebPort
+from stored_data.stored_directory import connect
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 #: The open segment, the one that is prepared, and one that has entries which are too few to be sorted.

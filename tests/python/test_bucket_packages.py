@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from bucket_rig import Rig, await_backup
 from harness.broker import BrokerProcess
-from stored_packages import MIB, Packages
+from helpers.bucket_rig import Rig, await_backup
+from stored_data.stored_packages import MIB, Packages
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 

@@ -3,11 +3,11 @@
 
 import pytest
 
-from bucket_rig import MIB, SEGMENT, TOPIC, await_backup, await_offload, publish, until
+from helpers.bucket_rig import MIB, SEGMENT, TOPIC, await_backup, await_offload, publish, until
+from helpers.web_port import WebPort, path_of
 from numbered import waiting
-from web_port import WebPort, path_of
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 NAMESPACE = "namespaces/public/default"

@@ -5,11 +5,11 @@ import time
 
 import pytest
 
-from bucket_rig import TOPIC, await_backup, await_offload, until
 from harness.cluster import SUITE_FLAGS, Cluster
+from helpers.bucket_rig import TOPIC, await_backup, await_offload, until
 from numbered import body, connected, waiting
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 ROUTE = "/admin/v2/" + TOPIC.replace("://", "/")

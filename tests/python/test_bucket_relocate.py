@@ -4,11 +4,11 @@ import shutil
 
 import pytest
 
-from bucket_rig import MIB, SEGMENT, TOPIC, await_backup, await_offload, publish, until
-from dry_runs import unchanged
+from helpers.bucket_rig import MIB, SEGMENT, TOPIC, await_backup, await_offload, publish, until
+from helpers.dry_runs import unchanged
 from numbered import waiting
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 

@@ -7,11 +7,11 @@ import subprocess
 
 import pytest
 
-from bucket_rig import MIB, PREFIX, TOPIC, await_backup, publish, until
 from harness.bucket_broker import environment
+from helpers.bucket_rig import MIB, PREFIX, TOPIC, await_backup, publish, until
 from numbered import waiting
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 

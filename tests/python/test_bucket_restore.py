@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 
 import pytest
 
-from bucket_rig import MIB, PREFIX, TOPIC, await_backup, await_offload, publish
 from harness.children import run
+from helpers.bucket_rig import MIB, PREFIX, TOPIC, await_backup, await_offload, publish
 from numbered import connected, offline, waiting
-from stored_directory import call
+from stored_data.stored_directory import call
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 RFC_3339 = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)"

@@ -2,11 +2,11 @@
 
 import pytest
 
-from bucket_rig import MIB, SEGMENT, await_backup, await_offload, publish
-from scalable_topic import TIDYING, ScalableTopic
-from stored_scalable import assert_scalable, store_scalable
+from helpers.bucket_rig import MIB, SEGMENT, await_backup, await_offload, publish
+from helpers.scalable_topic import TIDYING, ScalableTopic
+from stored_data.stored_scalable import assert_scalable, store_scalable
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 

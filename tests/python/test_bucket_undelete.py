@@ -6,14 +6,14 @@ from contextlib import closing
 import pulsar
 import pytest
 
-from bucket_rig import SEGMENT, await_backup, await_offload, publish, until
 from harness.polling import LIMIT_MS
+from helpers.bucket_rig import SEGMENT, await_backup, await_offload, publish, until
+from helpers.secured import NAMESPACE, TOPICS, Secured
 from numbered import waiting
-from secured import NAMESPACE, TOPICS, Secured
 from tokens import SecretKey
 from transacting import sending
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 TOPIC, PATH = "persistent://sec/ns/paid", f"{TOPICS}/paid"

@@ -2,15 +2,15 @@
 
 import pytest
 
-from bucket_rig import PREFIX, await_backup, await_offload, publish, until
-from feature_load import FLAGS, FeatureLoad
-from feature_tour import tour
+from helpers.bucket_rig import PREFIX, await_backup, await_offload, publish, until
+from helpers.feature_load import FLAGS, FeatureLoad
+from helpers.feature_tour import tour
 from vocabulary import RELEASED_FORMAT
 from vocabulary.coverage import OF_A_BROKER, assert_met
 from vocabulary.reader import Reader
 from vocabulary.stores import create_directory, read_backup, read_directory, read_segments
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 

@@ -5,14 +5,14 @@ import errno
 
 import pytest
 
-import faulty_disk
-from bucket_rig import MIB, TOPIC, await_backup, publish, until
 from harness.volume import small_volume
+from helpers import faulty_disk
+from helpers.bucket_rig import MIB, TOPIC, await_backup, publish, until
 from numbered import body, connected, waiting
 from rawpulsar import frames
 from rawpulsar.connection import ConnectionClosed, UnexpectedFrame
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = [pytest.mark.restart, pytest.mark.skipif(not faulty_disk.available(), reason="needs root, loop devices and e2fsprogs")]
 
 

@@ -5,14 +5,14 @@ import subprocess
 
 import pytest
 
-from bucket_rig import PREFIX, await_backup
-from feature_load import FLAGS, FeatureLoad
-from feature_tour import tour
 from harness.bucket_broker import environment
 from harness.regions import Regions
+from helpers.bucket_rig import PREFIX, await_backup
+from helpers.feature_load import FLAGS, FeatureLoad
+from helpers.feature_tour import tour
+from helpers.way_back import assert_refused, can_go_back, old_binary, upgrade
 from numbered import offline
 from test_settings import KEEP
-from way_back import assert_refused, can_go_back, old_binary, upgrade
 
 pytestmark = [pytest.mark.restart, pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from bucket_rig import MIB, TOPIC, await_backup, await_offload, publish, until
+from helpers.bucket_rig import MIB, TOPIC, await_backup, await_offload, publish, until
 from numbered import waiting
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 

@@ -19,13 +19,13 @@ import pytest
 from certificates import Authority
 from harness.cluster import SUITE_FLAGS, Cluster
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
-from raw_websocket import WebSocket, payload_of
+from helpers.raw_websocket import WebSocket, payload_of
+from helpers.secured import NAMESPACE, Secured
+from helpers.web_port import WebPort, path_of
 from rawpulsar import RawConnection
-from secured import NAMESPACE, Secured
 from tokens import SecretKey, bearer
-from web_port import WebPort, path_of
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.vela_only
 
 SHARDS, CONNECTIONS = 12, 24

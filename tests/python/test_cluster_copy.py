@@ -7,13 +7,13 @@ from datetime import UTC, datetime
 
 import pytest
 
-from bucket_rig import MIB, TOPIC, await_backup, await_offload, until
-from bucket_rig import publish as publish_bytes
 from harness.bucket_proxy import Proxy
 from harness.cluster import PREFIX, SUITE_FLAGS, Cluster
 from harness.polling import eventually
+from helpers.bucket_rig import MIB, TOPIC, await_backup, await_offload, until
+from helpers.bucket_rig import publish as publish_bytes
 from numbered import waiting
-from stored_cluster import load
+from stored_data.stored_cluster import load
 from test_authentication import accepts, status
 from test_bucket_offload import offloaded
 from test_cluster_stored import CLUSTER_1, migrate, refusal
@@ -23,7 +23,7 @@ from test_transactions import connected, delivered, furnish
 from tokens import SecretKey
 from transacting import begin, sending
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 EVERYTHING, MORE = "the copy has everything", "journals and later points may hold more"

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from bucket_rig import until
-from cluster_load import Load
-from geo_topics import await_finding, namespace_of, new_topic, publish, read_until
 from harness.cluster import cluster_with_minio
 from harness.regions import Region, Regions
+from helpers.bucket_rig import until
+from helpers.cluster_load import Load
+from helpers.geo_topics import await_finding, namespace_of, new_topic, publish, read_until
+from helpers.scalable_topic import ScalableTopic
 from numbered import seeded
-from scalable_topic import ScalableTopic
 
 pytestmark = [pytest.mark.restart, pytest.mark.long]
 

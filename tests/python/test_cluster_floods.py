@@ -5,9 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from bucket_rig import until
 from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
+from helpers.bucket_rig import until
 from rawpulsar import frames
 from rawpulsar.connection import RawConnection
 

@@ -6,7 +6,7 @@ import pytest
 
 from harness.cluster import SUITE_FLAGS, cluster_with_minio
 from harness.polling import eventually
-from job_queue import FLAGS, ROUNDS, TOPIC, JobQueue
+from helpers.job_queue import FLAGS, ROUNDS, TOPIC, JobQueue
 from numbered import seeded
 
 pytestmark = pytest.mark.restart

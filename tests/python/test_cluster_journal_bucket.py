@@ -10,7 +10,7 @@ from certificates import Authority
 from harness.bucket_proxy import Proxy
 from harness.cluster import SUITE_FLAGS, cluster_with_minio
 from harness.minio import Minio, credentials
-from stored_directory import connect
+from stored_data.stored_directory import connect
 
 pytestmark = [pytest.mark.restart, pytest.mark.long]
 

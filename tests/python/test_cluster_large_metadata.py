@@ -10,7 +10,7 @@ from harness.postgres import Postgres
 from test_cluster_copy import copy
 from test_data_directories import SMALL
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
 
 

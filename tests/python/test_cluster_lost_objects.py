@@ -9,8 +9,8 @@ from contextlib import suppress
 
 import pytest
 
-from bucket_rig import until
 from harness.cluster import PREFIX, SUITE_FLAGS, cluster_with_minio
+from helpers.bucket_rig import until
 from numbered import connected, seeded
 
 pytestmark = [pytest.mark.restart, pytest.mark.long]

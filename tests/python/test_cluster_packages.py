@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import SUITE_FLAGS, cluster_with_minio
-from stored_packages import MIB, Packages, await_parts, file_topics
+from stored_data.stored_packages import MIB, Packages, await_parts, file_topics
 
 pytestmark = pytest.mark.restart
 

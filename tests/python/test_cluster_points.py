@@ -2,9 +2,9 @@
 
 import pytest
 
-from bucket_rig import until
-from cluster_load import Load
 from harness.cluster import cluster_with_minio
+from helpers.bucket_rig import until
+from helpers.cluster_load import Load
 
 pytestmark = [pytest.mark.restart, pytest.mark.long]
 

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from bucket_rig import until
 from certificates import Authority
-from cluster_load import Load
-from database_faults import DATABASE_FAULTS, QUICK_RETURN, await_store, pause_primary, promote_after_a_kill
 from harness.children import run
 from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.postgres import PASSWORD, Postgres
-from secured import NAMESPACE, Secured
-from secured import TOPIC as SECURED_TOPIC
+from helpers.bucket_rig import until
+from helpers.cluster_load import Load
+from helpers.database_faults import DATABASE_FAULTS, QUICK_RETURN, await_store, pause_primary, promote_after_a_kill
+from helpers.secured import NAMESPACE, Secured
+from helpers.secured import TOPIC as SECURED_TOPIC
 from test_cluster_disasters import Administrator, destroy_and_restore
 from test_transactions import connected, delivered, furnish
 from tokens import SecretKey

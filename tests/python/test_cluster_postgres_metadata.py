@@ -7,16 +7,16 @@ from contextlib import closing, suppress
 import pulsar
 import pytest
 
-from bucket_rig import until
 from certificates import Authority
-from cluster_load import Load
-from database_faults import QUICK_RETURN, await_store, pause_standbys, promote_after_a_kill
-from dry_runs import unchanged
 from harness.cluster import Cluster, cluster_with_minio, folder_for_a_server
 from harness.cluster_proxies import Relay
 from harness.etcd import Etcd
 from harness.polling import LIMIT_MS
 from harness.postgres import PASSWORD, Postgres
+from helpers.bucket_rig import until
+from helpers.cluster_load import Load
+from helpers.database_faults import QUICK_RETURN, await_store, pause_standbys, promote_after_a_kill
+from helpers.dry_runs import unchanged
 from test_cluster_disasters import Administrator
 
 pytestmark = pytest.mark.restart

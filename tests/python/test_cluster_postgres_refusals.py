@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from bucket_rig import until
 from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.postgres import Postgres
-from secured import Secured
+from helpers.bucket_rig import until
+from helpers.secured import Secured
 from tokens import SecretKey
 
 pytestmark = [pytest.mark.restart, pytest.mark.long]

@@ -9,8 +9,8 @@ import pytest
 
 from harness.cluster import PREFIX, SUITE_FLAGS, Cluster
 from harness.minio import Minio
-from stored_cluster import ALL_KEYS
-from stored_directory import connect
+from stored_data.stored_cluster import ALL_KEYS
+from stored_data.stored_directory import connect
 
 pytestmark = pytest.mark.restart
 TOPIC = "persistent://public/default/t"

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from bucket_rig import MIB, SEGMENT, Rig, await_offload, publish, until
 from harness.bucket_broker import environment
 from harness.bucket_proxy import Proxy
 from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio, folder_for_a_server
 from harness.manual import commands, run_script
 from harness.minio import Bucket
 from harness.postgres import PASSWORD, Postgres
+from helpers.bucket_rig import MIB, SEGMENT, Rig, await_offload, publish, until
 from numbered import body, waiting
 
 pytestmark = pytest.mark.restart

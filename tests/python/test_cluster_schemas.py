@@ -10,9 +10,9 @@ import pytest
 from harness.cluster import SUITE_FLAGS, cluster_with_minio
 from harness.polling import eventually
 from rawpulsar import RawConnection
-from stored_cluster import ALL_KEYS
-from stored_directory import UPGRADE, connect
-from stored_schemas import SCHEMAS, assert_schemas, definition, listed, store_schemas, upload
+from stored_data.stored_cluster import ALL_KEYS
+from stored_data.stored_directory import UPGRADE, connect
+from stored_data.stored_schemas import SCHEMAS, assert_schemas, definition, listed, store_schemas, upload
 from test_cluster_stored import migrate
 from test_data_directories import STORED, unpack
 from vocabulary.stores import create_directory

@@ -12,15 +12,15 @@ from statistics import median
 
 import pytest
 
-import job_queue
-from broker_faults import cut_from_the_bucket, kill, lose_answers, pause, stop
-from cluster_load import Load
-from database_faults import DATABASE_FAULTS, QUICK_RETURN, await_store
-from feature_load import Transactions
 from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.postgres import Postgres
 from harness.regions import Region
+from helpers import job_queue
+from helpers.broker_faults import cut_from_the_bucket, kill, lose_answers, pause, stop
+from helpers.cluster_load import Load
+from helpers.database_faults import DATABASE_FAULTS, QUICK_RETURN, await_store
+from helpers.feature_load import Transactions
 from numbered import seeded
 
 SECONDS = int(os.environ.get("VELA_SOAK_SECONDS", "0"))

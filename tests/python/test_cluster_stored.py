@@ -9,10 +9,10 @@ from harness.bucket_proxy import Proxy
 from harness.cluster import SUITE_FLAGS, Cluster
 from harness.minio import Bucket, Minio
 from harness.polling import eventually
-from stored_cluster import ALL_KEYS, ROWS, load, migration
-from stored_directory import connect
-from stored_regions import assert_regions
-from stored_scalable import assert_scalable
+from stored_data.stored_cluster import ALL_KEYS, ROWS, load, migration
+from stored_data.stored_directory import connect
+from stored_data.stored_regions import assert_regions
+from stored_data.stored_scalable import assert_scalable
 from test_data_directories import STORED, assert_whole, unpack
 
 pytestmark = pytest.mark.restart

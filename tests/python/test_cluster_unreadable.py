@@ -6,7 +6,7 @@ from harness.cluster import SUITE_FLAGS, Cluster
 from harness.polling import eventually
 from numbered import body, connected, waiting
 
-pytest_plugins = ["bucket_fixtures"]
+pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = [pytest.mark.vela_only, pytest.mark.long]
 
 TOPIC = "persistent://public/default/t"

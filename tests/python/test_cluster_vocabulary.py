@@ -2,17 +2,17 @@
 
 import pytest
 
-from bucket_rig import until
-from feature_load import CLUSTER_FLAGS, FeatureLoad
-from feature_tour import tour
 from harness.cluster import PREFIX, SUITE_FLAGS, cluster_with_minio
 from harness.regions import Region
+from helpers.bucket_rig import until
+from helpers.feature_load import CLUSTER_FLAGS, FeatureLoad
+from helpers.feature_tour import tour
 from vocabulary import RELEASED_FORMAT
 from vocabulary.coverage import OF_A_CLUSTER, assert_met
 from vocabulary.reader import Reader
 from vocabulary.stores import create_directory, read_cluster_bucket, read_etcd
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 #: No lease ends on a slow machine. A new process ends that of the killed one.

@@ -4,13 +4,13 @@ import time
 
 import pytest
 
-from bucket_rig import until
-from cluster_load import Load
-from feature_load import CLUSTER_FLAGS, FeatureLoad
-from feature_tour import tour
 from harness.cluster import cluster_with_minio
 from harness.regions import Region, Regions
-from way_back import assert_refused, can_go_back, old_binary, upgrade
+from helpers.bucket_rig import until
+from helpers.cluster_load import Load
+from helpers.feature_load import CLUSTER_FLAGS, FeatureLoad
+from helpers.feature_tour import tour
+from helpers.way_back import assert_refused, can_go_back, old_binary, upgrade
 
 pytestmark = [pytest.mark.restart, pytest.mark.long, pytest.mark.timeout(1500)]
 

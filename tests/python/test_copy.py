@@ -14,7 +14,7 @@ from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
 from harness.ports import free_port
 from rawpulsar import RawConnection
 from rawpulsar.frames import parse_entry
-from stored_directory import call
+from stored_data.stored_directory import call
 from tokens import SecretKey
 from transacting import sending
 

@@ -13,13 +13,13 @@ from harness.archives import extract
 from harness.polling import LIMIT_SECONDS, eventually
 from numbered import offline
 from sorting import tables
-from stored_directory import CLEANING, FILLING, NAMESPACE, call, connect, first_entry
-from stored_jobs import JOBS_TOPIC, REJECTED, REJECTIONS, WAITING_JOBS
-from stored_large import SETS, assert_ack_sets
-from stored_packages import assert_packages
-from stored_scalable import assert_scalable
-from stored_schemas import assert_schemas
-from stored_topics import catalogs
+from stored_data.stored_directory import CLEANING, FILLING, NAMESPACE, call, connect, first_entry
+from stored_data.stored_jobs import JOBS_TOPIC, REJECTED, REJECTIONS, WAITING_JOBS
+from stored_data.stored_large import SETS, assert_ack_sets
+from stored_data.stored_packages import assert_packages
+from stored_data.stored_scalable import assert_scalable
+from stored_data.stored_schemas import assert_schemas
+from stored_data.stored_topics import catalogs
 
 pytestmark = pytest.mark.restart
 

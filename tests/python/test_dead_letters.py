@@ -9,9 +9,9 @@ import pytest
 from pulsar.schema import Integer, JsonSchema, Record, String
 
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
+from helpers.secured import NAMESPACE, TOPIC, secured_broker
 from rawpulsar.frames import parse_entry
-from secured import NAMESPACE, TOPIC, secured_broker
-from stored_directory import call
+from stored_data.stored_directory import call
 from test_copy import entries, get, numbered, rest
 
 

@@ -12,13 +12,13 @@ import urllib.error
 
 import pytest
 
-import faulty_disk
 from harness.broker import BrokerProcess
 from harness.polling import eventually
+from helpers import faulty_disk
+from helpers.scalable_topic import ScalableTopic
 from numbered import Publisher, connected, offline, seeded, waiting
-from scalable_topic import ScalableTopic
 from sorting import SORTING, Jobs, Scatterer, scattered
-from stored_directory import call
+from stored_data.stored_directory import call
 
 pytestmark = [
     pytest.mark.restart,

@@ -11,7 +11,7 @@ import pulsar
 import pytest
 
 from harness.polling import eventually
-from stored_directory import call, connect
+from stored_data.stored_directory import call, connect
 
 # Pulsar looks once a minute at most, and a subscription expires after a minute at the least.
 PATIENCE_SECONDS = 200

@@ -12,7 +12,7 @@ import pytest
 
 from harness.broker import BrokerProcess
 from harness.polling import eventually
-from scalable_topic import ScalableTopic
+from helpers.scalable_topic import ScalableTopic
 
 pytestmark = pytest.mark.restart
 

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from geo_topics import namespace_of, new_topic, publish, read_until
 from harness.polling import eventually
+from helpers.geo_topics import namespace_of, new_topic, publish, read_until
+from helpers.secured import NAMESPACE, TOPICS, answer, secured_broker
 from rawpulsar import frames
-from secured import NAMESPACE, TOPICS, answer, secured_broker
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 BOTH = ["a", "b"]

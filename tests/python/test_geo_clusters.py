@@ -4,12 +4,12 @@ import time
 
 import pytest
 
-from geo_load import Load
-from geo_topics import new_topic, publish, read_until
+from helpers.geo_load import Load
+from helpers.geo_topics import new_topic, publish, read_until
 from numbered import seeded
 from test_cluster_disasters import destroy_and_restore
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 

@@ -8,12 +8,12 @@ from contextlib import suppress
 import pulsar
 import pytest
 
-from geo_topics import await_finding, namespace_of, new_topic, publish, read_until
 from harness.polling import LIMIT_MS, eventually
 from harness.regions import new_namespace
+from helpers.geo_topics import await_finding, namespace_of, new_topic, publish, read_until
 from test_cluster_schemas import Avro
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 

@@ -5,11 +5,11 @@ import time
 
 import pytest
 
-from geo_load import Load
-from geo_topics import namespace_of, new_topic
+from helpers.geo_load import Load
+from helpers.geo_topics import namespace_of, new_topic
 from numbered import seeded
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 ROUNDS = int(os.environ.get("VELA_FAULT_ROUNDS", "4"))

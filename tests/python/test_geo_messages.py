@@ -7,12 +7,12 @@ import pulsar
 import pytest
 from pulsar.schema import Integer, JsonSchema, Record, String
 
-from geo_topics import messages_until, namespace_of, new_topic, publish, read_until
 from harness.polling import LIMIT_MS, eventually
 from harness.regions import new_name
+from helpers.geo_topics import messages_until, namespace_of, new_topic, publish, read_until
 from transacting import sending
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 POSITION = "__MSG_PROP_REPL_SOURCE_POSITION"

@@ -7,11 +7,11 @@ from urllib.request import Request, urlopen
 import pulsar
 import pytest
 
-from geo_topics import await_finding, messages_until, namespace_of, new_topic, publish, read_until
 from harness.polling import LIMIT_SECONDS, eventually
 from harness.regions import KEEP_ALL
+from helpers.geo_topics import await_finding, messages_until, namespace_of, new_topic, publish, read_until
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 WAIT_MS = int(LIMIT_SECONDS * 1000)
 

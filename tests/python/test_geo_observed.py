@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from geo_topics import await_finding, messages_until, namespace_of, new_topic, publish, read_until
 from harness.children import run
 from harness.manual import commands, run_script
 from harness.polling import eventually
+from helpers.geo_topics import await_finding, messages_until, namespace_of, new_topic, publish, read_until
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
 
 ROOT = Path(__file__).parents[2]

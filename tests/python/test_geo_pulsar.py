@@ -10,13 +10,13 @@ from contextlib import closing, contextmanager, suppress
 import pulsar
 import pytest
 
-from bucket_rig import until
-from geo_load import Load
-from geo_topics import namespace_of, new_topic
 from harness.polling import LIMIT_MS
 from harness.regions import new_name
+from helpers.bucket_rig import until
+from helpers.geo_load import Load
+from helpers.geo_topics import namespace_of, new_topic
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = [pytest.mark.restart, pytest.mark.long]
 
 REPLICATED = {"replicate_subscription_state_enabled": True, "initial_position": pulsar.InitialPosition.Earliest}

@@ -5,15 +5,15 @@ import subprocess
 
 import pytest
 
-import bucket_rig
-from bucket_rig import MIB, SEGMENT, until
-from geo_topics import namespace_of, new_topic, publish, read_until
 from harness.bucket_broker import environment
 from harness.polling import LIMIT_SECONDS, eventually
 from harness.regions import new_name
+from helpers import bucket_rig
+from helpers.bucket_rig import MIB, SEGMENT, until
+from helpers.geo_topics import namespace_of, new_topic, publish, read_until
 from numbered import waiting
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 QUICK_BUCKET = ["--backup-interval-seconds=1", "--segment-cleaning-interval-seconds=1", "--retention-check-interval-in-seconds=1"]

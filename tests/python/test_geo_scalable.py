@@ -2,8 +2,8 @@
 
 import pytest
 
-from scalable_topic import ScalableTopic
-from web_port import WebPort
+from helpers.scalable_topic import ScalableTopic
+from helpers.web_port import WebPort
 
 pytestmark = pytest.mark.restart
 BOTH = ["standalone", "far"]

@@ -14,16 +14,16 @@ import pulsar
 import pytest
 
 from certificates import Authority
-from geo_topics import await_finding, namespace_of, new_topic, publish, read_until
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
 from harness.ports import HOST
 from harness.regions import KEEP_ALL, Region, Regions
-from oidc_issuer import AUDIENCE, Issuer
+from helpers.geo_topics import await_finding, namespace_of, new_topic, publish, read_until
+from helpers.oidc_issuer import AUDIENCE, Issuer
+from helpers.secured import Secured, answer
 from rawpulsar import RawConnection
-from secured import Secured, answer
 from tokens import SecretKey, openssl
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 ROLE, PASSWORD = "replicator", "open sesame"

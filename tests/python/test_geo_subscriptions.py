@@ -7,13 +7,13 @@ from pathlib import Path
 import pulsar
 import pytest
 
-from geo_topics import new_topic, publish, read_until
 from harness.archives import extract
 from harness.polling import LIMIT_MS, eventually
 from harness.regions import Region
-from stored_origins import FLAGS, assert_heritage, assert_origins
+from helpers.geo_topics import new_topic, publish, read_until
+from stored_data.stored_origins import FLAGS, assert_heritage, assert_origins
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 REPLICATED = {"replicate_subscription_state_enabled": True, "initial_position": pulsar.InitialPosition.Earliest}

@@ -5,12 +5,12 @@ import time
 
 import pytest
 
-from bucket_rig import await_backup, until
 from harness.bucket_broker import environment
 from harness.polling import LIMIT_SECONDS
 from harness.regions import new_namespace
+from helpers.bucket_rig import await_backup, until
 
-pytest_plugins = ["geo_fixtures"]
+pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from harness.polling import eventually
-from job_queue import FLAGS, ROUNDS, JobQueue
+from helpers.job_queue import FLAGS, ROUNDS, JobQueue
 from numbered import seeded
 from test_shard_moves import begin_move, owners
 

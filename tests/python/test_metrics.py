@@ -8,7 +8,7 @@ import pulsar
 import pytest
 
 from harness.polling import eventually
-from stored_directory import call
+from stored_data.stored_directory import call
 from transacting import begin
 
 LINE = re.compile(r"(\w+)(?:\{(.*)\})? (\S+)")

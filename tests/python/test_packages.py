@@ -11,11 +11,11 @@ import pytest
 
 from harness.broker import BrokerProcess
 from harness.polling import eventually
+from helpers.secured import COMMANDS, NAMESPACE, answer, secured_broker
 from rawpulsar import RawConnection
 from rawpulsar.frames import command_frame
-from secured import COMMANDS, NAMESPACE, answer, secured_broker
-from stored_directory import UPGRADE
-from stored_packages import MIB, Packages, await_parts, file_topics, form
+from stored_data.stored_directory import UPGRADE
+from stored_data.stored_packages import MIB, Packages, await_parts, file_topics, form
 from tokens import bearer
 from vocabulary.stores import create_directory
 

@@ -18,7 +18,7 @@ import pytest
 from harness.archives import extract
 from harness.broker import BrokerProcess
 from harness.polling import eventually
-from stored_directory import NAMESPACE, call, connect
+from stored_data.stored_directory import NAMESPACE, call, connect
 
 FORMAT_1 = Path(__file__).parents[1] / "data/format-1"
 STORED = {

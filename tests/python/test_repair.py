@@ -14,7 +14,7 @@ import pytest
 
 from harness.polling import eventually
 from numbered import body, connected, offline, seeded, waiting
-from stored_directory import CLEANING, call, connect
+from stored_data.stored_directory import CLEANING, call, connect
 
 pytestmark = pytest.mark.restart
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from rawpulsar import RawConnection
-from stored_directory import call
+from stored_data.stored_directory import call
 
 pytestmark = pytest.mark.restart
 

@@ -10,7 +10,7 @@ import pytest
 
 from harness.polling import LIMIT_SECONDS, eventually
 from rawpulsar import RawConnection
-from stored_directory import call
+from stored_data.stored_directory import call
 
 pytestmark = pytest.mark.restart
 

@@ -11,10 +11,10 @@ import pulsar
 import pytest
 
 from harness.polling import LIMIT_MS, eventually
-from raw_websocket import encoded
-from secured import TOPIC, secured_broker
+from helpers.raw_websocket import encoded
+from helpers.secured import TOPIC, secured_broker
+from helpers.web_port import WebPort, path_of
 from waiting import drain
-from web_port import WebPort, path_of
 
 pytestmark = pytest.mark.vela_only
 

@@ -10,7 +10,7 @@ import pytest
 
 from harness.archives import extract
 from harness.polling import LIMIT_MS, eventually
-from stored_directory import CLEANING, call, connect, thin_out
+from stored_data.stored_directory import CLEANING, call, connect, thin_out
 from waiting import drain
 
 LEDGER = 10

@@ -5,8 +5,8 @@ from urllib.parse import quote
 
 import pytest
 
-from scalable_topic import END, ScalableTopic
-from web_port import WebPort
+from helpers.scalable_topic import END, ScalableTopic
+from helpers.web_port import WebPort
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.embedded("test_cluster_scalable.py has scalable topics in a cluster")]
 

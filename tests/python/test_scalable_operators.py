@@ -12,7 +12,7 @@ import pytest
 
 from harness.manual import commands, run_script
 from harness.polling import LIMIT_SECONDS, eventually
-from scalable_topic import END, TIDYING, ScalableTopic
+from helpers.scalable_topic import END, TIDYING, ScalableTopic
 
 pytestmark = pytest.mark.vela_only
 

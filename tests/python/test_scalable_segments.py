@@ -6,10 +6,10 @@ import time
 import pytest
 
 from harness.polling import eventually
+from helpers.scalable_topic import END, TIDYING, ScalableTopic, receive_backlog
+from helpers.web_port import WebPort
 from rawpulsar.frames import entry_bytes, send_frame
-from scalable_topic import END, TIDYING, ScalableTopic, receive_backlog
 from transacting import sending
-from web_port import WebPort
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.embedded("test_cluster_scalable.py has scalable topics in a cluster")]
 

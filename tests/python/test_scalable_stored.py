@@ -7,9 +7,9 @@ from contextlib import suppress
 import pytest
 
 from harness.polling import eventually
+from helpers.scalable_topic import ScalableTopic
 from numbered import offline, seeded
-from scalable_topic import ScalableTopic
-from stored_scalable import NAMESPACE, assert_scalable, store_scalable
+from stored_data.stored_scalable import NAMESPACE, assert_scalable, store_scalable
 from test_data_directories import SMALL, STORED, run, unpack
 
 pytestmark = pytest.mark.restart

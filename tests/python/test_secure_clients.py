@@ -13,7 +13,7 @@ import pytest
 
 from certificates import Authority
 from harness.polling import eventually
-from oidc_issuer import Issuer
+from helpers.oidc_issuer import Issuer
 from rawpulsar import RawConnection, frames
 from secure_broker import METHODS, secure_broker
 from tokens import SecretKey, bearer

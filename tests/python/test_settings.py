@@ -6,10 +6,10 @@ import shutil
 import pytest
 
 from harness.polling import eventually
+from helpers.web_port import WebPort
 from numbered import offline
 from test_authentication import accepts, status
 from tokens import KeyPair, SecretKey
-from web_port import WebPort
 
 pytestmark = [pytest.mark.restart, pytest.mark.vela_only]
 KEEP = ("--default-retention-time-in-minutes=-1", "--default-retention-size-in-mb=-1")

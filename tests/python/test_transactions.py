@@ -11,10 +11,10 @@ from dataclasses import replace
 import pytest
 
 from harness.polling import LIMIT_SECONDS, eventually
+from helpers.secured import TOPIC, secured_broker
 from publishing import admin
 from rawpulsar import RawConnection
 from rawpulsar.frames import command_frame, entry_bytes, send_frame
-from secured import TOPIC, secured_broker
 from transacting import COORDINATORS, HOUR_MS, Transaction, begin, sending
 
 pytestmark = pytest.mark.vela_only

@@ -10,7 +10,7 @@ import pytest
 from harness.polling import eventually
 from numbered import body, connected, waiting
 from rawpulsar import frames
-from stored_directory import call
+from stored_data.stored_directory import call
 
 pytestmark = pytest.mark.restart
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from harness.polling import LIMIT_SECONDS, eventually
-from secured import NAMESPACE, TOPICS, secured_broker
+from helpers.secured import NAMESPACE, TOPICS, secured_broker
+from helpers.web_port import WebPort
 from tokens import bearer
-from web_port import WebPort
 
 pytestmark = pytest.mark.vela_only
 

@@ -6,8 +6,8 @@ import pulsar
 import pytest
 
 from harness.polling import LIMIT_MS
+from helpers.secured import TOPIC, TOPICS, secured_broker
 from publishing import admin, admin_path, make_partitions, topic_stats
-from secured import TOPIC, TOPICS, secured_broker
 
 pytestmark = pytest.mark.vela_only
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from harness.polling import eventually
+from helpers.raw_websocket import TEXT, Refused, header, payload_of
+from helpers.web_port import WebPort
 from publishing import admin, admin_path
-from raw_websocket import TEXT, Refused, header, payload_of
 from rawpulsar import RawConnection
 from rawpulsar.frames import batch_payload
-from web_port import WebPort
 
 pytestmark = pytest.mark.vela_only
 

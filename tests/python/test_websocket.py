@@ -10,8 +10,8 @@ import pulsar
 import pytest
 
 from harness.polling import LIMIT_MS, eventually
-from raw_websocket import BINARY, CONTINUATION, PING, PONG, TEXT, encoded, frame, header, payload_of
-from web_port import WebPort, path_of
+from helpers.raw_websocket import BINARY, CONTINUATION, PING, PONG, TEXT, encoded, frame, header, payload_of
+from helpers.web_port import WebPort, path_of
 
 pytestmark = pytest.mark.vela_only
 

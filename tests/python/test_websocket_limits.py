@@ -13,13 +13,13 @@ import pytest
 
 from certificates import Authority
 from harness.polling import eventually
-from raw_websocket import PING, PONG, TEXT, Refused, WebSocket, encoded, frame, header, payload_of
+from helpers.raw_websocket import PING, PONG, TEXT, Refused, WebSocket, encoded, frame, header, payload_of
+from helpers.secured import COMMANDS, NAMESPACE, TOPIC, answer, secured_broker
+from helpers.web_port import WebPort, path_of
 from rawpulsar import RawConnection, entry_bytes, send_frame
 from rawpulsar.frames import command_frame
 from secure_broker import PASSWORD, ROLE, secure_broker
-from secured import COMMANDS, NAMESPACE, TOPIC, answer, secured_broker
 from tokens import bearer
-from web_port import WebPort, path_of
 
 pytestmark = pytest.mark.vela_only
 

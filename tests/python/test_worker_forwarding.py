@@ -15,8 +15,8 @@ import pytest
 from certificates import Authority
 from harness.broker import BrokerProcess
 from harness.ports import free_port
-from secured import secured_broker
-from stored_packages import MIB, Packages, web_connection
+from helpers.secured import secured_broker
+from stored_data.stored_packages import MIB, Packages, web_connection
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
 FLAG = "--function-worker-web-service-url"

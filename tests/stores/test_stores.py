@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from bucket_rig import MIB, TOPIC, await_backup, publish, until
 from harness.bucket_broker import BucketBroker
 from harness.children import run
 from harness.cluster import Cluster
+from helpers.bucket_rig import MIB, TOPIC, await_backup, publish, until
 from numbered import waiting
 from store_servers import azurite, seaweedfs
 

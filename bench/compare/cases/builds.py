@@ -12,7 +12,7 @@ from pathlib import Path
 
 from certificates import Authority
 from harness.broker import BrokerProcess
-from raw_websocket import WebSocket, encoded
+from helpers.raw_websocket import WebSocket, encoded
 
 from ..case import Parser
 from ..processes import cpu_seconds

@@ -53,7 +53,7 @@ from .bucket import BUFFER_MIB, FILL, PACED, Loads
 
 need_official_client()
 
-from cluster_load import Load  # noqa: E402
+from helpers.cluster_load import Load  # noqa: E402
 
 ROWS = ["kill", "postgres", "restart", "rolling", "etcd", "take-over", "restore", "slow", "cpu"]
 LEASE_SECONDS = 5

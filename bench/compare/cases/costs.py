@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from raw_websocket import WebSocket
+from helpers.raw_websocket import WebSocket
 from rawpulsar.frames import command_frame
 
 from ..case import MIB, Case

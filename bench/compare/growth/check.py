@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from raw_websocket import Closed
+from helpers.raw_websocket import Closed
 from rawpulsar.frames import command_frame
 from tokens import SecretKey
 

@@ -3,10 +3,10 @@
 import json
 import time
 
-import raw_websocket
+from helpers import raw_websocket
 from rawpulsar import wire
 from rawpulsar.connection import Frame
-from stored_packages import form
+from stored_data.stored_packages import form
 
 from ..pipeline import Refused, flow, producer, send, subscribe
 from .commands import avro, backlog_consumer

@@ -8,12 +8,12 @@ from contextlib import ExitStack
 from typing import Any
 from urllib.parse import urlparse
 
-import raw_websocket
 from harness.broker import Broker
+from helpers import raw_websocket
 from rawpulsar import wire
 from rawpulsar.connection import Frame
 from rawpulsar.frames import command_frame
-from stored_packages import FORM
+from stored_data.stored_packages import FORM
 from tokens import SecretKey, bearer
 
 from ..pipeline import TYPE_AT, Pipeline, Refused

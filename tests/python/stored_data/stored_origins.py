@@ -1,6 +1,6 @@
 """Makes the data directories of two regions that later versions must open whole.
 
-    target/tools/venv/bin/python tests/python/stored_origins.py path/to/vela tests/data/regions-11
+    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_origins path/to/vela tests/data/regions-11
 
 writes `data.tar.gz`, what the killed brokers `a` and `b` left behind. `b` has applied some acknowledgments of `a`, and others are on
 their way. A message has expired in `a` alone. `a` also has a segment that has inherited an epoch and a sequence id."""
@@ -10,10 +10,10 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from geo_topics import publish
 from harness.polling import eventually
 from harness.regions import KEEP_ALL, Region, Regions
-from scalable_topic import ScalableTopic
+from helpers.geo_topics import publish
+from helpers.scalable_topic import ScalableTopic
 
 TOPIC = "persistent://shop/orders/t"
 SUBSCRIPTION = f"{TOPIC}/subscription/r"

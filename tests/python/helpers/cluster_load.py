@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 
 import pulsar
 
-from bucket_rig import until
 from harness.cluster import Cluster, ClusterBroker
+from helpers.bucket_rig import until
 from numbered import body
 from rawpulsar import frames
 from rawpulsar.connection import ConnectionClosed, Frame, RawConnection, UnexpectedFrame

@@ -7,11 +7,11 @@ from urllib.parse import quote
 
 from harness.broker import Broker
 from harness.polling import eventually
+from helpers.secured import answer
+from helpers.web_port import WebPort
 from numbered import connected
 from rawpulsar.connection import Frame, RawConnection
 from rawpulsar.frames import command_frame
-from secured import answer
-from web_port import WebPort
 
 #: Sealed segments and expired subscriptions are looked for every second.
 TIDYING = ["--scalable-topic-auto-scale-interval-seconds=1"]

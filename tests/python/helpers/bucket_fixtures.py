@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from bucket_rig import Rig
 from harness.bucket_proxy import Proxy
 from harness.minio import Minio
+from helpers.bucket_rig import Rig
 
 
 @pytest.fixture(scope="session")

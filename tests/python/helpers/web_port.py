@@ -5,7 +5,7 @@ import json
 from typing import Any
 
 from harness.polling import LIMIT_SECONDS
-from raw_websocket import Refused, WebSocket
+from helpers.raw_websocket import Refused, WebSocket
 
 
 def path_of(topic: str) -> str:

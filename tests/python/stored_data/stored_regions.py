@@ -1,9 +1,9 @@
 """What geo-replication stores, for stored_cluster.py: a replicator's backlog, a replicated subscription, a mark and a migration."""
 
-from geo_topics import publish
 from harness.broker import BrokerProcess
 from harness.polling import eventually
 from harness.regions import Region
+from helpers.geo_topics import publish
 from rawpulsar import frames
 
 TOPIC = "persistent://geo/replicated/t"

@@ -15,7 +15,7 @@ from harness.polling import LIMIT_SECONDS, eventually
 from numbered import body, connected
 from rawpulsar import RawConnection, frames
 from rawpulsar.connection import Frame
-from stored_directory import call
+from stored_data.stored_directory import call
 
 ROUNDS = int(os.environ.get("VELA_FAULT_ROUNDS", "2"))
 FLAGS = ["--is-delayed-delivery-deliver-at-time-strict=true", "--segment-cleaning-interval-seconds=1", "--buffer-memory=8"]

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from harness.children import run
 from harness.polling import eventually
+from harness.programs import ROOT
 
 SIZE = 256 << 20
 SECTOR = 512
@@ -172,9 +173,10 @@ class FaultyDisk:
         self.served, self.volume, self.loop = folder / "fuse", folder / "volume", ""
         self.served.mkdir()
         self.volume.mkdir()
-        command = [sys.executable, __file__, str(self.served), str(seed)]
+        command = [sys.executable, "-m", __name__, str(self.served), str(seed)]
         # In a group of its own, so that Ctrl-C does not end it before its disk is unmounted.
-        self.server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0)
+        self.server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0,
+                                       env={**os.environ, "PYTHONPATH": str(ROOT / "tests/python")})
         self.reply()
         self.attach()
         features = "has_journal" if journal else "^has_journal"

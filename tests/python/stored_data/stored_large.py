@@ -1,6 +1,6 @@
 """Makes a data directory with large topics that later versions must open whole.
 
-    target/tools/venv/bin/python tests/python/stored_large.py path/to/vela tests/data/large-7
+    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_large path/to/vela tests/data/large-7
 
 writes `data.tar.gz`, what a broker left behind that was killed. The topic `stored` is in a catalog. The topic `loaded` has
 returned from one to the log, in parts."""
@@ -13,7 +13,7 @@ from pathlib import Path
 from harness.broker import Broker, BrokerProcess
 from harness.polling import eventually
 from numbered import connected
-from stored_topics import UNLOADING, catalogs
+from stored_data.stored_topics import UNLOADING, catalogs
 
 #: The ack sets of each topic, of 8 KiB each. A part has 128 KiB.
 SETS = {"stored": 3, "loaded": 36}

@@ -1,13 +1,13 @@
 """Uses once each feature that stores a kind of record or key which feature_load.py does not. Brokers run with its flags."""
 
-from geo_topics import namespace_of, new_topic, publish
 from harness.polling import eventually
 from harness.regions import Region, new_name
+from helpers.geo_topics import namespace_of, new_topic, publish
+from helpers.scalable_topic import ScalableTopic
 from rawpulsar import frames
-from scalable_topic import ScalableTopic
-from stored_jobs import attach, reject_one
-from stored_packages import Packages
-from stored_schemas import store_schemas
+from stored_data.stored_jobs import attach, reject_one
+from stored_data.stored_packages import Packages
+from stored_data.stored_schemas import store_schemas
 from transacting import COORDINATORS, begin
 
 

@@ -1,6 +1,6 @@
 """Makes a data directory that later versions must open whole, and says what is in it.
 
-    target/tools/venv/bin/python tests/python/stored_directory.py path/to/vela tests/data/format-11
+    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_directory path/to/vela tests/data/format-11
 
 writes `data.tar.gz`, what a broker left behind that was killed, and `expected.json`, what its clients had been promised."""
 
@@ -16,11 +16,11 @@ import pulsar
 from harness.broker import BrokerProcess
 from harness.polling import eventually
 from sorting import tables
-from stored_jobs import reject, store_jobs
-from stored_packages import store_packages
-from stored_scalable import store_scalable
-from stored_schemas import store_schemas
-from stored_topics import UNLOADING, catalogs, load_again, riddle, store
+from stored_data.stored_jobs import reject, store_jobs
+from stored_data.stored_packages import store_packages
+from stored_data.stored_scalable import store_scalable
+from stored_data.stored_schemas import store_schemas
+from stored_data.stored_topics import UNLOADING, catalogs, load_again, riddle, store
 
 NAMESPACE = "/admin/v2/namespaces/public/default"
 UPGRADE = "/admin/v2/brokers/storage-format/upgrade"

@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
 
-from bucket_rig import until
-from cluster_load import BROKEN
-from geo_topics import publish, read_until
 from harness.regions import Region
+from helpers.bucket_rig import until
+from helpers.cluster_load import BROKEN
+from helpers.geo_topics import publish, read_until
 from rawpulsar import RawConnection, frames
 
 SIZES = [64, 64, 1024, 64, 64, 64, 8192]

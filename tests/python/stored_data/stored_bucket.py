@@ -1,6 +1,6 @@
 """Makes a bucket, and a data directory with offloaded files, that later versions must open whole.
 
-    target/tools/venv/bin/python tests/python/stored_bucket.py path/to/vela tests/data/bucket-11
+    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_bucket path/to/vela tests/data/bucket-11
 
 continues the directory of format 4 with a `file://` bucket. It writes `data.tar.gz` with the folders `data` and `bucket`, as
 a broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -17,16 +17,17 @@ import pulsar
 from harness.archives import extract
 from harness.broker import BrokerProcess
 from harness.polling import eventually
+from harness.programs import ROOT
 from rawpulsar import RawConnection
-from stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
-from stored_jobs import reject, store_jobs
-from stored_packages import store_packages
-from stored_scalable import store_scalable
-from stored_schemas import store_schemas
-from stored_topics import UNLOADING, catalogs, store
+from stored_data.stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
+from stored_data.stored_jobs import reject, store_jobs
+from stored_data.stored_packages import store_packages
+from stored_data.stored_scalable import store_scalable
+from stored_data.stored_schemas import store_schemas
+from stored_data.stored_topics import UNLOADING, catalogs, store
 from transacting import sending
 
-BEFORE = Path(__file__).parents[1] / "data" / "format-4"
+BEFORE = ROOT / "tests/data/format-4"
 
 
 def transact(broker: BrokerProcess, part: str) -> dict[str, list[str]]:

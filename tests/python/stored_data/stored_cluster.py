@@ -1,6 +1,6 @@
 """Makes the bucket and the etcd keys of a cluster that later versions must open whole.
 
-    target/tools/venv/bin/python tests/python/stored_cluster.py path/to/vela tests/data/cluster-11
+    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_cluster path/to/vela tests/data/cluster-11
 
 migrates the directory of format 4 and continues it. It writes `data.tar.gz` with the folders `bucket` and `rows` and `etcd.json`, as a
 broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -18,15 +18,16 @@ from harness.bucket_broker import environment
 from harness.cluster import PREFIX, Cluster, cluster_with_minio
 from harness.minio import Bucket
 from harness.polling import eventually
-from stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
-from stored_jobs import reject, store_jobs
-from stored_packages import store_packages
-from stored_regions import store_regions
-from stored_scalable import store_scalable
-from stored_schemas import store_schemas
-from stored_topics import UNLOADING, load_again, store
+from harness.programs import ROOT
+from stored_data.stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
+from stored_data.stored_jobs import reject, store_jobs
+from stored_data.stored_packages import store_packages
+from stored_data.stored_regions import store_regions
+from stored_data.stored_scalable import store_scalable
+from stored_data.stored_schemas import store_schemas
+from stored_data.stored_topics import UNLOADING, load_again, store
 
-BEFORE = Path(__file__).parents[1] / "data" / "format-4"
+BEFORE = ROOT / "tests/data/format-4"
 POINTS = ["--backup-retention-seconds=60"]
 #: The store of the detour. Journals name it, and a database would need the same port in every run.
 ROWS = "vela-stored-rows"

@@ -7,7 +7,7 @@ from zlib import crc32
 
 from harness.cluster import Cluster
 from harness.minio import Bucket
-from stored_cluster import ALL_KEYS
+from stored_data.stored_cluster import ALL_KEYS
 
 
 def state(store: Path | Bucket | Cluster) -> object:

@@ -7,14 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Self
 
-import geo_load
-import job_queue
-from geo_topics import new_topic, publish, read_until
 from harness.broker import BrokerProcess
 from harness.regions import Region
+from helpers import geo_load, job_queue
+from helpers.geo_topics import new_topic, publish, read_until
+from helpers.scalable_topic import TIDYING, ScalableTopic, receive_backlog
 from numbered import seeded
-from scalable_topic import TIDYING, ScalableTopic, receive_backlog
-from stored_topics import UNLOADING
+from stored_data.stored_topics import UNLOADING
 from transacting import COORDINATORS, Transaction, begin
 
 FLAGS = [*job_queue.FLAGS, *TIDYING, *UNLOADING, "--backup-interval-seconds=1", "--retention-check-interval-in-seconds=1"]

@@ -1,7 +1,7 @@
 """What scalable topics store, for the programs that make stored data: layouts, sealed and legacy segments, subscriptions and a mark."""
 
 from harness.broker import Broker
-from scalable_topic import ScalableTopic
+from helpers.scalable_topic import ScalableTopic
 
 NAMESPACE = "public/scaled"
 #: The state, the hashes and the parents of each segment.

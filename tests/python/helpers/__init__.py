@@ -1,0 +1,1 @@
+"""Clients, loads, faults and assertions that several test files share."""

@@ -1,0 +1,1 @@
+"""The programs that write the fixtures in tests/data, and the checks of what those fixtures hold."""
