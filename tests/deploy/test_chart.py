@@ -1,6 +1,5 @@
 """The Helm chart: its manifests against Kubernetes' schemas, its values against the broker's settings."""
 
-import json
 import re
 import tempfile
 import unittest
@@ -8,13 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import kubernetes_validate
-import yaml
 
-from support import DEPLOY, LOOPBACK, ROOT, VELA, Broker, get, run, settings, tokens
+from chart import CHART, VERSIONS, container, render, variables
+from support import LOOPBACK, ROOT, VELA, Broker, get, run, settings, tokens
 
-CHART = DEPLOY / "helm/vela"
-# The oldest that Chart.yaml allows, and a new one.
-VERSIONS = ["1.25", "1.37"]
 # Values that show every branch of the templates.
 FULL: dict[str, Any] = {
     "images": {"broker": {"repository": "registry.example/vela", "tag": "7"}, "imagePullSecrets": ["pull"]},
@@ -41,22 +37,6 @@ FULL: dict[str, Any] = {
 }
 
 
-def render(values: dict[str, Any], *flags: str, chart: Path = CHART) -> dict[str, dict[str, Any]]:
-    """The manifests by kind; the headless Service is called Headless, and that of one pod as the pod."""
-    with tempfile.TemporaryDirectory() as place:
-        file = Path(place) / "values.json"
-        file.write_text(json.dumps(values))
-        text = run("helm", "template", "vela", chart, *flags, "--values", file)
-    manifests = filter(None, yaml.safe_load_all(text))
-    return {name_of(each): each for each in manifests}
-
-
-def name_of(manifest: dict[str, Any]) -> str:
-    spec = manifest.get("spec", {})
-    pod = spec.get("selector", {}).get("statefulset.kubernetes.io/pod-name")
-    return "Headless" if spec.get("clusterIP") == "None" else pod or manifest["kind"]
-
-
 def tls_only(**more: Any) -> dict[str, Any]:
     """Values that turn the plain ports off, in both ways that YAML can say it."""
     return {
@@ -66,14 +46,6 @@ def tls_only(**more: Any) -> dict[str, Any]:
             "serviceMonitor": {"enabled": True, "tlsConfig": {"serverName": "vela"}},
         }
     }
-
-
-def container(manifests: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    return manifests["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]
-
-
-def variables(manifests: dict[str, dict[str, Any]]) -> dict[str, str]:
-    return {entry["name"]: entry["value"] for entry in container(manifests)["env"]}
 
 
 class Chart(unittest.TestCase):

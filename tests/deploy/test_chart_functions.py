@@ -8,8 +8,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from chart import CHART, VERSIONS, variables
 from support import VELA, run
-from test_chart import CHART, VERSIONS, variables
 
 SECRETS = {"tokenSecret": "worker-token", "tokenKeySecret": "key"}
 

@@ -9,9 +9,9 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from chart import CHART, VERSIONS, container, render
+from cluster_chart import SECRETS, URLS, cluster, pod, variables
 from support import DEPLOY, LOOPBACK, ROOT, VELA, Broker, run, tokens
-from test_chart import CHART, VERSIONS, container, render
-from test_chart_cluster import SECRETS, URLS, cluster, pod, variables
 
 ALERTS = yaml.safe_load((DEPLOY / "monitoring/alerts.yaml").read_text())["groups"][0]["rules"]
 

@@ -18,6 +18,7 @@ import pytest
 from certificates import Authority
 from harness.polling import eventually
 from helpers.oidc_issuer import AUDIENCE, Issuer
+from helpers.signing_in import accepts, connect, status
 from rawpulsar import RawConnection
 from tokens import TOKEN_PROVIDER, KeyPair, SecretKey, bearer, encode, openssl
 
@@ -25,33 +26,6 @@ pytestmark = pytest.mark.restart
 
 OPENID = ("--authentication-enabled", "--authentication-providers", "openid")
 PASSWORD = "open:sesame"
-
-
-def status(broker, headers=None, path="/admin/v2/clusters", tls=None, **options):
-    base = broker.admin_tls if tls else broker.admin
-    request = urllib.request.Request(base + path, headers=headers or {}, **options)
-    try:
-        with urllib.request.urlopen(request, timeout=60, context=tls) as answer:
-            return answer.status
-    except urllib.error.HTTPError as error:
-        return error.code
-
-
-def connect(broker, data, method="token"):
-    """The name of the error that CONNECT gets, or CONNECTED."""
-    with RawConnection(broker.host, broker.port) as raw:
-        raw.send("CONNECT", client_version="raw", auth_method_name=method, auth_data=data.encode())
-        answer = raw.next()
-        if answer.type == "ERROR":
-            raw.expect_closed()
-        return answer.get("error", answer.type)
-
-
-def accepts(broker, token):
-    """Whether both ports accept a token. They must agree."""
-    answers = connect(broker, token), status(broker, bearer(token))
-    assert answers in [("CONNECTED", 200), ("AuthenticationError", 401)]
-    return answers[1] == 200
 
 
 def basic(login):

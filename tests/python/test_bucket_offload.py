@@ -8,7 +8,20 @@ import pulsar
 import pytest
 
 from harness.polling import LIMIT_MS, LIMIT_SECONDS
-from helpers.bucket_rig import MIB, MIXED, PREFIX, SEGMENT, TOPIC, await_backup, await_offload, message_bytes, publish, until
+from helpers.bucket_rig import (
+    MIB,
+    MIXED,
+    PREFIX,
+    SEGMENT,
+    STAYING,
+    TOPIC,
+    await_backup,
+    await_offload,
+    message_bytes,
+    offloaded,
+    publish,
+    until,
+)
 from helpers.web_port import WebPort
 from numbered import body, connected, seeded, waiting
 from sorting import Scatterer, scattered
@@ -16,18 +29,6 @@ from stored_data.stored_directory import connect
 
 pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart
-
-#: The open segment, the one that is prepared, and one that has entries which are too few to be sorted.
-STAYING = 3 * SEGMENT
-
-
-def offloaded(rig, **settings):
-    """A broker with 48 MiB of messages, most of which are in the bucket alone, and their numbers."""
-    broker = rig.start(offload_disk_percent=0, **settings)
-    numbers = publish(broker, 48 * MIB)
-    await_offload(broker, 48 * MIB - 2 * SEGMENT)
-    until(lambda: message_bytes(broker) <= STAYING, "the files have left the disk")
-    return broker, numbers
 
 
 def read(broker, numbers):

@@ -10,9 +10,9 @@ from harness.regions import Regions
 from helpers.bucket_rig import PREFIX, await_backup
 from helpers.feature_load import FLAGS, FeatureLoad
 from helpers.feature_tour import tour
+from helpers.guarded_settings import KEEP
 from helpers.way_back import assert_refused, can_go_back, old_binary, upgrade
 from numbered import offline
-from test_settings import KEEP
 
 pytestmark = [pytest.mark.restart, pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -10,16 +10,16 @@ import pytest
 from harness.bucket_proxy import Proxy
 from harness.cluster import PREFIX, SUITE_FLAGS, Cluster
 from harness.polling import eventually
-from helpers.bucket_rig import MIB, TOPIC, await_backup, await_offload, until
+from helpers.bucket_rig import MIB, TOPIC, await_backup, await_offload, offloaded, until
 from helpers.bucket_rig import publish as publish_bytes
-from numbered import waiting
+from helpers.cluster_operations import copy, into, migrate, refusal
+from helpers.signing_in import accepts, status
+from helpers.topic_entries import rest
+from helpers.topic_states import TOPICS, publish, seen
+from helpers.transaction_topics import delivered, furnish
+from numbered import connected, waiting
+from stored_data.archives import CLUSTER_1, SMALL, STORED, assert_whole, unpack
 from stored_data.stored_cluster import load
-from test_authentication import accepts, status
-from test_bucket_offload import offloaded
-from test_cluster_stored import CLUSTER_1, migrate, refusal
-from test_data_directories import SMALL, STORED, assert_whole, unpack
-from test_reshard import TOPICS, publish, rest, seen
-from test_transactions import connected, delivered, furnish
 from tokens import SecretKey
 from transacting import begin, sending
 
@@ -34,18 +34,6 @@ DEDUPLICATION = "--broker-deduplication-enabled"
 def new_cluster(vela_binary, tmp_path_factory, minio):
     with ExitStack() as stack:
         yield lambda: stack.enter_context(Cluster(vela_binary, tmp_path_factory.mktemp("cluster"), minio.bucket(), SUITE_FLAGS))
-
-
-def into(target):
-    """The flags that name a new cluster, or the directory of a single broker."""
-    if isinstance(target, Cluster):
-        return [f"--to={target.url}", f"--metadata-store-url={target.etcd.url}"]
-    return [f"--data-dir={target.log_path.with_name('data')}", *SMALL]
-
-
-def copy(source, target, *flags, status=0):
-    by_name = {flag.partition("=")[0]: flag for flag in (*into(target), *flags)}
-    return source.run("restore", *by_name.values(), status=status, etcd=False)
 
 
 def now():

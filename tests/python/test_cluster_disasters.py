@@ -1,7 +1,5 @@
 """What the bucket of a loaded cluster is good for over time: restores after a total loss, an upgrade, and a bounded size."""
 
-import itertools
-import json
 import os
 import signal
 import time
@@ -13,7 +11,9 @@ import pytest
 from harness.cluster import cluster_with_minio
 from harness.regions import Region, Regions
 from helpers.bucket_rig import until
+from helpers.cluster_administrator import Administrator
 from helpers.cluster_load import Load
+from helpers.cluster_operations import destroy_and_restore
 from helpers.geo_topics import await_finding, namespace_of, new_topic, publish, read_until
 from helpers.scalable_topic import ScalableTopic
 from numbered import seeded
@@ -38,51 +38,6 @@ def started(binary, folder, *flags):
             yield cluster.start()
         finally:
             print(*(broker.log(30) for broker in cluster.brokers), sep="\n")
-
-
-class Administrator:
-    """Changes schemas, policies and permissions beside a load, and remembers what was confirmed."""
-
-    def __init__(self, load, pause=0.2):
-        self.load, self.pause, self.expected = load, pause, []
-        load.spawn(self.run)
-
-    def run(self):
-        for number, broker in enumerate(itertools.cycle(self.load.cluster.brokers)):
-            if self.load.stopping.wait(self.pause):
-                return
-            with suppress(OSError):
-                self.change(broker, number)
-
-    def change(self, broker, number):
-        space, schema = f"/admin/v2/namespaces/public/n{number}", f"/admin/v2/schemas/public/n{number}/t/schema"
-        text = json.dumps({"type": "record", "name": f"R{number}", "fields": []})
-        broker.call("PUT", space, {"message_ttl_in_seconds": number + 1}, timeout=3)
-        self.expected.append((f"{space}/messageTTL", lambda found: found == number + 1))
-        broker.call("POST", schema, {"type": "AVRO", "schema": text, "properties": {}}, timeout=3)
-        self.expected.append((schema, lambda found: found["data"] == text))
-        for role in ("revoked", "kept"):
-            broker.call("POST", f"{space}/permissions/{role}", ["consume"], timeout=3)
-        self.expected.append((f"{space}/permissions", lambda found: found.get("kept") == ["consume"]))
-        broker.call("DELETE", f"{space}/permissions/revoked", timeout=3)
-        self.expected.append((f"{space}/permissions", lambda found: "revoked" not in found))
-
-    def check(self):
-        assert self.expected
-        for path, is_right in self.expected:
-            found = self.load.cluster.brokers[0].call("GET", path)
-            assert is_right(found), f"a confirmed change of {path} is lost: {found}"
-
-
-def destroy_and_restore(cluster):
-    """The new brokers have the old addresses, so that the load finds them."""
-    cluster.destroy(keeps_addresses=True)
-    cluster.run("restore")
-    for broker in cluster.brokers:
-        broker.launch()
-    for broker in cluster.brokers:
-        broker.await_ready()
-    cluster.settle()
 
 
 def restart_as(cluster, broker, binary):

@@ -17,10 +17,10 @@ from harness.minio import Minio
 from harness.postgres import Postgres
 from helpers.broker_faults import FAILURES, SLOWNESS, stop
 from helpers.bucket_rig import until
+from helpers.cluster_administrator import Administrator
 from helpers.cluster_load import BROKEN, NO_ID, Load, Topic, number_of
 from helpers.database_faults import DATABASE_FAULTS, QUICK_RETURN, await_store, burst_of_changes, change_address
 from numbered import seeded
-from test_cluster_disasters import Administrator
 
 pytestmark = pytest.mark.restart
 

@@ -7,8 +7,8 @@ import pytest
 
 from harness.cluster import SUITE_FLAGS, Cluster, folder_for_a_server
 from harness.postgres import Postgres
-from test_cluster_copy import copy
-from test_data_directories import SMALL
+from helpers.cluster_operations import copy
+from stored_data.archives import SMALL
 
 pytest_plugins = ["helpers.bucket_fixtures"]
 pytestmark = pytest.mark.restart

@@ -14,12 +14,14 @@ from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.postgres import PASSWORD, Postgres
 from helpers.bucket_rig import until
+from helpers.cluster_administrator import Administrator
 from helpers.cluster_load import Load
+from helpers.cluster_operations import destroy_and_restore
 from helpers.database_faults import DATABASE_FAULTS, QUICK_RETURN, await_store, pause_primary, promote_after_a_kill
 from helpers.secured import NAMESPACE, Secured
 from helpers.secured import TOPIC as SECURED_TOPIC
-from test_cluster_disasters import Administrator, destroy_and_restore
-from test_transactions import connected, delivered, furnish
+from helpers.transaction_topics import delivered, furnish
+from numbered import connected
 from tokens import SecretKey
 from transacting import sending
 

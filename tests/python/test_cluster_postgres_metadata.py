@@ -14,10 +14,10 @@ from harness.etcd import Etcd
 from harness.polling import LIMIT_MS
 from harness.postgres import PASSWORD, Postgres
 from helpers.bucket_rig import until
+from helpers.cluster_administrator import Administrator
 from helpers.cluster_load import Load
 from helpers.database_faults import QUICK_RETURN, await_store, pause_standbys, promote_after_a_kill
 from helpers.dry_runs import unchanged
-from test_cluster_disasters import Administrator
 
 pytestmark = pytest.mark.restart
 

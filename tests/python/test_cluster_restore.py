@@ -12,11 +12,11 @@ from harness.archives import extract
 from harness.cluster import PREFIX, SUITE_FLAGS, Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.polling import LIMIT_SECONDS, eventually
+from helpers.cluster_operations import migrate, refusal, send
 from helpers.dry_runs import unchanged
+from stored_data.archives import CLUSTER_1, STORED, assert_whole, unpack
 from stored_data.stored_cluster import ALL_KEYS, load
 from stored_data.stored_directory import connect
-from test_cluster_stored import CLUSTER_1, migrate, refusal, send
-from test_data_directories import STORED, assert_whole, unpack
 from tokens import SecretKey, bearer
 
 pytestmark = pytest.mark.restart

@@ -5,12 +5,11 @@ import pytest
 from harness.cluster import SHARDS, SUITE_FLAGS, Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.polling import eventually
+from helpers.cluster_operations import migrate
 from helpers.scalable_topic import TIDYING, ScalableTopic, receive_backlog
 from rawpulsar.frames import crc32c, entry_bytes, send_frame
+from stored_data.archives import FORMAT_9, unpack
 from stored_data.stored_scalable import assert_scalable, store_scalable
-from test_cluster_stored import migrate
-from test_data_directories import unpack
-from test_scalable_stored import FORMAT_9
 
 pytestmark = pytest.mark.restart
 COUNT = 4

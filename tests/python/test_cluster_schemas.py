@@ -3,34 +3,22 @@
 import json
 from base64 import b64decode
 
-import _pulsar
 import pulsar
 import pytest
 
 from harness.cluster import SUITE_FLAGS, cluster_with_minio
 from harness.polling import eventually
+from helpers.avro_schema import Avro
+from helpers.cluster_operations import migrate
 from rawpulsar import RawConnection
+from stored_data.archives import STORED, unpack
 from stored_data.stored_cluster import ALL_KEYS
 from stored_data.stored_directory import UPGRADE, connect
 from stored_data.stored_schemas import SCHEMAS, assert_schemas, definition, listed, store_schemas, upload
-from test_cluster_stored import migrate
-from test_data_directories import STORED, unpack
 from vocabulary.stores import create_directory
 
 pytestmark = pytest.mark.restart
 TOPIC = "/admin/v2/persistent/public/default/t"
-
-
-class Avro(pulsar.schema.Schema):
-    """Declares a definition, and passes bytes through."""
-
-    def __init__(self, record):
-        super().__init__(bytes, _pulsar.SchemaType.AVRO, record, "AVRO")
-
-    def encode(self, data):
-        return data
-
-    decode = encode
 
 
 @pytest.fixture

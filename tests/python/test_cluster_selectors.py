@@ -6,7 +6,7 @@ import pytest
 
 from harness.cluster import SUITE_FLAGS, cluster_with_minio
 from harness.polling import eventually
-from test_selectors import FLAG, TOPIC, divide_across
+from helpers.selector_consumers import FLAG, TOPIC, divide_across
 
 pytestmark = pytest.mark.restart
 

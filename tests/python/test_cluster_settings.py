@@ -8,10 +8,10 @@ import pytest
 
 from harness.cluster import SUITE_FLAGS, cluster_with_minio
 from harness.polling import LIMIT_SECONDS, eventually
-from test_authentication import accepts, status
-from test_cluster_stored import migrate, refusal
-from test_data_directories import STORED, unpack
-from test_settings import KEEP, allowance
+from helpers.cluster_operations import migrate, refusal
+from helpers.guarded_settings import KEEP, allowance
+from helpers.signing_in import accepts, status
+from stored_data.archives import STORED, unpack
 from tokens import SecretKey, bearer
 
 pytestmark = pytest.mark.restart

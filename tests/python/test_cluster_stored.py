@@ -1,6 +1,5 @@
 """Stored data in a cluster: `vela migrate`, each format, and stores that do not belong together."""
 
-import subprocess
 
 import pulsar
 import pytest
@@ -9,14 +8,14 @@ from harness.bucket_proxy import Proxy
 from harness.cluster import SUITE_FLAGS, Cluster
 from harness.minio import Bucket, Minio
 from harness.polling import eventually
+from helpers.cluster_operations import migrate, refusal, send
+from stored_data.archives import CLUSTER_1, STORED, assert_whole, unpack
 from stored_data.stored_cluster import ALL_KEYS, ROWS, load, migration
 from stored_data.stored_directory import connect
 from stored_data.stored_regions import assert_regions
 from stored_data.stored_scalable import assert_scalable
-from test_data_directories import STORED, assert_whole, unpack
 
 pytestmark = pytest.mark.restart
-CLUSTER_1 = STORED[0].with_name("cluster-1")
 CLUSTER_2 = STORED[0].with_name("cluster-2")
 CLUSTER_3 = STORED[0].with_name("cluster-3")
 CLUSTER_4 = STORED[0].with_name("cluster-4")
@@ -37,29 +36,6 @@ def minio(tmp_path_factory):
 def empty(vela_binary, tmp_path, minio):
     with Cluster(vela_binary, tmp_path, minio.bucket(), SUITE_FLAGS) as cluster:
         yield cluster
-
-
-def migrate(cluster, data, *flags, status=0):
-    process = migration(cluster, data, *flags)
-    output = process.communicate(timeout=120)[0]
-    assert process.returncode == status, output
-    return output
-
-
-def refusal(cluster, *flags):
-    broker = cluster.add(*flags)
-    cluster.brokers.remove(broker)
-    done = subprocess.run(broker.command, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 1, done
-    return done.stderr
-
-
-def send(broker, topic, text):
-    client = connect(broker)
-    client.subscribe(topic, "s").close()
-    ledger = client.create_producer(topic).send(text).ledger_id()
-    client.close()
-    return ledger
 
 
 def interrupt(cluster, data):

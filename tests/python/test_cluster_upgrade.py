@@ -9,9 +9,9 @@ from harness.children import spawn
 from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio
 from harness.minio import Bucket
 from harness.polling import eventually
-from test_cluster_stored import migrate
-from test_data_directories import SMALL, assert_whole, unpack
-from test_upgrade import FORMAT_9, NEWEST, assert_shows, stored_format, vela
+from helpers.cluster_operations import migrate
+from helpers.upgrading import assert_shows, stored_format, vela
+from stored_data.archives import FORMAT_9, NEWEST, SMALL, assert_whole, unpack
 
 pytestmark = pytest.mark.restart
 

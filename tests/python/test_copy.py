@@ -12,7 +12,7 @@ from certificates import Authority
 from harness.broker import Broker, BrokerProcess
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
 from harness.ports import free_port
-from rawpulsar import RawConnection
+from helpers.topic_entries import entries, get, numbered, rest
 from rawpulsar.frames import parse_entry
 from stored_data.stored_directory import call
 from tokens import SecretKey
@@ -22,26 +22,6 @@ EARLIEST = {"ledgerId": -1, "entryId": -1}
 SMALL = ["--segment-size-mb", "8"]
 
 
-def rest(topic):
-    return "/admin/v2/" + topic.replace("://", "/")
-
-
-def get(broker, topic, what):
-    return json.loads(broker.http(f"{rest(topic)}/{what}"))
-
-
-def entries(broker, topic):
-    """The bytes of all entries, with checksum and metadata."""
-    count = get(broker, topic, "internalStats")["numberOfEntries"]
-    with RawConnection(broker.host, broker.port) as raw:
-        raw.connect()
-        raw.subscribe(topic, uuid.uuid4().hex)
-        raw.flow(1_000_000)
-        found = [bytes(frame.rest) for frame in raw.messages(count)]
-        raw.request("UNSUBSCRIBE", consumer_id=1)
-        return found
-
-
 def publish(client, topic, payloads, **options):
     producer = client.create_producer(topic, block_if_queue_full=True, **options)
     for number, payload in enumerate(payloads):
@@ -49,10 +29,6 @@ def publish(client, topic, payloads, **options):
         producer.send_async(payload, lambda *_: None, **fields)
     producer.flush()
     producer.close()
-
-
-def numbered(numbers):
-    return [b"%d" % number for number in numbers]
 
 
 def finish(process, code=0):

@@ -1,72 +1,20 @@
 """What earlier versions stored opens whole: `tests/data/format-N` has a data directory of each format (`stored_directory.py`)."""
 
-import json
 import shutil
-import tarfile
 import time
-from pathlib import Path
 
-import pulsar
 import pytest
 
-from harness.archives import extract
 from harness.polling import LIMIT_SECONDS, eventually
 from numbered import offline
 from sorting import tables
-from stored_data.stored_directory import CLEANING, FILLING, NAMESPACE, call, connect, first_entry
-from stored_data.stored_jobs import JOBS_TOPIC, REJECTED, REJECTIONS, WAITING_JOBS
+from stored_data.archives import SMALL, STORED, assert_whole, number, run, unpack
+from stored_data.stored_directory import CLEANING, connect, first_entry
 from stored_data.stored_large import SETS, assert_ack_sets
-from stored_data.stored_packages import assert_packages
 from stored_data.stored_scalable import assert_scalable
-from stored_data.stored_schemas import assert_schemas
 from stored_data.stored_topics import catalogs
 
 pytestmark = pytest.mark.restart
-
-
-def number(stored):
-    return int(stored.name.split("-")[1])
-
-
-STORED = sorted((Path(__file__).parents[1] / "data").glob("format-*"), key=number)
-SMALL = ["--segment-size-mb", "8"]
-
-
-def unpack(broker, stored):
-    with tarfile.open(stored / "data.tar.gz") as archive:
-        extract(archive, Path(broker.log_path).parent)
-    return Path(broker.log_path).parent / "data"
-
-
-def run(broker, command, data, *flags):
-    done = offline(broker.command[0], command, data, *flags)
-    assert done.returncode == 0, done
-
-
-def assert_receives(consumer, texts):
-    messages = [consumer.receive(20_000) for _ in texts]
-    assert sorted(message.value().rstrip(FILLING) for message in messages) == texts, consumer.topic()
-    assert all(message.redelivery_count() == REJECTIONS for message in messages if message.value() == REJECTED), consumer.topic()
-    with pytest.raises(pulsar.Timeout):
-        consumer.receive(100)
-
-
-def assert_whole(broker, stored):
-    client = connect(broker)
-    for topic, left in json.loads((stored / "expected.json").read_text()).items():
-        consumer = client.subscribe(topic, "s", consumer_type=pulsar.ConsumerType.Shared, schema=pulsar.schema.StringSchema())
-        assert_receives(consumer, left)
-        if topic == JOBS_TOPIC:
-            call(broker, "POST", f"{NAMESPACE}/delayedDelivery", {"active": False, "tickTime": 1000})
-            assert_receives(consumer, WAITING_JOBS)
-            call(broker, "DELETE", f"{NAMESPACE}/delayedDelivery")
-        consumer.close()
-    assert broker.http(f"{NAMESPACE}/maxConsumersPerTopic") == "77"
-    if number(stored) >= 11:
-        assert_schemas(broker)
-        assert_packages(broker)
-    client.close()
-    broker.stop()
 
 
 @pytest.mark.parametrize("how", ["as found", pytest.param("resharded", marks=pytest.mark.long)])

@@ -10,9 +10,9 @@ from pulsar.schema import Integer, JsonSchema, Record, String
 
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
 from helpers.secured import NAMESPACE, TOPIC, secured_broker
+from helpers.topic_entries import entries, get, numbered, rest
 from rawpulsar.frames import parse_entry
 from stored_data.stored_directory import call
-from test_copy import entries, get, numbered, rest
 
 
 class Job(Record):

@@ -4,10 +4,10 @@ import time
 
 import pytest
 
+from helpers.cluster_operations import destroy_and_restore
 from helpers.geo_load import Load
 from helpers.geo_topics import new_topic, publish, read_until
 from numbered import seeded
-from test_cluster_disasters import destroy_and_restore
 
 pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart

@@ -10,8 +10,8 @@ import pytest
 
 from harness.polling import LIMIT_MS, eventually
 from harness.regions import new_namespace
+from helpers.avro_schema import Avro
 from helpers.geo_topics import await_finding, namespace_of, new_topic, publish, read_until
-from test_cluster_schemas import Avro
 
 pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart

@@ -4,8 +4,8 @@ import pytest
 
 from harness.polling import eventually
 from helpers.job_queue import FLAGS, ROUNDS, JobQueue
+from helpers.shard_moves import begin_move, owners
 from numbered import seeded
-from test_shard_moves import begin_move, owners
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
 

@@ -1,18 +1,14 @@
 """What /metrics says of topics: Apache Pulsar's names, and the values that a client counts itself."""
 
-import re
-from collections import defaultdict
 from contextlib import closing
 
 import pulsar
 import pytest
 
 from harness.polling import eventually
+from helpers.metric_samples import Scrape
 from stored_data.stored_directory import call
 from transacting import begin
-
-LINE = re.compile(r"(\w+)(?:\{(.*)\})? (\S+)")
-LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 # What public boards for Pulsar's brokers ask for and Vela has, by what it is about.
 SERVED = """
@@ -59,24 +55,6 @@ MISSING = {
         pulsar_instance_publish_latency pulsar_entry_size_overflow pulsar_storage_read_latency_count pulsar_txn_created_count
         pulsar_txn_committed_count pulsar_txn_aborted_count pulsar_txn_timeout_count pulsar_txn_append_log_count""",
 }
-
-
-class Scrape:
-    """All samples of one answer: values by name, each with its labels."""
-
-    def __init__(self, text):
-        self.samples = defaultdict(list)
-        for line in text.splitlines():
-            if line and line[0] != "#":
-                name, labels, value = LINE.fullmatch(line).groups()
-                self.samples[name].append((dict(LABEL.findall(labels or "")), float(value)))
-
-    def of(self, name, **labels):
-        """The one value with exactly these labels beside those of cluster and namespace; None: there is none."""
-        found = [value for has, value in self.samples[name]
-                 if {key: each for key, each in has.items() if key not in ("cluster", "namespace")} == labels]
-        assert len(found) <= 1, f"{name} {labels}: {found}"
-        return found[0] if found else None
 
 
 @pytest.fixture

@@ -9,11 +9,10 @@ import pytest
 from harness.polling import eventually
 from helpers.scalable_topic import ScalableTopic
 from numbered import offline, seeded
+from stored_data.archives import FORMAT_9, SMALL, run, unpack
 from stored_data.stored_scalable import NAMESPACE, assert_scalable, store_scalable
-from test_data_directories import SMALL, STORED, run, unpack
 
 pytestmark = pytest.mark.restart
-FORMAT_9 = STORED[0].with_name("format-9")
 
 
 def data_of(broker):

@@ -1,18 +1,17 @@
 """A forgotten or mistaken setting of a single broker opens nothing, deletes nothing, and does not go unnoticed."""
 
-import shlex
 import shutil
 
 import pytest
 
 from harness.polling import eventually
+from helpers.guarded_settings import KEEP, allowance
+from helpers.signing_in import accepts, status
 from helpers.web_port import WebPort
 from numbered import offline
-from test_authentication import accepts, status
 from tokens import KeyPair, SecretKey
 
 pytestmark = [pytest.mark.restart, pytest.mark.vela_only]
-KEEP = ("--default-retention-time-in-minutes=-1", "--default-retention-size-in-mb=-1")
 
 
 @pytest.fixture
@@ -39,11 +38,6 @@ def reasons(broker):
     found = [each["reason"] for each in WebPort(broker).admin("GET", "brokers/why")["findings"]]
     assert broker.metric("vela_settings_findings") == len(found)
     return found
-
-
-def allowance(refusal):
-    """The arguments of the command that a refused start has printed."""
-    return shlex.split(refusal.rsplit("vela allow-settings", 1)[1])
 
 
 def test_the_command_of_a_refusal_lets_the_earlier_settings_start_once(restart, data, vela_binary):

@@ -9,28 +9,17 @@ import pytest
 
 from harness.polling import eventually
 from harness.ports import free_port
+from helpers.shard_moves import SHARDS, begin_move, owners
 from test_crash import Publisher, official_client
 from waiting import drain
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
 
-SHARDS = "/admin/v2/brokers/shards"
 TOPICS = [f"persistent://public/default/moved-{number}" for number in range(4)]
 
 
 def start(make_broker):
     return make_broker(cores=2, port=free_port(), arguments=["--shards", "2", "--segment-size-mb", "8"]).start()
-
-
-def owners(broker):
-    return [shard["core"] for shard in json.loads(broker.http(SHARDS))["shards"]]
-
-
-def begin_move(broker, shard):
-    """Sends a shard to the other core, which is returned."""
-    core = 1 - owners(broker)[shard]
-    broker.http(f"{SHARDS}/{shard}/core/{core}", "POST")
-    return core
 
 
 def progress(publishers):

@@ -4,16 +4,15 @@ import json
 import shutil
 import subprocess
 import time
-import uuid
-from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
 
 from harness.polling import LIMIT_SECONDS, eventually
 from helpers.secured import TOPIC, secured_broker
+from helpers.transaction_topics import delivered, furnish
+from numbered import connected
 from publishing import admin
-from rawpulsar import RawConnection
 from rawpulsar.frames import command_frame, entry_bytes, send_frame
 from transacting import COORDINATORS, HOUR_MS, Transaction, begin, sending
 
@@ -21,31 +20,6 @@ pytestmark = pytest.mark.vela_only
 
 NOT_ALLOWED, NOT_FOUND = "NotAllowedError", "TransactionNotFound"
 HUGE = 2**64 - 1
-
-
-@contextmanager
-def connected(broker):
-    with RawConnection(broker.host, broker.port) as connection:
-        connection.connect()
-        yield connection
-
-
-def delivered(broker, topic, count, subscription=None):
-    """The payloads that a subscription, or a new one, gets: so many, and nothing behind them."""
-    with connected(broker) as connection:
-        connection.subscribe(topic, subscription or uuid.uuid4().hex)
-        connection.flow(1000)
-        payloads = [message.payload for message in connection.messages(count)]
-        connection.expect_silence(0.1)
-        connection.request("CLOSE_CONSUMER", consumer_id=1)
-        return payloads
-
-
-def furnish(connection, topic, *payloads):
-    """Opens producer 1 and consumer 1, which has no permits, and publishes these. Their positions."""
-    connection.producer(topic)
-    connection.subscribe(topic, sub_type="Shared")
-    return [connection.publish(payload).position for payload in payloads]
 
 
 def backlog(broker, topic):

@@ -9,10 +9,10 @@ from datetime import datetime
 import pytest
 
 from harness.polling import LIMIT_SECONDS, eventually
+from helpers.metric_samples import Scrape
 from helpers.secured import TOPIC, secured_broker
 from publishing import admin, admin_path, make_partitions, topic_stats
 from rawpulsar import RawConnection
-from test_metrics import Scrape
 from transacting import COORDINATORS, HOUR_MS, begin, sending
 
 pytestmark = pytest.mark.vela_only

@@ -2,38 +2,17 @@
 
 import os
 import shutil
-import subprocess
 from datetime import UTC, datetime
 
 import pytest
 
-from harness.polling import LIMIT_SECONDS, eventually
-from test_data_directories import SMALL, STORED, assert_whole, number, run, unpack
+from harness.polling import eventually
+from helpers.upgrading import assert_shows, stored_format, vela
+from stored_data.archives import FORMAT_9, NEWEST, SMALL, assert_whole, run, unpack
 from tokens import SecretKey
 from vocabulary.stores import create_directory
 
 pytestmark = [pytest.mark.restart, pytest.mark.vela_only]
-FORMAT_9, NEWEST = STORED[0].with_name("format-9"), number(STORED[-1])
-
-
-def vela(broker, *arguments, status=0, stdin=subprocess.DEVNULL):
-    binary = broker.command[broker.command.index("broker") - 1]
-    done = subprocess.run([binary, *arguments, "--admin-url", broker.admin], stdin=stdin, capture_output=True, text=True,
-                          timeout=LIMIT_SECONDS, check=False)
-    assert done.returncode == status, done
-    return done.stdout + done.stderr
-
-
-def assert_shows(broker, expected):
-    can_go_back = expected < NEWEST
-    assert (broker.metric("vela_storage_format"), broker.metric("vela_storage_format_can_go_back")) == (expected, can_go_back)
-    for text in vela(broker, "why"), vela(broker, "upgrade", "--dry-run"):
-        assert f"has format {expected}, so you {'can still' if can_go_back else 'cannot'} go back" in text
-    assert f"format {expected}, so" in broker.log(1000)
-
-
-def stored_format(data):
-    return int((data / "format").read_text().split()[0].removeprefix("version="))
 
 
 def test_a_new_directory_has_the_format_of_the_newest_fixture(make_broker):

@@ -6,6 +6,7 @@ import subprocess
 import time
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 from harness.bucket_broker import BucketBroker, environment
 from harness.bucket_proxy import Proxy
@@ -129,3 +130,16 @@ class Rig:
             print(broker.log(30))
         for key in self.bucket.objects():
             self.bucket.request("DELETE", key)
+
+
+#: The open segment, the one that is prepared, and one that has entries which are too few to be sorted.
+STAYING = 3 * SEGMENT
+
+
+def offloaded(rig: Rig, **settings: Any) -> tuple[BucketBroker, list[int]]:
+    """A broker with 48 MiB of messages, most of which are in the bucket alone, and their numbers."""
+    broker = rig.start(offload_disk_percent=0, **settings)
+    numbers = publish(broker, 48 * MIB)
+    await_offload(broker, 48 * MIB - 2 * SEGMENT)
+    until(lambda: message_bytes(broker) <= STAYING, "the files have left the disk")
+    return broker, numbers

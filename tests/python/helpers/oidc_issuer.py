@@ -1,7 +1,7 @@
 """A small OpenID issuer on loopback: discovery, key set, and tokens for client credentials.
 
-The role is the client id; every client's secret is "secret". As a program, `oidc_issuer.py [LIFETIME]` prints its URL
-and serves until standard input is closed.
+The role is the client id; every client's secret is "secret". In tests/python, `python3 -m helpers.oidc_issuer [LIFETIME]`
+prints its URL and serves until standard input is closed.
 """
 
 import base64
