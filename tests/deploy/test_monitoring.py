@@ -60,7 +60,7 @@ class UnderLoad(unittest.TestCase):
         alerts = re.sub(r"#.*", "", (MONITORING / "alerts.yaml").read_text())
         queries = board_queries() + re.findall(r"\b(?:vela|pulsar)_\w+", alerts)
         self.assertGreater(len(queries), 30)
-        # tests/python/test_cluster_{admin,postgres}.py find those of a cluster, test_transactions_admin.py those of transactions,
+        # test_cluster_{admin,postgres}.py find those of a cluster, test_transactions_admin.py those of transactions,
         # and test_geo_observed.py those of replicators.
         self.find([query for query in queries if not re.search("vela_cluster_|vela_journal_|_txn_|pulsar_replication_", query)])
 

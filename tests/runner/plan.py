@@ -19,19 +19,19 @@ LOOM = "RUSTFLAGS='--cfg loom' tests/runner/nextest -p vela-limiter --locked --c
 APPLICATIONS = 'VELA_TEST_RUST_DRIVER="${VELA_BIN%/*}/examples/application_driver" tests/applications/run --logs "$REPORTS"'
 
 # Each test of tests/python is in one of these five suites, or in that of tests/tools/run.
-EMBEDDED = "tests/python --ignore-glob '*/test_bucket*.py' --ignore-glob '*/test_cluster*.py' --ignore-glob '*/test_geo*.py'"
+EMBEDDED = "tests/python --ignore=tests/python/{bucket,cluster,geo}"
 CONFORMANCE = f"{EMBEDDED} -m 'not restart'"
 CRASH = f"{EMBEDDED} -m restart"
-BUCKET = "tests/python/test_bucket*.py"
-CLUSTER = "tests/python/test_cluster*.py"
-GEO = "tests/python/test_geo*.py"
-POSTGRES = "tests/python/test_cluster_postgres*.py"
+BUCKET = "tests/python/bucket"
+CLUSTER = "tests/python/cluster"
+GEO = "tests/python/geo"
+POSTGRES = "tests/python/cluster/test_cluster_postgres*.py"
 
 #: The parts of CONFORMANCE and CRASH that are in the basic tier. They start no program but the broker.
-MESSAGING = ("tests/python/test_{acknowledging,delayed,dispatch,failover,key_shared,producers,publishing,reading_positions,subscribing,"
-             "websocket}.py")
-KILLS = "tests/python/test_crash.py"
-FIRST_MESSAGE = "tests/python/test_readme_example.py"
+MESSAGING = ("tests/python/{messaging/test_{acknowledging,delayed,dispatch,failover,key_shared,producers,publishing,reading_positions,"
+             "subscribing},web/test_websocket}.py")
+KILLS = "tests/python/storage/test_crash.py"
+FIRST_MESSAGE = "tests/python/commands/test_readme_example.py"
 NOT_BASIC = f"--ignore={MESSAGING} --ignore={KILLS} --ignore={FIRST_MESSAGE}"
 
 #: Parts of the names of simulations that take minutes together with an unoptimised simulator. The profile `ci` runs them.
@@ -105,7 +105,7 @@ FULL = [
     Step("client", "the Rust client against a broker",
          nextest("package(vela-client)", "--run-ignored only -j 6"), Kind.TIMED, after=AFTER_LIST),
     Step("fallback", "the runtime and a part of `conformance` on epoll",
-         given(nextest("package(vela-runtime)", "-j 3") + "; " + pytest("tests/python/test_publishing.py --cores 2"),
+         given(nextest("package(vela-runtime)", "-j 3") + "; " + pytest("tests/python/messaging/test_publishing.py --cores 2"),
                TEST_ENV_VELA_IO_URING="off"), Kind.TIMED, "conformance", AFTER_LIST),
     Step("faults", "vela-bench notices each fault between it and the broker",
          pytest("bench/tests/test_faults.py"), Kind.TIMED, "faults"),
@@ -136,8 +136,8 @@ BY_NAME = [
                "-E 'package(vela-engine) | test(=runs::random_runs_keep_every_promise)'", VELA_SIM_SEEDS=20),
          Kind.COMPILES, "unit", AFTER_SETUP),
     Step("soak", "three brokers under a mixed load and faults for two hours, or VELA_SOAK_SECONDS: nothing is lost or keeps growing",
-         given(pytest("-s tests/python/test_cluster_soak.py"), VELA_SOAK_SECONDS="${VELA_SOAK_SECONDS:-7200}"), Kind.TIMED, "cluster",
-         only_here=("tests/python/test_cluster_soak.py",)),
+         given(pytest("-s tests/python/cluster/test_cluster_soak.py"), VELA_SOAK_SECONDS="${VELA_SOAK_SECONDS:-7200}"),
+         Kind.TIMED, "cluster", only_here=("tests/python/cluster/test_cluster_soak.py",)),
     Step("advisories", "known vulnerabilities of the crates; needs github.com",
          "scripts/check-dependencies --advisories", needs="dependencies", after=AFTER_SETUP),
 ]
@@ -156,10 +156,10 @@ QUICK_BUILD = '"$PWD/target/x86_64-unknown-linux-gnu/quick/vela"'
 FRESH_SEED = "$((RANDOM << 30 | RANDOM << 15 | RANDOM))"
 LONG = {
     "disk": [
-        Step("power-cuts", "200 power cuts; needs root", faults(200, "test_disk_faults.py -k power_cut", 2), Kind.TIMED, "crash"),
+        Step("power-cuts", "200 power cuts; needs root", faults(200, "storage/test_disk_faults.py -k power_cut", 2), Kind.TIMED, "crash"),
         Step("disk-errors", "350 failed writes and flushes; needs root",
-             faults(200, "test_disk_faults.py -k 'not power_cut'", 3), Kind.TIMED, "crash"),
-        Step("flipped-bits", "200 flipped bits", faults(200, "test_repair.py -k flipped_bit"), needs="crash"),
+             faults(200, "storage/test_disk_faults.py -k 'not power_cut'", 3), Kind.TIMED, "crash"),
+        Step("flipped-bits", "200 flipped bits", faults(200, "storage/test_repair.py -k flipped_bit"), needs="crash"),
         Step("small-disk", "a log on a file system that is really full",
              "tests/runner/small-disk " + nextest("test(a_really_full_disk)", "--run-ignored only"), after=AFTER_LIST,
              only_here=("broker/log/io/src/file/tests/faults.rs::a_really_full_disk",)),
@@ -174,23 +174,25 @@ LONG = {
     ],
     "cluster": [
         Step("random-faults", "200 rounds of kills, pauses and partitions",
-             faults(200, "test_cluster_faults.py -k random"), Kind.TIMED, "cluster"),
+             faults(200, "cluster/test_cluster_faults.py -k random"), Kind.TIMED, "cluster"),
         Step("cluster-whole", "all of `cluster` but the tests of the parts `postgres` and `recovery`",
              pytest(f"-k 'not postgres and not test_cluster_disasters and not test_cluster_lost_objects' {CLUSTER}"),
              Kind.TIMED, "cluster", lock="cluster"),
         Step("planned-moves", "1,000 moves of shards under load",
-             faults(200, "test_cluster_faults.py -k planned"), Kind.TIMED, "cluster", lock="cluster"),
+             faults(200, "cluster/test_cluster_faults.py -k planned"), Kind.TIMED, "cluster", lock="cluster"),
     ],
     "regions": [
-        Step("geo-faults", "200 kills and cuts of two regions under load both ways", faults(200, "test_geo_faults.py"), Kind.TIMED, "geo"),
+        Step("geo-faults", "200 kills and cuts of two regions under load both ways",
+             faults(200, "geo/test_geo_faults.py"), Kind.TIMED, "geo"),
         Step("pulsar-jars", "fetches Apache Pulsar", '"$VELA_VENV/bin/python" bench/peers/apache-pulsar/start --fetch',
              needs="tools", after=AFTER_SETUP),
         Step("geo-whole", "all of `geo`, also with Apache Pulsar as the other region", pytest(GEO), Kind.TIMED, "geo",
              ("setup", "binary", "pulsar-jars")),
     ],
     "jobs": [
-        Step("job-kills", "100 kills and moves of a job queue on one broker", faults(100, "test_job_queue.py"), Kind.TIMED, "crash"),
-        Step("job-take-overs", "the same in a cluster", faults(100, "test_cluster_job_queue.py"), Kind.TIMED, "cluster"),
+        Step("job-kills", "100 kills and moves of a job queue on one broker",
+             faults(100, "messaging/test_job_queue.py"), Kind.TIMED, "crash"),
+        Step("job-take-overs", "the same in a cluster", faults(100, "cluster/test_cluster_job_queue.py"), Kind.TIMED, "cluster"),
     ],
     "scalable": [
         Step("layout-changes", "200 splits and merges under load; 200 more, each with a kill -9",
@@ -203,11 +205,11 @@ LONG = {
     ],
     "postgres": [
         Step("promotions", "200 random faults of brokers and PostgreSQL, with promotions of a standby",
-             faults(200, "test_cluster_faults.py -k 'promotions and journals'"), Kind.TIMED, "cluster"),
+             faults(200, "cluster/test_cluster_faults.py -k 'promotions and journals'"), Kind.TIMED, "cluster"),
         Step("no-etcd-faults", "the same with the metadata in PostgreSQL, and admin calls under way",
-             faults(200, "test_cluster_faults.py -k 'promotions and metadata'"), Kind.TIMED, "cluster"),
+             faults(200, "cluster/test_cluster_faults.py -k 'promotions and metadata'"), Kind.TIMED, "cluster"),
         Step("pgbouncer-faults", "the same through PgBouncer, with changes of the database's address",
-             faults(200, "test_cluster_faults.py -k 'promotions and pgbouncer'"), Kind.TIMED, "cluster"),
+             faults(200, "cluster/test_cluster_faults.py -k 'promotions and pgbouncer'"), Kind.TIMED, "cluster"),
         Step("java-no-etcd", "`java` against three brokers without etcd",
              given(maven("--cluster"), TEST_CLUSTER_STORE="postgres"), Kind.TIMED, "cluster", AFTER_DOWNLOADS, "java"),
         Step("go-no-etcd", "`go` against them", given("tests/go/run --cluster -v -vet=off", TEST_CLUSTER_STORE="postgres"),
@@ -218,16 +220,16 @@ LONG = {
     "recovery": [
         Step("old-build", "builds a broker with cluster format 1", OLD_BUILD, Kind.COMPILES),
         Step("disasters", "50 restores after the loss of etcd and all brokers; a rolling upgrade; the size of the bucket",
-             given(faults(50, "test_cluster_disasters.py"), VELA_OLD_BIN=f"$({OLD_BUILD})"), Kind.TIMED, "cluster",
-             ("setup", "binary", "old-build"), only_here=("tests/python/test_cluster_disasters.py::test_a_rolling_upgrade",)),
-        Step("lost-objects", "200 lost or damaged objects", faults(200, "test_cluster_lost_objects.py", 3), Kind.TIMED, "cluster"),
+             given(faults(50, "cluster/test_cluster_disasters.py"), VELA_OLD_BIN=f"$({OLD_BUILD})"), Kind.TIMED, "cluster",
+             ("setup", "binary", "old-build"), only_here=("tests/python/cluster/test_cluster_disasters.py::test_a_rolling_upgrade",)),
+        Step("lost-objects", "200 lost or damaged objects", faults(200, "cluster/test_cluster_lost_objects.py", 3), Kind.TIMED, "cluster"),
     ],
     "upgrade": [
         Step("released-build", "builds the last release", RELEASED_BUILD, Kind.COMPILES),
         Step("way-back", "to this build, back and forward again, then `vela upgrade`: a broker, a backup, a cluster under load",
-             given(pytest("-raP tests/python/test_{bucket,cluster}_way_back.py"), VELA_OLD_BIN=f"$({RELEASED_BUILD})"),
+             given(pytest("-raP tests/python/{bucket/test_bucket,cluster/test_cluster}_way_back.py"), VELA_OLD_BIN=f"$({RELEASED_BUILD})"),
              Kind.TIMED, "cluster", ("setup", "binary", "released-build"),
-             only_here=("tests/python/test_bucket_way_back.py", "tests/python/test_cluster_way_back.py")),
+             only_here=("tests/python/bucket/test_bucket_way_back.py", "tests/python/cluster/test_cluster_way_back.py")),
     ],
     "seeds": [
         Step("loom-whole", "`loom`, with a third preemption in its largest model", LOOM, after=("setup", "compile-loom")),
@@ -246,12 +248,13 @@ LONG = {
     "repeats": [
         Step("one-core", "all of `conformance`, on one core", pytest(f"--cores 1 {CONFORMANCE}", 3), Kind.TIMED, "conformance"),
         Step("two-cores", "volume and bad input at their full size on two cores, with a fresh seed",
-             given(pytest("tests/python/test_{volume,bad_input}.py --cores 2"), VELA_BAD_SEED=FRESH_SEED), needs="conformance"),
+             given(pytest("tests/python/{messaging/test_volume,protocol/test_bad_input}.py --cores 2"),
+                   VELA_BAD_SEED=FRESH_SEED), needs="conformance"),
         Step("epoll", "the data path without io_uring",
-             given(pytest("tests/python/test_{volume,dispatch,publishing,subscribing,bad_input}.py --cores 2"),
+             given(pytest("tests/python/{messaging/test_{volume,dispatch,publishing,subscribing},protocol/test_bad_input}.py --cores 2"),
                    TEST_ENV_VELA_IO_URING="off"), Kind.TIMED, "conformance"),
         Step("epoll-crash", "kill -9 without io_uring",
-             given(pytest("tests/python/test_crash.py"), TEST_ENV_VELA_IO_URING="off"), needs="crash"),
+             given(pytest("tests/python/storage/test_crash.py"), TEST_ENV_VELA_IO_URING="off"), needs="crash"),
         Step("go-two-cores", "`go` on two cores, after `go vet`",
              given("tests/go/run -v", TEST_ENV_VELA_CORES=2), Kind.COMPILES, "go", lock="go"),
         Step("page-whole", "all of `page`", pytest("tests/page"), needs="page"),
@@ -283,10 +286,12 @@ LONG = {
     ],
     "three-brokers": [
         Step("python-cluster", "a part of `conformance` against a cluster",
-             pytest("--cluster tests/python/test_{publishing,subscribing,acknowledging,key_shared,names_and_lookup,admin_topics}.py"),
+             pytest("--cluster tests/python/{messaging/test_{publishing,subscribing,acknowledging,key_shared},"
+                    "protocol/test_names_and_lookup,admin/test_admin_topics}.py"),
              Kind.TIMED, "cluster"),
         Step("round-robin", "REST and WebSocket through a load balancer in front of a cluster",
-             pytest("--cluster --round-robin tests/python/test_{rest_produce,websocket,admin_topics}.py"), Kind.TIMED, "cluster"),
+             pytest("--cluster --round-robin tests/python/{web/test_{rest_produce,websocket},admin/test_admin_topics}.py"),
+             Kind.TIMED, "cluster"),
         Step("java-cluster", "`java` against a cluster", maven("--cluster"), Kind.TIMED, "servers", AFTER_DOWNLOADS, "java",
              only_here=("tests/java/src/test/java/conformance/ClusterSuite.java",)),
         Step("v5-cluster", "`v5` against a cluster", maven("--cluster --v5"), Kind.TIMED, "servers", AFTER_DOWNLOADS, "java"),
@@ -305,7 +310,7 @@ LONG = {
         Step("functions", "Pulsar's functions worker on a cluster, with kills of a broker and of workers; needs root",
              f"tests/functions/run {REPORT}", Kind.TIMED, "functions", only_here=("tests/functions/",)),
         Step("large-packages", "a package of 200 MiB through brokers with 128 MiB, and through a restore",
-             pytest("-raP -m long tests/python/test_{bucket,cluster}_packages.py"), Kind.TIMED, "cluster"),
+             pytest("-raP -m long tests/python/{bucket/test_bucket,cluster/test_cluster}_packages.py"), Kind.TIMED, "cluster"),
     ],
     "api": [
         Step("semver", "cargo-semver-checks on the stable crates, against each release since 0.2.0", "tests/released/semver",

@@ -1,4 +1,4 @@
-"""The fixtures of test_bucket*.py, which load this module as a plugin."""
+"""The fixtures of the tests with a bucket, which load this module as a plugin."""
 
 from collections.abc import Iterator
 from contextlib import closing

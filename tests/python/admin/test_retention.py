@@ -10,6 +10,7 @@ import pytest
 
 from harness.archives import extract
 from harness.polling import LIMIT_MS, eventually
+from harness.programs import ROOT
 from stored_data.stored_directory import CLEANING, call, connect, thin_out
 from waiting import drain
 
@@ -90,7 +91,7 @@ def test_a_topic_that_nobody_reads_does_not_keep_the_segments_of_others(make_bro
 @pytest.mark.restart
 def test_an_upgrade_names_the_topics_that_will_lose_messages(make_broker):
     broker = make_broker(arguments=["--managed-ledger-max-ledger-rollover-time-minutes", "30"])
-    with tarfile.open(Path(__file__).parents[1] / "data/format-1/data.tar.gz") as archive:
+    with tarfile.open(ROOT / "tests/data/format-1/data.tar.gz") as archive:
         extract(archive, Path(broker.log_path).parent)
     client = connect(broker.start())
     client.subscribe("backlog", "s").close()

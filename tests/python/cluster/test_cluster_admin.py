@@ -19,6 +19,7 @@ import pytest
 from certificates import Authority
 from harness.cluster import SUITE_FLAGS, Cluster
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
+from harness.programs import ROOT
 from helpers.raw_websocket import WebSocket, payload_of
 from helpers.secured import NAMESPACE, Secured
 from helpers.web_port import WebPort, path_of
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.vela_only
 
 SHARDS, CONNECTIONS = 12, 24
 FLAGS = [*SUITE_FLAGS, f"--shards={SHARDS}", "--broker-delete-inactive-topics-enabled=false"]
-MONITORING = Path(__file__).resolve().parents[2] / "deploy/monitoring"
+MONITORING = ROOT / "deploy/monitoring"
 
 
 @pytest.fixture(scope="module")

@@ -5,10 +5,10 @@ import re
 
 import pulsar
 import pytest
+from test_crash import Publisher
 
 from certificates import Authority
 from harness.polling import eventually
-from test_crash import Publisher
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
 

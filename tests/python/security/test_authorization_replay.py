@@ -7,17 +7,17 @@ Two differences hold throughout, and the others are listed below:
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
+from harness.programs import ROOT
 from helpers.secured import COMMANDS, answer, secured_broker
 from rawpulsar.frames import command_frame
 from transacting import begin
 
 pytestmark = pytest.mark.vela_only
 
-DATA = Path(__file__).resolve().parents[1] / "data/authorization"
+DATA = ROOT / "tests/data/authorization"
 ROLES = ["nobody", "stranger", "consumer", "producer", "admin", "super"]
 NAMES = {"CLUSTER": "standalone", "BROKER": "broker:8080", "BUNDLE": "0x00000000_0xffffffff"}
 

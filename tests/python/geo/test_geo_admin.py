@@ -1,10 +1,10 @@
 """The routes that set replication up, and global topic policies."""
 
-from pathlib import Path
 
 import pytest
 
 from harness.polling import eventually
+from harness.programs import ROOT
 from helpers.geo_topics import namespace_of, new_topic, publish, read_until
 from helpers.secured import NAMESPACE, TOPICS, answer, secured_broker
 from rawpulsar import frames
@@ -13,7 +13,7 @@ pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = pytest.mark.restart
 
 BOTH = ["a", "b"]
-SCHEMA = Path(__file__).parents[2] / "broker/admin/control/src/geo/events/pulsar_event.avsc"
+SCHEMA = ROOT / "broker/admin/control/src/geo/events/pulsar_event.avsc"
 # Written by Pulsar 5.0.1's classes, for persistent://sec/ns/t: maxProducers, RETENTION and DELAYED.
 PULSAR_EVENT = bytes.fromhex("020402000002021470657273697374656e7402046e7302000200000000020102d08c0102e807000000000201000000020e"
                              "00000000000000000002c80178000000000000020002000206736563020274")

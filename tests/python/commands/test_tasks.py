@@ -4,18 +4,18 @@ import json
 import os
 import re
 import sys
-from pathlib import Path
 
 import pytest
 
 from harness.children import run, spawn
 from harness.manual import commands, run_script
 from harness.polling import eventually
+from harness.programs import ROOT
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
 
-PAGE = (Path(__file__).parents[2] / "docs/tasks.md").read_text()
-JOB_QUEUE = (Path(__file__).parents[2] / "docs/job-queue.md").read_text()
+PAGE = (ROOT / "docs/tasks.md").read_text()
+JOB_QUEUE = (ROOT / "docs/job-queue.md").read_text()
 
 
 class Operator:
@@ -89,7 +89,7 @@ def test_each_everyday_task_does_what_the_page_says(operator):
 
 
 def test_the_policies_of_the_page_on_retention_can_be_set_in_its_order(operator):
-    page = (Path(__file__).parents[2] / "docs/retention.md").read_text()
+    page = (ROOT / "docs/retention.md").read_text()
     inline = re.findall(r"`(vela (?:policies|api) [^`]+)`", page)
     operator.run("vela topics create orders\n" + commands(page, {"vela": "vela"}) + "\n".join(inline))
     levels = operator.get("persistent/public/default/orders/policyLevels")

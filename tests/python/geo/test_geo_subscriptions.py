@@ -2,13 +2,13 @@
 
 import tarfile
 from contextlib import closing
-from pathlib import Path
 
 import pulsar
 import pytest
 
 from harness.archives import extract
 from harness.polling import LIMIT_MS, eventually
+from harness.programs import ROOT
 from harness.regions import Region
 from helpers.geo_topics import new_topic, publish, read_until
 from stored_data.stored_origins import FLAGS, assert_heritage, assert_origins
@@ -81,7 +81,7 @@ def test_the_flag_is_set_over_rest_and_outlasts_growth_consumers_and_a_crash(reg
 
 
 def test_stored_acknowledgments_by_origin_and_a_stored_heritage_open_whole(regions):
-    with tarfile.open(Path(__file__).parents[1] / "data/regions-11/data.tar.gz") as archive:
+    with tarfile.open(ROOT / "tests/data/regions-11/data.tar.gz") as archive:
         extract(archive, regions.folder)
     a, b = regions.vela("a", *FLAGS), regions.vela("b", *FLAGS)
     regions.join(a, b, method="POST")

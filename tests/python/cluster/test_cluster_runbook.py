@@ -13,12 +13,13 @@ from harness.cluster import SUITE_FLAGS, Cluster, cluster_with_minio, folder_for
 from harness.manual import commands, run_script
 from harness.minio import Bucket
 from harness.postgres import PASSWORD, Postgres
+from harness.programs import ROOT
 from helpers.bucket_rig import MIB, SEGMENT, Rig, await_offload, publish, until
 from numbered import body, waiting
 
 pytestmark = pytest.mark.restart
 
-MANUAL = (Path(__file__).parents[2] / "docs/recovering.md").read_text()
+MANUAL = (ROOT / "docs/recovering.md").read_text()
 SECTIONS = dict(part.split("\n", 1) for part in MANUAL.split("\n## Runbook\n")[1].split("\n## ")[0].split("\n### ")[1:])
 FLAGS = [*SUITE_FLAGS, "--shards=2", "--backup-interval-seconds=1", "--metadata-store-session-timeout-millis=60s"]
 TOPIC, NAMESPACE = "persistent://shop/orders/paid", "/admin/v2/namespaces/shop/orders"

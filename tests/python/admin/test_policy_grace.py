@@ -2,7 +2,7 @@
 
 `tests/data/format-1/policies.tar.gz` is `data.tar.gz` after the version that wrote it has stored `STORED`:
 
-    target/tools/venv/bin/python tests/python/test_policy_grace.py path/to/that/vela
+    PYTHONPATH=tests/python target/tools/venv/bin/python tests/python/admin/test_policy_grace.py path/to/that/vela
 """
 
 import json
@@ -18,9 +18,10 @@ import pytest
 from harness.archives import extract
 from harness.broker import BrokerProcess
 from harness.polling import eventually
+from harness.programs import ROOT
 from stored_data.stored_directory import NAMESPACE, call, connect
 
-FORMAT_1 = Path(__file__).parents[1] / "data/format-1"
+FORMAT_1 = ROOT / "tests/data/format-1"
 STORED = {
     "messageTTL": 1,
     "subscriptionExpirationTime": 600,

@@ -3,10 +3,10 @@
 import re
 import subprocess
 from itertools import product
-from pathlib import Path
 
 import pytest
 
+from harness.programs import ROOT
 from helpers.secured import COMMANDS, TOPIC, TOPICS, answer, secured_broker
 from rawpulsar.frames import command_frame, entry_bytes, send_frame
 
@@ -128,7 +128,7 @@ def test_every_change_is_logged_once_with_role_and_address(make_broker, tmp_path
 
 
 def test_the_table_has_every_command_that_clients_send():
-    proto = (Path(__file__).resolve().parents[2] / "proto/proto/pulsar.proto").read_text()
+    proto = (ROOT / "proto/proto/pulsar.proto").read_text()
     types = re.findall(r"([A-Z_]+) *= \d+;", proto.split("message BaseCommand")[1].split("}")[0])
     of_brokers = r".*(RESPONSE|SUCCESS|UPDATE|ERROR|RECEIPT|CHANGE|CHALLENGE|MIGRATED)|CONNECTED|MESSAGE|REACHED_.*"
     assert {name for name in types if not re.fullmatch(of_brokers, name)} == {*COMMANDS, "CONNECT", "PING", "PONG"}

@@ -4,11 +4,11 @@ import json
 import struct
 import tarfile
 from base64 import b64decode
-from pathlib import Path
 
 import google_crc32c
 import pytest
 
+from harness.programs import ROOT
 from numbered import connected
 from rawpulsar.wire import varint
 from vocabulary import RELEASED_FORMAT
@@ -18,7 +18,7 @@ from vocabulary.stores import create_directory, read_backup, read_cluster_bucket
 
 pytestmark = pytest.mark.restart
 
-DATA = Path(__file__).parents[1] / "data"
+DATA = ROOT / "tests/data"
 TOPIC_ID = CHECKSUM = bytes(4)
 FIELD_13 = b"\x68\x01"
 RECORDS = {

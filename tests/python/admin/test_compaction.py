@@ -6,10 +6,10 @@ import zlib
 
 import pulsar
 import pytest
+from test_admin_topics import Admin
 
 from harness.polling import LIMIT_MS, eventually
 from rawpulsar import RawConnection, frames, wire
-from test_admin_topics import Admin
 from waiting import drain
 
 

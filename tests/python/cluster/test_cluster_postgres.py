@@ -4,7 +4,6 @@ import base64
 import re
 import signal
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -13,6 +12,7 @@ from harness.children import run
 from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
 from harness.postgres import PASSWORD, Postgres
+from harness.programs import ROOT
 from helpers.bucket_rig import until
 from helpers.cluster_administrator import Administrator
 from helpers.cluster_load import Load
@@ -28,7 +28,7 @@ from transacting import sending
 pytestmark = pytest.mark.restart
 
 FLAGS = ["--shards=4", "--load-balancer-shedding-grace-period-minutes=0", QUICK_RETURN]
-MONITORING = Path(__file__).resolve().parents[2] / "deploy/monitoring"
+MONITORING = ROOT / "deploy/monitoring"
 TOPIC = "persistent://public/default/t"
 WHY = "/admin/v2/brokers/why"
 

@@ -4,19 +4,18 @@ import json
 import os
 import re
 import time
-from pathlib import Path
 
 import pytest
 
 from harness.children import run
 from harness.manual import commands, run_script
 from harness.polling import eventually
+from harness.programs import ROOT
 from helpers.geo_topics import await_finding, messages_until, namespace_of, new_topic, publish, read_until
 
 pytest_plugins = ["helpers.geo_fixtures"]
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
 
-ROOT = Path(__file__).parents[2]
 HOUR = 3600
 
 

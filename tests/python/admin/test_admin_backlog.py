@@ -4,9 +4,9 @@ import uuid
 
 import pulsar
 import pytest
+from test_admin_topics import Admin
 
 from harness.polling import LIMIT_MS, eventually
-from test_admin_topics import Admin
 
 
 def path(topic):

@@ -5,13 +5,13 @@ import json
 import os
 import re
 import subprocess
-from pathlib import Path
 from urllib.parse import quote
 
 import pytest
 
 from harness.manual import commands, run_script
 from harness.polling import LIMIT_SECONDS, eventually
+from harness.programs import ROOT
 from helpers.scalable_topic import END, TIDYING, ScalableTopic
 
 pytestmark = pytest.mark.vela_only
@@ -96,7 +96,7 @@ def test_producers_that_the_broker_names_on_each_segment_are_counted_once(new, r
 @pytest.mark.embedded("needs the name of the manual")
 def test_the_commands_of_the_manual_leave_the_segments_that_it_names(make_broker, vela_binary, tmp_path):
     broker = make_broker().start()
-    page = (Path(__file__).parents[2] / "docs/scalable-topics.md").read_text()
+    page = (ROOT / "docs/scalable-topics.md").read_text()
     script = commands(page, {"vela api": f"{vela_binary.absolute()} api --admin-url {broker.admin}"})
     stats = json.loads(run_script(script, tmp_path, os.environ))
     assert [number for number, it in stats["layout"]["segments"].items() if it["state"] == "ACTIVE"] == ["2", "4"]

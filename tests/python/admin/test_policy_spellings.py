@@ -4,7 +4,6 @@ import uuid
 
 import pulsar
 import pytest
-
 from test_admin_topics import Admin
 
 

@@ -6,11 +6,11 @@ import threading
 import urllib.error
 
 import pytest
+from test_crash import Publisher, official_client
 
 from harness.polling import eventually
 from harness.ports import free_port
 from helpers.shard_moves import SHARDS, begin_move, owners
-from test_crash import Publisher, official_client
 from waiting import drain
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pulsar
 import pytest
+from test_admin_topics import Admin
 
 from harness.polling import LIMIT_MS, eventually
-from test_admin_topics import Admin
 from tokens import SecretKey
 from waiting import drain
 

@@ -2,17 +2,17 @@
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
 from compare.growth.coverage import KEEP_NOTHING, ROWS, short
+from harness.programs import ROOT
 
 pytestmark = pytest.mark.vela_only
 
 
 def test_every_command_and_route_has_a_row_or_a_reason_to_keep_nothing(broker):
-    proto = (Path(__file__).resolve().parents[2] / "proto/proto/pulsar.proto").read_text()
+    proto = (ROOT / "proto/proto/pulsar.proto").read_text()
     commands = re.findall(r"(\w+) *= \d+;", proto.split("message BaseCommand")[1].split("}")[0])
     routes = json.loads(broker.http("/admin/v2/brokers/routes"))
     known = {*commands, *(short(route["method"], route["path"]) for route in routes if route["method"] != "DELETE")}
