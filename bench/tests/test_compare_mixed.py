@@ -7,11 +7,11 @@ from dataclasses import fields
 
 import pytest
 
+from checks.mixed import rules
+from checks.mixed.draw import FEATURES, LARGEST_MESSAGE, SIZES, Application, draw
+from checks.mixed.link import IDS, Commands, Link, acknowledgment
+from checks.mixed.rules import Life, Sample, Use
 from compare.case import MIB
-from compare.mixed import rules
-from compare.mixed.draw import FEATURES, LARGEST_MESSAGE, SIZES, Application, draw
-from compare.mixed.link import IDS, Commands, Link, acknowledgment
-from compare.mixed.rules import Life, Sample, Use
 from compare.options import ROOT
 from rawpulsar.frames import base_command, command_frame, frame
 

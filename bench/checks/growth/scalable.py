@@ -1,8 +1,8 @@
 """The rows of scalable topics. Their names are as long as they may be."""
 
+from compare.pipeline import producer, subscribe
 from rawpulsar.frames import command_frame
 
-from ..pipeline import producer, subscribe
 from .routes import RIGHTS, properties
 from .rows import Rows, long_name
 from .tenant import Tenant

@@ -11,12 +11,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
+from compare.pipeline import selecting
+from compare.processes import Unable, require
 from harness.broker import BrokerProcess
 from rawpulsar import wire
 from rawpulsar.frames import base_command, entry_bytes, frame
 
-from ..pipeline import selecting
-from ..processes import Unable, require
 from .draw import SLOW_SPEEDS, WEEK, Application
 from .link import CHUNK, Arrivals, Link, Pace, acknowledgment, dial, permits
 from .policies import lift_rate

@@ -19,16 +19,16 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 
+from compare import options
+from compare.case import MIB, Case
+from compare.limited import LimitedBroker, limited_broker, limited_parser
+from compare.pipeline import Refused, flow, producer, send, subscribe
+from compare.processes import Unable, allow_open_files, require
+from compare.servers import new_folder
 from helpers.raw_websocket import Closed
 from rawpulsar.frames import command_frame
 from tokens import SecretKey
 
-from .. import options
-from ..case import MIB, Case
-from ..limited import LimitedBroker, limited_broker, limited_parser
-from ..pipeline import Refused, flow, producer, send, subscribe
-from ..processes import Unable, allow_open_files, require
-from ..servers import new_folder
 from .coverage import ROWS
 from .rows import Row
 from .tenant import SUPER_USER, Tenant

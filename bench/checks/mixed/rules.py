@@ -6,9 +6,10 @@ import signal
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from ..case import MIB
-from ..limited import LONGEST_TURN
-from ..servers import ENTRY_OVERHEAD
+from compare.case import MIB
+from compare.limited import LONGEST_TURN
+from compare.servers import ENTRY_OVERHEAD
+
 from .draw import KIB, Application, Installation
 
 QUIET_SECONDS = 1.0

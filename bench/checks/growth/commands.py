@@ -5,11 +5,11 @@ import time
 from contextlib import suppress
 from functools import lru_cache
 
+from compare.pipeline import Pipeline, ack, flow, producer, send, subscribe
 from rawpulsar import wire
 from rawpulsar.connection import Frame
 from rawpulsar.frames import command_frame
 
-from ..pipeline import Pipeline, ack, flow, producer, send, subscribe
 from .rows import Rows, long_name
 from .tenant import DAY_MS, Tenant
 

@@ -12,17 +12,17 @@ from pathlib import Path
 from urllib.parse import urlparse
 
 from certificates import Authority
+from compare.case import MIB
+from compare.control_group import ControlGroup
+from compare.limited import SETTINGS, MemoryWatch
+from compare.processes import say
+from compare.servers import PATIENCE
 from harness.broker import BrokerProcess
 from harness.children import spawn
 from harness.cluster import Cluster, cluster_with_minio
 from harness.volume import small_volume
 from rawpulsar.frames import crc32c
 
-from ..case import MIB
-from ..control_group import ControlGroup
-from ..limited import SETTINGS, MemoryWatch
-from ..processes import say
-from ..servers import PATIENCE
 from .draw import Installation
 from .rules import LEDGER_MIB, SEGMENT_MIB, Life, volume_bytes
 

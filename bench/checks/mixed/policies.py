@@ -1,8 +1,8 @@
 """The admin calls for an installation."""
 
+from compare.servers import call
 from harness.broker import Broker
 
-from ..servers import call
 from .draw import Application, Installation
 
 

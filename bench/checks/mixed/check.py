@@ -28,9 +28,10 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from .. import options
-from ..case import Parser
-from ..processes import allow_open_files
+from compare import options
+from compare.case import Parser
+from compare.processes import allow_open_files
+
 from .draw import Installation, draw
 from .rules import Verdict
 from .site import Site

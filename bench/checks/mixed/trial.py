@@ -9,10 +9,10 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, TextIO
 
+from compare.processes import Unable, require
+from compare.servers import call
 from harness.polling import TimedOut
 
-from ..processes import Unable, require
-from ..servers import call
 from . import rules
 from .clients import Clients, together
 from .draw import Installation

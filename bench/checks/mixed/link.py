@@ -8,11 +8,10 @@ import time
 from collections.abc import Callable, Mapping
 from typing import cast
 
+from compare.pipeline import PONG, TYPES
 from rawpulsar import wire
 from rawpulsar.connection import Frame
 from rawpulsar.frames import base_command, command_frame, frame
-
-from ..pipeline import PONG, TYPES
 
 CONNECT = command_frame("CONNECT", client_version="mixed", protocol_version=21)
 MESSAGE, RECEIPT, SUCCESS, PRODUCER_SUCCESS = (TYPES[name] for name in ("MESSAGE", "SEND_RECEIPT", "SUCCESS", "PRODUCER_SUCCESS"))

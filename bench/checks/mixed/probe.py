@@ -8,11 +8,10 @@ import sys
 import threading
 import time
 
+from compare.pipeline import Pipeline, ack, flow, producer, send, subscribe
+from compare.processes import Unable
 from harness.broker import Broker
 from harness.children import spawn
-
-from ..pipeline import Pipeline, ack, flow, producer, send, subscribe
-from ..processes import Unable
 
 PAUSE_SECONDS = 0.05
 

@@ -8,6 +8,8 @@ from contextlib import ExitStack
 from typing import Any
 from urllib.parse import urlparse
 
+from compare.pipeline import TYPE_AT, Pipeline, Refused
+from compare.processes import Unable
 from harness.broker import Broker
 from helpers import raw_websocket
 from rawpulsar import wire
@@ -15,9 +17,6 @@ from rawpulsar.connection import Frame
 from rawpulsar.frames import command_frame
 from stored_data.stored_packages import FORM
 from tokens import SecretKey, bearer
-
-from ..pipeline import TYPE_AT, Pipeline, Refused
-from ..processes import Unable
 
 SUPER_USER = "super"
 #: The rest of an answer is not read: with long names a scrape has gigabytes.

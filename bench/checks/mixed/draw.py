@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from random import Random
 
-from ..case import MIB
+from compare.case import MIB
 
 KIB = 1 << 10
 WEEK = 7 * 86_400

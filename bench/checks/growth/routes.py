@@ -3,12 +3,12 @@
 import json
 import time
 
+from compare.pipeline import Refused, flow, producer, send, subscribe
 from helpers import raw_websocket
 from rawpulsar import wire
 from rawpulsar.connection import Frame
 from stored_data.stored_packages import form
 
-from ..pipeline import Refused, flow, producer, send, subscribe
 from .commands import avro, backlog_consumer
 from .rows import Rows, long_name
 from .tenant import SUPER_USER, Tenant
