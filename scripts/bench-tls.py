@@ -3,7 +3,7 @@
 
 import sys
 
-import import_path  # noqa: F401
+from lib import import_path  # noqa: F401  # isort: skip
 from compare.main import command
 
 if __name__ == "__main__":

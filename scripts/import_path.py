@@ -1,6 +1,0 @@
-"""Importing this lets the scripts beside it import the modules of tests/python and bench."""
-
-import sys
-from pathlib import Path
-
-sys.path[:0] = [str(Path(__file__).resolve().parents[1] / folder) for folder in ("tests/python", "bench")]

@@ -1,0 +1,1 @@
+"""Support files of the commands in scripts. None of them is a command."""
