@@ -1,4 +1,4 @@
-//! Scenarios: what a run does, as small TOML files. Those of the issue are built in.
+//! Scenarios: what a run does, as small TOML files. The files in `bench/scenarios` are built in.
 
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
