@@ -22,12 +22,12 @@ from pathlib import Path
 from urllib.parse import urlparse
 
 from harness.broker import BrokerProcess
-from rawpulsar.connection import RawConnection
 from rawpulsar.frames import command_frame, entry_bytes, send_frame
 
 from ..case import MIB, Parser
 from ..generator import Generator, publish_ms
 from ..idle_load import idle_load
+from ..pipeline import Pipeline
 from ..processes import require
 from ..servers import CPUS, call, memory_mib, on_cpus, single_broker
 
@@ -40,12 +40,9 @@ def publish_once(broker: BrokerProcess, topics: list[str]) -> None:
     entry = entry_bytes(b"x", producer_name="p", sequence_id=0, publish_time=int(time.time() * 1000))
     opens = [command_frame("PRODUCER", topic=topic, producer_id=at, request_id=at) for at, topic in enumerate(topics)]
     sends = [send_frame(entry, producer_id=at, sequence_id=0) for at in range(len(topics))]
-    with RawConnection(broker.host, broker.port) as connection:
-        connection.connect()
-        for frames, answer in ((opens, "PRODUCER_SUCCESS"), (sends, "SEND_RECEIPT")):
-            connection.write(b"".join(frames))
-            for _ in frames:
-                connection.expect(answer)
+    with Pipeline(broker) as connection:
+        connection.ask(opens)
+        connection.ask(sends)
 
 
 def populate(args: argparse.Namespace, broker: BrokerProcess) -> None:
