@@ -189,6 +189,11 @@ LONG = {
         Step("geo-whole", "all of `geo`, also with Apache Pulsar as the other region", pytest(GEO), Kind.TIMED, "geo",
              ("setup", "binary", "pulsar-jars")),
     ],
+    "differential": [
+        Step("differential", "the same scenarios on Vela and on Apache Pulsar, with only the known differences",
+             pytest("-raP tests/differential"), Kind.TIMED, "conformance", ("setup", "binary", "pulsar-jars"),
+             only_here=("tests/differential/",)),
+    ],
     "jobs": [
         Step("job-kills", "100 kills and moves of a job queue on one broker",
              faults(100, "messaging/test_job_queue.py"), Kind.TIMED, "crash"),
