@@ -83,7 +83,7 @@ def test_a_child_dies_when_its_parent_is_killed():
     assert parent.communicate(timeout=LIMIT_SECONDS)[0] == b""
 
 
-@pytest.mark.parametrize("line, source", [("broken invariant, a fault of Vela", "broker/common/base/src/invariant.rs"),
+@pytest.mark.parametrize("line, source", [("broken invariant, a bug in Vela", "broker/common/base/src/invariant.rs"),
                                           ("internal error, the broker ends", "broker/messaging/runtime/src/logging.rs")])
 def test_a_kill_reports_a_fault_that_the_broker_has_logged_since_its_start(tmp_path, line, source):
     assert line in (ROOT / source).read_text()

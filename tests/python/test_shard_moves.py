@@ -94,7 +94,7 @@ def test_the_broker_ends_during_a_move(make_broker, end):
         broker.kill()
     else:
         assert broker.stop() == 0
-        assert "not closed cleanly" not in broker.log() and "not everything in flight" not in broker.log()
+        assert "not closed cleanly" not in broker.log() and "pending work did not finish" not in broker.log()
     for publisher in publishers:
         publisher.broker_was_killed()
     broker.start()

@@ -15,6 +15,6 @@ def test_slow_writes_stretch_a_tick_of_zero(make_broker, make_client):
 
     def is_stretched():
         producer.send(b"x")
-        return re.search(r"the tick follows the latency of writes.*tick_us\W+[1-9]", broker.log())
+        return re.search(r"the tick was adjusted to the write latency.*tick_us\W+[1-9]", broker.log())
 
     eventually(is_stretched)

@@ -27,9 +27,10 @@ def vela(broker, *arguments, status=0, stdin=subprocess.DEVNULL):
 def assert_shows(broker, expected):
     can_go_back = expected < NEWEST
     assert (broker.metric("vela_storage_format"), broker.metric("vela_storage_format_can_go_back")) == (expected, can_go_back)
+    sentence = f"has format {expected}, {'so you can still roll back' if can_go_back else 'the newest that this version'}"
     for text in vela(broker, "why"), vela(broker, "upgrade", "--dry-run"):
-        assert f"has format {expected}, so you {'can still' if can_go_back else 'cannot'} go back" in text
-    assert f"format {expected}, so" in broker.log(1000)
+        assert sentence in text
+    assert sentence in broker.log(1000)
 
 
 def stored_format(data):

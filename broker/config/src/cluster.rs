@@ -159,10 +159,10 @@ impl Settings {
         let url = &self.metadata_store_url.0;
         match (self.metadata_store_url.names_store(), &self.storage_url) {
             (true, None) => Some(
-                "metadataStoreUrl has no effect without storageUrl: this broker is part of no cluster",
+                "metadataStoreUrl has no effect without storageUrl: this broker is not part of a cluster",
             ),
             (false, Some(_)) if !url.is_empty() => Some(
-                "metadataStoreUrl does not begin with etcd: or postgres://, so this broker is part of no cluster, and storageUrl is its backup",
+                "metadataStoreUrl does not begin with etcd: or postgres://, so this broker is not part of a cluster, and storageUrl is its backup",
             ),
             _ => None,
         }

@@ -246,7 +246,7 @@ fn read(path: &Path) -> io::Result<String> {
     file.take(LARGEST + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > LARGEST {
         return Err(invalid(
-            "it is larger than 1 MiB: is it a file of settings?",
+            "it is larger than 1 MiB: is it a configuration file?",
         ));
     }
     let two_bytes =
@@ -366,7 +366,7 @@ mod tests {
                     "advertisedAddress",
                     "${POD_IP}",
                     "line 1 of ",
-                    "nothing is put in",
+                    "is not expanded",
                 ],
             ),
             (

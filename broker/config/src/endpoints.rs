@@ -55,12 +55,12 @@ impl Endpoint {
         let (listener, url) = text.split_once(':').unwrap_or(("", text));
         let (listener, url) = (listener.trim(), url.trim());
         if listener.is_empty() || url.starts_with("//") {
-            return Err(format!("\"{text}\" has no listener's name in front"));
+            return Err(format!("\"{text}\" does not begin with a listener name"));
         }
         let in_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
         if !listener.chars().all(in_name) {
             return Err(format!(
-                "the name \"{listener}\" has other characters than letters, digits, _ and -"
+                "the name \"{listener}\" may contain only letters, digits, _ and -"
             ));
         }
         let (scheme, address) = url.split_once("://").unwrap_or(("", url));

@@ -22,7 +22,9 @@ pub struct AdvertisedListeners(pub Vec<Endpoint>);
 fn advertised(endpoints: &[Endpoint]) -> Result<(), String> {
     for (index, each) in endpoints.iter().enumerate() {
         if each.port == 0 {
-            return Err(format!("\"{each}\" has port 0, where nobody is found"));
+            return Err(format!(
+                "\"{each}\" has port 0, which clients cannot connect to"
+            ));
         }
         for before in endpoints.iter().take(index) {
             let same_name = before.listener == each.listener;
@@ -99,8 +101,8 @@ mod tests {
     #[test]
     fn a_wrong_list_is_refused_with_what_is_wrong() {
         for (value, wrong) in [
-            ("pulsar://h:1", "has no listener's name"),
-            (":pulsar://h:1", "has no listener's name"),
+            ("pulsar://h:1", "begin with a listener name"),
+            (":pulsar://h:1", "begin with a listener name"),
             ("a b:pulsar://h:1", "the name \"a b\""),
             ("a:kafka://h:1", "is neither pulsar://"),
             ("a:h:1", "is neither pulsar://"),

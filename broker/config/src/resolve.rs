@@ -71,7 +71,7 @@ pub struct Effective {
 /// A setting has an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "setting {name} cannot be \"{value}\" (from {place}): allowed is {allowed}; correct it or leave it out, the default is {default}"
+    "setting {name} cannot be \"{value}\" (from {place}): expected {allowed}; correct it or remove it, the default is {default}"
 )]
 pub struct SettingError {
     /// Pulsar's name of the setting.
@@ -114,8 +114,7 @@ pub fn resolve_with(
         } else if let Some((text, source)) = conf.get(definition) {
             let place = conf.origin(definition.name);
             if text.contains("${") && !cluster::PULSAR_NAMES.contains(&definition.name) {
-                let fault =
-                    "nothing is put in for ${...}, here as in Pulsar: write the value itself";
+                let fault = "${...} is not expanded, as in Pulsar: write the value itself";
                 // As the setting shows it, which hides a secret.
                 let shown = definition
                     .set(&mut settings, text)

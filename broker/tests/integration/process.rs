@@ -485,7 +485,7 @@ fn where_only_io_uring_register_is_forbidden_it_serves_with_a_ring() {
     assert_eq!(running.end().code(), Some(0));
     let said = running.errors();
     assert!(!said.contains("io_uring is not available"), "{said}");
-    assert!(said.contains("use plain file calls"), "{said}");
+    assert!(said.contains("use blocking file I/O"), "{said}");
 }
 
 #[test]

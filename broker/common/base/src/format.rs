@@ -135,12 +135,12 @@ impl Format {
 
     /// Tells the operator the number, and whether there is a way back.
     pub fn describe(self) -> String {
-        let back = "so you can still go back to any version that reads it";
+        let back = "so you can still roll back to any version that supports this format";
         let rest = if !self.can_go_back() {
-            "so you cannot go back to a version of an earlier format".to_owned()
+            "the newest that this version of Vela supports".to_owned()
         } else if self < Self::AUTOMATIC {
             let next = Self::AUTOMATIC;
-            format!("{back}. It rises to {next} by itself when all brokers are upgraded")
+            format!("{back}. It is raised to {next} automatically when all brokers are upgraded")
         } else {
             let next = Self::NEWEST;
             format!("{back}. `vela upgrade` raises it to {next}, which cannot be undone")
@@ -173,8 +173,10 @@ impl fmt::Display for TooOld {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { found, needed } = *self;
         let remedy = match needed > Format::AUTOMATIC {
-            true => "run `vela upgrade`, after which earlier versions cannot open it",
-            false => "it rises when all brokers of this cluster are upgraded",
+            true => "run `vela upgrade`, after which earlier versions cannot open the data",
+            false => {
+                "the format is raised automatically when all brokers of this cluster are upgraded"
+            }
         };
         write!(
             f,

@@ -70,7 +70,7 @@ pub fn report(logged: &AtomicBool, text: Arguments<'_>) {
 fn count(logged: &AtomicBool, place: &Location<'_>, text: Arguments<'_>) {
     BROKEN.fetch_add(1, Ordering::Relaxed);
     if !logged.swap(true, Ordering::Relaxed) {
-        tracing::error!(%place, "broken invariant, a fault of Vela: {text}; please report it. Further ones at this place are only counted");
+        tracing::error!(%place, "broken invariant, a bug in Vela: {text}; please report it. Further violations at this location are only counted");
     }
 }
 

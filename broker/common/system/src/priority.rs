@@ -15,6 +15,6 @@ pub enum Niceness {
 pub fn give_way_to_cores(niceness: Niceness) {
     // On Linux this changes the calling thread only.
     if let Err(error) = rustix::process::nice(niceness as i32) {
-        tracing::debug!("a thread keeps the priority of the cores: {error}");
+        tracing::debug!("cannot lower the priority of a background thread: {error}");
     }
 }

@@ -31,7 +31,7 @@ impl Allowance {
         for argument in arguments {
             let (name, text) = argument.split_once('=').ok_or(form)?;
             if GUARDS.iter().all(|it| it.name != name) {
-                return Err(format!("{name:?} is no guarded setting: {form}"));
+                return Err(format!("{name:?} is not a guarded setting: {form}"));
             }
             let value = recorded_value(name, text)?;
             allowance.values.insert(name.to_owned(), value);

@@ -16,7 +16,7 @@ pub fn tune(working_size: u64) {
     if working_size <= SMALL
         && let Err(error) = rustix::thread::disable_transparent_huge_pages(true)
     {
-        tracing::debug!("transparent huge pages stay as they are: {error}");
+        tracing::debug!("cannot change the use of transparent huge pages: {error}");
     }
     keep_freed_buffers(working_size);
 }
@@ -38,7 +38,11 @@ fn set_thresholds(bytes: u64) {
         let bytes = i32::try_from(bytes).unwrap_or(i32::MAX);
         // SAFETY: `mallopt` takes no pointer, and both values of a threshold are valid for any thread that reads it.
         if unsafe { libc::mallopt(option, bytes) } == 0 {
-            tracing::debug!(option, bytes, "the allocator keeps its threshold");
+            tracing::debug!(
+                option,
+                bytes,
+                "cannot set a threshold of the memory allocator"
+            );
         }
     }
 }

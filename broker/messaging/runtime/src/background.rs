@@ -87,7 +87,10 @@ fn executor(core: u16) -> Option<LocalExecutor> {
     let builder = builder.blocking_thread_pool_placement(PoolPlacement::Custom(Vec::new()));
     let made = probe_ring().and_then(|()| builder.make().map_err(io_error));
     made.inspect_err(|error| {
-        tracing::info!(core, "sorting and cold reads use plain file calls: {error}");
+        tracing::info!(
+            core,
+            "sorting and cold reads use blocking file I/O instead of io_uring: {error}"
+        );
     })
     .ok()
 }

@@ -549,7 +549,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         if late {
             tracing::warn!(
                 core = self.id,
-                "not everything in flight was finished in {STOP_MS} ms; what was committed is on disk"
+                "pending work did not finish within {STOP_MS} ms of the shutdown; committed data is on disk"
             );
         }
         late

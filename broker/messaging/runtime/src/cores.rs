@@ -109,7 +109,7 @@ impl<M: Send + 'static> Cores<M> {
             let outcome = outcomes.recv().unwrap_or_else(|_| {
                 Err(StartError::Executor {
                     core: 0,
-                    cause: "a core ended while it started, see above".to_owned(),
+                    cause: "a core failed during startup; see the earlier log lines".to_owned(),
                 })
             });
             if let Err(error) = outcome {
@@ -138,7 +138,7 @@ impl<M: Send + 'static> Cores<M> {
                 std::thread::sleep(Duration::from_millis(2));
             }
             if !thread.is_finished() {
-                tracing::error!(core, "core did not end within {} s", STOP_LIMIT.as_secs());
+                tracing::error!(core, "core did not stop within {} s", STOP_LIMIT.as_secs());
                 late = true;
             } else if thread.join().is_err() {
                 late = true;

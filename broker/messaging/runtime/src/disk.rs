@@ -100,7 +100,7 @@ impl Disk {
         }
         for (shard, to) in orders.releases {
             if let Err(cause) = engine.release(shard, to, now) {
-                tracing::debug!(shard, "the node will ask again for the shard: {cause}");
+                tracing::debug!(shard, "cannot release the shard yet, will retry: {cause}");
             }
         }
         true

@@ -188,10 +188,12 @@ fn memory_limit(settings: &Settings) -> u64 {
 fn unfit_limit(given: u64, available: u64) -> Option<String> {
     let why = match given {
         1..128 => {
-            "less than the 128 MiB that a broker is made for: clients may be refused at once".into()
+            "less than the 128 MiB that a broker needs: clients may be refused immediately".into()
         }
         _ if (1..given).contains(&available) => {
-            format!("more than the {available} MiB that it may use: the kernel may kill it first")
+            format!(
+                "more than the {available} MiB available to it: the kernel may kill it before it reaches the limit"
+            )
         }
         _ => return None,
     };
@@ -267,8 +269,8 @@ fn set(settings: &mut Settings, name: &str, text: &str) {
         Some(definition) if definition.dynamic => {
             if !definition.set(settings, text) {
                 tracing::warn!(
-                    "{name} was set to {:?}, which it cannot be: allowed is {}; it stays {:?}. Set it again, or delete it \
-                     (DELETE /admin/v2/brokers/configuration/{name})",
+                    "{name} was set to the invalid value {:?}: expected {}; it stays {:?}. Set \
+                     it again, or delete it (DELETE /admin/v2/brokers/configuration/{name})",
                     shortened(text),
                     definition.allowed(),
                     definition.get(settings),
@@ -276,7 +278,7 @@ fn set(settings: &mut Settings, name: &str, text: &str) {
             }
         }
         _ => tracing::warn!(
-            "the metadata store holds a value of {:?}, which is no setting that changes while running: it is ignored",
+            "the metadata store holds a value of {:?}, which is not a dynamic setting: it is ignored",
             shortened(name)
         ),
     }

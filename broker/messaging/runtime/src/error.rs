@@ -102,7 +102,7 @@ pub enum StartError {
     Directory(#[from] vela_log_io::lock::DataDirError),
     /// A message of the largest size would not fit a log segment.
     #[error(
-        "maxMessageSize {message} does not fit a log segment of segmentSizeMb {segment_mb}, which takes messages of {largest} bytes at most: raise segmentSizeMb or lower maxMessageSize"
+        "maxMessageSize {message} does not fit a log segment of segmentSizeMb {segment_mb}, which holds messages of at most {largest} bytes: raise segmentSizeMb or lower maxMessageSize"
     )]
     Segment {
         /// The setting.
@@ -124,7 +124,7 @@ pub enum StartError {
     },
     /// Core ports would go beyond the last port.
     #[error(
-        "corePorts {first} leaves no room for {cores} ports below 65536: choose a lower first port, or 0 for any free ones"
+        "corePorts {first} does not leave {cores} ports below 65536: choose a lower first port, or 0 for any free ones"
     )]
     CorePorts {
         /// The setting.

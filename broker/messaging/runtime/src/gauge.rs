@@ -197,7 +197,7 @@ impl Meter {
         {
             tracing::warn!(
                 connections,
-                "socket buffers fill the memory: the fullest connections are reset. Give the broker more memory"
+                "socket buffers are exhausting the memory: the connections with the largest buffers are reset. Give the broker more memory"
             );
         }
     }
@@ -241,7 +241,7 @@ fn warn(account: &Account) {
         used_mib = account.used() >> 20,
         limit_mib = account.limit() >> 20,
         largest = largest.map(Kind::name),
-        "memory is full: tenants and roles that hold much of it get no more. See `vela why --memory`"
+        "memory is full: tenants and roles that use a large share of it cannot allocate more. See `vela why --memory`"
     );
 }
 

@@ -72,14 +72,14 @@ pub(super) fn begin(
         for policy in HARMLESS {
             let is_set = |value: &&Value| value.as_object().is_none_or(|map| !map.is_empty());
             if let Some(value) = policies.get(policy).filter(is_set) {
-                tracing::info!(namespace, policy, %value, "a stored policy acts from now on");
+                tracing::info!(namespace, policy, %value, "a stored policy is enforced from now on");
                 retaining.extend((policy == RETENTION).then(|| namespace.to_owned()));
             }
         }
         if let Some(suspended) = grace::suspend(&found.value) {
             tracing::warn!(
                 namespace,
-                "stored policies that delete or refuse wait for policyGraceMinutes"
+                "stored policies that delete messages or reject clients are suspended for policyGraceMinutes"
             );
             meta.put(&key, Bytes::from(suspended), None)?;
             state = GRACE_RUNNING;
@@ -112,8 +112,8 @@ pub(super) fn announce<'a>(
                 %topic,
                 backlog_entries = state.backlog,
                 stored_bytes = state.bytes,
-                "in {minutes} minutes (policyGraceMinutes) stored policies begin to act: {effects}. To prevent it, \
-                 remove them from the namespace"
+                "in {minutes} minutes (policyGraceMinutes) stored policies will be \
+                 enforced: {effects}. To prevent it, remove them from the namespace"
             );
         }
     }

@@ -298,7 +298,7 @@ impl<M: Send + 'static> Acceptor<M> {
         if free > 0 && u64::try_from(socket.as_raw_fd()).is_ok_and(|descriptor| descriptor >= free)
         {
             return Err(format!(
-                "descriptors from {free} on are kept for the log. Raise the limit of open files (`ulimit -n`)"
+                "file descriptors from {free} upward are reserved for storage. Raise the limit of open files (`ulimit -n`)"
             ));
         }
         let admitted = self.connection_limits.admit(peer.ip(), limits);
@@ -335,8 +335,9 @@ impl<M: Send + 'static> Acceptor<M> {
             listener.core.unwrap_or_else(|| post.least_loaded()),
             accepted,
         ) {
-            self.complaint
-                .say(|| "a core is too busy to take its new connections; they wait".to_owned());
+            self.complaint.say(|| {
+                "a core is too busy to accept its new connections; they are queued".to_owned()
+            });
             accepted = back;
             if !pause(stop)? {
                 return Ok(false);

@@ -25,7 +25,7 @@ pub fn set_level(level: LogLevel) {
     if let Some(handle) = LEVEL.get()
         && let Err(error) = handle.reload(filter(level))
     {
-        tracing::warn!("the log level stays as it is: {error}");
+        tracing::warn!("cannot change the log level: {error}");
     }
 }
 

@@ -99,7 +99,7 @@ fn authorization(settings: &vela_config::Settings) -> Result<(), StartError> {
         .is_some_and(|name| name != PROVIDER)
     {
         return Err(StartError::Authorization(
-            "authorizationProvider names a provider that Vela does not have: empty it for Pulsar's default rules",
+            "authorizationProvider names a provider that Vela does not have: leave it empty for Pulsar's default rules",
         ));
     }
     if settings.super_user_roles.0.is_empty() {
@@ -131,7 +131,7 @@ fn uring_refused(error: Errno, sysctl: Option<&str>) -> StartError {
         (Errno::MFILE | Errno::NFILE, _) => {
             "Too many open files: raise the limit (`ulimit -n`)".to_owned()
         }
-        _ => "It takes Linux 5.11 or newer".to_owned(),
+        _ => "It requires Linux 5.11 or newer".to_owned(),
     };
     StartError::Uring {
         cause: std::io::Error::from(error).to_string(),

@@ -87,7 +87,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             (before_us, spacing.tick_us())
         };
         if tick_us != before_us {
-            tracing::debug!(tick_us, "the tick follows the latency of writes");
+            tracing::debug!(tick_us, "the tick was adjusted to the write latency");
         }
         self.pace.stretch_to(tick_us);
         if !self.pace.ticks() {

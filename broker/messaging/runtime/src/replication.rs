@@ -56,11 +56,13 @@ impl Host for ReplicationHost {
 
     fn leave_core(&self) {
         if let Err(error) = self.cpus.and_then(|cpus| sched_setaffinity(None, &cpus)) {
-            tracing::warn!("geo-replication stays on the CPU of a core: {error}");
+            tracing::warn!("cannot set the CPU affinity of the geo-replication thread: {error}");
         }
         // 0 is the kernel's default.
         if let Err(error) = super::raw::set_time_slice(0) {
-            tracing::debug!("geo-replication keeps the time slice of a core: {error}");
+            tracing::debug!(
+                "cannot change the scheduler time slice of the geo-replication thread: {error}"
+            );
         }
     }
 

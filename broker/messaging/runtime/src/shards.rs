@@ -80,7 +80,7 @@ pub(super) fn open_shards(
     let segment_bytes = segment_bytes(settings, path, data.shards(), &config);
     if (segment_bytes as u64) < settings.segment_size_mb << 20 {
         tracing::info!(
-            "the volume is small: log segments have {} MiB",
+            "the volume is small, so the log segment size is reduced to {} MiB",
             segment_bytes >> 20
         );
     }
@@ -110,7 +110,8 @@ pub(super) fn open_shards(
         open_shard(path, shard, epoch, used, options, config, packing)
     };
     let opened = in_parallel(epochs, hosts.len().max(OPENERS_MIN), open);
-    let internal = "reading the log failed with an internal error, see above";
+    let internal =
+        "reading the shard's log failed with an internal error; see the earlier log lines";
     let opened = opened.map_err(|_| refuse(internal.to_owned()))?;
     let serves = used && opened.iter().any(|(_, shard)| shard.is_ok());
     let mut shards = Vec::new();
@@ -219,7 +220,7 @@ fn out_of_service(
         wal: Err(damaged(
             data,
             number,
-            "the start could not read it".to_owned(),
+            "it could not be read at startup".to_owned(),
         )),
         log: ShardLog::new(number, 0, 1, config),
         state: ShardState::default(),

@@ -131,7 +131,7 @@ fn accept(
     };
     let accepting = acceptor.run(listeners, &limits, stop);
     accepting
-        .inspect_err(|error| tracing::error!("cannot wait for connections any more: {error}"))
+        .inspect_err(|error| tracing::error!("cannot accept connections any more: {error}"))
         .is_ok()
 }
 
@@ -179,13 +179,7 @@ impl Source {
         tracing::info!("{}", format.describe());
         let data = self.directory().map(|data| data.path().display());
         let data = data.map(tracing::field::display);
-        tracing::info!(
-            cores,
-            shards,
-            epoch,
-            data,
-            "takes connections at {addresses}"
-        );
+        tracing::info!(cores, shards, epoch, data, "listening on {addresses}");
     }
 }
 
@@ -328,7 +322,7 @@ pub fn raise_open_files() {
             },
         )
     {
-        tracing::debug!("limit of open files stays as it is: {error}");
+        tracing::debug!("cannot raise the limit of open files: {error}");
     }
 }
 
@@ -339,8 +333,8 @@ fn open_data_dir(settings: &Settings, cores: u16) -> Result<DataDir, StartError>
     let (shards, fit) = (data.shards(), Volume::of(dir).shards(u16::MAX));
     if shards > fit {
         tracing::warn!(
-            "the volume has room for {}, not {shards}: their segments may fill it, however few messages \
-             they hold. Use a larger volume, or `vela reshard`",
+            "the volume is large enough for {}, not {shards}: their log segments may fill it even \
+             with few messages. Use a larger volume, or reduce the shards with `vela reshard`",
             vela_base::counted(fit, "shard")
         );
     }

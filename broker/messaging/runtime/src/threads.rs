@@ -42,10 +42,13 @@ where
                 && let Err(error) = pin(cpu)
             {
                 // An unpinned core works, only more slowly.
-                tracing::warn!(core = id, cpu, "core is not pinned: {error}");
+                tracing::warn!(core = id, cpu, "cannot pin the core to its CPU: {error}");
             }
             if let Err(error) = super::raw::set_time_slice(TIME_SLICE_NS) {
-                tracing::debug!(core = id, "core keeps the usual time slice: {error}");
+                tracing::debug!(
+                    core = id,
+                    "cannot change the scheduler time slice of a core: {error}"
+                );
             }
             let reactor = match Reactor::new(reactor) {
                 Ok(reactor) => reactor,
@@ -75,6 +78,6 @@ fn pin(cpu: usize) -> rustix::io::Result<()> {
 /// Lets the calling thread preempt a core when it wakes.
 pub(super) fn go_before_cores() {
     if let Err(error) = super::raw::set_time_slice(WRITER_SLICE_NS) {
-        tracing::debug!("a writer keeps the usual time slice: {error}");
+        tracing::debug!("cannot change the scheduler time slice of a writer thread: {error}");
     }
 }

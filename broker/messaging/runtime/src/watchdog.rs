@@ -62,7 +62,7 @@ fn check<M: Send + 'static>(post: &Post<M>, core: CoreId, heartbeat: &mut Heartb
             tracing::warn!(
                 core,
                 stood_ms = heartbeat.since.elapsed().as_millis(),
-                "core goes on"
+                "core is no longer stalled"
             );
         }
         *heartbeat = Heartbeat::new(turns);
@@ -76,7 +76,7 @@ fn check<M: Send + 'static>(post: &Post<M>, core: CoreId, heartbeat: &mut Heartb
             turns,
             mail = post.has_mail(core),
             thread = thread_state(post.thread(core)),
-            "core stands still: no turn for {} ms",
+            "core is stalled: its event loop has not run for {} ms",
             STALL.as_millis()
         );
     }

@@ -250,8 +250,7 @@ impl CoreDialer {
         let ticket = self.connections.admit(peer.ip(), limits).map_err(reached)?;
         let (near, far) = loopback_pair(&self.sockets)?;
         if u64::try_from(far.as_raw_fd()).is_ok_and(|number| number >= limits.descriptors) {
-            let text =
-                "the remaining descriptors are kept for the log; raise the limit of open files";
+            let text = "the remaining file descriptors are reserved for storage; raise the limit of open files";
             return Err(io::Error::other(text));
         }
         let accepted = Accepted {

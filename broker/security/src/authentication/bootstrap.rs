@@ -17,7 +17,7 @@ use vela_log_io::lock::{AUTH_FOLDER, DataDir};
 /// The role of the token.
 const ADMIN: &str = "admin";
 /// Pulsar's files name all of these, with values that leave a broker open.
-const FILE_REMEDY: &str = "Take it out of the file, and so authenticationProviders, authorizationEnabled and superUserRoles";
+const FILE_REMEDY: &str = "Remove that setting from the file, along with authenticationProviders, authorizationEnabled and superUserRoles";
 
 /// Creates the key and the token if needed, and fills in the settings that the operator has left at their defaults.
 /// A broker of a cluster that has a key is protected, however its unused data directory has served.
@@ -63,7 +63,7 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
             && set_by("authenticationEnabled", Source::File).is_some()
         {
             tracing::warn!(
-                "authenticationBootstrap does nothing, because the configuration file has authenticationEnabled=false. {FILE_REMEDY}"
+                "authenticationBootstrap has no effect, because the configuration file has authenticationEnabled=false. {FILE_REMEDY}"
             );
         }
         return Ok(());
@@ -100,8 +100,8 @@ fn require_key(settings: &Settings) -> Result<(), String> {
     if has_key(settings) || !providers.all(|name| super::is_token_provider(name)) {
         return Ok(());
     }
-    Err("authenticationBootstrap makes no key in a cluster, since all brokers need the same one: give each the \
-        same tokenSecretKey (`vela tokens create-secret-key`), or set authenticationEnabled=false"
+    Err("authenticationBootstrap does not create a key in a cluster, since all brokers need the same one: give \
+        each the same tokenSecretKey (`vela tokens create-secret-key`), or set authenticationEnabled=false"
         .to_owned())
 }
 

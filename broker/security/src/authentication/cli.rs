@@ -178,8 +178,9 @@ impl Action {
             Self::Create(create) => create.token()?,
             Self::Show(input) => {
                 let text = input.read()?;
-                let token = Unverified::parse(&text)
-                    .ok_or("it is no JSON Web Token: three parts in base64url, joined by dots")?;
+                let token = Unverified::parse(&text).ok_or(
+                    "it is not a JSON Web Token, which has three base64url parts joined by dots",
+                )?;
                 format!("{}\n---\n{}", json!(token.header), json!(token.claims))
             }
             Self::Validate(validate) => validate.claims()?.to_string(),
@@ -196,7 +197,7 @@ impl Create {
             _ => return Err("name the key with --secret-key or --private-key".to_owned()),
         };
         identity(&self.subject, None)
-            .map_err(|_| "a role has 1 to 1024 bytes and no control characters")?;
+            .map_err(|_| "a role must have 1 to 1024 bytes and no control characters")?;
         let mut claims = Map::from_iter([("sub".to_owned(), self.subject.into())]);
         if let Some(seconds) = self.expiry_time {
             claims.insert(

@@ -12,7 +12,7 @@ pub(super) fn random(size: usize) -> Result<Vec<u8>, String> {
     let mut bytes = vec![0; size];
     match SystemRandom::new().fill(&mut bytes) {
         Ok(()) => Ok(bytes),
-        Err(Unspecified) => Err("the system gives no random numbers".to_owned()),
+        Err(Unspecified) => Err("the operating system's random number generator failed".to_owned()),
     }
 }
 

@@ -60,7 +60,7 @@ impl VerifyingKey {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(bytes)
             .unwrap_or_else(|_| bytes.to_vec().into());
         let malformed =
-            |_| "it is no public key (X.509 SubjectPublicKeyInfo in DER or PEM)".to_owned();
+            |_| "it is not a public key (X.509 SubjectPublicKeyInfo in DER or PEM)".to_owned();
         let (kind, (key, _)) = yasna::parse_der(&der, |info| {
             info.read_sequence(|info| {
                 Ok((

@@ -56,7 +56,7 @@ impl Provider {
             "tls" | "AuthenticationProviderTls" => {
                 if settings.tls_trust_certs_file_path.is_none() {
                     tracing::warn!(
-                        "the tls provider lets nobody in, because tlsTrustCertsFilePath is empty"
+                        "the tls provider rejects all clients, because tlsTrustCertsFilePath is empty"
                     );
                 }
                 Ok(Self::Tls)
@@ -208,7 +208,7 @@ pub fn record_metrics(authenticator: Option<&Authenticator>) {
     const ENABLED: &str = "vela_authentication_enabled";
     metrics::describe_gauge!(
         ENABLED,
-        "0 if whoever reaches the broker's ports may do anything, else 1"
+        "0 if anyone who can reach the broker's ports has full access, else 1"
     );
     metrics::gauge!(ENABLED).set(u8::from(authenticator.is_some()));
     if let Some(authenticator) = authenticator {
@@ -220,12 +220,12 @@ pub fn record_metrics(authenticator: Option<&Authenticator>) {
 pub fn warn_if_open(settings: &Settings, addresses: &str) {
     if !settings.authentication_enabled {
         tracing::warn!(
-            "authentication is off: whoever reaches {addresses} may do anything. \
-             --authentication-enabled --authentication-bootstrap turns it on and makes a token"
+            "authentication is off: anyone who can reach {addresses} has full access. To turn it on \
+             and create an admin token, start with --authentication-enabled --authentication-bootstrap"
         );
     } else if !settings.authorization_enabled {
         tracing::warn!(
-            "authorization is off: whoever authenticates may do anything. See authorizationEnabled"
+            "authorization is off: every authenticated client has full access. See authorizationEnabled"
         );
     }
 }

@@ -68,7 +68,7 @@ impl Files {
         let certificates = pem::certificates(&chain.bytes).map_err(|fault| chain.fault(fault))?;
         let der = pem::private_key(&key.bytes).map_err(|fault| key.fault(fault))?;
         let signer = ring::sign::any_supported_type(&der).map_err(|_| {
-            key.fault("the key is none of RSA with 2048 to 4096 bits, ECDSA P-256, ECDSA P-384 and Ed25519")
+            key.fault("the key is not a supported type: RSA with 2048 to 4096 bits, ECDSA P-256, ECDSA P-384 or Ed25519")
         })?;
         let identity = CertifiedKey::new(certificates, signer);
         match identity.keys_match() {
@@ -104,8 +104,8 @@ impl Files {
         for (number, root) in (1..).zip(&roots.roots) {
             if !signatures::supports(&root.subject_public_key_info) {
                 tracing::warn!(
-                    "{}: clients of certificate {number} are refused, because its key is none of RSA with 2048 to \
-                     8192 bits, ECDSA P-256, P-384, P-521 and Ed25519",
+                    "{}: clients of certificate {number} are refused, because its key is not a \
+                     supported type: RSA with 2048 to 8192 bits, ECDSA P-256, P-384, P-521 or Ed25519",
                     file.origin
                 );
             }

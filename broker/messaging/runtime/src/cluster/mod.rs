@@ -99,7 +99,7 @@ pub(super) fn find(
 ) -> Result<Found, StartError> {
     if DataDir::exists(Path::new(&settings.data_dir)) {
         tracing::warn!(
-            "a broker of a cluster does not use the data directory {}; `vela migrate` takes it into a new cluster",
+            "a broker of a cluster does not use the data directory {}; `vela migrate` copies it into a new cluster",
             settings.data_dir
         );
     }

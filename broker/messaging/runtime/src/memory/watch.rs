@@ -229,8 +229,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 )
             }
             Lag::Slow => {
-                let why = "others waited for the memory of its unfinished frame, which came too slowly, or was held because the \
-                           peer does not read its output in time; if that is not an attack, raise maxMessagePublishBufferSizeInMB";
+                let why = "its incomplete frame held memory that other connections needed: the frame arrived too slowly, or reading was paused \
+                           because the peer does not read its responses in time; if that is not an attack, raise maxMessagePublishBufferSizeInMB";
                 (&intake.evicted, why.to_owned())
             }
         };
