@@ -215,7 +215,7 @@ pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
     let mut lines: Vec<_> = names
         .filter(|name| name.starts_with("VELA_") && !known(name))
         .filter(|name| !name.starts_with(vela_object_store_io::JOURNAL_VARIABLES))
-        .map(|name| format!("environment variable {name} is no setting and has no effect: `vela config --json` names those that are"))
+        .map(|name| format!("environment variable {name} is not a setting and has no effect: `vela config --json` lists the valid names"))
         .collect();
     lines.sort();
     lines

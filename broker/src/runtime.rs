@@ -33,6 +33,6 @@ pub fn run(settings: &Settings) -> Result<bool, StartError> {
 fn announce(addresses: &str) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = writeln!(out, "vela is ready: {addresses}").and_then(|()| out.flush()) {
-        tracing::debug!("nobody reads standard output: {error}");
+        tracing::debug!("cannot write the ready line to standard output: {error}");
     }
 }

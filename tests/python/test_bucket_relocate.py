@@ -50,7 +50,7 @@ def test_dry_runs_change_neither_the_directory_nor_the_bucket(rig):
 
     broker, _ = offloading(rig)
     assert "is running" in rig.restore("second", "--dry-run", status=2)
-    assert "take the prefix" in rig.restore("second", "--dry-run", "--force")
+    assert "take over the prefix" in rig.restore("second", "--dry-run", "--force")
     assert "in use" in dry("reshard", "--shards=3", status=1)
     await_backup(broker)
     assert broker.stop() == 0
@@ -61,7 +61,7 @@ def test_dry_runs_change_neither_the_directory_nor_the_bucket(rig):
         assert "3 shards instead of 1" in dry("reshard", "--shards=3")
         assert "already" in dry("reshard", "--shards=1")
         assert "would allow" in dry("allow-settings", "defaultRetentionSizeInMB=0")
-        assert "no guarded setting" in dry("allow-settings", "port=1", status=2)
+        assert "not a guarded setting" in dry("allow-settings", "port=1", status=2)
         assert "would move" in dry("relocate", url=f"file://{rig.folder}/new")
         assert "nor a copy" in dry("relocate", f"--from={rig.url}-other", url=f"{rig.url}-new", status=2)
         size = dry("relocate", url=f"{rig.url}-new").split("and copy ")[1].split(".")[0]

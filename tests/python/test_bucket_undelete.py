@@ -161,7 +161,7 @@ def test_mistakes_are_refused_and_a_failed_run_continues(shop):
             producer.send(text)
     shop.delete()
     assert "super user" in shop.undelete(role="admin", status=2)
-    assert "has nothing of" in shop.undelete(name="sec/ns/payd", status=2)
+    assert "show no deletion of" in shop.undelete(name="sec/ns/payd", status=2)
     assert "--cluster-name" in shop.undelete("--cluster-name=other", status=2)
     assert "continues" in shop.undelete(url="no URL", status=2)
     fetched = b"".join(file.read_bytes() for file in (shop.folder / "undo").glob("*/lane-*/*"))

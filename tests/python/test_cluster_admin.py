@@ -329,7 +329,7 @@ def test_a_broker_that_its_peers_cannot_call_is_not_ready_and_gets_no_shards(vel
         second = cluster.add(*new.broker_arguments(), f"--broker-client-trust-certs-file-path={both}").start()
         eventually(lambda: is_ready(second) or "must be for that name" in first.log(1000))
         assert is_ready(first) and not is_ready(second)
-        eventually(lambda: "answers no calls" in first.log(1000), pause=0.2)
+        eventually(lambda: "does not answer requests" in first.log(1000), pause=0.2)
         assert {each["broker"] for each in cluster.placement()["shards"]} == {first.name}
         trusted.write_text(both.read_text())
         eventually(lambda: is_ready(second))

@@ -118,7 +118,7 @@ def test_policies_are_set_by_members_and_mistakes_are_refused(vela, target):
     vela(f"policies set {target} retention retentionTimeInMinutes=9")
     assert vela(f"policies show {target} retention --json") == {"retentionSizeInMB": -1, "retentionTimeInMinutes": 9}
     for mistake, hint in [("retension 1", "retention"), ("retention minutes=1", "retentionTimeInMinutes"), ("messageTTL -1", "TTL"),
-                          ("schemaCompatibilityStrategy FUL", "no value")]:
+                          ("schemaCompatibilityStrategy FUL", "not a valid value")]:
         assert hint in vela(f"policies set {target} {mistake}", 1)
     for name in values:
         vela(f"policies delete {target} {name}")

@@ -33,7 +33,7 @@ def test_a_rebuilt_region_gets_quiet_topics_subscriptions_and_policies_and_its_g
         return (partitions.get("partitions"), subscriptions, policy) == (3, ["r"], 7)
 
     eventually(has_all)
-    eventually(lambda: "the other cluster has been told the namespace" in a.broker.log(1000))
+    eventually(lambda: "sent the namespace's topic list to the other cluster" in a.broker.log(1000))
     a.await_sent(topic, b)
     b.broker.kill()
     shutil.rmtree(b.data)

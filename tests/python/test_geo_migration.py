@@ -133,7 +133,7 @@ def test_nobody_moves_until_the_new_cluster_is_ready_also_after_a_crash(regions,
     assert read_until(green, topic, b"green") == [b"green"]
     assert list(take(client.subscribe(topic, "s"), 2)) == [b"blue", b"green"]
     plan(blue, green, migrated=False)
-    eventually(lambda: f'taken back namespace="{topic.split("/")[2]}/' in blue.broker.log(100), "the namespace is served again")
+    eventually(lambda: f'canceled namespace="{topic.split("/")[2]}/' in blue.broker.log(100), "the namespace is served again")
     publish(blue, topic, b"back")
 
 

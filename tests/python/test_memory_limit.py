@@ -42,7 +42,7 @@ def test_a_full_broker_refuses_only_growth_of_the_large_tenant(make_broker):
     assert call(broker, "PUT", "persistent/public/large/wide/partitions", 10_000) == 503
     assert any(call(broker, "PUT", f"namespaces/public/n{number}", {"properties": LARGE}) == 503 for number in range(32))
     why = subprocess.check_output([broker.command[0], "why", "--memory", "--admin-url", broker.admin], text=True)
-    assert "of 64.0 MiB (" in why and "properties" in why and "Tenants that hold the most: public " in why
+    assert "of 64.0 MiB (" in why and "properties" in why and "Tenants that use the most: public " in why
 
     broker.kill()
     broker.start()

@@ -108,7 +108,7 @@ def test_segments_that_no_client_has_opened_are_empty_and_hold_nothing(new):
     stats = topic.do("GET", "/stats")
     assert (stats["storageSize"], len(stats["layout"]["segments"]), len(stats["subscriptions"]["s"]["segments"])) == (0, 40, 40)
     assert topic.do("GET", "/segments/39/stats")["subscriptions"]["s"]["msgBacklog"] == 0
-    assert [it["sentence"] for it in findings(topic)] == [f'Topic "{topic.name}" is not held by the broker.']
+    assert [it["sentence"] for it in findings(topic)] == [f'Topic "{topic.name}" is not blocked by the broker.']
     assert (topic.call("GET", "/segments/40/stats")[0], new("none").call("GET", "/stats")[0]) == (404, 404)
 
 
@@ -154,9 +154,9 @@ def test_a_child_waits_for_its_parent_only_while_that_has_a_stream_consumer(new,
         command = [vela_binary, "why", "--admin-url", topic.broker.admin, "--topic", topic.name]
         printed = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_SECONDS, check=True).stdout
     assert re.search(rf'Subscription "a b\+c" on "{topic.name}" \(segment 1\) .* follows that of the sealed segment 0', printed), printed
-    assert not re.search("segment://|persistent://|terminated|not held", printed), printed
+    assert not re.search("segment://|persistent://|terminated|not blocked", printed), printed
     follow(topic, findings(topic)[0])
-    assert [it["sentence"] for it in findings(topic)] == [f'Topic "{topic.name}" is not held by the broker.']
+    assert [it["sentence"] for it in findings(topic)] == [f'Topic "{topic.name}" is not blocked by the broker.']
 
 
 @pytest.mark.embedded("needs its own settings")

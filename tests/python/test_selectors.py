@@ -69,7 +69,7 @@ def divide_across(fault, client, owner, by_index):
     eventually(lambda: stats(owner())["unackedMessages"] == 50, "the worker is back")
     for message in held:
         even.acknowledge(message)
-    eventually(lambda: "no connected consumer selects 20" in why(owner()), "the rest waits")
+    eventually(lambda: "no connected consumer has a selector that matches 20" in why(owner()), "the rest waits")
     assert take(subscribe(client, "n % 2 = 1", batch_index_ack_enabled=by_index, receiver_queue_size=2), 50) == list(range(1, 100, 2))
     eventually(lambda: stats(owner())["msgBacklog"] == 0, "all is acknowledged")
 

@@ -289,7 +289,7 @@ def test_no_admin_call_loses_an_outcome(make_broker, topic):
     own, namespace = admin_path(f"{COORDINATORS}-partition-0"), "/admin/v2/namespaces/pulsar/system"
     for path in (own, f"{admin_path(COORDINATORS)}/partitions", namespace, "/admin/v2/tenants/pulsar"):
         status, refusal = admin(broker, "DELETE", f"{path}?force=true")
-        assert status == 405 and "outcomes of transactions" in refusal["reason"], path
+        assert status == 405 and "transaction outcomes" in refusal["reason"], path
     assert admin(broker, "DELETE", namespace)[0] == 405
     assert admin(broker, "GET", "/admin/v2/namespaces/pulsar")[1] == ["pulsar/other", "pulsar/system"]
     assert admin(broker, "GET", f"{namespace}/topics") == admin(broker, "GET", "/admin/v2/persistent/pulsar/system") == (200, [])

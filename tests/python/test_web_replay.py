@@ -69,7 +69,7 @@ def test_letters_stay_unless_they_were_confirmed_and_their_topic_has_a_subscript
         raw.publish(b"letter", properties=origin(each))
     plan = post(broker, dead, "replayPlan")
     assert [target["topic"] for target in plan["targets"]] == [topic, other]
-    assert plan["left"][f"{unread}: no subscription would get the letters"] == 1 and len(plan["left"]) == 3
+    assert plan["left"][f"{unread}: no subscription would receive the dead letters"] == 1 and len(plan["left"]) == 3
     raw.publish(b"after the plan", properties=origin(topic))
     done = post(broker, dead, "replay", topics=[topic, unread], limit=plan["limit"])
     assert (done["replayed"], done["left"]) == (1, plan["left"] | {f"{other}: the topic was not confirmed": 1})

@@ -35,7 +35,7 @@ def test_a_rate_limit_is_named_with_its_debt_and_to_those_who_share_the_connecti
     name = "a&b=\x1b[2J\n"
     raw.producer(topic, producer_name=name)
     raw.producer(topic + "-free", producer_id=2)
-    assert why("--producer", name) == f'Producer "a&b=\\u{{1b}}[2J\\n" on "{topic}" is not held by the broker.\n'
+    assert why("--producer", name) == f'Producer "a&b=\\u{{1b}}[2J\\n" on "{topic}" is not blocked by the broker.\n'
     rate = {"publishThrottlingRateInMsg": 1, "publishThrottlingRateInByte": -1}
     assert admin(broker, "POST", admin_path(topic) + "/publishRate", rate)[0] == 204
     raw.publish_batch([b"x"] * 1000)
@@ -47,7 +47,7 @@ def test_a_rate_limit_is_named_with_its_debt_and_to_those_who_share_the_connecti
         "raise it with `vela policies set TOPIC publishRate`.")
     assert f'its connection also publishes to "{topic}"' in why("--topic", topic + "-free")
     assert admin(broker, "DELETE", admin_path(topic) + "/publishRate")[0] == 204
-    eventually(lambda: "is not held" in why("--producer", name))
+    eventually(lambda: "is not blocked" in why("--producer", name))
 
 
 def test_of_many_partitions_the_worst_comes_first(why, broker, raw, topic):
@@ -103,7 +103,7 @@ def test_it_signs_in_by_token_password_and_certificate(why, make_broker, tmp_pat
         ask("--basic-auth", "env:LOGIN", LOGIN="admin:sesame"),
         ask("--tls-certificate-file", pem, "--tls-key-file", own_key),
     } == {"No producer, consumer or subscription is waiting.\n"
-          "The stored data has format 11, so you cannot go back to a version of an earlier format.\n"}
+          "The stored data has format 11, the newest that this version of Vela supports.\n"}
     assert "sign in as a super user" in ask(status=1)
     for arguments in [("--basic", "admin:wrong"), ("--token", "wrong"), ("--token", key.token("admin", expires_in=-1))]:
         assert "the credentials were not accepted" in ask(*arguments, status=1)

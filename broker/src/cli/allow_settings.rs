@@ -18,7 +18,7 @@ pub(super) fn command() -> Command {
         .num_args(1..)
         .required(true);
     Command::new("allow-settings")
-        .about("Let a broker start with settings that protect or keep less, as after a rollback")
+        .about("Let a broker start with settings that protect or keep less, for example after a rollback")
         .after_help("It changes the --data-dir of a stopped broker, or the metadata store of a cluster, which may be running. It replaces what was allowed before.\nExit code: 0 if they are allowed, 2 if they are not.")
         .arg(values)
         .arg(dry_run::flag("write access, and whether these values are all that the start needs"))

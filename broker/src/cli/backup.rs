@@ -63,7 +63,7 @@ fn explain(error: BucketError) -> String {
     match error {
         BucketError::Absent(_) | BucketError::Damaged(_) => {
             format!(
-                "{error}. An older restore point may be whole (--list, --at), and --salvage fetches what is left"
+                "{error}. An older restore point may be intact (--list, --at), and --salvage fetches what is left"
             )
         }
         other => other.to_string(),
@@ -76,14 +76,14 @@ fn plan_restore(settings: &Settings, at: Option<u64>, mode: Mode) -> Result<Stri
     let bytes = size(files.map(|it| it.bytes()).sum());
     let effect = match mode {
         Mode::TakeOver { .. } => {
-            format!("fetch up to {bytes}, and take the prefix from its broker")
+            format!("fetch up to {bytes}, and take over the prefix from its broker")
         }
         Mode::Copy | Mode::Salvage => format!("and fetch {bytes}"),
     };
     let (dir, as_of) = (&settings.data_dir, time(restore.id.wall_ms));
     let mut plan = format!("This would restore {dir} as of {as_of}, {effect}.");
     if restore.point.is_partial {
-        plan.push_str(" A shard was out of service at that time, and would be older.");
+        plan.push_str(" A shard was out of service at that time, so its data would be older.");
     }
     Ok(plan)
 }
@@ -111,7 +111,9 @@ pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, B
     ))?;
     say(&restored.format.describe())?;
     if restored.is_partial {
-        say("A shard was out of service at that time, and is as of its last backup before.")?;
+        say(
+            "A shard was out of service at that time, so it is restored from its last earlier backup.",
+        )?;
     }
     say(match mode {
         Mode::Copy => {
@@ -124,7 +126,7 @@ pub(super) fn restore(settings: &Settings, flags: &ArgMatches) -> Result<bool, B
         Mode::TakeOver { .. } => "Start the broker on it with the same --storage-url.",
     })?;
     say(
-        "Settings, certificates and the keys in the folder `auth` are no part of a backup. Put them back before the start.",
+        "Settings, certificates and the keys in the folder `auth` are not part of a backup. Put them back before the start.",
     )?;
     Ok(true)
 }
@@ -142,7 +144,7 @@ pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box
             checked.entries,
             size(checked.bytes)
         ),
-        false => "The backup is damaged. An older restore point may be whole: see `vela restore --list` and --at.".into(),
+        false => "The backup is damaged. An older restore point may be intact: see `vela restore --list` and --at.".into(),
     })?;
     Ok(checked.damage.is_empty())
 }

@@ -31,7 +31,7 @@ pub(super) fn commands() -> [Command; 2] {
         .action(ArgAction::SetTrue);
     let lost = Arg::new("bucket-is-lost")
         .long("bucket-is-lost")
-        .help("Give up the offloaded files of --data-dir if their bucket is empty, cannot be reached or is not named. For a cluster: go on with an older copy of its bucket, or with an empty journalUrl")
+        .help("Give up the offloaded files of --data-dir if their bucket is empty, cannot be reached or is not named. For a cluster: continue with an older copy of its bucket, or with an empty journalUrl")
         .action(ArgAction::SetTrue);
     let journal = Arg::new("journal-is-lost")
         .long("journal-is-lost")

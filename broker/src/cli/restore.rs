@@ -62,12 +62,12 @@ pub(super) fn command() -> Command {
     );
     let salvage = flag(
         "salvage",
-        "As --copy, and go on where objects are missing or damaged. For a cluster: go on though its --journal-url is \
-         lost. Run `vela repair` afterwards",
+        "Like --copy, but continue where objects are missing or damaged. For a cluster: \
+         continue even if its --journal-url is lost. Run `vela repair` afterwards",
     );
     let list = flag("list", "Only list the restore points");
     Command::new("restore")
-        .about("Bring back a single broker or a cluster from the bucket at --storage-url")
+        .about("Restore a single broker or a cluster from the bucket at --storage-url")
         .after_help(USES)
         .args([
             backup::at(),
@@ -108,7 +108,7 @@ fn plan<'a>(
             Err("--to makes a new cluster: name its metadata store with --metadata-store-url")
         }
         None if !is_cluster && force && salvage => {
-            Err("--salvage cannot be used with --force: it takes no broker's place")
+            Err("--salvage cannot be used with --force: a salvaged copy does not replace a broker")
         }
         None if !is_cluster => Ok(Plan::Backup),
         None if wants_directory && names("metadataStoreUrl") => Err(
@@ -217,7 +217,7 @@ fn report(restored: &Restored) -> Vec<String> {
     } = restored;
     let (since, mut lines) = (time(restored.point.wall_ms), Vec::new());
     lines.extend(
-        (restored.skipped.iter()).map(|it| format!("A newer restore point was passed over: {it}")),
+        (restored.skipped.iter()).map(|it| format!("A newer restore point was skipped: {it}")),
     );
     lines.extend(restored.losses.iter().map(|it| format!("damaged: {it}")));
     lines.push(format!(

@@ -51,7 +51,7 @@ const DATA: &str = "undeleted-topics";
 const REQUEST: &str = "request";
 const COPIED: &str = "copied";
 
-const INCOMPLETE: &str = "not everything is back; the same command continues";
+const INCOMPLETE: &str = "not everything was restored; the same command continues the restore";
 /// The exit code of `vela-client copy` for [`Copied::WithOmissions`].
 const HAS_OMISSIONS: i32 = 3;
 
@@ -114,10 +114,10 @@ pub(super) fn command() -> Command {
         .help("Restore the state of this time or age, such as 2026-03-01T14:30:00Z or 10m, instead of that before the last deletion");
     Undelete::augment_args(Command::new("undelete"))
         .arg(at)
-        .about("Bring a deleted topic or namespace back from the bucket at --storage-url")
+        .about("Restore a deleted topic or namespace from the bucket at --storage-url")
         .after_help(
-            "Connected consumers can get all its messages, also those that they had acknowledged.\n\
-             Exit code: 0 if everything is back, 1 if policies keep some messages out, 2 if it has failed.",
+            "Connected consumers can get all its messages, also those that they had acknowledged.\nExit \
+             code: 0 if everything is restored, 1 if policies keep some messages out, 2 if it has failed.",
         )
 }
 
@@ -147,7 +147,7 @@ pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Outcome<bool> {
         worst = worst.max(copied);
     }
     match (worst, it.dry_run) {
-        (Copied::Unfinished, true) => return Err("not everything would come back".into()),
+        (Copied::Unfinished, true) => return Err("not everything would be restored".into()),
         (Copied::Unfinished, false) => return Err(INCOMPLETE.into()),
         (_, true) => {}
         (Copied::WithOmissions, false) => say(&format!(

@@ -122,8 +122,9 @@ impl Why {
             .chain(self.disk.then_some(("disk", "true")));
         let answer = self.diagnosis(&Vec::from_iter(query))?;
         let findings = answer.get("findings").and_then(Value::as_array);
-        let findings = findings
-            .ok_or("the answer is no diagnosis: the server is not Vela, or an older version")?;
+        let findings = findings.ok_or(
+            "the response is not a diagnosis: the server is not Vela, or is an older version",
+        )?;
         if self.json {
             return Ok(format!("{answer:#}"));
         }

@@ -176,7 +176,7 @@ fn report(
 ) -> Vec<String> {
     let (time, entries, copied) = (time(source), summary.entries, summary.copied);
     let rest = match source.has_everything() {
-        Ok(true) => "The source had stopped in order and has stored nothing since, so the copy has everything.".into(),
+        Ok(true) => "The source was shut down cleanly and has stored nothing since, so the copy has everything.".into(),
         Ok(false) if source.cluster_shards().is_some() => {
             "The source's journals and later points may hold more: the copy lacks all that happened after that time, and \
              the messages and acknowledgments of up to about 30 s before it. For a copy of everything, stop all its \
@@ -184,7 +184,7 @@ fn report(
                 .into()
         }
         Ok(false) => "The source may hold more: the copy lacks all that happened after that time.".into(),
-        Err(error) => format!("The source had stopped in order, but may hold more by now: {error}."),
+        Err(error) => format!("The source was shut down cleanly, but may hold more by now: {error}."),
     };
     let shards = vela_base::counted(shards, "shard");
     vec![
@@ -192,7 +192,7 @@ fn report(
         rest,
         source.format().describe(),
         start.into(),
-        "Give it the source's clusterName, keys and other settings, which are no part of a restore point.".into(),
+        "Give it the source's clusterName, keys and other settings, which are not part of a restore point.".into(),
         "If the source still replicates, start the copy with --replication-enabled=false, or it sends to the same targets.".into(),
     ]
 }

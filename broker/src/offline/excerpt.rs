@@ -168,6 +168,6 @@ impl PrivateBroker {
 fn join(thread: JoinHandle<Result<bool, StartError>>) -> Outcome<()> {
     thread
         .join()
-        .map_err(|_| "the private broker has panicked")??;
+        .map_err(|_| "the temporary broker has panicked")??;
     Ok(())
 }

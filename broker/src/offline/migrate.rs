@@ -59,10 +59,10 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     staging::remove(&data)?;
     let shards = vela_base::counted(shards, "shard");
     Ok(format!(
-        "The cluster has {} entries in {shards}, {} of them uploaded by this run, and {} keys of metadata. \
-         Start its brokers with the same --storage-url and --metadata-store-url, and with the settings of the single \
-         broker. For tokens, give each --authentication-bootstrap and the key as --token-secret-key. \
-         {} is as it was, and does not get what the cluster is sent.",
+        "The cluster has {} entries in {shards}, {} of them uploaded by this run, and {} keys of \
+         metadata. Start its brokers with the same --storage-url and --metadata-store-url, and with \
+         the settings of the single broker. For tokens, give each --authentication-bootstrap and the \
+         key as --token-secret-key. {} is unchanged, and does not receive the cluster's new messages.",
         copied.summary.entries,
         copied.shards,
         metadata.len(),

@@ -22,7 +22,7 @@ pub(crate) fn set_bundles(stored: &mut Document, default: i64) -> Result<()> {
         None | Some(0) => default.unsigned_abs().min(BUNDLES_MAX),
         Some(count) if count < 0 || count.unsigned_abs() > BUNDLES_MAX => {
             return Err(error::precondition(&format!(
-                "Invalid number of bundles. Number of numBundles has to be in the range of (0, 2^32]; at most {BUNDLES_MAX} are taken"
+                "Invalid number of bundles. Number of numBundles has to be in the range of (0, 2^32]; the limit is {BUNDLES_MAX}"
             )));
         }
         Some(count) => count.unsigned_abs(),

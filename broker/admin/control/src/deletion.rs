@@ -141,7 +141,7 @@ async fn check_coordinators(control: &Control, namespace: &str) -> Result<()> {
         match answer {
             Answer::Transaction(TransactionAnswer::Coordinator(stats)) if stats.last > 0 => {
                 return Err(error::not_allowed(&format!(
-                    "Namespace {namespace} has the outcomes of transactions, and cannot be deleted"
+                    "Namespace {namespace} stores transaction outcomes, and cannot be deleted"
                 )));
             }
             Answer::Transaction(TransactionAnswer::Coordinator(_)) | Answer::NoTopic => {}

@@ -32,7 +32,7 @@ pub(crate) async fn watch(control: Control) {
             && settings.broker_delete_inactive_partitioned_topic_metadata_enabled;
         if wanted {
             if let Err(error) = scan(&control, &mut idle).await {
-                tracing::debug!(%error, "inactive partitioned topics wait for the next scan");
+                tracing::debug!(%error, "cannot check inactive partitioned topics; the next scan will retry");
             }
         } else {
             idle.clear();

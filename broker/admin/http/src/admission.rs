@@ -220,7 +220,8 @@ async fn read(
         length = Some(bytes.len() as u64);
     }
     let too_large = || {
-        let text = format!("The body of a request may have {most} bytes: httpMaxRequestSize");
+        let text =
+            format!("The body of a request may have at most {most} bytes (httpMaxRequestSize)");
         response::reason(StatusCode::PAYLOAD_TOO_LARGE, &text).into()
     };
     if length > Some(most) {
@@ -263,7 +264,7 @@ async fn fill(
     let outcome = timeout(idle, reading).await.unwrap_or_else(|_| {
         let millis = idle.as_millis();
         let text = format!(
-            "The body of the request did not come within {millis} ms: httpServerIdleTimeout"
+            "The body of the request did not arrive within {millis} ms (httpServerIdleTimeout)"
         );
         Err(response::reason(StatusCode::REQUEST_TIMEOUT, &text).into())
     });

@@ -207,7 +207,7 @@ where
                     Ok(part) => return Ok(part),
                     Err(error) => error.into_text().await,
                 };
-                tracing::warn!(error, "an answer is broken off");
+                tracing::warn!(error, "a response was aborted");
                 Err(error)
             };
             let parts =

@@ -198,7 +198,7 @@ pub(super) fn strings(value: Given<'_>, what: &str) -> Result<Vec<String>, ApiEr
     let texts = value
         .items()
         .and_then(|items| items.map(|item| item.text().map(String::from)).collect());
-    texts.ok_or_else(|| malformed(&format!("{what} must be a list of texts, not {value}")).into())
+    texts.ok_or_else(|| malformed(&format!("{what} must be a list of strings, not {value}")).into())
 }
 
 /// [`strings`] without repetitions, in the given order.
@@ -214,7 +214,7 @@ pub(super) fn string_map(value: Given<'_>) -> Result<BTreeMap<String, String>, A
         return Ok(BTreeMap::new());
     }
     texts_by_name(value)
-        .ok_or_else(|| malformed("properties must be a JSON object of texts").into())
+        .ok_or_else(|| malformed("properties must be a JSON object of strings").into())
 }
 
 /// The members of an object of strings, numbers and booleans. Those that are `null` are left out.

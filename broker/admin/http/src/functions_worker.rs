@@ -255,8 +255,7 @@ async fn forward(api: ApiState, body: Unread, call: Parts) -> ApiResult {
     let pieces = stream::try_unfold(
         (Body::new(body), held),
         move |(mut body, held)| async move {
-            let report =
-                |error: &_| tracing::warn!(%error, "an answer of the functions worker broke off");
+            let report = |error: &_| tracing::warn!(%error, "a response of the functions worker was cut off");
             let piece = next_piece(&mut body, idle).await.inspect_err(report);
             piece.map(|piece| Some((piece?, (body, held))))
         },

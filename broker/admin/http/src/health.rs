@@ -80,7 +80,10 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
             if let Some(why) = shard_failure(core, shard).filter(|_| !is_for_journal)
                 && (scope == CheckScope::All || shard.state != ShardHealth::Damaged)
             {
-                return Some(format!("Shard {} takes no writes: {why}", shard.number));
+                return Some(format!(
+                    "Shard {} does not accept writes: {why}",
+                    shard.number
+                ));
             }
         }
     }
@@ -94,9 +97,8 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
         {
             None
         }
-        None => {
-            metadata_failure(sample).map(|why| format!("The metadata store takes no writes: {why}"))
-        }
+        None => metadata_failure(sample)
+            .map(|why| format!("The metadata store does not accept writes: {why}")),
     }
 }
 
@@ -106,7 +108,7 @@ fn node_failure(status: &Status, scope: CheckScope) -> Option<String> {
         return None;
     }
     if Duration::from_millis(status.journal_stalled_ms) >= HUNG || status.journal_error.is_some() {
-        return Some("The journal in the bucket takes no writes; see `vela why`".to_owned());
+        return Some("The journal in the bucket does not accept writes; see `vela why`".to_owned());
     }
     let (shard, _) = status.load_errors.first()?;
     Some(format!("Shard {shard} cannot be loaded; see `vela why`"))
@@ -138,7 +140,7 @@ async fn failure_response(api: &ApiState, scope: CheckScope) -> Option<Response>
         ));
     }
     let text = match sample.cores.iter().position(|core| core.stalled) {
-        Some(core) => format!("Core {core} stands still; the broker's log says since when"),
+        Some(core) => format!("Core {core} is stalled; the broker's log shows since when"),
         None => storage_failure(api, &sample, scope).await?,
     };
     Some(response::reason(StatusCode::INTERNAL_SERVER_ERROR, &text))
@@ -253,7 +255,7 @@ mod tests {
             assert_metric(&http, &format!("vela_shard_failed{{shard=\"3\"}} {failed}"));
         }
         let body = http.get("/status.html").body;
-        assert!(body.contains("Shard 3 takes no writes"), "{body}");
+        assert!(body.contains("Shard 3 does not accept writes"), "{body}");
     }
 
     #[test]

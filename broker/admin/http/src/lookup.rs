@@ -123,8 +123,8 @@ fn port_of(host: &str) -> Option<u16> {
 
 fn warn_of_mapping(host: &str, advertised: &str) {
     tracing::warn!(
-        "a client looks topics up at http://{host}, which is not the broker's own port, and is sent to {advertised}. If ports are mapped on its way, \
-         say where it finds the binary protocol: --advertised-listeners external:http://{host},external:pulsar://HOST:PORT"
+        "a client looks up topics at http://{host}, which is not the broker's own port, and is sent to {advertised}. If ports are mapped between the client \
+         and the broker, advertise the mapped address of the binary protocol: --advertised-listeners external:http://{host},external:pulsar://HOST:PORT"
     );
 }
 

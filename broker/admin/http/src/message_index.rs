@@ -129,7 +129,7 @@ async fn id_by_index(api: ApiState, target: TopicTarget, params: Params) -> ApiR
         .and_then(|index| index.parse::<u64>().ok())
     else {
         return Err(response::not_found(
-            "The parameter index must be a number from 0 on",
+            "The parameter index must be a non-negative number",
         ));
     };
     let mut first = probe(&api, &target, 1).await?;

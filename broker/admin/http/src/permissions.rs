@@ -233,8 +233,9 @@ fn read_batch(body: Given<'_>) -> Result<BTreeMap<TopicName, Document>, ApiError
     let entries = body.items().ok_or_else(wrong)?;
     let count = entries.clone().count();
     if count > BATCH_MAX {
-        let text =
-            format!("A request may have {BATCH_MAX} permissions, this one has {count}: split it");
+        let text = format!(
+            "A request may have at most {BATCH_MAX} permissions, this one has {count}: split it"
+        );
         return Err(response::reason(StatusCode::PAYLOAD_TOO_LARGE, &text).into());
     }
     let mut by_topic: BTreeMap<TopicName, Document> = BTreeMap::new();

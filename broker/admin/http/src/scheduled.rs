@@ -80,7 +80,7 @@ fn read_query(params: &Params) -> Result<(Vec<u32>, u32), ApiError> {
         .filter(|it| it.len() <= BOUNDS_MAX && it.is_sorted_by(|a, b| a < b))
         .ok_or_else(|| {
             response::invalid(&format!(
-                "within must be 1 to {BOUNDS_MAX} rising numbers of seconds, such as 60,3600"
+                "within must be 1 to {BOUNDS_MAX} increasing numbers of seconds, such as 60,3600"
             ))
         })?;
     match params.get("next").unwrap_or("20").parse::<u32>() {

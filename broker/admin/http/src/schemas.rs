@@ -192,7 +192,7 @@ fn uploaded(body: &RequestBody) -> Result<UploadedSchema, ApiError> {
     };
     let plain = kind == "BYTES";
     let Some(kind) = SchemaType::from_name(kind) else {
-        return Err(response::internal(&format!("{kind:?} is no type of schema")).into());
+        return Err(response::internal(&format!("{kind:?} is not a schema type")).into());
     };
     let properties = body::string_map(body.field("properties"))?;
     let schema = Schema::from_text(kind, &data, properties.into_iter().collect());

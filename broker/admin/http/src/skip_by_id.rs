@@ -65,7 +65,7 @@ fn position((ledger, entry): (u64, u64)) -> Result<Position, ApiError> {
     match (i64::try_from(ledger), i64::try_from(entry)) {
         (Ok(ledger), Ok(entry)) => Ok(Position::new(ledger, entry)),
         _ => Err(response::invalid(
-            "A message id needs a ledgerId and an entryId from 0 on",
+            "A message id needs a non-negative ledgerId and entryId",
         )),
     }
 }

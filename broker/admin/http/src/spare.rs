@@ -48,7 +48,7 @@ pub(super) async fn admit(request: Request, next: Next) -> Response {
         match permit.await {
             Some(permit) => connection.replace(permit),
             None => {
-                return refusal("The broker has maxHttpServerConnections connections; try again");
+                return refusal("The broker has reached maxHttpServerConnections; try again");
             }
         }
     }

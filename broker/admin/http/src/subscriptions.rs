@@ -191,7 +191,7 @@ async fn reset_to(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiR
     let body = body.json()?;
     target.one("Reset-cursor at position is not allowed for partitioned-topic")?;
     let Some((at, _)) = cursor_target(body)? else {
-        return Ok(response::internal("the request says no position"));
+        return Ok(response::internal("the request specifies no position"));
     };
     change_subscription(&api, &target, || SubscriptionRequest::ResetTo(at)).await
 }
@@ -218,7 +218,7 @@ async fn expire_to(api: ApiState, target: TopicTarget, body: RequestBody) -> Api
     let body = body.json()?;
     target.one("Expire message at position is not supported for partitioned-topic")?;
     let Some((at, _)) = cursor_target(body)? else {
-        return Ok(response::internal("the request says no position"));
+        return Ok(response::internal("the request specifies no position"));
     };
     change_subscription(&api, &target, || SubscriptionRequest::ExpireTo(at)).await
 }
@@ -280,7 +280,7 @@ fn checked_properties(
     let size: usize = properties.iter().map(size).sum();
     if size > PROPERTIES_MAX {
         return Err(response::failed(&format!(
-            "The properties of a subscription may have {PROPERTIES_MAX} bytes, these have {size}"
+            "The properties of a subscription may have at most {PROPERTIES_MAX} bytes, these have {size}"
         )));
     }
     Ok(properties)

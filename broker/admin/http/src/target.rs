@@ -127,7 +127,7 @@ impl TopicTarget {
         let subscription = path.get("subscription").map_or(0, String::len);
         if subscription > SUBSCRIPTION_MAX {
             return Err(response::failed(&format!(
-                "A subscription's name may have {SUBSCRIPTION_MAX} bytes, this one has {subscription}"
+                "A subscription's name may have at most {SUBSCRIPTION_MAX} bytes, this one has {subscription}"
             )));
         }
         let partitions = api.store.partitions(&name).await?;

@@ -104,7 +104,7 @@ impl Call {
         // A mistyped `dryRun` must not give anything up.
         if let Some(name) = params.other_than(&["dryRun", "from", "to", "authoritative"]) {
             let text =
-                format!("{name:?} is no parameter of this call: it takes dryRun, from and to");
+                format!("{name:?} is not a parameter of this call: it takes dryRun, from and to");
             return Err(response::invalid(&text));
         }
         let position = |name| {

@@ -37,7 +37,9 @@ impl FormatStatus {
         let (format, obstacle) = match &api.peers {
             Some(peers) => {
                 let unknown = |why| {
-                    response::unavailable(&format!("The broker cannot tell the format: {why}"))
+                    response::unavailable(&format!(
+                        "The broker cannot determine the storage format: {why}"
+                    ))
                 };
                 let status = peers.cluster.status().await.map_err(unknown)?;
                 (status.format, status.upgrade_obstacle)
@@ -46,7 +48,7 @@ impl FormatStatus {
         };
         let mut sentence = format.describe();
         if let Some(obstacle) = &obstacle {
-            sentence += &format!(" That has to wait: {obstacle}.");
+            sentence += &format!(" The upgrade has to wait: {obstacle}.");
         } else if api.format() < format {
             sentence += " Its features wait until the leader has stored restore points.";
         }

@@ -156,8 +156,9 @@ impl Change {
         }
         send()?;
         // The broker has confirmed the change, so a script must not take a failed read for a failed change.
-        let found = read_back()
-            .unwrap_or_else(|error| Some(format!("changed, but not read back ({error})")).into());
+        let found = read_back().unwrap_or_else(|error| {
+            Some(format!("changed, but could not be read back ({error})")).into()
+        });
         report(&self.transition(describe(&found.state)));
         if let Some(loss) = &self.loss {
             report(&format!("This discards {loss}."));

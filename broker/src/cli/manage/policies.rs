@@ -254,7 +254,7 @@ impl Row<'_> {
             ) => return Err(why),
             Ok(None) | Err(PolicyError::UnknownType) => {
                 return Err(format!(
-                    "`{}` is no value of {}",
+                    "`{}` is not a valid value for {}",
                     words.join(" "),
                     self.name()
                 ));

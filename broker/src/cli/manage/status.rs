@@ -8,7 +8,7 @@ use super::{Admin, Outcome, Output};
 pub(super) fn run(admin: &Admin) -> Outcome {
     let all = admin.get("broker-stats/overview?sort=backlogMessages")?;
     all.get("broker")
-        .ok_or("the answer is no overview: the server is not Vela, or an older version")?;
+        .ok_or("the response is not an overview: the server is not Vela, or is an older version")?;
     let (text, number) = (
         |it| cell(all.pointer(it)),
         |it| all.pointer(it).and_then(Value::as_f64).unwrap_or(0.0),

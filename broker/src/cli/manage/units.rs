@@ -46,7 +46,7 @@ pub(super) fn has_ambiguous_separator(text: &str) -> bool {
 /// The JSON for the text that was typed for a field.
 pub(super) fn read(field: &str, text: &str) -> Outcome<Value> {
     let text = text.trim();
-    let refusal = |reason: &str| format!("`{text}` is no value of {field}: {reason}");
+    let refusal = |reason: &str| format!("`{text}` is not a valid value for {field}: {reason}");
     if text.is_empty() {
         return Err(format!("{field} needs a value"));
     }
@@ -65,7 +65,7 @@ pub(super) fn read(field: &str, text: &str) -> Outcome<Value> {
         return Ok(text.into());
     };
     if text.contains('/') && field != PUBLISHED_BYTES {
-        return Err(refusal("it does not count per second"));
+        return Err(refusal("this value is not a rate per second"));
     }
     unit.count(text).map(Value::from).ok_or_else(|| {
         let error = match unit {

@@ -18,8 +18,8 @@ use crate::offline::repair::{lines, lost_entries, namespace_keys, orphaned_views
 const BEHIND: &str = "storageUrl lacks the newest restore points that the metadata store knows, so it may be an older copy of the \
                       cluster's bucket. If there is no newer one, repair with --bucket-is-lost";
 
-const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may be unmounted or at another endpoint. If \
-                           the journals are gone for good, repair with --bucket-is-lost";
+const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may be unmounted or at another \
+                           endpoint. If the journals are permanently lost, repair with --bucket-is-lost";
 
 /// Why the damage may not be real, apart from the losses that the operator has confirmed.
 fn doubt(findings: &Findings, is_bucket_lost: bool, is_journal_lost: bool) -> Option<String> {
@@ -34,8 +34,8 @@ fn doubt(findings: &Findings, is_bucket_lost: bool, is_journal_lost: bool) -> Op
             .damaged()
             .find_map(|(_, it)| it.empty_detour.as_ref())?;
         Some(format!(
-            "{url} has no row of a journal, so it may be the wrong server. If its data is gone for good, repair with \
-             --journal-is-lost"
+            "{url} has no row of a journal, so it may be the wrong server. \
+             If its data is permanently lost, repair with --journal-is-lost"
         ))
     }
 }
@@ -161,8 +161,8 @@ pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box
             "The cluster is damaged. `vela repair` with the same flags makes the changes above, and keeps the rest."
         }
         Some(_) => {
-            "The restore point is damaged. Another one may be whole: see `vela restore --list` and --at. With \
-             --metadata-store-url, `vela check` and `vela repair` work on the cluster as it is now."
+            "The restore point is damaged. Another one may be intact: see `vela restore --list` and --at. \
+             With --metadata-store-url, `vela check` and `vela repair` work on the cluster as it is now."
         }
     })?;
     Ok(findings.is_sound())

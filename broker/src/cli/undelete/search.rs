@@ -126,13 +126,18 @@ impl Request<'_> {
                 ).into());
             }
             (None, true) => {
-                report(&format!("{name} was not deleted, so its messages as of {as_of} are appended a second time."));
+                report(&format!(
+                    "{name} was not deleted, so its messages as of {as_of} are appended a second time."
+                ));
                 return Ok(all.into_iter().map(from_start).collect());
             }
-            (None, false) => return Err(format!(
-                "the search of the restore points up to {as_of} has nothing of {name} that was deleted. Check the name, or give \
-                 --at a time at which the topic existed, from `vela restore --list`"
-            ).into()),
+            (None, false) => {
+                return Err(format!(
+                    "the restore points up to {as_of} show no deletion of {name}. Check the name, \
+                 or give --at a time at which the topic existed, from `vela restore --list`"
+                )
+                .into());
+            }
         };
         let mut chosen = collect(points, index, is_exact)?;
         find_predecessors(points, &mut chosen, index)?;

@@ -144,7 +144,8 @@ impl Metadata {
         if self.is_incomplete() && self.settings_record().is_none() {
             lines.push("change: the record of the settings is lost or outdated, so the next start cannot check them: give it those for authentication and retention again".to_owned());
         }
-        let made = |name| format!("change: the namespace {name} is made, with unlimited retention");
+        let made =
+            |name| format!("change: the namespace {name} is created, with unlimited retention");
         lines.extend(self.missing_namespaces().map(made));
         lines
     }

@@ -110,10 +110,10 @@ async fn compare(control: &Control, cluster: String, namespaces: Vec<(String, Op
                     Ok(()) => tracing::info!(
                         namespace,
                         cluster,
-                        "the other cluster has been told the namespace's topics"
+                        "sent the namespace's topic list to the other cluster"
                     ),
                     Err(error) => {
-                        tracing::warn!(namespace, cluster, %error, "the other cluster cannot be told the namespace's topics yet")
+                        tracing::warn!(namespace, cluster, %error, "cannot send the namespace's topic list to the other cluster yet")
                     }
                 }
             }
@@ -144,7 +144,7 @@ async fn tell(
         tracing::warn!(
             namespace,
             cluster,
-            "the namespace was restored or made anew in the other cluster: all its topics are compared"
+            "the namespace was restored or recreated in the other cluster: all its topics are compared"
         );
         TopicList::new(control, namespace, &["persistent"])
             .change(|| TopicRequest::CompareTargets)
@@ -177,7 +177,7 @@ async fn make_partitioned(control: &Control, cluster: &str, namespace: &str) -> 
                     .make_topic(control, cluster, &topic, stored.topic.count)
                     .await
             {
-                tracing::warn!(%topic, cluster, %error, "cannot make the topic on the other cluster; its replicator will try again");
+                tracing::warn!(%topic, cluster, %error, "cannot create the topic on the other cluster; its replicator will try again");
             }
         }
     }

@@ -58,7 +58,7 @@ pub async fn set_allowed(
     let targets = lists::targets_of_namespace(control, &stored);
     if let Some(cluster) = targets.iter().find(|it| !clusters.contains(it)) {
         return Err(error::invalid(&format!(
-            "Allowed clusters do not contain the replication cluster [{cluster}]; take it off the namespace's list first"
+            "Allowed clusters do not contain the replication cluster [{cluster}]; remove it from the namespace's replication clusters first"
         )));
     }
     lists::check_narrowing(control, &format!("{tenant}/{name}/"), clusters).await?;

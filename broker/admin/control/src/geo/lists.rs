@@ -193,7 +193,7 @@ pub(crate) async fn find_use(
                 found.get_or_insert_with(|| {
                     let name = holder.name;
                     format!(
-                        "{name} is replicated to [{cluster}]; take the cluster off its list first"
+                        "{name} is replicated to [{cluster}]; remove that cluster from its replication clusters first"
                     )
                 });
             }

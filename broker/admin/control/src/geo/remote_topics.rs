@@ -31,7 +31,7 @@ pub(crate) async fn spread(control: &Control, topic: &TopicName, partitions: u32
                 .make_topic(&own, &cluster, &topic, partitions)
                 .await;
             made.inspect_err(|error| {
-        tracing::warn!(%topic, cluster, %error, "cannot make the topic on the other cluster; its replicator will try again");
+        tracing::warn!(%topic, cluster, %error, "cannot create the topic on the other cluster; its replicator will try again");
     })
         };
         calls.push(control.detach(Box::pin(make)));

@@ -71,7 +71,7 @@ async fn pass(control: &Control) -> Result<Option<Failures>> {
             tracing::warn!(
                 namespace = name,
                 error,
-                "the migration cannot go on, and is tried again"
+                "the migration cannot continue, will retry"
             );
             failures.add(name, error);
         }
@@ -157,7 +157,7 @@ impl Namespace<'_> {
                 url = to.url(),
                 "clients are sent to the new cluster"
             ),
-            None => tracing::info!(namespace, "the migration was taken back"),
+            None => tracing::info!(namespace, "the migration was canceled"),
             Some(_) => {}
         }
         self.state = next;

@@ -75,7 +75,7 @@ pub(crate) async fn watch(control: Control) {
         if control.is_leader()
             && let Err(error) = scan(&control, &before, &mut sizes).await
         {
-            tracing::warn!(%error, "unfinished packages wait for the next scan");
+            tracing::warn!(%error, "cannot remove unfinished packages; the next scan will retry");
         }
     }
 }
@@ -104,7 +104,7 @@ async fn scan(control: &Control, before: &Sizes, sizes: &mut Sizes) -> Result<()
             Ok(())
         };
         if let Err(error) = check.await {
-            tracing::warn!(package, %error, "an unfinished package waits for the next scan");
+            tracing::warn!(package, %error, "cannot remove an unfinished package; the next scan will retry");
         }
     }
     Ok(())

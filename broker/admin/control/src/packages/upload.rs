@@ -73,7 +73,7 @@ impl Upload {
     pub fn check_size(&self, bytes: u64) -> Result<()> {
         let most = self.control.settings().packages_max_size_mb;
         if bytes > most << 20 {
-            let text = format!("A package may have {most} MiB: packagesMaxSizeMB");
+            let text = format!("A package may have at most {most} MiB (packagesMaxSizeMB)");
             return Err(Refusal::TooLarge.with(&text));
         }
         match bytes > self.file.bytes {
@@ -130,7 +130,7 @@ impl Upload {
 
     fn ended(&self) -> ControlError {
         error::conflict(&format!(
-            "The upload of '{}' was ended: it was too slow, another one has begun, or its namespace was deleted",
+            "The upload of '{}' was aborted: it was too slow, another one has begun, or its namespace was deleted",
             self.name
         ))
     }
@@ -151,6 +151,6 @@ async fn room_of(control: &Control, tenant: &str) -> Result<u64> {
 fn beyond_quota(control: &Control, tenant: &str) -> ControlError {
     let quota = control.settings().packages_quota_per_tenant_mb;
     Refusal::TooLarge.with(&format!(
-        "The packages of tenant {tenant} may have {quota} MiB: delete old versions, or raise packagesQuotaPerTenantMB"
+        "The packages of tenant {tenant} may have at most {quota} MiB: delete old versions, or raise packagesQuotaPerTenantMB"
     ))
 }

@@ -52,7 +52,7 @@ pub(crate) async fn watch(control: Control) {
                 tracing::warn!(
                     topic = format!("topic://{path}"),
                     error,
-                    "a scalable topic cannot be scaled or tidied"
+                    "a scalable topic cannot be scaled or cleaned up"
                 );
             }
             watched.insert(path, Watched { failure, ..topic });
@@ -165,7 +165,7 @@ async fn expire(control: &Control, stored: &StoredTopic, usages: &Usages) -> Res
         tracing::info!(
             topic = stored.name.scalable(),
             subscription = name,
-            "nobody was connected to the subscription for its expiration time: it is deleted"
+            "the subscription had no consumer for its expiration time, so it is deleted"
         );
         error::unless_refused(
             super::subscriptions::unsubscribe(control, &stored.name, name).await,

@@ -43,9 +43,9 @@ fn loss(heritage: &Heritage, is_merge: bool) -> Option<String> {
     let fenced = heritage
         .epoch
         .map(|_| "it has had an exclusive producer, and a fenced one could claim the new segments");
-    let compacted = heritage
-        .is_compacted
-        .then_some("it is compacted, and sealed segments would keep their views for good");
+    let compacted = heritage.is_compacted.then_some(
+        "it is compacted, and sealed segments would keep their compacted views permanently",
+    );
     fenced.or(compacted).map(str::to_owned)
 }
 
@@ -68,7 +68,9 @@ pub(super) async fn check(
             } else {
                 error::precondition
             };
-            return Err(refuse(&format!("{topic} does not scale by itself: {loss}")));
+            return Err(refuse(&format!(
+                "{topic} does not scale automatically: {loss}"
+            )));
         }
         // Another broker would not recognise its connection.
         if let Some(address) = heritage

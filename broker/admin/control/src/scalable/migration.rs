@@ -63,7 +63,7 @@ async fn refuse_target(control: &Control, name: &TopicName, stats: &TopicStats) 
         Answer::NoTopic => None,
         other => return Err(error::of_answer(name, "", other)),
     };
-    source.map_or(Ok(()), |source| Err(error::conflict(&format!("Cluster {source} has replicated to {name}, and could not go on; if it has stopped, use force=true"))))
+    source.map_or(Ok(()), |source| Err(error::conflict(&format!("Cluster {source} has replicated to {name}, and could not continue; if it has stopped, use force=true"))))
 }
 
 /// Migrates a topic; with `force` even if it has clients that would not follow it.

@@ -238,7 +238,7 @@ pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<
 
 fn refusal(name: &TopicName, refused: &Refused) -> ControlError {
     let text = format!(
-        "The layout of {} stays as it is: {refused}",
+        "The layout of {} was not changed: {refused}",
         name.scalable()
     );
     match refused {

@@ -158,7 +158,7 @@ async fn retire(control: &Control, name: &TopicName, segments: &[(u64, TopicName
             .delete_all(vec![KeySet::Below(drained_key(name, *id, ""))])
             .await?;
     }
-    tracing::info!(topic = name.scalable(), segments = ?ids, "deleted sealed segments that nobody needs");
+    tracing::info!(topic = name.scalable(), segments = ?ids, "deleted sealed segments that are no longer needed");
     Ok(())
 }
 

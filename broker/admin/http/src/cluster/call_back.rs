@@ -65,7 +65,7 @@ async fn ask(peers: &Peers, deadline: Instant) -> Result<(), String> {
 }
 
 pub(super) async fn answer(peers: Option<&Peers>, caller: BrokerId) -> Result<(), String> {
-    let peers = peers.ok_or("this broker is in no cluster")?;
+    let peers = peers.ok_or("this broker is not part of a cluster")?;
     ping(peers, caller).await
 }
 
@@ -108,7 +108,7 @@ async fn call_until_answered(peers: Arc<Peers>, id: BrokerId) {
         && let Some(name) = peers.cluster.now().peer(id).map(|it| it.name.clone())
     {
         if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
-            tracing::warn!(peer = %name, error, "another broker answers no calls, so it gets no shards: check its certificate and advertisedAddress");
+            tracing::warn!(peer = %name, error, "another broker does not answer requests, so it gets no shards: check its certificate and advertisedAddress");
         }
         sleep(warn_at.map_or(LONG_PAUSE, |_| PAUSE)).await;
     }

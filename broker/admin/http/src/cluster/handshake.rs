@@ -82,7 +82,7 @@ impl Transcript {
     fn prove(&mut self, step: Step) -> Result<String, Fault> {
         let mut nonce = Nonce::default();
         let drawn = SystemRandom::new().fill(&mut nonce);
-        drawn.map_err(|_| "the system gives no random numbers")?;
+        drawn.map_err(|_| "the operating system's random number generator failed")?;
         self.nonces.extend(nonce);
         Ok(BASE64_STANDARD.encode([&nonce, self.sign(step).as_ref()].concat()))
     }
@@ -163,7 +163,9 @@ async fn upgrade(
         if status != StatusCode::SWITCHING_PROTOCOLS
             || !transcript.is_proven(Step::Accept, response.headers())
         {
-            return Err(format!("another process has its port, and answers {status}").into());
+            return Err(
+                format!("another process is using its port, and responds with {status}").into(),
+            );
         }
         let mut stream = TokioIo::new(hyper::upgrade::on(response).await?);
         stream

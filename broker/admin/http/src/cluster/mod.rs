@@ -42,7 +42,7 @@ impl Cluster {
     /// The condition of this broker's node, or why it is not known.
     pub(crate) async fn status(&self) -> Result<Status, String> {
         let status = tokio::time::timeout(STATUS_TIMEOUT, self.node.status()).await;
-        status.unwrap_or_else(|_| Err("its thread for the cluster does not answer".to_owned()))
+        status.unwrap_or_else(|_| Err("its cluster thread does not respond".to_owned()))
     }
 
     /// Whether this broker is the oldest.

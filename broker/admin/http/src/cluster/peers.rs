@@ -155,7 +155,8 @@ impl Peers {
     ) -> Result<A, CallError> {
         let link = self.link(to)?;
         let permit = timeout_at(deadline, link.calls.take(owner)).await;
-        let _permit = permit.map_err(|_| link.not_sent(format!("{CALLS} calls wait for it")))?;
+        let _permit = permit
+            .map_err(|_| link.not_sent(format!("{CALLS} requests to it are already pending")))?;
         let body = serde_json::to_vec(request).map_err(|error| link.not_sent(error))?;
         let request = Request::post(format!("http://peer/{name}")).body(body.into());
         let request = request.map_err(|error| link.not_sent(error))?;
@@ -168,13 +169,15 @@ impl Peers {
             .await
             .map_err(CallError::Answered)?;
         let body = timeout_at(deadline, link.body(response)).await;
-        serde_json::from_slice(&body.map_err(|_| link.lost("the time is up"))??).map_err(|error| {
-            let text = format!(
-                "The answer of broker {} cannot be read: {error}",
-                link.peer.name
-            );
-            CallError::Answered(ErrorKind::Incompatible.with(&text))
-        })
+        serde_json::from_slice(&body.map_err(|_| link.lost("the request timed out"))??).map_err(
+            |error| {
+                let text = format!(
+                    "The answer of broker {} cannot be read: {error}",
+                    link.peer.name
+                );
+                CallError::Answered(ErrorKind::Incompatible.with(&text))
+            },
+        )
     }
 
     /// Makes the same call at all other brokers at once. The outcomes are in the order of the map.
@@ -202,7 +205,8 @@ impl Peers {
     ) -> Result<PeerStream, CallError> {
         let link = self.link(to)?;
         let permit = link.tunnels.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| link.not_sent(format!("{TUNNELS} sockets lead to it")))?;
+        let permit = permit
+            .map_err(|_| link.not_sent(format!("{TUNNELS} tunnels to it are already open")))?;
         let request = Request::connect("core:0").header(header, value);
         let request = request
             .body(Body::empty())
@@ -248,13 +252,13 @@ impl Peers {
         let mut sender = tokio::select! {
             sender = self.sender(link) => sender?,
             () = self.cluster.left(link.peer.id) => return Err(link.not_sent("it has left the cluster")),
-            () = tokio::time::sleep_until(deadline) => return Err(link.not_sent("connecting takes too long")),
+            () = tokio::time::sleep_until(deadline) => return Err(link.not_sent("the connection attempt timed out")),
         };
         match timeout_at(deadline, sender.try_send_request(request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) if error.message().is_some() => Err(link.not_sent(error.error())),
             Ok(Err(error)) => Err(link.lost(error.error())),
-            Err(_) => Err(link.lost("the time is up")),
+            Err(_) => Err(link.lost("the request timed out")),
         }
     }
 
@@ -274,7 +278,7 @@ impl Peers {
         let progress = Progress::default();
         let opening = Box::pin(self.connect(&link.peer, &progress));
         let opened = progress.unless_silent(CONNECT_TIMEOUT, opening).await;
-        match opened.unwrap_or_else(|| Err("connecting takes too long".into())) {
+        match opened.unwrap_or_else(|| Err("the connection attempt timed out".into())) {
             Ok(sender) => {
                 *connection = Connection::Open(sender.clone(), progress);
                 Ok(sender)

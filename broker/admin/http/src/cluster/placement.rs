@@ -63,7 +63,7 @@ pub(crate) fn routes() -> Routes {
 
 fn peers(api: &ApiState) -> Result<&Peers, ApiError> {
     let peers = api.peers.as_deref();
-    peers.ok_or_else(|| not_found("This broker is part of no cluster"))
+    peers.ok_or_else(|| not_found("This broker is not part of a cluster"))
 }
 
 /// The live broker of this name. Pulsar's tools may put a scheme before it.
@@ -176,7 +176,7 @@ async fn move_shards(
     match tokio::time::timeout(Duration::from_secs(MOVE_SECONDS), all).await {
         Ok(outcomes) => outcomes.into_iter().collect(),
         Err(_) => {
-            let text = format!("The move has not ended within {MOVE_SECONDS} s; see `vela why`");
+            let text = format!("The move has not finished within {MOVE_SECONDS} s; see `vela why`");
             Err(response::reason(StatusCode::GATEWAY_TIMEOUT, &text).into())
         }
     }

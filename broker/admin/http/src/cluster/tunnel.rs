@@ -38,7 +38,7 @@ pub(super) fn accept(api: &ApiState, request: Request<Incoming>) -> ApiResult {
     let client = client.and_then(|text| text.to_str().ok()?.parse().ok());
     let client = client.ok_or_else(|| response::invalid("The tunnel names no client"))?;
     let core = api.gateway.dial(client).map_err(|error| {
-        response::unavailable(&format!("The broker takes no more connections: {error}"))
+        response::unavailable(&format!("The broker accepts no more connections: {error}"))
     })?;
     tokio::spawn(async move {
         if let Err(error) = pass(core, request).await {

@@ -28,7 +28,7 @@ fn largest(account: &Account, tenants: &[String]) -> Option<String> {
     tenants.sort_unstable();
     let named = tenants.iter().rev().take(NAMED);
     let named = Vec::from_iter(named.map(|(bytes, name)| format!("{name} {}", mib(*bytes))));
-    (!named.is_empty()).then(|| format!(" Tenants that hold the most: {}.", named.join(", ")))
+    (!named.is_empty()).then(|| format!(" Tenants that use the most: {}.", named.join(", ")))
 }
 
 fn usage(account: &Account, most: usize) -> String {
@@ -36,7 +36,7 @@ fn usage(account: &Account, most: usize) -> String {
     let parts = Vec::from_iter(kinds(account).into_iter().take(most).map(part)).join(", ");
     let [used, needed, limit] = [account.used(), account.needed(), account.limit()].map(mib);
     format!(
-        "the broker uses {used} of {limit} ({parts}), and needs {needed} with room to grow and a copy of its stored state"
+        "the broker uses {used} of {limit} ({parts}), and needs {needed} including a reserve for growth and for a copy of its stored state"
     )
 }
 
@@ -56,12 +56,12 @@ pub(super) fn json(account: &Account, tenants: &[String]) -> Value {
 /// It begins a little below the full mark, where buffers have given way and large requests are refused.
 pub(super) fn finding(account: &Account) -> Option<Value> {
     let state = account.needed().saturating_sub(account.held(Kind::Buffers));
-    let remedy = "tenants and roles that hold much get no more: close or delete what is unused, or give the broker \
-                  more memory (`memoryLimit`)";
+    let remedy = "tenants and roles that use a large share are refused more memory: close \
+                  or delete what is unused, or give the broker more memory (`memoryLimit`)";
     (state >= account.tight_mark() || account.level() == Level::Full).then(|| {
         cluster::finding(
             ("memory-full", Slowed, remedy),
-            "Growth in memory",
+            "Memory allocation",
             &usage(account, NAMED),
         )
     })

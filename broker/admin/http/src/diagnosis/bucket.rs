@@ -75,7 +75,9 @@ pub(super) fn subject(cause: &BucketCause) -> &'static str {
 
 pub(super) fn cause(cause: &BucketCause) -> String {
     match cause {
-        Offloading => "the disk is nearly full, and old messages leave it no faster".into(),
+        Offloading => {
+            "the disk is nearly full, and old messages are not offloaded fast enough".into()
+        }
         JournalBehind => "the journal has not yet stored what was published".into(),
         BackupBehind(0) => "the bucket is slow to answer".into(),
         BackupBehind(bytes) => format!("{} wait for their upload", amount(*bytes, Unit::Bytes)),
@@ -87,11 +89,13 @@ pub(super) fn cause(cause: &BucketCause) -> String {
 pub(super) fn remedy(cause: &BucketCause) -> &'static str {
     match cause {
         JournalBehind => {
-            "check the database or the bucket that has the journal, and the way to it, or publish less"
+            "check the database or bucket that stores the journal, and the network connection to it, or publish less"
         }
-        Offloading | BackupBehind(_) => "check the bucket and the way to it, or publish less",
+        Offloading | BackupBehind(_) => {
+            "check the bucket and the network connection to it, or publish less"
+        }
         BackupFails(_) | ReadFails(_) | SweepFails(_) => {
-            "it is tried again by itself: check the bucket, its credentials and the network"
+            "it is retried automatically: check the bucket, its credentials and the network"
         }
         ObjectsLost(_) => {
             "put the objects back if the bucket keeps versions, and find what deletes them, such as a lifecycle rule"

@@ -22,40 +22,44 @@ const SLOW_MS: u64 = 1000;
 const SHARDS_NAMED: usize = 16;
 
 const CHECK_BUCKET: &str =
-    "it is tried again by itself: check the bucket, its credentials and the network";
-const MEND_BUCKET: &str = "it is tried again by itself: check the bucket and the store of `journalUrl`, if any. \
-    If an object is lost or damaged, put it back or run `vela repair --storage-url URL --metadata-store-url ETCD`";
+    "it is retried automatically: check the bucket, its credentials and the network";
+const MEND_BUCKET: &str = "it is retried automatically: check the bucket and the store of `journalUrl`, if any. If an object \
+    is lost or damaged, put it back or run `vela repair --storage-url URL --metadata-store-url ETCD`";
 
 /// A kind of finding: its reason, its severity, and its remedy.
 type Kind = (&'static str, Severity, &'static str);
 
 const NODE_SILENT: Kind = ("node-silent", Stopped, "restart that broker");
 const JOURNAL_FAILS: Kind = ("journal-fails", Stopped, CHECK_BUCKET);
-const JOURNAL_SLOW: Kind = ("journal-slow", Slowed, "check the bucket and the way to it");
+const JOURNAL_SLOW: Kind = (
+    "journal-slow",
+    Slowed,
+    "check the bucket and the network connection to it",
+);
 const UPLOAD_FAILS: Kind = ("upload-fails", Slowed, CHECK_BUCKET);
 const UPLOAD_BEHIND: Kind = (
     "upload-behind",
     Slowed,
-    "check the bucket and the way to it, or publish less",
+    "check the bucket and the network connection to it, or publish less",
 );
 const ETCD_FAILS: Kind = (
     "etcd-fails",
     Stopped,
-    "publishing and consuming go on: check the metadata store and the way to it",
+    "publishing and consuming continue: check the metadata store and the network connection to it",
 );
 const LOAD_FAILS: Kind = ("load-fails", Stopped, MEND_BUCKET);
 const TAKE_OVER_FAILS: Kind = (
     "take-over-fails",
     Stopped,
-    "it is tried again by itself: check the bucket, the metadata store and the store of `journalUrl`, if any. \
-     Lost objects take `vela repair`, lost records `vela restore`",
+    "it is retried automatically: check the bucket, the metadata store and the store of \
+     `journalUrl`, if any. Run `vela repair` for lost objects, and `vela restore` for lost metadata",
 );
 const NO_OWNER: Kind = (
     "no-owner",
     Stopped,
-    "the leader gives shards to live brokers by itself, which needs the metadata store, the bucket and the store of `journalUrl`, if any",
+    "the leader assigns shards to live brokers automatically, which needs the metadata store, the bucket and the store of `journalUrl`, if any",
 );
-const MOVING: Kind = ("shard-moving", Waiting, "it goes on by itself");
+const MOVING: Kind = ("shard-moving", Waiting, "it continues automatically");
 const UNREACHABLE: Kind = (
     "broker-unreachable",
     Stopped,
@@ -124,7 +128,7 @@ fn of_status(broker: &str, status: &Status) -> Vec<Value> {
         found.push(finding(
             UPLOAD_FAILS,
             &subject,
-            &format!("its last round has failed: {error}"),
+            &format!("its last upload round has failed: {error}"),
         ));
     }
     if status.held_bytes >= status.held_bytes_max.max(1) {
@@ -194,7 +198,7 @@ pub(super) fn of_map(map: &ClusterMap) -> Vec<Value> {
 }
 
 pub(super) fn unreachable(broker: &str, why: &str) -> Value {
-    let cause = format!("that broker gives no report ({why})");
+    let cause = format!("that broker did not report ({why})");
     finding(
         UNREACHABLE,
         &format!("The diagnosis of broker {broker}"),
@@ -298,9 +302,10 @@ pub(super) async fn report(
     for (peer, outcome) in others {
         match outcome {
             Ok(report) => reports.push(report),
-            Err(_) if question.tenant.is_some() => {
-                found.push(unreachable(&peer.name, "a super user is told why"))
-            }
+            Err(_) if question.tenant.is_some() => found.push(unreachable(
+                &peer.name,
+                "only a super user can see the reason",
+            )),
             Err(error) => found.push(unreachable(&peer.name, &error.to_string())),
         }
     }

@@ -22,7 +22,7 @@ pub(super) fn cause(cause: JobCause) -> String {
             "{times} consumers in a row have lost their connections while entry {at} was their oldest"
         ),
         JobCause::ExpiredEarly => {
-            "delayed messages were discarded because their wait counts as their age".into()
+            "delayed messages were discarded because their delay counts toward their TTL".into()
         }
         JobCause::SelectorIgnored => "a selector is ignored, so consumers get any message".into(),
         JobCause::Unfiltered(count) => format!(
@@ -37,9 +37,11 @@ pub(super) fn cause(cause: JobCause) -> String {
         JobCause::Oversized(at) => {
             format!("entry {at} exceeds `maxMessageSize`, so consumers may refuse it")
         }
-        JobCause::Trial => "it holds a job of a consumer whose connection was lost".into(),
+        JobCause::Trial => {
+            "it is processing a message from a consumer whose connection was lost".into()
+        }
         JobCause::Unselected(count) => {
-            format!("no connected consumer selects {count} of its entries")
+            format!("no connected consumer has a selector that matches {count} of its entries")
         }
     }
 }
@@ -47,7 +49,7 @@ pub(super) fn cause(cause: JobCause) -> String {
 pub(super) fn remedy(cause: JobCause) -> &'static str {
     match cause {
         JobCause::LostDeliveries(..) => {
-            "if a message ends its worker, `--count-lost-deliveries` lets a dead letter policy set it aside"
+            "if a message crashes its consumer, `--count-lost-deliveries` lets a dead letter policy set it aside"
         }
         JobCause::ExpiredEarly => {
             "with `--ttl-from-delivery-time` their age counts from their delivery time"
@@ -66,7 +68,7 @@ pub(super) fn remedy(cause: JobCause) -> &'static str {
             "start the broker with the limit under which it was stored, or skip it"
         }
         JobCause::Trial => {
-            "with `countLostDeliveries` it gets more when that is done, or after 30 s"
+            "with `countLostDeliveries` it receives more when it has finished that message, or after 30 s"
         }
         JobCause::Unselected(_) => "start a consumer that selects them, or skip them",
     }

@@ -27,13 +27,15 @@ fn trouble(detour: &DetourStatus) -> Option<(&Reason, &'static str)> {
     let remedy = match reason {
         Reason::Starting | Reason::Stopping => return None,
         Reason::Upgrade => "upgrade all brokers",
-        Reason::Rate => "it returns when the rate falls, or raise `journalDatabaseMaxByteRate`",
-        Reason::LoginRefused(_) => {
-            "let its user log in to the database, or correct the password: in the password file, or in the URL with a restart"
+        Reason::Rate => {
+            "the journal switches back when the rate falls, or raise `journalDatabaseMaxByteRate`"
         }
-        Reason::Unfit(_) => "it returns by itself when the cause is gone",
+        Reason::LoginRefused(_) => {
+            "allow the journal's user to log in to the database, or correct the password: in the password file, or in the URL with a restart"
+        }
+        Reason::Unfit(_) => "the journal switches back automatically when the cause is removed",
         Reason::Failed(_) | Reason::Slow => {
-            "it returns by itself: check the store of `journalUrl`, its standbys and the way to it. If it has lost only the journal's table, restart a broker. If it has lost the metadata's tables too, restart none: finish `pg_restore`, or stop all brokers and run `vela restore`"
+            "the journal switches back automatically: check the store of `journalUrl`, its standbys and the network connection to it. If it has lost only the journal's table, restart a broker. If it has lost the metadata's tables too, restart none: finish `pg_restore`, or stop all brokers and run `vela restore`"
         }
     };
     Some((reason, remedy))

@@ -122,7 +122,7 @@ pub(super) fn cause(keeper: &Keeper) -> String {
         Keeper::FirstSubscriber => {
             "closed ledgers wait ten minutes for a first subscription".into()
         }
-        Keeper::Termination => "it has ended, and its last ledger stays".into(),
+        Keeper::Termination => "it is terminated, and its last ledger is kept".into(),
         Keeper::Ledger => "only whole, closed ledgers are deleted".into(),
     }
 }

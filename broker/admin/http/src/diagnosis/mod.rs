@@ -232,7 +232,7 @@ pub(crate) async fn own_report(api: &ApiState, question: Question) -> Result<Rep
 }
 
 fn busy() -> ApiError {
-    let text = "Other requests are still going over the topics; try again";
+    let text = "Other requests are still scanning the topics; try again";
     response::unavailable(text)
 }
 

@@ -82,7 +82,7 @@ impl Selection {
         let offset = params.get("offset").map_or(Ok(0), str::parse);
         Ok(Self {
             sort,
-            offset: offset.map_err(|_| response::failed("offset must be a number from 0 on"))?,
+            offset: offset.map_err(|_| response::failed("offset must be a non-negative number"))?,
             search: params.get("search").unwrap_or_default().to_lowercase(),
         })
     }

@@ -43,7 +43,7 @@ pub(super) fn cause(cause: &ReplicatorCause, usage: Option<Usage>) -> String {
             periodic_rate(*period, usage)
         ),
         ReplicatorCause::Unreturned(count) => format!(
-            "the target may have lost its own messages among {} of a backlog here",
+            "the target may have lost its own messages among {} in a backlog on this cluster",
             entries(*count)
         ),
         ReplicatorCause::Gap(first, count) => format!(
@@ -59,13 +59,13 @@ pub(super) fn cause(cause: &ReplicatorCause, usage: Option<Usage>) -> String {
 fn failure(step: WaitCause, entry: Option<Position>) -> String {
     let entry = entry.map_or_else(|| "an entry".to_owned(), |at| format!("entry {at}"));
     match step {
-        WaitCause::Cluster => "the record of that cluster cannot be used".into(),
+        WaitCause::Cluster => "the configuration of that cluster is not usable".into(),
         WaitCause::Connection => "it has no connection to the target".into(),
         WaitCause::Topic => "the check of the topic on the target has failed".into(),
         WaitCause::Producer => "the target refuses its producer".into(),
         WaitCause::Schema => format!("the target refuses the schema of {entry}"),
         WaitCause::Entry => format!("the target refuses {entry}"),
-        WaitCause::Source => "this broker does not let it read".into(),
+        WaitCause::Source => "this broker does not allow it to read the topic".into(),
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) fn remedy(cause: &ReplicatorCause) -> &'static str {
         ReplicatorCause::Failed { step, .. } => match step {
             WaitCause::Cluster => "correct it with `vela api POST clusters/CLUSTER -d RECORD`",
             WaitCause::Connection => {
-                "check the target, the network, and the URLs and credentials in the cluster's record"
+                "check the target, the network, and the URLs and credentials in the cluster's configuration"
             }
             WaitCause::Topic => {
                 "check that the target's web port answers, that it has the namespace, and that the partitions agree"
@@ -87,9 +87,9 @@ pub(super) fn remedy(cause: &ReplicatorCause) -> &'static str {
             WaitCause::Source => "see this broker's other findings and its log",
         },
         ReplicatorCause::Unreturned(_) => {
-            "nothing sends them back, so consume them here before consumers move there"
+            "they are not replicated back, so consume them on this cluster before consumers move to the target"
         }
-        ReplicatorCause::Gap(..) => "they can follow behind the newer ones",
+        ReplicatorCause::Gap(..) => "they can be sent again, after the newer entries",
         ReplicatorCause::Unloaded => "the broker loads it within seconds, unless memory is short",
         ReplicatorCause::Rate(_) => {
             "raise it with `vela policies set TOPIC replicatorDispatchRate`"
@@ -155,7 +155,7 @@ fn failed(round: &Failures, reason: &'static str, task: &str) -> Option<Value> {
     if count > 1 {
         subject += &format!(" and {} more", count - 1);
     }
-    let remedy = "remove the cause, and it goes on by itself";
+    let remedy = "remove the cause, and it continues automatically";
     let cause = format!("the last attempt has failed ({:.1024})", printable(&error));
     Some(finding(
         (reason, Severity::Stopped, remedy),

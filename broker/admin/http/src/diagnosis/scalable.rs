@@ -58,7 +58,7 @@ pub(super) fn cause(cause: &ScalableCause) -> String {
             )
         }
         ScalableCause::Unscaled(why) => {
-            format!("it cannot be scaled or tidied ({})", printable(why))
+            format!("it cannot be scaled or cleaned up ({})", printable(why))
         }
     }
 }
@@ -78,17 +78,17 @@ pub(super) fn remedy(Finding { subject, wait }: &Finding, ordinary: &str) -> Opt
     };
     Some(match (&wait.cause, &subject.subscription) {
         (Cause::Scalable(ScalableCause::AwaitingParent { ancestor, .. }), _) => {
-            format!("it goes on when the consumers have acknowledged all of segment {ancestor}")
+            format!("it continues when the consumers have acknowledged all of segment {ancestor}")
         }
         (Cause::Scalable(ScalableCause::Crowded { holder, .. }), _) => match holder {
             Some((name, _)) => format!(
-                "splits and merges end at the limit: consume that backlog, or delete the subscription with {}",
+                "splits and merges stop at the limit: consume that backlog, or delete the subscription with {}",
                 delete(name)
             ),
-            None => "splits and merges end at the limit: shorten the retention, or lengthen the cool-downs of scaling".into(),
+            None => "splits and merges stop at the limit: shorten the retention, or lengthen the scaling cooldowns".into(),
         },
         (Cause::Scalable(ScalableCause::Unscaled(_)), _) => {
-            "it is tried again every `scalableTopicAutoScaleIntervalSeconds`".into()
+            "it is retried every `scalableTopicAutoScaleIntervalSeconds`".into()
         }
         (Cause::NoConsumer(_), Some(name)) => format!(
             "start a consumer, or delete the subscription with {} if it is not needed",

@@ -40,7 +40,7 @@ pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
         _ if matches!(wait.cause, Cause::Job(JobCause::Discarded(..))) => {
             format!("{subject_text} has discarded {cause}.")
         }
-        (Severity::Ok, _) => format!("{subject_text} is not held by the broker."),
+        (Severity::Ok, _) => format!("{subject_text} is not blocked by the broker."),
         (_, ms) if wait.since_ms == 0 || ms < 1000 => {
             format!("{subject_text} is {state} because {cause}; {remedy}.")
         }
@@ -191,8 +191,8 @@ pub(super) fn cause(wait: &Wait) -> String {
     let rate = wait.usage.map_or_else(String::new, rate);
     let sub = |name| format!("subscription {}", quoted(name));
     match &wait.cause {
-        Cause::None => "nothing in the broker holds it".into(),
-        Cause::Memory => format!("memory for incoming messages is short{used}"),
+        Cause::None => "nothing in the broker blocks it".into(),
+        Cause::Memory => format!("the broker is short of memory for incoming messages{used}"),
         Cause::PendingRequests => format!("the connection has too many unanswered sends{used}"),
         Cause::FairShare => format!("the connection has used its share of pending bytes{used}"),
         Cause::PublishBuffer => format!("the publish buffer of its core is full{used}"),
@@ -207,7 +207,7 @@ pub(super) fn cause(wait: &Wait) -> String {
         Cause::BrokerRate => format!("the broker is at its publish rate limit{rate}"),
         Cause::SharedConnection(Some(topic)) => shared_connection(topic, &rate),
         Cause::OutboundFull => format!("the client does not read what is sent to it{used}"),
-        Cause::OutboundCooldown => "the client has only just begun to read again".into(),
+        Cause::OutboundCooldown => "the client has only just resumed reading".into(),
         Cause::ExclusiveAccess(holder) => exclusive_access(holder.as_deref()),
         Cause::BacklogQuota(name) => format!("{} is over the backlog quota{used}", sub(name)),
         Cause::Terminated => "the topic is terminated".into(),
@@ -215,8 +215,12 @@ pub(super) fn cause(wait: &Wait) -> String {
         Cause::NoConsumer(n) => format!("it has a backlog of {} and no consumer", entries(*n)),
         Cause::DispatchRate(level, period) => dispatch_rate(*level, *period, wait.usage),
         Cause::NoPermits(balance) => format!("it has no permits left (balance {balance})"),
-        Cause::DeliveryWindow => format!("its socket has not taken what was delivered{used}"),
-        Cause::OutputPool => format!("other connections hold the memory for its delivery{used}"),
+        Cause::DeliveryWindow => {
+            format!("its socket has not yet accepted its messages{used}")
+        }
+        Cause::OutputPool => {
+            format!("other connections use up the output memory{used}")
+        }
         Cause::ConsumerUnacked => format!("it holds too many unacknowledged messages{used}"),
         Cause::SubscriptionUnacked => {
             format!("the subscription has too many unacknowledged messages{used}")
@@ -274,7 +278,7 @@ fn group_rate(name: Option<&str>, rate: &str) -> String {
 
 fn subscription_memory(bytes: u64, used: &str) -> String {
     let held = amount(bytes, Unit::Bytes);
-    format!("it takes {held} to track unacknowledged messages, and memory is full{used}")
+    format!("it needs {held} to track unacknowledged messages, and memory is full{used}")
 }
 
 /// The backlog that a finding is about.
@@ -349,12 +353,12 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::OutboundFull | Cause::DeliveryWindow => "check the client's process and the network",
         Cause::OutputPool => "look for consumers on slow links, or give the broker more memory",
         Cause::OutboundCooldown => "this ends after `pulsarChannelPauseReceivingCooldownMs`",
-        Cause::ExclusiveAccess(_) => "it takes over when the producers before it have closed",
+        Cause::ExclusiveAccess(_) => "it gets access when the producers ahead of it have closed",
         Cause::BacklogQuota(_) => {
             "producers are refused until that backlog is consumed or skipped, or the quota is raised"
         }
         Cause::Terminated => "publish to another topic",
-        Cause::Migrating => "see why the replicators wait, or take their targets off the list",
+        Cause::Migrating => "see why the replicators wait, or stop replicating to their targets",
         Cause::NoConsumer(_) => "start a consumer, or delete the subscription if it is not needed",
         Cause::DispatchRate(level, _) => match level {
             RateLevel::Subscription => {
@@ -377,7 +381,7 @@ fn remedy(wait: &Wait) -> &'static str {
         Cause::AwaitingAcks(_) => "acknowledge or skip it, or unload the topic to redeliver it",
         Cause::KeysDraining(_) => "that consumer must acknowledge them or disconnect",
         Cause::KeysUnassigned => "start a consumer whose sticky hash ranges cover them",
-        Cause::Delayed { .. } | Cause::Seeking | Cause::Scalable(_) => "it goes on by itself",
+        Cause::Delayed { .. } | Cause::Seeking | Cause::Scalable(_) => "it continues automatically",
         Cause::Standby => "a standby takes over when that consumer disconnects",
         Cause::FailoverDelay => "it starts after `activeConsumerFailoverDelayTimeMillis`",
         Cause::Redelivered { .. } => "give the consumers a dead letter policy, or skip the entry",

@@ -10,8 +10,8 @@ use vela_engine::admin::diagnosis::Severity::{Stopped, Waiting};
 pub(crate) async fn findings(api: &ApiState) -> Vec<Value> {
     let mut found = Vec::from_iter(api.diagnostics.differences.lock().await.iter().map(differs));
     if let Some(cause) = api.settings().cluster_mistake() {
-        let remedy = "this broker keeps messages on its own disk: give both `storageUrl` and \
-                      `metadataStoreUrl`, or leave the second out";
+        let remedy = "this broker keeps messages on its own disk: give both \
+                      `storageUrl` and `metadataStoreUrl`, or remove `metadataStoreUrl`";
         found.push(finding(
             ("no-cluster", Stopped, remedy),
             "Joining a cluster",
@@ -19,7 +19,7 @@ pub(crate) async fn findings(api: &ApiState) -> Vec<Value> {
         ));
     }
     if api.broker.startup().backup_off_since.is_some() {
-        let remedy = "restart with it, or delete the file `bucket` in the data directory and restart to end the backup for good";
+        let remedy = "restart with it, or delete the file `bucket` in the data directory and restart to end the backup permanently";
         let cause = "the broker was started without storageUrl";
         found.push(finding(
             ("backup-off", Stopped, remedy),

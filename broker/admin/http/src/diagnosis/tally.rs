@@ -63,7 +63,7 @@ pub(crate) async fn renew(api: ApiState) {
             match count(&api).await {
                 Ok(counts) => _ = tally.counts.send_replace(counts),
                 Err(error) => {
-                    tracing::debug!(status = %error.into_response().status(), "vela_findings keeps its values")
+                    tracing::debug!(status = %error.into_response().status(), "cannot refresh vela_findings, which keeps its previous values")
                 }
             }
         }

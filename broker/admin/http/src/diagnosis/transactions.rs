@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use vela_engine::admin::diagnosis::{Cause, Holder};
 
 /// [`abort_command`] follows it.
-pub(super) const REMEDY: &str = "wait for its end, or abort it with ";
+pub(super) const REMEDY: &str = "wait for it to end, or abort it with ";
 
 pub(super) fn holder(cause: &Cause) -> Option<&Holder> {
     match cause {
@@ -40,7 +40,7 @@ fn name(holder: &Holder) -> String {
 
 pub(super) fn holds_back(holder: &Holder) -> String {
     format!(
-        "{} holds back all messages from entry {} on",
+        "{} holds back all messages starting at entry {}",
         name(holder),
         holder.position
     )

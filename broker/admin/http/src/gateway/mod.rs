@@ -117,7 +117,7 @@ impl Gateway {
                 io::ErrorKind::QuotaExceeded => ServerError::TooManyRequests,
                 _ => ServerError::ServiceNotReady,
             },
-            message: format!("The broker takes no more connections: {error}"),
+            message: format!("The broker accepts no more connections: {error}"),
         })?;
         let (reader, writer) = tokio::io::split(socket);
         let (outbound, incomplete) = (

@@ -92,8 +92,9 @@ impl<'a> Copier<'a> {
         let cluster = settings
             .as_ref()
             .and_then(|it| it.get("clusterName")?.as_str());
-        let cluster = cluster
-            .ok_or_else(|| unreached("the new cluster does not tell its clusterName".to_owned()))?;
+        let cluster = cluster.ok_or_else(|| {
+            unreached("the new cluster does not report its clusterName".to_owned())
+        })?;
         let of_tenant = format!("/admin/v2/tenants/{}", encode(tenant));
         if self.get(&of_tenant).await?.is_none() {
             let mut owner = self.api.store.tenant(tenant).await?.unwrap_or_default();

@@ -86,7 +86,7 @@ impl WebHost {
         request: &impl Serialize,
         limits: CallLimits,
     ) -> Result<A, CallError> {
-        let alone = || CallError::NotSent("The broker is in no cluster".into());
+        let alone = || CallError::NotSent("The broker is not part of a cluster".into());
         let peers = self.peers.as_ref().ok_or_else(alone)?;
         peers
             .call_for(limits.owner, to, name, request, self.deadline(limits))

@@ -28,7 +28,7 @@ async fn reply(receiver: oneshot::Receiver<MetaResult>) -> Result<MetaResult> {
     match tokio::time::timeout(TIMEOUT, receiver).await {
         Ok(result) => Ok(result.unwrap_or(Err(MetaError::Closed))),
         Err(_) => Err(ErrorKind::OutcomeUnknown.with(&format!(
-            "the change was not stored and taken over by every core within {} s; see GET /admin/v2/brokers/health",
+            "the change was not stored and applied by every core within {} s; see GET /admin/v2/brokers/health",
             TIMEOUT.as_secs()
         ))),
     }

@@ -17,17 +17,17 @@ pub(super) fn record(account: &Account) {
         ),
         (
             "vela_memory_needed_bytes",
-            "Memory in use, and the room that is kept for its growth and for a copy of stored state",
+            "Memory in use, plus the reserve for its growth and for a copy of stored state",
             account.needed(),
         ),
         (
             "vela_memory_full_bytes",
-            "The need from which tenants and roles that hold much are refused more",
+            "The value of vela_memory_needed_bytes above which tenants and roles with a large share are refused more memory",
             account.full_mark(),
         ),
         (
             "vela_memory_level",
-            "0 with room, 1 while caches and idle state are given up, 2 while memory is full",
+            "0 normally, 1 while caches and idle state are being evicted, 2 while memory is full",
             account.level() as u64,
         ),
     ] {

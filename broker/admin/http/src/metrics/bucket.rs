@@ -61,7 +61,7 @@ const COUNTERS: [Metric<u64>; 5] = [
     ),
     (
         "vela_bucket_checksum_errors_total",
-        "Answers of the bucket that did not match their checksum",
+        "Responses from the bucket that did not match their checksum",
         |it| it.checksum_errors,
     ),
     (

@@ -23,7 +23,7 @@ const PLACEMENT: [Metric<ClusterMap, usize>; 4] = [
     ),
     (
         "vela_cluster_shards_without_owner",
-        "Shards of the cluster that wait for a take-over",
+        "Shards of the cluster that wait for a takeover",
         |map| shards(map, |it| it.owner.is_none()),
     ),
     (
@@ -71,7 +71,7 @@ const GAUGES: [Metric<Status, u64>; 10] = [
     ),
     (
         "vela_cluster_held_bytes_limit",
-        "The value of vela_cluster_held_bytes at which floods wait; all publishes do at an eighth more",
+        "The value of vela_cluster_held_bytes at which heavy publishers are throttled; all publishers are throttled at 12.5 % more",
         |it| it.held_bytes_max,
     ),
     (
@@ -104,7 +104,7 @@ const COUNTERS: [Metric<Status, u64>; 6] = [
     ),
     (
         "vela_cluster_take_overs_total",
-        "Dead brokers whose shards this broker has given to others",
+        "Dead brokers whose shards this broker has assigned to other brokers",
         |it| it.take_overs,
     ),
     (
@@ -142,7 +142,7 @@ pub(super) fn record(map: &ClusterMap, status: Option<&Status>) {
     }
     describe_gauge!(
         WAIT,
-        "How long the oldest write of the journal has been under way"
+        "How long the oldest write of the journal has been in progress"
     );
     gauge!(WAIT).set(float(status.journal_wait_ms) / 1000.0);
     status.detour.iter().for_each(journal::record_store);

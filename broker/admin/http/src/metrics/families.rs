@@ -173,12 +173,12 @@ families! {
     "throughput_in" TOPICS, "Bytes published per second, over the last whole minute", rate |of| of.throughput_in;
     "throughput_out" TOPICS, "Bytes delivered per second, over the last whole minute", rate |of| of.throughput_out;
     "average_msg_size" TOPIC, "Bytes stored for a message on average, over the last whole minute", other |of, _| average(of);
-    "in_messages_total" TOPICS, "Messages published since the topic was loaded; of a namespace, since the start", count |of| of.messages_in;
-    "in_bytes_total" TOPICS, "Bytes published since the topic was loaded; of a namespace, since the start", count |of| of.bytes_in;
-    "out_messages_total" DELIVERED, "Messages delivered since the topic was loaded; of a namespace, since the start", count |of| of.messages_out;
-    "out_bytes_total" DELIVERED, "Bytes delivered since the topic was loaded; of a namespace, since the start", count |of| of.bytes_out;
+    "in_messages_total" TOPICS, "Messages published since the topic was loaded; for a namespace, since the broker started", count |of| of.messages_in;
+    "in_bytes_total" TOPICS, "Bytes published since the topic was loaded; for a namespace, since the broker started", count |of| of.bytes_in;
+    "out_messages_total" DELIVERED, "Messages delivered since the topic was loaded; for a namespace, since the broker started", count |of| of.messages_out;
+    "out_bytes_total" DELIVERED, "Bytes delivered since the topic was loaded; for a namespace, since the broker started", count |of| of.bytes_out;
     "msg_backlog" &[(Level::Topic, ""), (Level::Idle, ""), (Level::Sum, ",remote_cluster=\"local\"")], "Entries not acknowledged, of all subscriptions together", count |of| of.backlog;
-    "publish_rate_limit_times" TOPIC, "Times the publish rate of the topic held a connection, since the topic was loaded",
+    "publish_rate_limit_times" TOPIC, "Times the publish rate of the topic throttled a connection, since the topic was loaded",
         other |of, _| if of.rate_limited > 0 { Number::Count(of.rate_limited) } else { Number::None };
     "storage_size" STORED, "Bytes stored", count |of| of.storage_size;
     "storage_logical_size" STORED, "Bytes stored; there are no replicas", count |of| of.storage_size;
@@ -200,7 +200,7 @@ families! {
     "storage_write_latency_le_1000" TOPICS, "Entries that were on disk in 200 to 1000 ms, in the last whole minute", writes |of| Number::Count(of.times[8]);
     "storage_write_latency_overflow" TOPICS, "Entries that were on disk in more than a second, in the last whole minute", writes |of| Number::Count(of.times[9]);
     "storage_write_latency_count" TOPICS, "Entries stored in the last whole minute", writes |of| Number::Count(of.times.iter().sum());
-    "storage_write_latency_sum" TOPICS, "Time that storing those took, microseconds", writes |of| Number::Count(of.ms * 1000);
+    "storage_write_latency_sum" TOPICS, "Total write latency of the entries stored in the last whole minute, microseconds", writes |of| Number::Count(of.ms * 1000);
     "entry_size_le_128" TOPICS, "Entries up to 128 bytes, in the last whole minute", writes |of| Number::Count(of.sizes[0]);
     "entry_size_le_512" TOPICS, "Entries of 129 to 512 bytes, in the last whole minute", writes |of| Number::Count(of.sizes[1]);
     "entry_size_le_1_kb" TOPICS, "Entries of 513 bytes to 1 KiB, in the last whole minute", writes |of| Number::Count(of.sizes[2]);
@@ -211,7 +211,7 @@ families! {
     "entry_size_le_1_mb" TOPICS, "Entries of 100 KiB to 1 MiB, in the last whole minute", writes |of| Number::Count(of.sizes[7]);
     "entry_size_le_overflow" TOPICS, "Entries above 1 MiB, in the last whole minute", writes |of| Number::Count(of.sizes[8]);
     "entry_size_count" TOPICS, "Entries published in the last whole minute", writes |of| Number::Count(of.sizes.iter().sum());
-    "entry_size_sum" TOPICS, "Bytes of those", writes |of| Number::Count(of.bytes);
+    "entry_size_sum" TOPICS, "Bytes of the entries published in the last whole minute", writes |of| Number::Count(of.bytes);
 
     "compaction_succeed_count" TOPIC, "Compactions that succeeded since the start",
         compaction |of| Number::Count(of.succeeded);
@@ -251,28 +251,28 @@ families! {
         compaction |of| Number::Count(of.writes.times[9]);
     "compaction_latency_count" TOPIC, "Compacted entries stored in the last whole minute",
         compaction |of| Number::Count(of.writes.times.iter().sum());
-    "compaction_latency_sum" TOPIC, "Time that storing those took, microseconds",
+    "compaction_latency_sum" TOPIC, "Total write latency of the compacted entries stored in the last whole minute, microseconds",
         compaction |of| Number::Count(of.writes.ms * 1000);
 
     "subscription_back_log" BACKLOG, "Entries not acknowledged", count |of| of.backlog;
-    "subscription_back_log_no_delayed" BACKLOG, "Entries not acknowledged that do not wait for their time", count |of| of.backlog.saturating_sub(of.delayed);
-    "subscription_delayed" SUBSCRIPTIONS, "Messages that wait for their time", count |of| of.delayed;
-    "subscription_in_replay" SUBSCRIPTIONS, "Entries that wait to be delivered again", count |of| of.in_replay;
+    "subscription_back_log_no_delayed" BACKLOG, "Unacknowledged entries, excluding delayed ones", count |of| of.backlog.saturating_sub(of.delayed);
+    "subscription_delayed" SUBSCRIPTIONS, "Delayed messages that are not due yet", count |of| of.delayed;
+    "subscription_in_replay" SUBSCRIPTIONS, "Entries waiting for redelivery", count |of| of.in_replay;
     "subscription_unacked_messages" SUBSCRIPTION, "Messages delivered and not acknowledged", count |of| of.unacked;
-    "subscription_blocked_on_unacked_messages" SUBSCRIPTION, "1 while nothing is delivered because of messages not acknowledged", count |of| of.blocked;
+    "subscription_blocked_on_unacked_messages" SUBSCRIPTION, "1 while dispatch is blocked by unacknowledged messages", count |of| of.blocked;
     "subscription_consumers_count" SUBSCRIPTION, "Connected consumers", count |of| of.consumers;
     "subscription_msg_rate_out" SUBSCRIPTION, "Messages delivered per second, over the last whole minute", rate |of| of.rate_out;
     "subscription_msg_throughput_out" SUBSCRIPTION, "Bytes delivered per second, over the last whole minute", rate |of| of.throughput_out;
-    "subscription_msg_rate_redeliver" SUBSCRIPTION, "Messages delivered again per second, over the last whole minute", rate |of| of.redeliver_rate;
+    "subscription_msg_rate_redeliver" SUBSCRIPTION, "Messages redelivered per second, over the last whole minute", rate |of| of.redeliver_rate;
     "subscription_msg_ack_rate" SUBSCRIPTION, "Messages acknowledged per second, over the last whole minute", rate |of| of.ack_rate;
-    "subscription_msg_rate_expired" SUBSCRIPTION, "Entries acknowledged per second because of their age, over the last whole minute", rate |of| of.expire_rate;
-    "subscription_total_msg_expired" SUBSCRIPTION, "Entries acknowledged because of their age, since the topic was loaded", count |of| of.expired;
+    "subscription_msg_rate_expired" SUBSCRIPTION, "Entries expired per second, over the last whole minute", rate |of| of.expire_rate;
+    "subscription_total_msg_expired" SUBSCRIPTION, "Entries expired, since the topic was loaded", count |of| of.expired;
     "subscription_msg_drop_rate" SUBSCRIPTION, "Messages of a non-persistent topic per second that no consumer could take, over the last whole minute", rate |of| of.drop_rate;
-    "subscription_last_expire_timestamp" SUBSCRIPTION, "When entries were last acknowledged because of their age, milliseconds since 1970; 0: never", count |of| of.last_expired_ms;
+    "subscription_last_expire_timestamp" SUBSCRIPTION, "When entries last expired, milliseconds since 1970; 0: never", count |of| of.last_expired_ms;
     "subscription_last_acked_timestamp" SUBSCRIPTION, "When a connected consumer last acknowledged something, milliseconds since 1970; 0: never", count |of| of.last_acked_ms;
-    "subscription_last_consumed_flow_timestamp" SUBSCRIPTION, "When a consumer last gave credit, milliseconds since 1970; 0: never", count |of| of.last_flow_ms;
+    "subscription_last_consumed_flow_timestamp" SUBSCRIPTION, "When a consumer last sent permits, milliseconds since 1970; 0: never", count |of| of.last_flow_ms;
     "subscription_last_consumed_timestamp" SUBSCRIPTION, "When a connected consumer was last sent something, milliseconds since 1970; 0: never", count |of| of.last_consumed_ms;
-    "subscription_last_mark_delete_advanced_timestamp" SUBSCRIPTION, "When the mark-delete position last went forward, milliseconds since 1970; 0: never", count |of| of.last_advanced_ms;
+    "subscription_last_mark_delete_advanced_timestamp" SUBSCRIPTION, "When the mark-delete position last advanced, milliseconds since 1970; 0: never", count |of| of.last_advanced_ms;
     "subscription_delayed_message_index_size_bytes" SUBSCRIPTION, "Memory that delayed messages take, bytes", count |of| of.delayed_memory;
 
     "storage_backlog_quota_limit" TOPIC, "Backlog quota, bytes; -1: none", quota |of| of.limit_bytes;
@@ -286,17 +286,17 @@ families! {
     "broker_storage_backlog_quota_exceeded_evictions_total" &[(Level::Broker, BY_TIME)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[1]);
     "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"subscription\"")],
-        "Times it had to wait for a dispatch rate in messages", throttle |of| of.events[0][0];
+        "Times dispatch was throttled by a message rate limit", throttle |of| of.events[0][0];
     "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"topic\"")],
-        "Times it had to wait for a dispatch rate in messages", throttle |of| of.events[1][0];
+        "Times dispatch was throttled by a message rate limit", throttle |of| of.events[1][0];
     "subscription_dispatch_throttled_msg_events" &[(Level::Subscription, ",reason=\"broker\"")],
-        "Times it had to wait for a dispatch rate in messages", throttle |of| of.events[2][0];
+        "Times dispatch was throttled by a message rate limit", throttle |of| of.events[2][0];
     "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"subscription\"")],
-        "Times it had to wait for a dispatch rate in bytes", throttle |of| of.events[0][1];
+        "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[0][1];
     "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"topic\"")],
-        "Times it had to wait for a dispatch rate in bytes", throttle |of| of.events[1][1];
+        "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[1][1];
     "subscription_dispatch_throttled_bytes_events" &[(Level::Subscription, ",reason=\"broker\"")],
-        "Times it had to wait for a dispatch rate in bytes", throttle |of| of.events[2][1];
+        "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[2][1];
 
     "replication_rate_in" REPLICATION, "Messages received per second, over the last whole minute", rate |of| of.rate_in;
     "replication_rate_out" REPLICATION, "Messages sent per second, over the last whole minute", rate |of| of.rate_out;
@@ -315,9 +315,9 @@ families! {
     "txn_tb_active_total" TOPICS, "Transactions that are open on the topic", transactions |of| of.open;
     "txn_tb_committed_total" TOPICS, "Transactions committed since the topic was loaded", transactions |of| of.committed;
     "txn_tb_aborted_total" TOPICS, "Transactions aborted since the topic was loaded", transactions |of| of.aborted;
-    "txn_tp_committed_count_total" SUCCEEDED, "Committed transactions that have acknowledged, since the topic was loaded",
+    "txn_tp_committed_count_total" SUCCEEDED, "Committed transactions that acknowledged messages, since the topic was loaded",
         acks |of| of.committed;
-    "txn_tp_aborted_count_total" SUCCEEDED, "Aborted transactions that had acknowledged, since the topic was loaded",
+    "txn_tp_aborted_count_total" SUCCEEDED, "Aborted transactions that had acknowledged messages, since the topic was loaded",
         acks |of| of.aborted;
     "txn_active_count" COORDINATOR, "Transactions that are open, or whose topics are being told the outcome",
         coordinator |of| of.active;
@@ -325,7 +325,7 @@ families! {
         other |of, now| of.coordinator.as_deref().map_or(Number::None, |of| age(of.oldest_ms, now));
     "txn_created_total" COORDINATOR, "Transactions opened since the shard was loaded", coordinator |of| of.counts.created;
     "txn_committed_total" COORDINATOR, "Transactions committed since the shard was loaded", coordinator |of| of.counts.committed;
-    "txn_aborted_total" COORDINATOR, "Transactions aborted since the shard was loaded, also by their time-out",
+    "txn_aborted_total" COORDINATOR, "Transactions aborted since the shard was loaded, including those that timed out",
         coordinator |of| of.counts.aborted;
     "txn_timeout_total" COORDINATOR, "Transactions timed out since the shard was loaded", coordinator |of| of.counts.timed_out;
     "txn_append_log_total" COORDINATOR, "Records logged since the shard was loaded", coordinator |of| of.records;
@@ -360,11 +360,11 @@ families! {
 
     "consumer_msg_rate_out" CONSUMER, "Messages delivered per second, over the last whole minute", rate |of| of.rate_out;
     "consumer_msg_throughput_out" CONSUMER, "Bytes delivered per second, over the last whole minute", rate |of| of.throughput_out;
-    "consumer_msg_rate_redeliver" CONSUMER, "Messages delivered again per second, over the last whole minute", rate |of| of.redeliver_rate;
+    "consumer_msg_rate_redeliver" CONSUMER, "Messages redelivered per second, over the last whole minute", rate |of| of.redeliver_rate;
     "consumer_msg_ack_rate" &[(Level::Consumer, ""), (Level::Sum, "")], "Messages acknowledged per second, over the last whole minute", rate |of| of.ack_rate;
     "consumer_unacked_messages" CONSUMER, "Messages delivered and not acknowledged", count |of| of.unacked;
-    "consumer_blocked_on_unacked_messages" CONSUMER, "1 while it gets nothing because of messages not acknowledged", count |of| of.blocked;
-    "consumer_available_permits" CONSUMER, "Messages that it may still be sent", other |of, _| Number::Signed(of.permits);
+    "consumer_blocked_on_unacked_messages" CONSUMER, "1 while the consumer is blocked by unacknowledged messages", count |of| of.blocked;
+    "consumer_available_permits" CONSUMER, "Available permits of the consumer", other |of, _| Number::Signed(of.permits);
 
     "producer_msg_rate_in" PRODUCER, "Messages published per second, over the last whole minute", rate |of| of.rate_in;
     "producer_msg_throughput_in" PRODUCER, "Bytes published per second, over the last whole minute", rate |of| of.throughput_in;

@@ -33,7 +33,7 @@ pub(super) fn record(sample: &Sample) {
     for (name, help, value) in [
         (
             "vela_unauthenticated_evictions_total",
-            "Unauthenticated connections closed to make room for newer ones",
+            "Unauthenticated connections closed to admit newer ones",
             unauthenticated.evicted,
         ),
         (

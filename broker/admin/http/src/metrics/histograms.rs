@@ -47,7 +47,7 @@ struct HistogramFamily<T> {
 const TURNS: [HistogramFamily<TurnSample>; 3] = [
     HistogramFamily {
         name: "vela_core_turn_duration_seconds",
-        help: "Time of one turn of the core's loop; the rate of the sum is the share of time that it is busy",
+        help: "Duration of one turn (iteration) of the core's event loop; the rate of the sum is the share of time that it is busy",
         exponents: 3..=20,
         per_unit: 1e6,
         of: |turns| &turns.micros,

@@ -158,17 +158,17 @@ const GAUGES: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_output_pool_bytes",
-        help: "Bytes of deliveries that sockets have not taken, by the core that owns their topics",
+        help: "Bytes of dispatched messages not yet written to sockets, by the core that owns their topics",
         value: |core| core.engine.output.0,
     },
     Metric {
         name: "vela_output_pool_limit_bytes",
-        help: "The core's part of the bytes that such deliveries may take; it may borrow from other cores",
+        help: "The core's share of the memory for dispatched messages not yet written to sockets; it may borrow from other cores",
         value: |core| core.engine.output.1,
     },
     Metric {
         name: "vela_output_pool_waiting_consumers",
-        help: "Consumers whose next delivery waits for that memory, by core",
+        help: "Consumers whose next delivery is waiting for output memory, by core",
         value: |core| core.engine.consumers_awaiting_output,
     },
     Metric {
@@ -183,12 +183,12 @@ const GAUGES: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_core_mailbox_depth",
-        help: "Batches of mail from other cores and from HTTP that wait for the core",
+        help: "Batches of internal messages from other cores and from HTTP that are queued for the core",
         value: |core| core.mailbox_depth,
     },
     Metric {
         name: "vela_core_stalled",
-        help: "1 while the core has made no turn for a second, else 0",
+        help: "1 while the core's event loop has been stalled for a second, else 0",
         value: |core| u64::from(core.stalled),
     },
 ];
@@ -221,12 +221,12 @@ const COUNTERS: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_messages_dropped_total",
-        help: "Messages of non-persistent topics that a subscription could give to nobody, or that their connection sent too many of",
+        help: "Messages of non-persistent topics dropped because no consumer could receive them, or because their connection sent too many",
         value: |core| core.engine.counters.messages_dropped,
     },
     Metric {
         name: "vela_entries_hidden_total",
-        help: "Entries that are no messages (markers, unreadable metadata), passed over by a subscription; the log names each",
+        help: "Entries that a subscription skipped because they are not messages (markers, unreadable metadata); the log names each",
         value: |core| core.engine.counters.entries_hidden,
     },
     Metric {
@@ -241,7 +241,7 @@ const COUNTERS: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_merge_errors_total",
-        help: "Sorts and merges that failed and are tried again",
+        help: "Sorts and merges that failed and are retried",
         value: |core| core.engine.counters.merge_errors,
     },
     Metric {
@@ -261,7 +261,7 @@ const COUNTERS: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_producers_refused_total",
-        help: "Producers refused because their shard stores nothing",
+        help: "Producers refused because their shard cannot store messages",
         value: |core| core.engine.counters.producers_refused,
     },
     Metric {
@@ -271,7 +271,7 @@ const COUNTERS: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_log_read_errors_total",
-        help: "Reads of the log that failed and are tried again",
+        help: "Reads of the log that failed and are retried",
         value: |core| core.engine.counters.log_read_errors,
     },
     Metric {
@@ -281,7 +281,7 @@ const COUNTERS: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_publish_rate_limit_times_total",
-        help: "Times the publish rate of a topic held a connection",
+        help: "Times the publish rate of a topic throttled a connection",
         value: |core| core.engine.counters.topic_rate_holds,
     },
     Metric {
@@ -301,12 +301,12 @@ const COUNTERS: &[Metric<CoreSample>] = &[
     },
     Metric {
         name: "vela_core_turns_total",
-        help: "Turns of the core's loop",
+        help: "Turns (iterations) of the core's event loop",
         value: |core| core.turns,
     },
     Metric {
         name: "vela_core_stalls_total",
-        help: "Times the core made no turn for a second",
+        help: "Times the core's event loop stalled for a second",
         value: |core| core.stalls,
     },
 ];
@@ -315,12 +315,12 @@ const COUNTERS: &[Metric<CoreSample>] = &[
 const MEMORY_GAUGES: &[Metric<MemorySample>] = &[
     Metric {
         name: "vela_retained_bytes",
-        help: "Receive memory that inbound frames keep alive, in bytes of root capacity",
+        help: "Receive buffer capacity that inbound frames keep allocated, bytes",
         value: |memory| memory.retained,
     },
     Metric {
         name: "pulsar_broker_publish_in_progress_buffer_memory_usage",
-        help: "Receive memory that inbound frames keep alive, in bytes of root capacity",
+        help: "Receive buffer capacity that inbound frames keep allocated, bytes",
         value: |memory| memory.retained,
     },
     Metric {
@@ -335,7 +335,7 @@ const MEMORY_GAUGES: &[Metric<MemorySample>] = &[
     },
     Metric {
         name: "vela_memory_auto_active",
-        help: "1 while mode auto limits",
+        help: "1 while the inbound memory limiter is active in mode auto",
         value: |memory| memory.active.into(),
     },
     Metric {
@@ -368,12 +368,12 @@ const MEMORY_COUNTERS: &[Metric<MemorySample>] = &[
     },
     Metric {
         name: "vela_memory_auto_activations_total",
-        help: "Times mode auto began to limit",
+        help: "Times the inbound memory limiter became active in mode auto",
         value: |memory| memory.activations,
     },
     Metric {
         name: "vela_memory_auto_stand_downs_total",
-        help: "Times mode auto stood down",
+        help: "Times the inbound memory limiter became inactive in mode auto",
         value: |memory| memory.stand_downs,
     },
     Metric {
@@ -388,12 +388,12 @@ const MEMORY_COUNTERS: &[Metric<MemorySample>] = &[
     },
     Metric {
         name: "vela_frame_trickles_total",
-        help: "Times a frame began to come by a few bytes at a time",
+        help: "Times a frame began to arrive only a few bytes at a time",
         value: |memory| memory.trickles,
     },
     Metric {
         name: "vela_frame_debts_total",
-        help: "Frames that went on as debt of their publish rate, because there was no memory to wait in",
+        help: "Frames admitted above their publish rate, and charged to it later, because there was no memory to buffer them",
         value: |memory| memory.debts,
     },
 ];
@@ -461,7 +461,9 @@ impl Metrics {
     pub(super) async fn admit(&self, api: &ApiState) -> Result<Scrape, ApiError> {
         let permit = self.scrapes.take(api.owner());
         let Ok(_permit) = tokio::time::timeout(api.cores.timeout / 2, permit).await else {
-            let text = format!("{SCRAPES} others are being answered; ask again, and less often");
+            let text = format!(
+                "{SCRAPES} other scrapes are in progress; try again, and scrape less often"
+            );
             return Err(response::unavailable(&text));
         };
         let charge = api.account.charge(Kind::Web, api.owner(), 0);
@@ -473,16 +475,16 @@ impl Metrics {
         with_local_recorder(&recorder, || {
             describe_gauge!(
                 THROTTLED,
-                "Connections held now for a throttle reason; one that memory holds as well counts twice"
+                "Connections currently throttled; one that is also throttled by memory counts twice"
             );
-            describe_gauge!(HELD, "Connections held now, by throttle reason");
+            describe_gauge!(HELD, "Connections currently throttled, by throttle reason");
             describe_counter!(
                 HOLDS,
-                "Times a connection began to be held, by throttle reason"
+                "Times a connection became throttled, by throttle reason"
             );
             describe_counter!(
                 RELEASES,
-                "Times a connection was no longer held, its end included, by throttle reason"
+                "Times a throttled connection was released or closed, by throttle reason"
             );
             describe_counter!(
                 OPERATIONS,
@@ -491,15 +493,18 @@ impl Metrics {
             describe_gauge!(BUFFERS, "Bytes of buffer memory in use, by holder");
             describe_counter!(
                 BROKEN,
-                "Times the broker found its own state contradicting itself, a fault of Vela; the log names the first of each kind"
+                "Broken internal invariants, each a bug in Vela; the log names the first of each kind"
             );
             describe_gauge!(
                 MISSING,
-                "Cores that did not say in time what their topics count: the series of those are missing, and so are sums"
+                "Cores that did not report their topic metrics in time: the series of those topics are missing, and so are the totals"
             );
-            describe_counter!(LAPSES, "Times a limit gave up a guarantee, by cause");
+            describe_counter!(
+                LAPSES,
+                "Times a guarantee was weakened because a limit was reached, by cause"
+            );
             describe_counter!(DISCARDS, "Discarded confirmed messages, by reason");
-            describe_gauge!(VERSION, "1; the labels say which version of Vela this is");
+            describe_gauge!(VERSION, "Always 1; the labels give the version of Vela");
             for gauge in MEMORY_GAUGES {
                 describe_gauge!(gauge.name, gauge.help);
             }

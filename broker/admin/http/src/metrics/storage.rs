@@ -46,7 +46,7 @@ pub(super) fn record(sample: &Sample) {
     describe_gauge!(SIZE, "Size of the volume of the data directory, bytes");
     describe_gauge!(
         SHARD_FAILED,
-        "1 while the shard takes no writes for any reason but a full disk, else 0"
+        "1 while the shard rejects writes for any reason but a full disk, else 0"
     );
     describe_gauge!(
         SHARD_FULL,
@@ -54,7 +54,7 @@ pub(super) fn record(sample: &Sample) {
     );
     describe_gauge!(
         METADATA_FAILED,
-        "1 while the metadata store takes no writes for any reason but a full disk, else 0"
+        "1 while the metadata store rejects writes for any reason but a full disk, else 0"
     );
     describe_counter!(
         METADATA_ERRORS,
@@ -88,7 +88,7 @@ pub(super) fn record_format(format: Format) {
     gauge!("vela_storage_format").set(format.number());
     describe_gauge!(
         "vela_storage_format_can_go_back",
-        "1 while versions of an earlier format can open the stored data, which vela upgrade ends"
+        "1 while a rollback to a version with an earlier storage format is possible; vela upgrade ends that"
     );
     gauge!("vela_storage_format_can_go_back").set(u8::from(format.can_go_back()));
 }

@@ -113,7 +113,7 @@ fn parse_metadata(json: Given<'_>) -> Result<PackageMetadata, ApiError> {
     }
     let fields = body::object(json, "The metadata of a package")?;
     let text = |name: &str| match fields.get(name).map(Given::lenient_text) {
-        Some(None) => Err(response::invalid(&format!("{name} must be a text"))),
+        Some(None) => Err(response::invalid(&format!("{name} must be a string"))),
         text => Ok(text.flatten().map(String::from)),
     };
     Ok(PackageMetadata {
@@ -126,7 +126,7 @@ fn parse_metadata(json: Given<'_>) -> Result<PackageMetadata, ApiError> {
 }
 
 fn metadata_too_large() -> ApiError {
-    let text = format!("The metadata of a package may have {METADATA_MAX} bytes of UTF-8");
+    let text = format!("The metadata of a package may have at most {METADATA_MAX} bytes of UTF-8");
     response::reason(StatusCode::PAYLOAD_TOO_LARGE, &text).into()
 }
 
@@ -167,7 +167,7 @@ async fn upload(api: ApiState, name: PackageName, headers: HeaderMap, body: Unre
     let length = body.length().await;
     let form = Form::new(&api, &headers, body)?;
     let id = generate(&SystemRandom::new())
-        .map_err(|_| response::internal("the system gives no random numbers"))?;
+        .map_err(|_| response::internal("the operating system's random number generator failed"))?;
     let id = u128::from_le_bytes(id.expose());
     to_its_end(async move {
         let _lease = lease;

@@ -100,7 +100,7 @@ async fn create(
     let properties = Vec::from_iter(body::string_map(body.json()?)?);
     if cost::pairs(&properties) > PROPERTIES_MAX {
         return Err(response::failed(&format!(
-            "The properties of a topic may take {PROPERTIES_MAX} bytes"
+            "The properties of a topic may have at most {PROPERTIES_MAX} bytes"
         )));
     }
     no_content(scalable::create(&api, name, segments, properties).await)

@@ -407,7 +407,7 @@ fn health_and_readiness_say_what_is_wrong() {
     http.fake.sample.lock().unwrap().cores[1].stalled = true;
     let sick = http.get("/admin/v2/brokers/health");
     assert_eq!(sick.status, 500);
-    assert!(sick.body.contains("Core 1 stands still"), "{}", sick.body);
+    assert!(sick.body.contains("Core 1 is stalled"), "{}", sick.body);
     http.is("GET", "/admin/v2/brokers/ready", 200, "ok");
     http.fake.sample.lock().unwrap().ready = false;
     assert_eq!(http.get("/admin/v2/brokers/health").status, 503);

@@ -23,7 +23,7 @@ pub(super) fn routes() -> Routes {
 fn number<T: FromStr>(name: &str, text: &str) -> Result<T, ApiError> {
     let refuse = |_| {
         response::invalid(&format!(
-            "{name} must be a whole number from 0 on, not {text:?}"
+            "{name} must be a non-negative whole number, not {text:?}"
         ))
     };
     text.parse().map_err(refuse)

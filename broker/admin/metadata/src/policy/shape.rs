@@ -169,7 +169,7 @@ fn names<'a>(
 ) -> Result<Vec<&'a str>, PolicyError> {
     let fits = |all: &&Vec<Value>| origin == ValueOrigin::Store || all.iter().all(Value::is_string);
     let items = value.as_array().filter(fits);
-    let items = items.ok_or_else(|| wrong_type(what, "a list of texts", value))?;
+    let items = items.ok_or_else(|| wrong_type(what, "a list of strings", value))?;
     let (texts, mut seen) = (items.iter().filter_map(Value::as_str), BTreeSet::new());
     Ok(texts.filter(|it| seen.insert(*it)).collect())
 }

@@ -286,7 +286,10 @@ impl Site {
         );
         match outcome {
             Some(Ok(())) => {}
-            Some(Err(error)) => assert!(error.to_string().contains("by itself"), "{error}"),
+            Some(Err(error)) => assert!(
+                error.to_string().contains("does not scale automatically"),
+                "{error}"
+            ),
             None => {
                 self.crash(rng, 0);
                 let resumed = control::call(

@@ -138,7 +138,7 @@ fn choices(field: &str) -> Option<Vec<&'static str>> {
 
 fn refusal(field: &str, value: &Value, reason: &str) -> String {
     let text = value.as_str().map_or_else(|| value.to_string(), Into::into);
-    format!("`{text}` is no value of {field}: {reason}")
+    format!("`{text}` is not a valid value for {field}: {reason}")
 }
 
 /// Refuses a word that the field does not take.

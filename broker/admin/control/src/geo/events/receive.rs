@@ -55,7 +55,7 @@ async fn apply_next(control: &Control, events: &TopicName) -> Result<bool> {
     };
     if let Err(error) = apply_entry(control, events, &data).await {
         let error = refusal(error)?;
-        tracing::warn!(topic = %events, %position, error, "an event of global topic policies is passed over");
+        tracing::warn!(topic = %events, %position, error, "an event of global topic policies is skipped");
     }
     let id = SkippedId {
         position,

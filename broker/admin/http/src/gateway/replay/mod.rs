@@ -70,7 +70,7 @@ async fn replay(
     let mut confirmed = body::strings(body.json()?.field("topics"), "topics")?;
     if confirmed.is_empty() {
         return Err(response::invalid(
-            "topics must list the topics that may get the letters",
+            "topics must list the topics that may receive the dead letters",
         ));
     }
     confirmed.sort_unstable();
@@ -94,8 +94,9 @@ async fn send(mut replay: Replay) -> ApiResult {
     while goes_on && (replay.replayed() == 0 || began.elapsed().as_secs() < SENDING_SECONDS) {
         goes_on = replay.step().await.map_err(|error| {
             let (done, why) = (replay.replayed(), reason_of(&error));
-            let text =
-                format!("The replay stopped after {done} letters, and the others stay: {why}");
+            let text = format!(
+                "The replay stopped after {done} dead letters, and the others remain: {why}"
+            );
             ApiError::from(response::reason(status_of(&error), &text))
         })?;
     }
@@ -193,7 +194,7 @@ impl Job {
             () = sleep(Duration::from_secs(REQUEST_SECONDS)) => format!("The request took more than {REQUEST_SECONDS} s"),
         };
         Err(response::unavailable(&format!(
-            "{why}. No letter is lost; try again, or use `vela-client replay`"
+            "{why}. No dead letter is lost; try again, or use `vela-client replay`"
         )))
     }
 }

@@ -73,7 +73,7 @@ async fn examine(
     let names = partitions.map_or_else(|| vec![topic.clone()], |it| it.names(&topic));
     let (lists, _lease) = subscriptions_of(api, &names).await?;
     if lists.iter().any(Vec::is_empty) {
-        return Ok(Err("no subscription would get the letters"));
+        return Ok(Err("no subscription would receive the dead letters"));
     }
     let subscriptions: BTreeSet<_> = lists.into_iter().flatten().collect();
     Ok(Ok(Recipient {

@@ -137,9 +137,9 @@ async fn produce(
 /// The answer to a request that has waited for memory in vain.
 fn crowded(account: &Account) -> ApiError {
     if !account.is_over_share() {
-        return response::unavailable("Other messages hold the memory; try again");
+        return response::unavailable("Other messages are using the available memory; try again");
     }
-    let text = "Earlier messages of this tenant hold its share of the memory; try again";
+    let text = "Earlier messages of this tenant are using its share of the memory; try again";
     response::reason(StatusCode::TOO_MANY_REQUESTS, text).into()
 }
 

@@ -50,7 +50,8 @@ impl Request {
         let messages = messages.ok_or_else(|| failed("The body has no list \"messages\""))?;
         let count = messages.clone().count();
         if count > MESSAGES_MAX {
-            let text = format!("A request may have {MESSAGES_MAX} messages, this one has {count}");
+            let text =
+                format!("A request may have at most {MESSAGES_MAX} messages, this one has {count}");
             return Err(response::reason(StatusCode::PAYLOAD_TOO_LARGE, &text).into());
         }
         let version = fields.integer("schemaVersion").map_err(malformed)?;

@@ -32,7 +32,7 @@ impl Schema for Declared {
 fn kind_of(name: &str) -> Result<SchemaType, String> {
     let kind =
         stored::SchemaType::from_name(name).and_then(|kind| SchemaType::try_from(kind as i32).ok());
-    kind.ok_or_else(|| format!("\"{name:.64}\" is no type of schema"))
+    kind.ok_or_else(|| format!("\"{name:.64}\" is not a schema type"))
 }
 
 /// The schema that the fields `keySchema` and `valueSchema` name.

@@ -68,7 +68,7 @@ impl Command {
                 let count = fields
                     .integer("permitMessages")?
                     .and_then(|count| u64::try_from(count).ok());
-                Self::Permit(count.ok_or("permitMessages must be a number from 0 on")?)
+                Self::Permit(count.ok_or("permitMessages must be a non-negative number")?)
             }
             _ => Self::Ack(id(&mut fields)?),
         })

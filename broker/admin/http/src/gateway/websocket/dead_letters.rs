@@ -57,7 +57,7 @@ impl DeadLetters {
             (Some(count @ 1..), _) => count,
             _ => {
                 return Err(response::invalid(
-                    "For dead letters maxRedeliverCount must be 1 at least",
+                    "For dead letters maxRedeliverCount must be at least 1",
                 ));
             }
         };

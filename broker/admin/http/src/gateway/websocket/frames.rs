@@ -132,7 +132,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             .map_or(0, |message| message.bytes.len());
         if len > self.most - before {
             let text = format!(
-                "A message may have {} bytes: webSocketMaxTextFrameSize",
+                "A message may have at most {} bytes (webSocketMaxTextFrameSize)",
                 self.most
             );
             return Err(End::Close(CloseCode::Size, text));

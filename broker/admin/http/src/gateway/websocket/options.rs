@@ -9,7 +9,7 @@ pub(super) fn number<T: FromStr>(params: &Params, name: &str) -> Result<Option<T
     let parse = |text: &str| {
         let wrong = |_| {
             response::invalid(&format!(
-                "{name} must be a whole number from 0 on, not \"{text:.64}\""
+                "{name} must be a non-negative whole number, not \"{text:.64}\""
             ))
         };
         text.parse().map_err(wrong)

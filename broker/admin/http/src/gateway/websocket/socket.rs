@@ -64,7 +64,7 @@ impl FromRequestParts<ApiState> for Upgrade {
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
         if !api.settings().web_socket_service_enabled {
             return Err(response::not_found(
-                "The WebSocket API is off: webSocketServiceEnabled",
+                "The WebSocket API is disabled: webSocketServiceEnabled is false",
             ));
         }
         let caller = Caller::from_request_parts(parts, api).await?;
@@ -107,7 +107,7 @@ impl FromRequestParts<ApiState> for Upgrade {
         let key =
             key.ok_or_else(|| response::invalid("Sec-WebSocket-Key must be 16 bytes in base64"))?;
         let permit = api.gateway.sockets.try_take(caller.owner).ok_or_else(|| {
-            let text = "Too many WebSockets: they may take half of maxHttpServerConnections";
+            let text = "Too many WebSockets: they may use at most half of maxHttpServerConnections";
             response::reason(StatusCode::TOO_MANY_REQUESTS, text)
         })?;
         let charge = api.account.reserve(Kind::Web, caller.payer, SOCKET_BYTES);
@@ -289,7 +289,8 @@ impl Socket {
         settings: &Settings,
     ) {
         let close = |code, text: &str| End::Close(code, text.to_owned());
-        let crowded = "The socket is too slow, and others wait for the memory of its messages";
+        let crowded =
+            "The socket is too slow, and other clients need the memory that its messages use";
         let end = tokio::select! {
             biased;
             () = link.gate.lost.notified() => close(CloseCode::Away, "The broker has closed the connection"),
