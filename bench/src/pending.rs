@@ -17,7 +17,7 @@ pub(crate) enum Mismatch {
     NotStored { got: u64 },
     /// Positions of one topic only grow.
     #[error(
-        "the receipt for sequence id {sequence_id} names position {ledger}:{entry}, which is not behind that of the one before"
+        "the receipt for sequence id {sequence_id} names position {ledger}:{entry}, which is not after that of the previous receipt"
     )]
     PositionWentBack {
         sequence_id: u64,

@@ -236,7 +236,7 @@ impl Publisher {
         }
         self.outstanding -= settlement.skipped.len();
         for sent in settlement.skipped {
-            self.unanswered(topic, sent, "the receipt of a later one came");
+            self.unanswered(topic, sent, "the receipt of a later message arrived first");
         }
         if let Some(mismatch) = settlement.mismatch {
             self.verification.wrong_receipts += 1;

@@ -431,7 +431,7 @@ impl Report for RunResult {
 fn utc(at: SystemTime) -> Result<String> {
     let seconds = at
         .duration_since(SystemTime::UNIX_EPOCH)
-        .context(|| "the clock stands before 1970".into())?
+        .context(|| "the system clock is set before 1970".into())?
         .as_secs();
     let (days, of_day) = (seconds / 86_400, seconds % 86_400);
     // Days since 1970 to a date of the Gregorian calendar, by 400-year eras that begin on 1 March.

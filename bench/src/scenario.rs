@@ -64,7 +64,7 @@ macro_rules! settings {
 
         /// A flag for every key of a scenario.
         #[derive(Debug, Clone, Default, Args)]
-        #[command(next_help_heading = "Instead of what the scenario says")]
+        #[command(next_help_heading = "Overrides of the scenario")]
         pub(crate) struct Overrides {
             $($(#[doc = $doc])+ #[arg(long $(, value_name = $value_name)? $(, value_parser = $parser)?)] pub(crate) $key: Option<$type>,)+
         }
@@ -153,7 +153,7 @@ impl Settings {
             None => {
                 let known: Vec<_> = BUILT_IN.iter().map(|(name, _)| *name).collect();
                 fail(format!(
-                    "there is no scenario '{name}'; known are {}; a file of your own is given with --file",
+                    "there is no scenario '{name}'; the built-in scenarios are {}; use --file for your own",
                     known.join(", ")
                 ))
             }
@@ -164,7 +164,9 @@ impl Settings {
     pub(crate) fn check(&self) -> Result<()> {
         let within = |key: &str, value: u64, from: u64, to: u64| match value {
             value if (from..=to).contains(&value) => Ok(()),
-            _ => fail(format!("{key} is {value}; possible are {from} to {to}")),
+            _ => fail(format!(
+                "{key} is {value}; the allowed range is {from} to {to}"
+            )),
         };
         within("topics", self.topics.into(), 1, 100_000)?;
         within("clients", self.clients.into(), 0, 10_000)?;
@@ -202,7 +204,7 @@ impl Settings {
         ] {
             if !(0.0..=1_000_000.0).contains(&value) {
                 return fail(format!(
-                    "{key} is {value}; possible are 0 to 1000000 seconds"
+                    "{key} is {value}; the allowed range is 0 to 1000000 seconds"
                 ));
             }
         }

@@ -36,7 +36,7 @@ pub(crate) fn bind(port: u16) -> Result<(TcpListener, String)> {
         .context(|| format!("cannot listen on 127.0.0.1:{port}"))?;
     let port = listener
         .local_addr()
-        .context(|| "cannot tell the port".into())?
+        .context(|| "cannot determine the listening port".into())?
         .port();
     Ok((listener, format!("pulsar://127.0.0.1:{port}")))
 }
@@ -72,7 +72,7 @@ fn answer(frame: RawFrame<'_>, url: &str, entry: &mut u64, out: &mut BytesMut) -
         return Ok(());
     }
     fail(format!(
-        "the sink only takes publishes, not {}",
+        "the sink only accepts publishes, not {}",
         command.r#type().as_str_name()
     ))
 }

@@ -144,7 +144,7 @@ impl Verification {
             (
                 self.duplicates,
                 Kind::Duplicate,
-                "delivered twice without being called redelivered",
+                "delivered twice without being marked as redelivered",
             ),
             (self.lost, Kind::Lost, "acknowledged and not delivered"),
             (

@@ -89,7 +89,7 @@ impl Input {
                 return fail("this port expects TLS; write the URL with pulsar+ssl://");
             }
             return fail(format!(
-                "a frame announces {total} bytes, possible are 4 to {MAX_FRAME}"
+                "a frame announces {total} bytes; the allowed range is 4 to {MAX_FRAME}"
             ));
         }
         let Some(body) = body.get(..total) else {

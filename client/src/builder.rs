@@ -393,7 +393,7 @@ impl<T: 'static> ConsumerBuilder<T> {
             return invalid(
                 "enable_retry",
                 kind,
-                "messages come later only in Shared and Key_Shared subscriptions",
+                "delayed redelivery works only in Shared and Key_Shared subscriptions",
             );
         }
         if config.max_pending_chunked_messages == 0 {

@@ -99,7 +99,7 @@ impl Client {
         match ask.await? {
             Answer::Partitions(partitions) if partitions > MAX_PARTITIONS => {
                 Err(Error::Protocol(format!(
-                    "the broker says that the topic has {partitions} partitions; a client opens each, and takes at most {MAX_PARTITIONS}"
+                    "the broker says that the topic has {partitions} partitions; a client opens each, and supports at most {MAX_PARTITIONS}"
                 )))
             }
             Answer::Partitions(partitions) => Ok(partitions),
@@ -230,7 +230,7 @@ impl fmt::Debug for Client {
 }
 
 pub(crate) fn unexpected(answer: &Answer) -> Error {
-    Error::Protocol(format!("an answer to another question: {answer:?}"))
+    Error::Protocol(format!("a response to a different request: {answer:?}"))
 }
 
 /// Settings of a client, with Pulsar's names and defaults.
@@ -366,7 +366,7 @@ impl ClientBuilder {
         let handle = Handle::try_current().map_err(|_| Error::Config {
             setting: "runtime",
             value: "none".into(),
-            reason: "a client is made on a tokio runtime, on which its tasks run".into(),
+            reason: "a client must be created inside a tokio runtime, which runs its tasks".into(),
         })?;
         self.build_on(handle)
     }

@@ -24,7 +24,9 @@ pub enum Error {
         wanted: u64,
     },
     /// The producer has as many unanswered messages as `max_pending_messages` allows, and this send may not wait.
-    #[error("{pending} messages wait for their receipts, as many as max_pending_messages allows")]
+    #[error(
+        "{pending} messages are waiting for their receipts, which is the limit of max_pending_messages"
+    )]
     ProducerQueueIsFull {
         /// The limit in messages.
         pending: usize,
@@ -49,7 +51,7 @@ pub enum Error {
     },
     /// A message is larger than the broker takes and may not be chunked.
     #[error(
-        "a message of {size} bytes is larger than the {limit} bytes the broker takes; enable chunking or split it"
+        "a message of {size} bytes is larger than the {limit} bytes the broker accepts; enable chunking or split it"
     )]
     MessageTooLarge {
         /// Bytes of the encoded message.
@@ -75,7 +77,7 @@ pub enum Error {
     #[error("the producer was fenced: {0}")]
     Fenced(String),
     /// What the other side sent breaks the protocol; the connection is closed.
-    #[error("the broker broke the protocol: {0}")]
+    #[error("the broker violated the protocol: {0}")]
     Protocol(String),
     /// The connection could not be made or was lost, and the call does not outlive it.
     #[error("connection: {0}")]

@@ -294,7 +294,7 @@ impl Parts {
                 setting: "message id",
                 value: id.to_string(),
                 reason:
-                    "of a consumer of several topics or of segments an id does not tell which; pass the message"
+                    "an id does not identify the topic or segment when a consumer has several; pass the message instead"
                         .to_owned(),
             }),
         }

@@ -198,9 +198,9 @@ impl Connector {
     ) -> Result<TlsStream<S>> {
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(bare.to_owned())
-            .map_err(|_| Error::Tls(format!("{host} is neither a host's name nor its address")))?;
+            .map_err(|_| Error::Tls(format!("{host} is neither a host name nor an IP address")))?;
         let session = self.0.connect(name, stream).await;
-        session.map_err(|error| Error::Tls(format!("no session with {host}: {error}")))
+        session.map_err(|error| Error::Tls(format!("no TLS session with {host}: {error}")))
     }
 }
 

@@ -73,7 +73,7 @@ impl TopicName {
             Some(("topic", rest)) if takes_scalable => ("topic", rest),
             Some(("topic", _)) => {
                 return Err(invalid(
-                    "only producers and consumers take a scalable topic",
+                    "only producers and consumers support a scalable topic",
                 ));
             }
             Some(_) if takes_scalable => {

@@ -324,7 +324,7 @@ impl Transaction {
     pub async fn commit(&self) -> Result<()> {
         if let Err(failure) = self.close().await {
             if let Err(error) = self.abort().await {
-                tracing::warn!(transaction = %self.id, %error, "a failed transaction is left to its time-out");
+                tracing::warn!(transaction = %self.id, %error, "a failed transaction is left to time out");
             }
             return Err(failure);
         }

@@ -32,7 +32,7 @@ const CHECKSUM_LEN: usize = 6;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum EntryError {
     /// Nothing, or a single byte, behind the command.
-    #[error("the SEND carries {0} bytes behind its command, too few for an entry")]
+    #[error("the SEND carries {0} bytes after its command, too few for an entry")]
     TooShort(usize),
     /// The magic of a checksum, and less than a checksum behind it.
     #[error("the checksum of the entry is cut off")]

@@ -89,7 +89,9 @@ pub fn bytes_within(text: &str, low: u32, high: u32) -> Result<u32, String> {
         size if (u64::from(low)..=u64::from(high)).contains(&size) => {
             u32::try_from(size).map_err(|_| "too large".to_owned())
         }
-        size => Err(format!("{size} bytes: possible are {low} to {high}")),
+        size => Err(format!(
+            "{size} bytes: the allowed range is {low} to {high}"
+        )),
     }
 }
 

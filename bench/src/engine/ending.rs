@@ -28,7 +28,7 @@ impl Signals {
                 (SIGUSR1, &signals.finish),
             ] {
                 signal_hook::flag::register(signal, Arc::clone(flag))
-                    .context(|| "cannot take signals".into())?;
+                    .context(|| "cannot install signal handlers".into())?;
             }
         }
         Ok(signals)
@@ -74,7 +74,7 @@ impl Run<'_> {
         let patience = self.spec.settings.patience;
         if now > moved.1 + ns(patience) {
             self.control.fail(format!(
-                "{received} of {wanted} messages came, then none came for {patience} s"
+                "{received} of {wanted} messages arrived, then none for {patience} s"
             ));
         }
         None

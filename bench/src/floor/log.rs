@@ -122,7 +122,7 @@ impl Log {
         let flags = fcntl_getfl(&file).context(doing)?;
         fcntl_setfl(&file, flags | OFlags::DIRECT).context(|| {
             format!(
-                "{} takes no direct writes (O_DIRECT); name a directory on a disk",
+                "{} does not support direct writes (O_DIRECT); name a directory on a disk",
                 directory.display()
             )
         })?;

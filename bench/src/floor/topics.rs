@@ -185,7 +185,7 @@ impl Topics {
             self.waiting += entry.len();
             if self.waiting > WAITING {
                 return fail(format!(
-                    "{} MiB wait for consumers without permits, which is as much as may: use a broker for such a load",
+                    "{} MiB are queued for consumers without permits, which is the limit: use a broker for such a load",
                     WAITING >> 20
                 ));
             }

@@ -242,7 +242,7 @@ async fn send_all(
     if let Some(size) = arguments.size {
         if size > LONGEST_SIZE {
             return Err(Failure::usage(format!(
-                "--size {size}: at most {LONGEST_SIZE} bytes, which no broker takes; give less"
+                "--size {size}: at most {LONGEST_SIZE} bytes are allowed, and no broker accepts more; use a smaller size"
             )));
         }
         payloads.push((0u8..=255).cycle().take(size).collect());

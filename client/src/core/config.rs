@@ -189,7 +189,7 @@ impl ProducerConfig {
             return Err(refuse(
                 "max_pending_messages",
                 &self.max_pending_messages.to_string(),
-                "the producer of a partition only accounts for what was admitted above it: set the limit there",
+                "the producer of a partition has no limit of its own: set the limit on the partitioned producer",
             ));
         }
         if let Some(batching) = &self.batching

@@ -67,7 +67,7 @@ impl Layout {
         let count = dag.segments.len();
         if count > MAX_SEGMENTS {
             return Err(Error::Protocol(format!(
-                "{topic} has {count} segments; a client opens each, and takes at most {MAX_SEGMENTS}"
+                "{topic} has {count} segments; a client opens each, and supports at most {MAX_SEGMENTS}"
             )));
         }
         let path = topic.strip_prefix(SCALABLE).unwrap_or(topic);

@@ -197,7 +197,7 @@ impl<S: Ticket> Machine<S> {
         let unread = self.conns.get(&conn).map_or(0, |c| c.output.commands());
         if unread > MAX_UNSENT_COMMANDS {
             let error = Error::Protocol(format!(
-                "the broker sends without reading: {unread} bytes of commands wait for it, {MAX_UNSENT_COMMANDS} may"
+                "the broker sends without reading: {unread} bytes of commands are queued for it, and the limit is {MAX_UNSENT_COMMANDS}"
             ));
             self.disconnect(now, conn, error);
         }

@@ -145,7 +145,7 @@ impl<T: DeserializeOwned> Avro<T> {
         };
         datum
             .and_then(|value| from_value(&value))
-            .map_err(|error| fault("not such a value in Avro", &error))
+            .map_err(|error| fault("not a valid Avro value of this type", &error))
     }
 }
 

@@ -67,7 +67,7 @@ impl<T: Serialize + DeserializeOwned + 'static> Schema for Json<T> {
 
     fn decode(&self, payload: &Bytes, _version: Option<&[u8]>) -> Result<T> {
         serde_json::from_slice(payload)
-            .map_err(|error| Error::Schema(format!("not such a value in JSON: {error}")))
+            .map_err(|error| Error::Schema(format!("not a valid JSON value of this type: {error}")))
     }
 }
 

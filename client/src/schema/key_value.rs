@@ -140,7 +140,7 @@ fn put(to: &mut BytesMut, part: &[u8]) -> Option<()> {
 
 /// A length in four bytes and as many bytes; -1, nothing, is taken as empty.
 fn take(rest: &mut Bytes) -> Result<Bytes> {
-    let short = || Error::Schema("a pair that ends before its parts do".to_owned());
+    let short = || Error::Schema("a key/value pair is truncated".to_owned());
     let length = rest.try_get_i32().map_err(|_| short())?;
     let length = usize::try_from(length).unwrap_or(0);
     if length > rest.len() {

@@ -224,8 +224,8 @@ impl Quotas {
             ]
             .map(show_size);
             return Err(Fault::permanent(format!(
-                "its backlog has up to {most}, and the target's backlog quota of {limit} has room for {room}. Raise the \
-                 quota, let the target's consumers catch up, or use --to-namespace"
+                "its backlog has up to {most}, and the target's backlog quota of {limit} allows {room} \
+                 more. Raise the quota, let the target's consumers catch up, or use --to-namespace"
             )));
         }
         self.reserved = Some((needed, backlog));
@@ -293,7 +293,7 @@ impl Quotas {
         match wanted <= self.room(job, pair, (&target, start), wanted).await? {
             true => Ok(()),
             false => Err(Fault::transient(format!(
-                "target: the backlog quota of {} has no room for more messages",
+                "target: the backlog quota of {} allows no more messages",
                 show_size(limit)
             ))),
         }

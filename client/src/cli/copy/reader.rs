@@ -104,7 +104,7 @@ impl<'a> EntryReader<'a> {
             ..Default::default()
         };
         let Some(kind) = link.subscribe(subscribe).await? else {
-            return Err(Fault::transient("the topic takes no more consumers").at(cluster.role));
+            return Err(Fault::transient("the topic accepts no more consumers").at(cluster.role));
         };
         let is_shared = matches!(kind, SubType::Shared | SubType::KeyShared);
         let permits = if is_shared { SHARED_PERMITS } else { PERMITS };
@@ -147,7 +147,7 @@ impl<'a> EntryReader<'a> {
                 if heard.elapsed() > cluster.timeout {
                     return Err(cluster
                         .timed_out()
-                        .at(format!("{}: the entry behind {}", cluster.role, self.read)));
+                        .at(format!("{}: the entry after {}", cluster.role, self.read)));
                 }
                 self.ask_what_is_left();
                 continue;

@@ -119,7 +119,7 @@ pub(super) async fn acknowledge(
 ) -> Result<Vec<&'static str>> {
     let mark = &cursor.mark_delete_position;
     let mark = Position::parse(mark)
-        .ok_or_else(|| Fault::permanent(format!("source: {mark:?} is no position")))?;
+        .ok_or_else(|| Fault::permanent(format!("source: {mark:?} is not a position")))?;
     let subscribe = CommandSubscribe {
         subscription: name.to_owned(),
         ..Default::default()

@@ -357,7 +357,7 @@ impl<'a> Transfer<'a> {
         let log = EntryReader::open(source, from, copied, false).await?;
         if let Some(last) = log.last.filter(|last| *last < copied) {
             return Err(Fault::permanent(format!(
-                "the source ends at {last}, but was copied up to {copied}: the --state-dir is of another cluster"
+                "the source ends at {last}, but was copied up to {copied}: the --state-dir belongs to another cluster"
             )));
         }
         let start = snapshot.internal.compacted_before();
@@ -387,7 +387,7 @@ impl<'a> Transfer<'a> {
             }
             Some(last) if last < known => {
                 return Err(Fault::permanent(format!(
-                    "the target ends at {last}, but had confirmed {known}: the --state-dir is of another cluster"
+                    "the target ends at {last}, but had confirmed {known}: the --state-dir belongs to another cluster"
                 )));
             }
             _ => {}
@@ -412,8 +412,8 @@ impl<'a> Transfer<'a> {
         self.journal.confirm(arrived)?;
         foreign.map_or(Ok(()), |foreign| {
             Err(Fault::permanent(format!(
-                "entry {foreign} of the target is not the next one of this copy. Use the --state-dir of the earlier \
-                 run, or --append. If nobody needs the target's messages, delete {} there to copy it anew",
+                "entry {foreign} of the target is not the next one of this copy. Use the --state-dir of the \
+                 earlier run, or --append. If nobody needs the target's messages, delete {} there to copy it again",
                 self.pair.to
             )))
         })

@@ -92,7 +92,7 @@ impl<'a> EntryWriter<'a> {
         let (size, limit) = (entry.data.len(), self.link.max_message_size());
         if size + SEND_HEAD > limit + FRAME_PADDING {
             return Err(Fault::permanent(format!(
-                "entry {} has {size} bytes and the target takes {limit}: raise its maxMessageSize",
+                "entry {} has {size} bytes and the target accepts at most {limit}: raise its maxMessageSize",
                 entry.position
             )));
         }

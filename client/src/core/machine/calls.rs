@@ -256,7 +256,7 @@ impl<S: Ticket> Machine<S> {
         if !offered {
             let error = Error::Broker {
                 code: ServerError::NotAllowedError,
-                message: "the broker offers no watches over topics".into(),
+                message: "the broker does not support topic list watchers".into(),
             };
             return self.fail_watch(key, error);
         }

@@ -354,14 +354,14 @@ impl<S: Ticket> Machine<S> {
         let said = success.producer_name.len().max(version);
         if said > MAX_NAME.max(slot.producer.name.len()) {
             let error = Error::Protocol(format!(
-                "the broker names the producer with {said} bytes, which are in each of its messages; at most {MAX_NAME} are taken"
+                "the broker assigned a producer name or schema version of {said} bytes, which every message would carry; the limit is {MAX_NAME}"
             ));
             self.say_close_producer(now, conn, key, Request::Ignored);
             return self.way_failed(now, owner, error);
         }
         if !success.producer_ready() && !waits {
             // Only who said so waits for its turn, for as long as it takes.
-            let error = Error::Protocol("the broker lets the producer wait for its turn".into());
+            let error = Error::Protocol("the producer is waiting for exclusive access".into());
             self.say_close_producer(now, conn, key, Request::Ignored);
             return self.way_failed(now, owner, error);
         }
