@@ -166,7 +166,7 @@ def test_reshard_names_the_remedy_and_works_after_it(make_broker):
     stored.damage(TOPICS[1], 3)
     refused = stored.run("reshard", "--shards", "3", "--segment-size-mb", "8")
     assert refused.returncode == 1
-    assert all(part in refused.stderr for part in (TOPICS[1], ":3", "vela repair", "as it was")), refused.stderr
+    assert all(part in refused.stderr for part in (TOPICS[1], ":3", "vela repair", "is unchanged")), refused.stderr
     assert stored.run("repair", "--yes").returncode == 0
     assert stored.run("reshard", "--shards", "3", "--segment-size-mb", "8").returncode == 0
     stored.broker.command += ["--shards", "3"]

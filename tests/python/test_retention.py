@@ -102,4 +102,4 @@ def test_an_upgrade_names_the_topics_that_will_lose_messages(make_broker):
     broker.start()
     eventually(lambda: "public/default/unclaimed" in broker.log(), broker.log)
     broker.stop()
-    assert broker.log().count("raise its retention") == 1
+    assert broker.log().count("raise the topic's retention") == 1

@@ -44,7 +44,7 @@ pub(crate) async fn watch<T>(
         let free = room(&broker.dir).map_or_else(
             |error| {
                 if !std::mem::replace(&mut has_warned, true) {
-                    tracing::warn!("the free space is unknown, so only policies offload: {error}");
+                    tracing::warn!("the free disk space is unknown, so only policies trigger offloading: {error}");
                 }
                 volume.size
             },
@@ -69,7 +69,9 @@ pub(crate) async fn watch<T>(
         }
         let offloaded = broker.mirrors.iter().map(|it| it.offloaded_bytes()).sum();
         if status.offloaded_bytes == 0 && offloaded > 0 {
-            tracing::info!("old messages are offloaded: the data directory needs its bucket");
+            tracing::info!(
+                "old messages have been offloaded: the data directory now depends on its bucket"
+            );
         }
         broker.report.change(|status| {
             if std::mem::replace(&mut status.offloaded_bytes, offloaded) < offloaded {
@@ -102,7 +104,10 @@ async fn leave(
         Ok(false) => broker.unverified.borrow_mut().push((shard, file.id)),
         // The next round reports such an error.
         Err(error) => {
-            tracing::debug!(shard, "a file stays on the disk for now: {error}");
+            tracing::debug!(
+                shard,
+                "cannot offload a file yet, so it stays on the disk: {error}"
+            );
             tokio::time::sleep(RETRY).await;
             mirror.keep(&file);
         }

@@ -165,8 +165,7 @@ impl Reads {
         let failure = error.filter(|it| matches!(it, Error::Failed(_)));
         (self.failure).replace(failure.map(|it| (Instant::now() + FAIL_FOR, it.clone())));
         if let Some(error) = error {
-            let text =
-                || format!("offloaded messages cannot be read, and are tried again: {error}");
+            let text = || format!("cannot read offloaded messages, will retry: {error}");
             self.complaint.borrow_mut().say(text);
         }
         let report = self.client.0.report();

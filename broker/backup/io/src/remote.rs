@@ -94,7 +94,7 @@ impl Remote {
         let serve = async move || {
             let mut session = Session {
                 client,
-                trust: Trust::Never("the bucket is not known to be the right one".into()),
+                trust: Trust::Never("the bucket has not been verified as this broker's".into()),
                 reader: Reader::new(cache as usize),
                 open: Default::default(),
                 confirmed: BTreeSet::new(),

@@ -189,7 +189,7 @@ impl Service {
                 Ok(outcome) => break outcome,
                 Err(RecvTimeoutError::Timeout) if answers() > before => {
                     tracing::info!(
-                        "the start waits to see whether another broker writes to the bucket"
+                        "startup is waiting to see whether another broker writes to the bucket"
                     );
                 }
                 Err(RecvTimeoutError::Timeout) => {

@@ -134,7 +134,7 @@ impl Broker {
     ) -> Result<T, Error> {
         let gone = || {
             local(format!(
-                "a file of shard {shard} has left the disk during the round"
+                "a file of shard {shard} was removed from the disk during the backup round"
             ))
         };
         let stored = self
@@ -245,7 +245,7 @@ impl Source for Broker {
         let what = ["the backup", "deleting old backups"];
         for ((before, after), what) in before.into_iter().zip(after).zip(what) {
             match (before, after) {
-                (None, Some(why)) => tracing::warn!("{what} fails, and is tried again: {why}"),
+                (None, Some(why)) => tracing::warn!("{what} has failed, will retry: {why}"),
                 (Some(_), None) => tracing::info!("{what} works again"),
                 _ => {}
             }

@@ -19,8 +19,7 @@ use vela_object_store_io::{Objects, connect, local};
 
 use crate::remote::{Remote, Trust};
 
-const REMEDY: &str =
-    "If the bucket is gone for good, `vela repair --bucket-is-lost` gives up what it had";
+const REMEDY: &str = "If the bucket is permanently lost, `vela repair --bucket-is-lost` gives up the data that it held";
 
 /// Stands for a bucket that is gone for good.
 #[derive(Debug)]
@@ -80,7 +79,7 @@ pub fn offloaded_or_lost(
             data.path().display()
         ))),
         Err(error) if is_lost => {
-            tracing::warn!("the bucket counts as lost: {error}");
+            tracing::warn!("the bucket is treated as lost: {error}");
             Ok(Some(Arc::new(LostBucket)))
         }
         Err(error) => Err(Error::Refused(format!(
@@ -107,7 +106,7 @@ fn reach(
     let client = connect(&settings)?;
     let url = client.0.report().status().url;
     if url == own && folder.is_some_and(|it| is_deleted(&it, data.path())) {
-        tracing::warn!("the bucket counts as lost: {url} does not exist");
+        tracing::warn!("the bucket is treated as lost: {url} does not exist");
         return Ok(Arc::new(LostBucket));
     }
     let remote = Remote::start(client, binding.clone(), &settings)?;
@@ -120,7 +119,7 @@ fn reach(
         let witness = Witness::find(&session.client).await?.ok_or_else(empty)?;
         check_origin(&session.client, &url, &binding).await?;
         session.trust = match url == own || is_lost {
-            true => Trust::While(witness, format!("{url} has gone out of reach")),
+            true => Trust::While(witness, format!("{url} has become unreachable")),
             false => Trust::Never(format!(
                 "{url} may be an incomplete copy of {own}. {REMEDY}"
             )),

@@ -22,8 +22,8 @@ pub(crate) const TOKENS_MAX: usize = 64;
 pub(crate) const RELOCATE: &str =
     "`vela relocate --data-dir DIR --storage-url NEW` moves the data directory to a new prefix";
 /// The same after the loss of a whole prefix.
-pub(crate) const IF_GONE: &str = "If that is gone for good, give the broker a new prefix. Offloaded files must be given up \
-    first, with `vela repair --data-dir DIR --bucket-is-lost`";
+pub(crate) const IF_GONE: &str = "If the backup is permanently lost, give the broker a new prefix. Offloaded files \
+    must be given up first, with `vela repair --data-dir DIR --bucket-is-lost`";
 
 /// A process that wants to write.
 #[derive(Clone, Debug)]
@@ -199,7 +199,11 @@ pub(crate) async fn damaged_generation(client: &Client<impl Bucket>) -> Result<u
         Err(error) => return Err(error),
         // Only its points name it.
         Ok(None) => return Ok(generation),
-        Ok(_) => return Err(Error::Failed(format!("the answers about {name} differ"))),
+        Ok(_) => {
+            return Err(Error::Failed(format!(
+                "repeated reads of {name} returned different results"
+            )));
+        }
     }
     match client.writer(generation.saturating_sub(1)).await {
         Ok(None) if generation != 1 => Err(Error::Local(format!(
@@ -344,8 +348,8 @@ async fn check_not_older(
     let mut shards = (0..).zip(&catalog.shards);
     match shards.find(|(number, it)| directory.lacks(*number, it.epoch, it.last_block)) {
         Some((number, _)) => Err(Error::Refused(format!(
-            "the backup has messages of shard {number} that the data directory lacks. Use `vela restore` to get them. \
-             To go on without them, {RELOCATE}"
+            "the backup has messages of shard {number} that the data directory lacks. \
+             Use `vela restore` to get them. To continue without them, {RELOCATE}"
         ))),
         None => Ok(()),
     }

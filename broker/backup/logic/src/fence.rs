@@ -22,7 +22,7 @@ pub struct Fence {
 
 fn taken_over(by: &str) -> Error {
     Error::Refused(format!(
-        "another broker ({by}) has taken the prefix over, so this one makes no backups any more"
+        "another broker ({by}) has taken over the prefix, so this broker no longer makes backups"
     ))
 }
 

@@ -129,7 +129,10 @@ impl Losses {
         let mut lost = self.lost.borrow_mut();
         let new: ObjectSet = objects.into_iter().filter(|id| !lost.has(*id)).collect();
         lost.add_all(&new);
-        self.count(new.iter(), "what the disk still has is uploaded again");
+        self.count(
+            new.iter(),
+            "the files that are still on the disk are uploaded again",
+        );
     }
 
     /// These objects of a file on the disk could not be read.
@@ -174,7 +177,7 @@ pub(crate) fn describe(lost: &ObjectSet, shards: &[Result<Shard, Error>], status
         None => name_some(lost.iter()).map(|names| {
             format!(
                 "the bucket has lost {names}, which earlier restore points need until they expire. \
-                 `vela check --storage-url {} --at TIME` says whether a point is whole",
+                 `vela check --storage-url {} --at TIME` says whether a restore point is intact",
                 status.url
             )
         }),

@@ -123,7 +123,9 @@ pub(crate) async fn sweep(
 }
 
 fn refuse() -> Error {
-    Error::Local("the sweep would delete what is needed, which is a fault of Vela".into())
+    Error::Local(
+        "the sweep would delete objects that are still needed; this is a bug in Vela".into(),
+    )
 }
 
 /// The garbage follows from the oldest points, so the newest one is an independent witness.

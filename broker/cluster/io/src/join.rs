@@ -45,8 +45,9 @@ fn random<const N: usize>() -> Result<[u8; N], Error>
 where
     [u8; N]: ring::rand::RandomlyConstructable,
 {
-    let bytes = generate(&SystemRandom::new())
-        .map_err(|_| Error::Refused("the system gives no random numbers".into()))?;
+    let bytes = generate(&SystemRandom::new()).map_err(|_| {
+        Error::Refused("the operating system's random number generator failed".into())
+    })?;
     Ok(bytes.expose())
 }
 
@@ -141,7 +142,7 @@ pub fn read_cluster(
     let (record, report) = vela_object_store_io::run(read).map_err(|error| error.to_string())?;
     if record.migrating {
         return Err(
-            "`vela migrate` or `vela restore --to` has begun to fill this cluster and has not ended: run it again".into(),
+            "`vela migrate` or `vela restore --to` has begun to fill this cluster and has not finished: run it again".into(),
         );
     }
     if ![0, record.shards].contains(&settings.shards) {

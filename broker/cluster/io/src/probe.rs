@@ -104,7 +104,7 @@ async fn probe(id: BrokerId, address: String, report: Report) {
         {
             tracing::warn!(
                 peer = address, %error,
-                "another broker cannot be reached, and a new one gets no shards until it is: check its advertisedAddress and DNS"
+                "another broker cannot be reached, and a new broker gets no shards until it is reachable: check its advertisedAddress and DNS"
             );
         }
         let is_refused = was_open

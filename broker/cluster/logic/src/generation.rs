@@ -54,8 +54,8 @@ pub(crate) async fn check(storage: &Client<impl Bucket>, generation: u64) -> Res
     match last(storage).await? > generation {
         false => Ok(()),
         true => Err(Error::Refused(
-            "the metadata store is older than the bucket: a `vela restore` has begun since. Set metadataStoreUrl to the metadata store that it \
-             has filled, or run `vela restore --force` if it has not ended"
+            "the metadata store is older than the bucket: a `vela restore` has begun since. Set metadataStoreUrl \
+             to the metadata store that it has filled, or run `vela restore --force` if it has not finished"
                 .into(),
         )),
     }

@@ -63,7 +63,7 @@ pub fn check_metadata(metadata: &[(String, Bytes)]) -> Result<(), String> {
     if let Some(entry) = metadata.iter().find(|entry| size(entry) > ENTRY_BYTES_MAX) {
         let (key, bytes) = (&entry.0, size(entry));
         return Err(format!(
-            "{key:?} has {bytes} bytes, and a cluster takes {ENTRY_BYTES_MAX}: delete that first"
+            "{key:?} has {bytes} bytes, and a cluster allows at most {ENTRY_BYTES_MAX}: delete it first"
         ));
     }
     let (keys, bytes) = (
@@ -73,7 +73,7 @@ pub fn check_metadata(metadata: &[(String, Bytes)]) -> Result<(), String> {
     match keys <= KEYS_MAX && bytes <= BYTES_MAX {
         true => Ok(()),
         false => Err(format!(
-            "the metadata has {keys} keys of {bytes} bytes, and a cluster takes {KEYS_MAX} and {BYTES_MAX}"
+            "the metadata has {keys} keys of {bytes} bytes, and a cluster allows at most {KEYS_MAX} keys and {BYTES_MAX} bytes"
         )),
     }
 }

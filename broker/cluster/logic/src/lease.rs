@@ -311,7 +311,7 @@ pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
         node.etcd.advance(now);
         let found = match stalled > stall_ms {
             true => Some("the journal makes no progress"),
-            false => (!node.host.is_healthy()).then_some("a core stands still"),
+            false => (!node.host.is_healthy()).then_some("a core is stalled"),
         };
         note(&mut obstacle, "keep the lease", found.map(str::to_owned));
         if found.is_some() || unanswered > lease_ms / 2 {
@@ -340,7 +340,7 @@ pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
         };
         if isolated_ms > STALL_MS {
             return node.end(End::Fenced(
-                "its lease is over, and it reaches neither the metadata store nor the bucket"
+                "its lease has expired, and it can reach neither the metadata store nor the bucket"
                     .into(),
             ));
         }

@@ -384,7 +384,7 @@ impl<H: Host> Node<H> {
 /// Notes the outcome of something that is repeated, and logs when it begins to fail and when it works again.
 pub(crate) fn note(slot: &mut Option<String>, what: &str, error: Option<String>) {
     match (&*slot, &error) {
-        (None, Some(error)) => tracing::warn!("cannot {what}, which is tried again: {error}"),
+        (None, Some(error)) => tracing::warn!("cannot {what}, will retry: {error}"),
         (Some(_), None) => tracing::info!("can {what} again"),
         _ => {}
     }

@@ -142,7 +142,7 @@ async fn load<H: Host>(
             let error = error.replace(REMEDY, CLUSTER_REMEDY);
             tracing::error!(
                 shard = number,
-                "the shard cannot be loaded, which is tried again: {error}"
+                "the shard cannot be loaded, will retry: {error}"
             );
         }
         node.status
@@ -235,7 +235,7 @@ async fn sweep<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, needed: Needed) {
         {
             Ok(()) => return,
             Err(error) => {
-                tracing::warn!(shard = shard.number, %error, "cannot look for objects that are left over")
+                tracing::warn!(shard = shard.number, %error, "cannot look for leftover objects")
             }
         }
     }
@@ -300,7 +300,7 @@ pub(crate) async fn report_load<H: Host>(node: Rc<Node<H>>) {
             Some(node.lease.id.get()),
         );
         if has_changed && let Err(error) = node.etcd.commit(&[], &[put]).await {
-            tracing::debug!(%error, "the load is reported next time");
+            tracing::debug!(%error, "cannot report the load, will retry");
         }
     }
 }

@@ -350,7 +350,7 @@ impl Reader {
             match (Box::pin(work).await, self.waiver) {
                 (Ok(()), _) => {}
                 (Err(error), Some((flag, true))) if !error.is_answered() => {
-                    tracing::warn!(%error, "the rows in {url} count as lost, because of {flag}");
+                    tracing::warn!(%error, "the rows in {url} are treated as lost, because of {flag}");
                     rows.give_up();
                 }
                 (Err(error), waiver) => {
@@ -391,7 +391,7 @@ fn detour_error(url: &str, error: Error, flag: Option<&str>) -> Error {
     let remedy = flag.map(|it| match error {
         Error::Database(Contact::LoginRefused, _) => " (give the brokers' --journal-url and password; stop a server that has only taken its address)".into(),
         Error::Database(Contact::Answered, _) => " (let it commit again, or promote a standby; stop its servers only to give the rows up)".into(),
-        _ => format!(" (if that store is lost for good, add {it})"),
+        _ => format!(" (if that store is permanently lost, add {it})"),
     });
     let cause = match error {
         Error::Failed(text) | Error::Database(_, text) => text,

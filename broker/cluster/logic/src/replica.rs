@@ -304,7 +304,7 @@ fn apply<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64, view: &mut V
     drop(replica);
     if is_taken && !node.lease.has_closed.get() {
         return node.end(End::Fenced(
-            "its lease had ended, and another broker is taking its shards over".into(),
+            "its lease had ended, and another broker is taking over its shards".into(),
         ));
     }
     metadata::announce(node, entries, revision, is_whole);

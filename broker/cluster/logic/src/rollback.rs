@@ -46,9 +46,9 @@ const MARK_MS: u64 = 30_000;
 /// What the operator is told.
 pub(crate) fn too_old(evidence: &str) -> String {
     format!(
-        "the metadata store is older than the bucket, as after a restore from a snapshot or the promotion of a standby that \
-         lagged: {evidence}. Its records would lose acknowledged messages. When all brokers have stopped, fill it anew \
-         with `vela restore` and --force"
+        "the metadata store is older than the bucket, as after a restore from a snapshot or the \
+         promotion of a standby that lagged: {evidence}. Its records would lose acknowledged \
+         messages. When all brokers have stopped, refill it with `vela restore` and --force"
     )
 }
 

@@ -218,7 +218,7 @@ pub(crate) async fn trim<H: Host>(node: Rc<Node<H>>) {
             .retry(async || node.bucket.0.delete(&names).await)
             .await
         {
-            tracing::warn!(%error, "{} objects of the journal stay until the broker ends", names.len());
+            tracing::warn!(%error, "{} objects of the journal stay until the broker stops", names.len());
         }
         deleted = end;
     }

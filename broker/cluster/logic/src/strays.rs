@@ -66,7 +66,7 @@ async fn collect_of_first_owner<H: Host>(
         }
         Some(mut journal) => {
             tracing::error!(
-                "the key {name} in the metadata store is missing or damaged, and is made anew from its journal"
+                "the key {name} in the metadata store is missing or damaged, and is recreated from its journal"
             );
             journal.taken = true;
             let checks = [

@@ -60,7 +60,7 @@ pub(crate) async fn end_leases<H: Host>(node: Rc<Node<H>>) {
         for broker in found {
             tracing::warn!(
                 broker = broker.name,
-                "another broker refuses connections, so its lease is ended"
+                "another broker refuses connections, so its lease is revoked"
             );
             spared_until.insert(broker.name, node.now() + PAUSE_MS);
             // The monitor reports a failure, and the lease then runs out.

@@ -45,7 +45,9 @@ enum Failure {
     Bucket(#[from] Error),
     #[error(transparent)]
     Etcd(#[from] StoreError),
-    #[error("its journal has a gap: {0}. Put that back, or give it up with `vela repair`")]
+    #[error(
+        "its journal has a gap: {0}. Restore the missing objects, or give it up with `vela repair`"
+    )]
     Gap(Loss),
     #[error("its journal lacks block {1} of shard {0}. Give that up with `vela repair`")]
     MissingBlock(u32, u64),
@@ -55,7 +57,7 @@ enum Failure {
         "the journal is kept, because the record of shard {0} in the metadata store is missing or damaged. Replace it with `vela repair`"
     )]
     Unrecorded(u32),
-    #[error("an invariant is broken, which the log names")]
+    #[error("an invariant is broken; see the broker's log")]
     Broken,
     /// Somebody else was first, or the replica lags.
     #[error("the metadata store has changed meanwhile")]
@@ -127,7 +129,7 @@ fn report<H: Host>(node: &Node<H>, name: &str, began: u64, outcome: &Result<usiz
                 broker = name,
                 shards,
                 ms = node.now() - began,
-                "took over from a broker that has gone"
+                "took over from a failed broker"
             );
             status.take_overs += 1;
         }
@@ -137,7 +139,7 @@ fn report<H: Host>(node: &Node<H>, name: &str, began: u64, outcome: &Result<usiz
             if before.is_none_or(|(_, text)| !is_passing && text != error.to_string()) {
                 tracing::error!(
                     broker = name,
-                    "cannot take over from a broker, which is tried again: {error}"
+                    "cannot take over from a broker, will retry: {error}"
                 );
             }
             status
@@ -363,7 +365,7 @@ async fn free<H: Host>(
     record.manifest = node.writes.run(upload).await?;
     require(invariant!(
         record.manifest.last == committed,
-        "block {committed} is committed, and a take-over hands on {record:?}"
+        "block {committed} is committed, and a takeover hands on {record:?}"
     ))?;
     Ok((record.given_to(None), revision))
 }
@@ -420,6 +422,6 @@ pub(crate) async fn sweep_journals<H: Host>(node: Rc<Node<H>>) {
         Ok::<_, Error>(())
     };
     if let Err(error) = sweep.await {
-        tracing::warn!(%error, "cannot look for objects that are left over from journals");
+        tracing::warn!(%error, "cannot look for leftover journal objects");
     }
 }

@@ -29,8 +29,7 @@ use crate::tasks::within;
 const PATIENCE_LEASES: u64 = 2;
 /// `vela upgrade` is answered within this time, milliseconds.
 const REQUEST_MS: u64 = 20_000;
-const HALF_DONE: &str =
-    "earlier versions are shut out, and the leader does the rest when it can store restore points";
+const HALF_DONE: &str = "earlier versions can no longer join, and the leader completes the upgrade when it can store restore points";
 
 /// The record that this broker is to store now, if any.
 ///

@@ -185,7 +185,7 @@ impl Connection {
         {
             tracing::warn!(
                 sessions,
-                "ended sessions of PostgreSQL that kept locks while their clients were silent"
+                "terminated PostgreSQL sessions that held locks while their clients were idle"
             );
         }
         Ok(())

@@ -166,8 +166,8 @@ impl Database {
                 && before.has_synchronous_standby != Some(false)
             {
                 tracing::warn!(
-                    "the journal's database has no synchronous standby: unless its disk is replicated, a fail-over can \
-                     lose messages that have a receipt. Check synchronous_standby_names"
+                    "the journal's database has no synchronous standby: unless its disk is replicated, \
+                     a failover can lose confirmed messages. Check synchronous_standby_names"
                 );
             }
             for warning in status
@@ -175,7 +175,7 @@ impl Database {
                 .iter()
                 .filter(|it| !before.warnings.contains(it))
             {
-                tracing::warn!("a fail-over can lose messages that have a receipt: {warning}");
+                tracing::warn!("a failover can lose confirmed messages: {warning}");
             }
             before = status.clone();
             report(status);

@@ -55,7 +55,7 @@ impl Health {
             Some("the database runs with fsync=off")
         } else if needs_standby && !self.waits_for_standby() {
             Some(
-                "the database no longer waits for a standby: set synchronous_standby_names again, or restart the broker to do without",
+                "the database no longer waits for a standby: set synchronous_standby_names again, or restart the broker to run without a standby",
             )
         } else {
             None

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use crate::location::{Location, SOCKET_FOLDER, Server};
 
-const UNNAMED: &str = "it gets no password unless a setting names this database, or a line of the password file this host";
+const UNNAMED: &str = "no password is sent unless a setting names this database, or the password file has a line for this host";
 
 /// An error says why there is none. That matters only to a server that asks for a password.
 pub(crate) fn find(location: &Location, server: &Server) -> Result<Option<String>, String> {

@@ -150,9 +150,9 @@ impl Search {
         let mut if_late = Failure::new("it does not answer");
         let attempt = async {
             let login = self.log_in(route, password).await?;
-            if_late = Failure::answered("does not find or make the tables in time");
+            if_late = Failure::answered("did not find or create the tables in time");
             let mut connection = Connection::open(login, self.schema, self.access).await?;
-            if_late = Failure::answered("commits nothing: is its synchronous standby away?");
+            if_late = Failure::answered("does not commit: is its synchronous standby unavailable?");
             connection.confirm().await.map(|()| connection)
         };
         let outcome = timeout_at(self.deadline, attempt)

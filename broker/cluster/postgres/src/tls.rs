@@ -97,7 +97,7 @@ fn roots(location: &Location) -> Result<Option<Vec<CertificateDer<'static>>>, St
             .get("sslmode")
             .is_some_and(|it| it.starts_with("verify")) =>
         {
-            Err("this sslmode needs sslrootcert: a file of authorities, or `system`".into())
+            Err("this sslmode needs sslrootcert: a file of CA certificates, or `system`".into())
         }
         None => Ok(None),
     }

@@ -211,7 +211,7 @@ impl FileWal {
         if let Some(torn) = &opened.torn {
             tracing::warn!(
                 file = %torn.file.display(), offset = torn.offset, bytes = torn.bytes, block = torn.seq, found = %torn.what,
-                "cut a torn end off the log: a write that the crash left unfinished, unless the disk has damaged it"
+                "truncated the torn end of the log: a crash left it unfinished, or the disk has damaged it"
             );
         }
         let source =

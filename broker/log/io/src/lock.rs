@@ -84,15 +84,15 @@ pub enum DataDirError {
         dir: PathBuf,
     },
     /// No broker has used the directory.
-    #[error("{} is no data directory of a broker: check --data-dir", dir.display())]
+    #[error("{} is not a broker's data directory: check --data-dir", dir.display())]
     NoData {
         /// The path.
         dir: PathBuf,
     },
     /// Some of its files are only in a bucket.
     #[error(
-        "the data directory {} has files that are only in a bucket. A broker needs `--storage-url {url}` for them. If \
-         the bucket is gone for good, `vela repair --bucket-is-lost` gives them up",
+        "the data directory {} has files that are only in a bucket. A broker needs `--storage-url {url}` \
+         for them. If the bucket is permanently lost, `vela repair --bucket-is-lost` gives them up",
         dir.display()
     )]
     Offloaded {
@@ -129,7 +129,7 @@ pub enum DataDirError {
     },
     /// The file system refused.
     #[error(
-        "the data directory cannot be used: {}: {error}. The broker needs to read and write it and all that is in it",
+        "the data directory cannot be used: {}: {error}. The broker needs to read and write it and all its files",
         path.display()
     )]
     Io {
@@ -302,8 +302,8 @@ fn make_private(dir: &Path) -> io::Result<()> {
     if !closed && mode & 0o007 != 0 {
         // Not mode 700: Kubernetes needs the group's bits on a volume with `fsGroup`, or it changes every file's mode.
         tracing::warn!(
-            "the data directory {} has mode {mode:o}, which lets every user of this machine in: have its owner run \
-             `chmod o-rwx` on it",
+            "the data directory {} has mode {mode:o}, which gives every user \
+             of this machine access: have its owner run `chmod o-rwx` on it",
             dir.display()
         );
     }

@@ -24,7 +24,7 @@ pub(super) fn check(path: &Path) -> io::Result<()> {
         () => "a device",
     };
     Err(io::Error::other(format!(
-        "{found} is in the place of this file: move it away, and put the file back from a backup of the data directory (a file LOCK is made anew)"
+        "{found} is in the place of this file: move it away, and put the file back from a backup of the data directory (a file LOCK is recreated)"
     )))
 }
 

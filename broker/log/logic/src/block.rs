@@ -69,13 +69,13 @@ pub enum BlockError {
     #[error("the block header states an impossible size")]
     Size,
     /// A record's length leads out of the payload.
-    #[error("a record's length leads out of its block")]
+    #[error("a record's length exceeds its block")]
     RecordLength,
     /// A record's checksum does not match.
     #[error("a record's checksum does not match")]
     RecordChecksum,
     /// The number of records is not the one in the header.
-    #[error("the block holds another number of records than its header states")]
+    #[error("the block holds a different number of records than its header states")]
     RecordCount,
     /// The bytes after the last record are not zero.
     #[error("the padding of the block is not zero")]

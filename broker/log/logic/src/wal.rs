@@ -52,7 +52,7 @@ pub enum WalError {
     },
     /// The block can never be taken.
     #[error(
-        "a block of {bytes} bytes is larger than the log takes ({max} bytes): raise the segment size or lower the message size"
+        "a block of {bytes} bytes is larger than the log accepts ({max} bytes): raise the segment size or lower the message size"
     )]
     TooLarge {
         /// Size of the block, padding included.
@@ -61,14 +61,14 @@ pub enum WalError {
         max: usize,
     },
     /// The device is full. Submitted blocks are kept, and written when there is room.
-    #[error("the disk is full: {0}. Free some space: the log goes on by itself")]
+    #[error("the disk is full: {0}. Free some space: writing resumes automatically")]
     Full(String),
     /// The system is out of open files or memory, or has interrupted a call; the disk is intact. As with
     /// [`WalError::Full`], submitted blocks are kept and written later. The text says what to do.
-    #[error("the broker is short of a resource of the system: {0}")]
+    #[error("the broker is short of a system resource: {0}")]
     Exhausted(String),
     /// An offloaded file cannot be read from the bucket at present.
-    #[error("the bucket does not give {0}")]
+    #[error("the bucket did not return {0}")]
     Bucket(String),
     /// The log was closed.
     #[error("the log is closed")]

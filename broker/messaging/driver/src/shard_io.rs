@@ -157,12 +157,12 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
         if error.heals() {
             tracing::error!(
                 shard = self.shard,
-                "{error}. Publishes are refused until the log goes on, which it does by itself"
+                "{error}. Publishes are refused until the log is writable again, and then resume automatically"
             );
         } else if !std::mem::replace(&mut self.failed, true) {
             tracing::error!(
                 shard = self.shard,
-                "{error}. Topics of this shard take no more messages until the broker is restarted"
+                "{error}. Topics of this shard accept no more messages until the broker is restarted"
             );
         }
         engine.write_failed(self.shard, error, now);
@@ -206,14 +206,14 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
         }
         let shard = self.shard;
         match space {
-            Space::Ok => tracing::info!(shard, "the log goes on"),
+            Space::Ok => tracing::info!(shard, "the log accepts writes again"),
             Space::Low | Space::Scarce => tracing::warn!(
                 shard,
-                "the disk has no room for another log segment: publishes are refused until backlogs or other files go"
+                "the disk has no space for another log segment: publishes are refused until backlogs are consumed or other files are deleted"
             ),
             Space::Full => tracing::error!(
                 shard,
-                "the log takes nothing for now: what was published waits"
+                "the log cannot be written at present: published messages are waiting"
             ),
         }
     }

@@ -30,11 +30,11 @@ macro_rules! reasons {
 }
 
 reasons! {
-    Duplicate "duplicate" "deduplication knew their ids",
+    Duplicate "duplicate" "deduplication had already seen their sequence ids",
     Ttl "ttl" "they outlived the TTL",
     BacklogQuota "backlog_quota" "a backlog quota evicted them",
     Skipped "skipped" "an admin call skipped, expired or truncated them",
-    Seek "seek" "a seek or a reset passed them",
+    Seek "seek" "a seek or a reset skipped them",
     SubscriptionDeleted "subscription_deleted" "their subscription or replicator was deleted",
     TopicDeleted "topic_deleted" "their topic was deleted",
     Selector "selector" "a selector rejected them",

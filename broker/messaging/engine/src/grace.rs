@@ -27,7 +27,9 @@ impl Grace {
         let started = *self.started_ms.get_or_insert(now.ms);
         let runs = cx.core == 0 && cx.metadata.in_grace();
         if !runs && self.ends_ms.is_some() {
-            tracing::info!("policyGraceMinutes have passed: all stored policies act from now on");
+            tracing::info!(
+                "policyGraceMinutes have passed: all stored policies are enforced from now on"
+            );
         }
         self.ends_ms = runs.then(|| started.saturating_add(cx.settings.policy_grace_ms));
     }

@@ -65,7 +65,7 @@ impl Lapse {
         match self {
             Lapse::DeduplicationProducers => (
                 "deduplication_producers",
-                "deduplication has forgotten a producer, and would store its repeats: raise brokerDeduplicationMaxNumberOfProducers",
+                "deduplication has forgotten a producer, and would store its duplicates: raise brokerDeduplicationMaxNumberOfProducers",
             ),
             Lapse::DeduplicationOrigin => (
                 "deduplication_origin",
@@ -81,7 +81,7 @@ impl Lapse {
             ),
             Lapse::ClosedProducers => (
                 "closed_producers",
-                "too many producers of a connection were closed: a late SEND of the first ones closes the connection",
+                "too many producers of a connection were closed: a late SEND from one of the oldest closes the connection",
             ),
             Lapse::SubscribeRates => (
                 "subscribe_rates",
@@ -105,11 +105,11 @@ impl Lapse {
             ),
             Lapse::ReplicatedChunks => (
                 "replicated_chunks",
-                "an incomplete replicated message is not tracked: if a consumer gives it up, it leaves the backlog of its source too",
+                "an incomplete replicated message is not tracked: if a consumer discards it, it leaves the backlog of its source too",
             ),
             Lapse::ReplicationHistory => (
                 "replication_history",
-                "a replicated message is stored, but is too old to tell whether it is a repeat: its source fills a gap, sends from the earliest again, or is a restored copy",
+                "a replicated message is stored, but is too old to tell whether it is a duplicate: its source fills a gap, sends from the earliest again, or is a restored copy",
             ),
         }
     }

@@ -123,7 +123,7 @@ impl TopicName {
         }
         if !is_entity(tenant) || !is_entity(namespace) {
             return Err(bad(
-                "tenant and namespace hold letters, digits and - = : . _ only",
+                "tenant and namespace may contain only letters, digits and - = : . _",
             ));
         }
         if local.len() > MAX_LOCAL {

@@ -49,7 +49,7 @@ fn token(text: &str) -> Scanned<'_, Token> {
     match text.as_bytes() {
         [b'\'', ..] => quoted(text, '\'').map(|(it, rest)| (Token::Text(it), rest)),
         [b'`', ..] => quoted(text, '`').map(|(it, rest)| (Token::Name(it), rest)),
-        [b'"', ..] => Err("text stands in single quotes"),
+        [b'"', ..] => Err("text must be in single quotes"),
         [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => number(text),
         _ if text.starts_with(is_in_name) => {
             let (name, rest) = text.split_at(text.find(|it| !is_in_name(it)).unwrap_or(text.len()));
@@ -61,7 +61,7 @@ fn token(text: &str) -> Scanned<'_, Token> {
                 rest,
             ))
         }
-        _ => Err("this character has no meaning; a name that has it stands in backticks"),
+        _ => Err("this character is not allowed here; put a name that contains it in backticks"),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::variable::Variable;
 /// Levels of parentheses, `NOT` and signs. A selector with more is refused.
 const DEPTH_MAX: usize = 32;
 
-const NO_NAME: &str = "expected a name; one with a hyphen stands in backticks";
+const NO_NAME: &str = "expected a name; put a name with a hyphen in backticks";
 
 const RELATIONS: [(&str, Relation); 7] = [
     ("=", Relation::Equal),

@@ -256,7 +256,9 @@ async fn fetch(
         Ok(()) => return Ok(found),
         Err(Error::Damaged(_)) if is_repeated => return Ok(found),
         Err(Error::Damaged(_)) => {
-            return Err(Error::Failed(format!("the answers about {name} differ")));
+            return Err(Error::Failed(format!(
+                "repeated reads of {name} returned different results"
+            )));
         }
         Err(Error::Absent(_)) => State::Absent,
         // A store fails a range that begins after the end of its object.

@@ -39,7 +39,7 @@ impl RemoteCluster {
         }
         if text(record, "proxyServiceUrl").is_some() && text(record, "proxyProtocol").is_some() {
             return Err(
-                "an SNI proxy is not supported: remove proxyServiceUrl from its record".into(),
+                "an SNI proxy is not supported: remove proxyServiceUrl from the cluster's configuration".into(),
             );
         }
         if flag(record, "brokerClientTlsEnabledWithKeyStore") {

@@ -42,7 +42,8 @@ impl Service {
             true => (tls_field.as_str(), protocol.secure),
             false => (protocol.field, protocol.plain),
         };
-        let list = text(record, field).ok_or_else(|| format!("its record has no {field}"))?;
+        let list =
+            text(record, field).ok_or_else(|| format!("the cluster has no {field} configured"))?;
         // Further hosts follow after commas, with or without the scheme.
         let parse = |each: &str| {
             let url = match each.contains("://") {
@@ -97,8 +98,8 @@ mod tests {
             ),
             ("http://a", "https://c", true, "https://c/"),
             ("", "https://c", false, "https://c/"),
-            ("http://a", "", true, "its record has no serviceUrlTls"),
-            ("", "", false, "its record has no serviceUrl"),
+            ("http://a", "", true, "has no serviceUrlTls configured"),
+            ("", "", false, "has no serviceUrl configured"),
             ("http://me:hunter2@a", "", false, form),
             ("http://a,pulsar://b", "", false, form),
         ] {

@@ -107,7 +107,7 @@ impl Link {
     /// The other end, for people.
     pub(crate) fn name(&self) -> &str {
         let address = self.address.as_ref();
-        address.map_or("the own broker", |address| &address.url)
+        address.map_or("the local broker", |address| &address.url)
     }
 
     pub(crate) fn connect(&mut self, credentials: Option<Credentials>) {

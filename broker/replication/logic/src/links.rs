@@ -59,7 +59,8 @@ impl Links {
             None => Action::OpenLocal { link },
             Some(Address { cluster, url, .. }) => {
                 if self.of_cluster(&cluster).count() >= LINKS_MAX {
-                    let text = format!("{url}: {LINKS_MAX} brokers are connected, the limit");
+                    let text =
+                        format!("{url}: the limit of {LINKS_MAX} connected brokers is reached");
                     return Err(Fault::new(WaitCause::Connection, text));
                 }
                 Action::Dial { link, cluster, url }

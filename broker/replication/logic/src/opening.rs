@@ -230,7 +230,7 @@ impl Opening {
         schema: Option<Schema>,
     ) -> Result<(), Fault> {
         if schema.is_some() && cx.links.get(link).is_some_and(|link| link.is_congested()) {
-            let text = "the connection has no room for the topic's schema";
+            let text = "the connection's send queue is too full for the topic's schema";
             return Err(Fault::new(WaitCause::Connection, text));
         }
         let offers = [STAMPS_OFFERED, GREETING_WANTED]

@@ -111,7 +111,7 @@ impl Pump {
         admission.set_target(target.unwrap_or_default());
         let links: Vec<LinkId> = self.cx.links.of_cluster(cluster).collect();
         for link in links {
-            self.hang_up(link, "the record of the cluster has changed");
+            self.hang_up(link, "the cluster's configuration has changed");
         }
         self.replicators.wake_all(
             |replicator| *replicator.pair().cluster == *cluster,
@@ -150,7 +150,7 @@ impl Pump {
         let charge = match slot < REPLICATORS_MAX {
             true => (self.account.reserve(Kind::Consumers, owner, cost)).map_err(|e| e.to_string()),
             false => Err(format!(
-                "{REPLICATORS_MAX} replicators are at work, the limit"
+                "the limit of {REPLICATORS_MAX} active replicators is reached"
             )),
         };
         let cluster = key.1.clone();
@@ -353,7 +353,7 @@ impl Pump {
         let Some(fault) = self.cx.links.remove(link, why, self.cx.now) else {
             return;
         };
-        tracing::debug!(reason = fault.text, "a connection of replication has ended");
+        tracing::debug!(reason = fault.text, "a replication connection has closed");
         for admission in self.targets.values_mut() {
             admission.link_ended(link, &fault, self.cx.now);
         }

@@ -450,7 +450,7 @@ impl Replicator {
             cx.warnings += 1;
             tracing::warn!(topic, cluster, entry, reason, "a replicator waits");
         } else {
-            tracing::debug!(topic, cluster, entry, reason, "a replicator starts again");
+            tracing::debug!(topic, cluster, entry, reason, "a replicator is restarting");
         }
     }
 

@@ -246,7 +246,7 @@ impl Sender {
         out.truncate(start);
         let limit = self.peer.max_message_size;
         let text = format!(
-            "the entry has {size} bytes and the target takes {limit}: raise its maxMessageSize"
+            "the entry has {size} bytes and the target accepts at most {limit}: raise its maxMessageSize"
         );
         Err(Fault::new(WaitCause::Entry, text))
     }
@@ -320,7 +320,7 @@ impl Sender {
             Some(Stop::Rename(origin)) => {
                 if let Some(Origin { position, .. }) = origin {
                     let (topic, cluster) = (pair.topic.as_str(), &*pair.cluster);
-                    tracing::warn!(topic, cluster, %position, "the target calls an entry a duplicate that it may not have: it is sent under another producer name");
+                    tracing::warn!(topic, cluster, %position, "the target reports an entry as a duplicate but may not have it: the entry is resent under another producer name");
                 }
                 trust.rename(self.dialect, origin);
                 None

@@ -128,7 +128,7 @@ impl Admission {
 
     fn reach(&mut self, cx: &mut Context, name: &Arc<str>) -> Result<String, Fault> {
         let Some(url) = self.target.urls.get(self.turn) else {
-            let text = format!("cluster {name} has no record with a brokerServiceUrl");
+            let text = format!("cluster {name} has no brokerServiceUrl configured");
             let missing = || Fault::new(WaitCause::Cluster, text);
             return Err(self.rejection.clone().unwrap_or_else(missing));
         };

@@ -506,7 +506,7 @@ fn a_bucket_that_has_lost_its_objects_is_distrusted_and_never_shared() {
     );
     world.kill(copy);
     world.start(&Rc::default());
-    assert!(refusal(world.await_end(&outcome)).contains("has taken the prefix over"));
+    assert!(refusal(world.await_end(&outcome)).contains("has taken over the prefix"));
 }
 
 #[test]

@@ -40,8 +40,8 @@ impl Request<'_> {
             return Err(Error::Refused(format!("{} has no restore point", self.url)));
         }
         if self.at.is_some() && earlier.starts_with(self.text().as_bytes()) {
-            let text = "the restore point of the interrupted run has expired. To begin anew, give --at one of the \
-                        times that `vela restore --list` shows";
+            let text = "the restore point of the interrupted run has expired. To start \
+                        over, set --at to one of the times that `vela restore --list` shows";
             return Err(Error::Refused(text.into()));
         }
         PointId::choose(points, self.at.map(|at| at.wall_ms))

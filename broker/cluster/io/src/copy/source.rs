@@ -161,7 +161,7 @@ impl Source {
         let restore = &point.restore;
         if restore.point.is_partial {
             tracing::warn!(
-                "a shard was out of service at the time of the point, and is as of its last backup before"
+                "a shard was out of service at the time of the restore point, so it is restored from its last earlier backup"
             );
         }
         let keys = point.metadata()?.entries.into_iter();
@@ -379,7 +379,7 @@ impl Source {
             Err(_) => {}
             Ok(_) => {
                 if let Err(error) = hold.release(&bucket).await {
-                    tracing::info!(%error, "the copy is whole, though its hold has not ended well");
+                    tracing::info!(%error, "the copy is complete, but its hold on the restore point could not be released");
                 }
             }
         }
@@ -438,7 +438,7 @@ fn explain(error: Failure, is_cluster: bool) -> Failure {
         }
     };
     if let Some(what) = damage(&error) {
-        return format!("{what}. Another restore point may be whole (--list, --at). To give up what is damaged, {remedy}").into();
+        return format!("{what}. Another restore point may be intact (--list, --at). To give up what is damaged, {remedy}").into();
     }
     match error.downcast_ref() {
         Some(ReshardError::Damaged { cause, .. } | ReshardError::Log(cause)) => {

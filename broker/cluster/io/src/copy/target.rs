@@ -101,8 +101,8 @@ async fn check_prefix(
     // The shards that etcd records as done would be missing in this prefix.
     if !is_marked(&buckets.storage).await? && !import::unfinished(etcd).await?.is_empty() {
         return Err(Error::Refused(format!(
-            "the metadata store has an unfinished copy whose objects are not at this prefix: give the prefix of that run, or delete \
-                 the keys below /vela/{}/ to begin anew",
+            "the metadata store has an unfinished copy whose objects are not at this prefix: \
+                 give the prefix of that run, or delete the keys below /vela/{}/ to start over",
             settings.cluster_name
         )));
     }

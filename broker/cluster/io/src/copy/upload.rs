@@ -185,10 +185,9 @@ impl NewShard for Upload<'_> {
 /// Keeps damage in the new cluster from being taken for damage in the source.
 fn of_target(error: WalError) -> WalError {
     match error {
-        WalError::Corrupt { file, what, .. } => WalError::Bucket(format!(
-            "back {} as it was uploaded: {what}",
-            file.display()
-        )),
+        WalError::Corrupt { file, what, .. } => {
+            WalError::Bucket(format!("{} as it was uploaded: {what}", file.display()))
+        }
         error => error,
     }
 }

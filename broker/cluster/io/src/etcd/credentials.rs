@@ -74,7 +74,10 @@ impl Credentials {
             }
             roots.add_parsable_certificates(system.certs);
             if roots.is_empty() {
-                return Err("the system trusts no authority: set etcdTrustCertsFilePath".to_owned());
+                return Err(
+                    "the system has no trusted CA certificates: set etcdTrustCertsFilePath"
+                        .to_owned(),
+                );
             }
             return Ok(roots);
         };

@@ -151,8 +151,9 @@ impl Member {
         if let Some(link) = current() {
             return Ok(link);
         }
-        let late =
-            |_| StoreError::Unavailable(format!("{}: connecting takes too long", self.origin));
+        let late = |_| {
+            StoreError::Unavailable(format!("{}: the connection attempt timed out", self.origin))
+        };
         let mut dialer = timeout(limits.silence, self.dialer.lock())
             .await
             .map_err(late)?;

@@ -99,10 +99,10 @@ impl EtcdClient {
                 Ok((status, link)) if Self::revokes_good_leases(&status.version) => tracing::warn!(
                     member = %link.origin(),
                     version = status.version,
-                    "this etcd can end the leases of brokers that are well: upgrade it to 3.4.31, 3.5.13, 3.6 or newer"
+                    "this etcd can revoke the leases of healthy brokers: upgrade it to 3.4.31, 3.5.13, 3.6 or newer"
                 ),
                 Ok(_) => {}
-                Err(error) => tracing::info!("the version of a member is not checked: {error}"),
+                Err(error) => tracing::info!("cannot check the version of an etcd member: {error}"),
             }
         }
     }

@@ -174,7 +174,7 @@ pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes)
             Ok(true) => break,
             Ok(false) => {
                 return node.end(End::Fenced(format!(
-                    "another broker has put a fence at {name}"
+                    "another broker has fenced the journal at {name}"
                 )));
             }
             Err(error) => error.to_string(),

@@ -61,7 +61,7 @@ async fn audit_rows<H: Host>(node: Rc<Node<H>>) {
             // A broker that was taken over gets no further.
             rounds::published(&node, 0).await;
             tracing::error!(
-                "journalUrl has lost the row {name}: a round has stored its content again"
+                "journalUrl has lost the row {name}: an upload round has stored its content again"
             );
             report(&node, |status| status.lost_objects += 1);
         }
@@ -105,7 +105,7 @@ impl Audit {
         if !lost.is_empty() {
             // A broker that was taken over gets no further.
             rounds::published(node, 0).await;
-            losses::found(node, &lost, "a round has stored its content again");
+            losses::found(node, &lost, "an upload round has stored its content again");
         }
         self.journal_due_ms = node.now() + node.points.schedule.get().pause_ms(true);
         Ok(())

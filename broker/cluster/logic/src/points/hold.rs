@@ -89,7 +89,7 @@ impl Hold {
     ) -> Result<(Self, Point), Error> {
         let mut hold = Self::new(Some(id), nonce);
         if let Err(error) = hold.extend(bucket).await {
-            tracing::warn!(%error, "{id} is not held, and may expire while it is read");
+            tracing::warn!(%error, "{id} is not protected by a hold, and may expire while it is read");
         }
         match Point::load(bucket, id).await {
             Ok(point) => Ok((hold, point)),
@@ -129,13 +129,13 @@ impl Hold {
     pub async fn renew(&mut self, bucket: &Client<impl Bucket>) {
         let is_due = !self.stored.is_empty() && bucket.0.now_ms() >= self.tried_ms + RENEW_MS;
         if is_due && let Err(error) = self.extend(bucket).await {
-            tracing::warn!(%error, "cannot renew the hold on a restore point, which is tried again");
+            tracing::warn!(%error, "cannot renew the hold on a restore point, will retry");
         }
     }
 
     async fn remove(self, bucket: &Client<impl Bucket>) {
         if let Err(error) = delete(bucket, self.stored).await {
-            tracing::warn!(%error, "the hold on a restore point stays until it lapses");
+            tracing::warn!(%error, "cannot release the hold on a restore point; it stays until it expires");
         }
     }
 

@@ -44,7 +44,7 @@ impl Losses {
     fn publish<H: Host>(&self, node: &Node<H>) {
         let loss = match (&*self.of_shards.borrow(), &*self.of_points.borrow()) {
             (Some(name), _) => Some(format!(
-                "the bucket has lost {name}. `vela check` says what that costs, and `vela repair` gives it up"
+                "the bucket has lost {name}. `vela check` shows what is affected, and `vela repair` gives up the lost data"
             )),
             (None, Some((id, name))) => Some(format!(
                 "the bucket has lost {name}, which the restore point {id} needs. `vela check --at` tests a point"

@@ -87,7 +87,7 @@ impl Found {
             "blocks {first} to {last} of shard {shard} are uploaded as {segments:?}"
         ) {
             return Err(Error::Refused(
-                "an invariant is broken, which the log names".into(),
+                "an invariant is broken; see the broker's log".into(),
             ));
         }
         manifest.last = last;

@@ -153,7 +153,7 @@ pub(super) async fn check_stores(
     let refuse = |text: &str| Err(Error::Refused(text.into()));
     if cluster.migrating {
         return refuse(
-            "a command has begun to fill this cluster and has not ended: run that again",
+            "a command has begun to fill this cluster and has not finished: run that again",
         );
     }
     let mark = check_storage(storage, replica).await?;

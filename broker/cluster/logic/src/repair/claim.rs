@@ -69,7 +69,7 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
             Either::Right(_) => Err(lapsed()),
         };
         if let Err(error) = etcd.revoke(claim.lease).await {
-            tracing::warn!(%error, "the repair's lease stays until it runs out");
+            tracing::warn!(%error, "cannot release the repair's lease; it stays until it expires");
         }
         outcome
     }

@@ -27,7 +27,7 @@ fn refuse_earlier_versions(replica: &Replica) -> Result<(), Error> {
     match running.find(|(journal, _)| journal.format < 2) {
         None => Ok(()),
         Some((journal, _)) => Err(Error::Refused(format!(
-            "broker {} has an earlier version, which does not make way for a repair: upgrade it, or stop it",
+            "broker {} has an earlier version, which cannot release shards for a repair: upgrade it, or stop it",
             journal.name
         ))),
     }
@@ -170,7 +170,7 @@ async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
     catalog::check_storage(examiner.storage, &logs.replica).await?;
     if !is_within(report, listed) && !command.accepts(shard, report) {
         return Err(Error::Refused(format!(
-            "shard {shard} has lost more than was listed, and stays as it is"
+            "shard {shard} has lost more than was listed, and is left unchanged"
         )));
     }
     let nameless = format!("persistent://{LOST_AND_FOUND}/");

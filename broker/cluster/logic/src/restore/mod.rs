@@ -90,7 +90,9 @@ fn refuse<T>(text: impl Into<String>) -> Result<T, Error> {
 }
 
 fn overtaken<T>() -> Result<T, Error> {
-    refuse("another `vela restore` of this cluster has begun meanwhile, and only that one counts")
+    refuse(
+        "another `vela restore` of this cluster has started in the meantime, and supersedes this one",
+    )
 }
 
 /// Restores the cluster whose shards are in `files` into `etcd`.

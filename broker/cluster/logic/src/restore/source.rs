@@ -130,7 +130,7 @@ impl Base {
         let (cluster, mark) = (&self.point.cluster, read_mark(journal).await?);
         let (url, remedy) = (
             &*cluster.journal_url,
-            "If the journals are lost for good, add --salvage",
+            "If the journals are permanently lost, add --salvage",
         );
         let is_same = url == request.journal_url;
         if mark.is_some_and(|id| id != cluster.id) {
@@ -171,7 +171,7 @@ impl Base {
                 && !Self::newest(storage).await?.point.has_ended(broker)
             {
                 return refuse(format!(
-                    "{url} has no row of journal {broker}. If its data is lost for good, add {SALVAGE}"
+                    "{url} has no row of journal {broker}. If its data is permanently lost, add {SALVAGE}"
                 ));
             }
             Ok(())

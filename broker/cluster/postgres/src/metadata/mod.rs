@@ -489,8 +489,9 @@ impl CoordinationStore for Metadata {
 
     async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
         // A sequence would repeat its numbers in a database that has gone back.
-        let random = generate(&SystemRandom::new())
-            .map_err(|_| StoreError::Refused("the system gives no random numbers".into()))?;
+        let random = generate(&SystemRandom::new()).map_err(|_| {
+            StoreError::Refused("the operating system's random number generator failed".into())
+        })?;
         let lease = i64::from_le_bytes(random.expose()) & i64::MAX | 1;
         let text = "insert into vela_leases values ($2, $1, $3, clock_timestamp())";
         self.transact(

@@ -35,7 +35,7 @@ fn remedy(error: &io::Error) -> Option<String> {
         )),
         Errno::NFILE => Some("Raise the system's limit of open files (sysctl fs.file-max)".into()),
         Errno::NOMEM => Some("Free some memory on this machine".into()),
-        Errno::INTR => Some("The call was interrupted and is tried again".into()),
+        Errno::INTR => Some("The call was interrupted and will be retried".into()),
         _ => None,
     }
 }

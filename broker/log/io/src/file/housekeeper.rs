@@ -273,7 +273,7 @@ impl Housekeeper {
             if !std::mem::replace(&mut self.manifest_failed, true) {
                 tracing::warn!(
                     shard = self.shared.shard,
-                    "dropped log segments stay for now: {error}"
+                    "cannot delete dropped log segments yet: {error}"
                 );
             }
             return self.retry_later();
@@ -329,7 +329,7 @@ impl Housekeeper {
             }
             Err(error) if is_new => tracing::warn!(
                 shard = shared.shard,
-                "{file} stays on the disk for now: {error}"
+                "cannot offload {file} yet, so it stays on the disk: {error}"
             ),
             Err(_) => {}
         }

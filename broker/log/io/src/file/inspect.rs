@@ -335,7 +335,7 @@ impl StoredFiles {
             Err(_) => {
                 self.found(
                     &self.dir.clone(),
-                    "cannot be opened by a start: the damage is in the last segments",
+                    "cannot be opened at startup: the damage is in the last segments",
                 );
                 return Ok(());
             }

@@ -123,7 +123,7 @@ impl Threads {
                     && !std::mem::replace(&mut self.lock().is_refused, true)
                 {
                     tracing::warn!(
-                        "no further thread for the disk, so its calls take turns: {error}"
+                        "cannot start another disk thread, so disk operations are queued: {error}"
                     );
                 }
                 return Some(next);

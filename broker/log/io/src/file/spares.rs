@@ -222,7 +222,10 @@ impl Spares {
         }
         let error = shared.classify("making a spare segment in", cause);
         if !std::mem::replace(&mut self.failed, true) {
-            tracing::warn!(shard = shared.shard, "no further log segment yet: {error}");
+            tracing::warn!(
+                shard = shared.shard,
+                "cannot create the next log segment yet: {error}"
+            );
         }
         if is_full(cause) {
             // If a segment seemed to fit, a quota is in the way, and the rest of the quota is unknown.
@@ -267,7 +270,10 @@ impl Spares {
         });
         if let Err(e) = zeroed {
             let error = shared.classify("zeroing a spare segment in", &e);
-            tracing::debug!(shard = shared.shard, "it serves as it is: {error}");
+            tracing::debug!(
+                shard = shared.shard,
+                "the spare segment is used without zeroing: {error}"
+            );
         }
         self.unzeroed.is_some()
     }

@@ -260,7 +260,7 @@ impl StoredShard for StoredFiles {
         let Inventory { shard, name, .. } = &self.inventory;
         let changed = || {
             WalError::Unavailable(format!(
-                "the checkpoint of {name} could be read once and not again"
+                "the checkpoint of {name} was readable once, but a second read failed"
             ))
         };
         checkpoints::decode(raw, *shard)

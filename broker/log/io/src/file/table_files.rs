@@ -292,7 +292,7 @@ impl<F: FileIo> TableFiles<'_, F> {
         match log.free_bytes() >= left + len as u64 {
             true => Ok(()),
             false => Err(WalError::Full(format!(
-                "{} has no room for a sorted file",
+                "{} has no space for a sorted file",
                 self.dir.display()
             ))),
         }

@@ -246,7 +246,7 @@ impl Wal for FileWal {
             Some(error) => Err(error.clone()),
             None if self.sealed => Ok(()),
             None => Err(WalError::Unavailable(
-                "not everything could be written before the end".into(),
+                "not all data could be written before the log was closed".into(),
             )),
         }
     }

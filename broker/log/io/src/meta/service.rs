@@ -244,9 +244,9 @@ impl Worker {
         let failure = self.meta.recover().err();
         let before = std::mem::replace(&mut lock(&self.status).failure, failure.clone());
         match (&before, &failure) {
-            (Some(_), None) => tracing::info!("the metadata store takes changes again"),
+            (Some(_), None) => tracing::info!("the metadata store accepts changes again"),
             (_, Some(error)) if before != failure => {
-                tracing::error!("the metadata store takes no changes: {error}");
+                tracing::error!("the metadata store does not accept changes: {error}");
             }
             _ => {}
         }

@@ -49,7 +49,7 @@ pub enum ReshardError {
     Io(#[from] std::io::Error),
     /// There is no room for the copy.
     #[error(
-        "the new logs have no room beside the old ones ({0}): free some space and run the command again"
+        "there is not enough disk space for the new logs beside the old ones ({0}): free some space and run the command again"
     )]
     Full(String),
     /// A shard's directory cannot be replaced by renaming another.
@@ -60,7 +60,7 @@ pub enum ReshardError {
     NoLog(u32),
     /// An entry that a topic still has cannot be read.
     #[error(
-        "the block or piece with entry {at} of {topic} cannot be copied, and the data directory is as it was: {cause}"
+        "the block or piece with entry {at} of {topic} cannot be copied, and the data directory is unchanged: {cause}"
     )]
     Damaged {
         /// The topic.

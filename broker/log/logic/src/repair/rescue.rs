@@ -210,7 +210,10 @@ fn check_extents(topics: &Topics, kept: &[Span], first_seq: u64) -> io::Result<(
     for topic in topics.outlines() {
         let mut extents = topic.ledgers.ledgers().flat_map(|it| it.extents.iter());
         if !extents.all(|extent| extent.seq >= first_seq || span_of(kept, extent.seq).is_some()) {
-            let text = format!("entries of {} could be read once and not again", topic.name);
+            let text = format!(
+                "entries of {} were readable once, but a second read failed",
+                topic.name
+            );
             return Err(io::Error::other(text));
         }
     }

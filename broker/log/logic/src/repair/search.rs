@@ -111,7 +111,7 @@ impl Copies {
         let data = self.last.as_ref().and_then(|(_, piece)| piece.get(at));
         data.cloned().ok_or_else(|| {
             io::Error::other(format!(
-                "entry {at} of topic {topic} could be read once and not again"
+                "entry {at} of topic {topic} was readable once, but a second read failed"
             ))
         })
     }

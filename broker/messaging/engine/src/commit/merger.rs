@@ -71,7 +71,7 @@ impl Slot {
                 cx.counters.merge_errors += 1;
                 if is_new {
                     let error = error.to_string().replace(vela_log::REMEDY, cx.remedy());
-                    tracing::warn!(shard, %error, "old entries cannot be sorted or merged; this is tried again");
+                    tracing::warn!(shard, %error, "old entries cannot be sorted or merged; will retry");
                 }
             })
             .ok()
@@ -358,7 +358,7 @@ impl Merger {
             let error = error
                 .to_string()
                 .replace(vela_log::REMEDY, "No entry is lost");
-            tracing::warn!(shard = commits.number, %error, "an index of delivery times cannot be read, and is made anew");
+            tracing::warn!(shard = commits.number, %error, "an index of delivery times cannot be read, and is rebuilt");
         }
         if !report.purged.is_empty() {
             commits.log.purged(&report.purged);

@@ -26,7 +26,7 @@ pub(crate) const MAX_MEMBERS: usize = 1000;
 /// The refusal at [`MAX_MEMBERS`].
 pub(crate) fn too_many(group: &GroupName) -> (ServerError, String) {
     let text = format!(
-        "The group {} of {} has {MAX_MEMBERS} consumers, the most it may",
+        "The group {} of {} has {MAX_MEMBERS} consumers, which is the limit",
         group.subscription, group.topic
     );
     (ServerError::TooManyRequests, text)

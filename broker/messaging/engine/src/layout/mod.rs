@@ -77,7 +77,7 @@ impl Layout {
     pub(super) fn check(topic: &TopicName) -> Result<(), (ServerError, String)> {
         if topic.domain() == Domain::NonPersistent {
             let text = format!(
-                "{topic} is not persistent; this kind of client takes persistent topics only"
+                "{topic} is not persistent; this kind of client supports only persistent topics"
             );
             return Err((ServerError::NotAllowedError, text));
         }
@@ -101,7 +101,7 @@ impl Layout {
             return Ok(());
         }
         let text = format!(
-            "The {} partitions of the topic take {bytes} bytes to name, maxMessageSize is {frame}: raise it, or use a shorter name",
+            "The names of the topic's {} partitions take {bytes} bytes, maxMessageSize is {frame}: raise it, or use a shorter name",
             self.len()
         );
         Err((ServerError::NotAllowedError, text))

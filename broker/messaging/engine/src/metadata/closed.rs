@@ -61,7 +61,7 @@ impl Metadata {
 
     /// The refusal for a topic that is being deleted, if it is.
     pub(crate) fn being_deleted(&self, name: &TopicName) -> Option<String> {
-        (self.closed_from(name)? < 0).then(|| format!("Topic {name} is being deleted: come again"))
+        (self.closed_from(name)? < 0).then(|| format!("Topic {name} is being deleted; try again"))
     }
 
     /// The topics that are getting more partitions.
@@ -74,7 +74,7 @@ impl Metadata {
 
     /// Why a client cannot open or create a topic just now, if it cannot.
     pub(crate) fn closed(&self, name: &TopicName) -> Option<String> {
-        let created = || format!("Topic {name} is being created: come again");
+        let created = || format!("Topic {name} is being created; try again");
         (self.closed_from(name)? <= i64::from(name.partition()))
             .then(|| self.being_deleted(name).unwrap_or_else(created))
     }

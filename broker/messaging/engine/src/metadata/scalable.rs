@@ -37,7 +37,7 @@ pub fn subscription_refusal(topic: &TopicName, count: usize, name: &str) -> Opti
     let (topic, length) = (topic.scalable(), name.len());
     if length > MAX_SUBSCRIPTION_NAME {
         return Some(format!(
-            "The name of a subscription of {topic} may have {MAX_SUBSCRIPTION_NAME} bytes, this one has {length}"
+            "The name of a subscription of {topic} may have at most {MAX_SUBSCRIPTION_NAME} bytes, this one has {length}"
         ));
     }
     if crate::message::is_reserved_subscription(name) || name == crate::compaction::SUBSCRIPTION {
@@ -46,7 +46,7 @@ pub fn subscription_refusal(topic: &TopicName, count: usize, name: &str) -> Opti
         ));
     }
     (count >= MAX_SUBSCRIPTIONS)
-        .then(|| format!("Topic {topic} has {count} subscriptions, the most it may"))
+        .then(|| format!("Topic {topic} has {count} subscriptions, which is the limit"))
 }
 
 /// A durable subscription of a scalable topic. Each segment gives itself a cursor for it. The names of fields are stored.

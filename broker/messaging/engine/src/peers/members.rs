@@ -201,7 +201,7 @@ impl Members {
             None if !self.locals.allows(owner_of(&name.topic), 1) => Err((
                 ServerError::TooManyRequests,
                 format!(
-                    "The broker has {MAX_RECORDS} consumers in groups on this core, the most it may"
+                    "The broker has {MAX_RECORDS} consumers in groups on this core, which is the limit"
                 ),
             )),
             None => {

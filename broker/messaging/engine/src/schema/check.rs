@@ -62,7 +62,7 @@ pub(super) fn validate_within(
         SchemaType::KeyValue => {
             if depth >= MAX_NESTING {
                 return invalid(format!(
-                    "KEY_VALUE schemas in each other, deeper than {MAX_NESTING}"
+                    "KEY_VALUE schemas are nested deeper than {MAX_NESTING} levels"
                 ));
             }
             let (key, value) = split(schema)?;

@@ -91,7 +91,7 @@ fn component(schema: &Schema, role: &str, data: Bytes) -> Result<Schema, SchemaE
         None => SchemaType::None,
         Some(name) => SchemaType::from_name(name).ok_or_else(|| {
             SchemaError::Invalid(format!(
-                "Invalid definition of a KEY_VALUE schema: {role}.schema.type is {name:?}, which is no schema type"
+                "Invalid definition of a KEY_VALUE schema: {role}.schema.type is {name:?}, which is not a schema type"
             ))
         })?,
     };

@@ -60,7 +60,7 @@ pub(super) fn root(data: &[u8]) -> Result<String, String> {
         .decode(text("fileDescriptorSet")?.trim_end_matches('='))
         .map_err(|e| format!("its fileDescriptorSet is not in base64: {e}"))?;
     let set = FileSet::decode(set.as_slice())
-        .map_err(|e| format!("its fileDescriptorSet is no FileDescriptorSet: {e}"))?;
+        .map_err(|e| format!("its fileDescriptorSet is not a valid FileDescriptorSet: {e}"))?;
     let named = |name: &str| set.file.iter().find(|file| file.name() == name);
     let file =
         named(file_name).ok_or_else(|| format!("it does not hold the file {file_name:?}"))?;

@@ -107,7 +107,7 @@ impl Registry {
         let (owner, bytes) = (cost::owner_of(request.id.as_str()), request.bytes());
         if !self.waiting.allows(owner, 1) || !self.waiting_bytes.allows(owner, bytes) {
             let text = format!(
-                "{} questions about schemas wait, with {} bytes of schemas in them; the limits are {MAX_WAITING} and {MAX_WAITING_BYTES}. Try again",
+                "{} schema requests are pending, with {} bytes of schemas; the limits are {MAX_WAITING} requests and {MAX_WAITING_BYTES} bytes. Try again",
                 self.waiting.total(),
                 self.waiting_bytes.total()
             );

@@ -253,7 +253,7 @@ impl Versions {
         let bytes = self.size() + schema.size() + 128;
         if self.all.len() >= MAX_VERSIONS || bytes > MAX_ALL_VERSIONS {
             return Err(SchemaError::TooMany(format!(
-                "The topic has {} versions of its schema, and would have {bytes} bytes of them; the limits are {MAX_VERSIONS} and {MAX_ALL_VERSIONS}. Delete its schema to begin anew; from format {} on, stored messages keep their versions",
+                "The topic has {} versions of its schema, and would have {bytes} bytes of them; the limits are {MAX_VERSIONS} and {MAX_ALL_VERSIONS}. Delete its schema to start over; from format {} on, stored messages keep their versions",
                 self.all.len(),
                 Feature::SchemaKeys.format()
             )));

@@ -336,7 +336,7 @@ pub(super) fn check_name(what: &str, name: Option<&str>) -> Result<(), Failure> 
     match name.map_or(0, str::len) {
         0..=MAX_NAME => Ok(()),
         len => not_allowed(format!(
-            "{what} name is {len} bytes, at most {MAX_NAME} are taken; use a shorter one"
+            "{what} name is {len} bytes; the limit is {MAX_NAME}. Use a shorter one"
         )),
     }
 }
@@ -344,16 +344,15 @@ pub(super) fn check_name(what: &str, name: Option<&str>) -> Result<(), Failure> 
 fn check_producer(producer: &proto::CommandProducer) -> Result<(), Failure> {
     let size = memory_of(&producer.metadata);
     if size > MAX_PRODUCER_METADATA {
-        let text = format!(
-            "Producer metadata takes {size} bytes, at most {MAX_PRODUCER_METADATA} are taken"
-        );
+        let text =
+            format!("Producer metadata takes {size} bytes; the limit is {MAX_PRODUCER_METADATA}");
         return Err((ServerError::NotAllowedError, text));
     }
     if let Some(epoch) = producer.topic_epoch
         && i64::try_from(epoch).is_err()
     {
         return not_allowed(format!(
-            "Topic epoch {epoch} is none: epochs are below 2^63"
+            "Topic epoch {epoch} is invalid: epochs must be below 2^63"
         ));
     }
     Ok(())
@@ -390,7 +389,7 @@ fn check_subscribe(
     let size = memory_of(&subscribe.subscription_properties);
     if size > MAX_PROPERTIES {
         return not_allowed(format!(
-            "Subscription properties take {size} bytes, at most {MAX_PROPERTIES} are taken"
+            "Subscription properties take {size} bytes; the limit is {MAX_PROPERTIES}"
         ));
     }
     let name = &subscribe.subscription;

@@ -315,7 +315,7 @@ impl Sessions {
             Answer::Failed(text) | Answer::Crowded(text) => Err((ServerError::MetadataError, text)),
             _ => check_namespace(cx, topic).and(Err((
                 again,
-                "The topic is being created; ask again".to_owned(),
+                "The topic is being created; try again".to_owned(),
             ))),
         };
         session.lookups.remove(&lookup);

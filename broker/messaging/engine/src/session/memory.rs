@@ -120,7 +120,7 @@ pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
         !conn.out.is_empty() && session.holds.outbound.blocked_for(now) >= PATIENCE_MS;
     if conn.stage != Stage::Closing && has_stopped {
         let (peer, bytes) = (conn.peer.address, conn.out.len());
-        tracing::warn!(%peer, bytes, "others wait for memory and the peer does not read: the connection is closed");
+        tracing::warn!(%peer, bytes, "other connections are waiting for memory and the peer does not read: the connection is closed");
         conn.close(cx);
     }
 }

@@ -333,7 +333,7 @@ impl TopicLists {
     fn watch_limit_error(&self, pattern: &TopicPattern) -> Option<String> {
         if self.watchers.len() >= MAX_WATCHERS {
             Some(format!(
-                "This connection has {MAX_WATCHERS} topic list watchers, the most it may"
+                "This connection has {MAX_WATCHERS} topic list watchers, which is the limit"
             ))
         } else if self.pattern_bytes() + pattern.bytes() > MAX_PATTERNS {
             Some(format!(

@@ -30,7 +30,7 @@ const OFF: Refusal = (
 const UNKNOWN: Refusal = (ServerError::NotAllowedError, "there is no such transaction");
 const NOT_PERSISTENT: Refusal = (
     ServerError::NotAllowedError,
-    "a non-persistent topic takes no part in transactions",
+    "a non-persistent topic cannot be used in transactions",
 );
 
 /// What the response to a command has to repeat.

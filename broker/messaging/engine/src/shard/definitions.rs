@@ -147,7 +147,7 @@ impl Definitions {
 }
 
 pub(super) fn being_created(name: &TopicName) -> String {
-    format!("Topic {name} is being created: come again")
+    format!("Topic {name} is being created; try again")
 }
 
 fn has_key(cx: &Context, name: &TopicName) -> bool {

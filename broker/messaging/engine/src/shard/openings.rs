@@ -254,10 +254,7 @@ impl Shard {
             self.topics.logged().contains_key(&id) || self.commits.idle().get(id).is_some();
         if !is_logged && self.topics.find_mut(key).is_none() {
             // The schemas were deleted with the topic.
-            let text = format!(
-                "Topic {} was deleted meanwhile: come again",
-                opening.topic()
-            );
+            let text = format!("Topic {} was deleted meanwhile; try again", opening.topic());
             decided = Err((ServerError::ServiceNotReady, text));
         }
         match (decided, &mut opening) {

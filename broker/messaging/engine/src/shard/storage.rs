@@ -382,7 +382,7 @@ impl Shard {
         cx.engine.counters.log_read_errors += u64::from(is_disk);
         if !std::mem::replace(&mut self.rereading, true) {
             if is_disk {
-                tracing::warn!(shard = self.commits.number, %error, "a block of the log cannot be read; it is tried again each second");
+                tracing::warn!(shard = self.commits.number, %error, "a block of the log cannot be read; it is retried every second");
             }
             self.timers.set(cx.now.ms + REREAD_MS, Timer::Reread);
         }

@@ -302,8 +302,8 @@ impl Subscription {
         if self.unreadable.replace(position) != Some(position) {
             tracing::error!(
                 topic = %topic.name, %position, subscription = %self.name,
-                "a stored entry cannot be read: nothing behind it is delivered until its file is back, or \
-                 `POST /admin/v2/persistent/TENANT/NAMESPACE/TOPIC/giveUpUnreadable` or `vela repair` has given it up"
+                "a stored entry cannot be read: no later entry is delivered until its file is restored, or `POST \
+                 /admin/v2/persistent/TENANT/NAMESPACE/TOPIC/giveUpUnreadable` or `vela repair` has given it up"
             );
         }
     }

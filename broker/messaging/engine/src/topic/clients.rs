@@ -436,7 +436,7 @@ pub(crate) fn answer_unknown(cx: &mut Context, command: ToTopic) {
 
 /// The refusal while a topic's shard moves to another core. Clients look the topic up again.
 pub(crate) fn moving_error(topic: &TopicName) -> OpenError {
-    let text = format!("Topic {topic} is moving: come again");
+    let text = format!("Topic {topic} is moving; try again");
     (ServerError::ServiceNotReady, text)
 }
 

@@ -41,7 +41,7 @@ pub(super) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
     topic.end_announced.clear();
     if has_ended {
-        let text = format!("Topic {} has migrated: come again", topic.name);
+        let text = format!("Topic {} has migrated; try again", topic.name);
         access::refuse_queued(topic, cx, ServerError::ServiceNotReady, &text);
         closing::close(topic, cx, CloseReason::Migrated, |_| true);
         topic.mark_dirty(cx.dirty);
@@ -76,10 +76,10 @@ pub(super) fn turn_away(topic: &Topic, cx: &Context, opening: &Opening) -> Optio
     match (state(topic, cx)?, opening) {
         // The entries stay in the backlog of their source, which may be the new cluster itself.
         (Migration::Moved(_), Opening::Producer(open)) if open.replicator.is_some() => {
-            later("has migrated: take this cluster off the source's replication clusters")
+            later("has migrated: remove this cluster from the source's replication clusters")
         }
         (Migration::Moved(_), Opening::Producer(_)) if is_replicating(topic) => {
-            later("migrates when its replicators have sent their backlog: come again")
+            later("migrates when its replicators have sent their backlog; try again")
         }
         (Migration::Moved(to), Opening::Producer(open)) => Some(ClientEvent::ProducerMigrated {
             request_id: open.request_id,
@@ -88,7 +88,9 @@ pub(super) fn turn_away(topic: &Topic, cx: &Context, opening: &Opening) -> Optio
         (Migration::Failed(_), _) => None,
         // A subscription that is confirmed here and missing there would lose messages.
         _ if !adds_subscription(topic, opening) => None,
-        (Migration::Copying, _) => later("takes no new subscription while it migrates: come again"),
+        (Migration::Copying, _) => {
+            later("accepts no new subscription while it migrates; try again")
+        }
         (Migration::Moved(to), Opening::Consumer(open)) => Some(ClientEvent::ConsumerMigrated {
             request_id: Some(open.request_id),
             to: Arc::clone(to),

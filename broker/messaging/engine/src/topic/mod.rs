@@ -227,7 +227,7 @@ impl Topic {
     /// Why no client may join the topic or change it, if it is being deleted. The client tries again, as with Pulsar.
     pub(crate) fn deletion_refusal(&self) -> Option<String> {
         (self.deleting || self.deleted)
-            .then(|| format!("Topic {} is being deleted: come again", self.name))
+            .then(|| format!("Topic {} is being deleted; try again", self.name))
     }
 
     /// The last entry that consumers may get: the confirmed one, or the one before the first of an open transaction.
@@ -316,7 +316,7 @@ impl Topic {
 
     /// Closes all producers and consumers. With `unload`, non-durable subscriptions wait for their consumers.
     pub(crate) fn close_clients(&mut self, cx: &mut TopicContext<'_>, unload: bool) {
-        let text = format!("Topic {} was unloaded or deleted: come again", self.name);
+        let text = format!("Topic {} was unloaded or deleted; try again", self.name);
         access::refuse_queued(self, cx, ServerError::ServiceNotReady, &text);
         let (reason, why) = match unload {
             true => (CloseReason::Unloaded, Disconnect::Unload),
@@ -347,7 +347,7 @@ impl Topic {
 
     /// The shard begins to leave its core. Whatever could append to the log ends, except SENDs that wait for receipts.
     pub(crate) fn begin_drain(&mut self, cx: &mut TopicContext<'_>) {
-        let text = format!("Topic {} is moving: come again", self.name);
+        let text = format!("Topic {} is moving; try again", self.name);
         access::refuse_queued(self, cx, ServerError::ServiceNotReady, &text);
         closing::close(self, cx, CloseReason::ShardMoves, |_| true);
         for sub in self.subs.keys(roles::any) {
@@ -395,7 +395,7 @@ impl Topic {
             }
             if !busy && !self.dirty && sub.could_dispatch(&self.state, self.readable()) {
                 return Err(wrong(
-                    "there are entries and somebody to take them, and nothing happens",
+                    "there are entries and a consumer that can receive them, but nothing is dispatched",
                 ));
             }
             unacked += sub.pending_acks.unacked();

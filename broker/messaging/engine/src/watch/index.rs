@@ -43,7 +43,7 @@ impl WatchIndex {
         if !self.count.allows(owner, 1) || !self.names.allows(owner, 1) {
             let (count, names) = (self.count(), self.names.total());
             let text = format!(
-                "The broker has {count} topic list watchers with {names} topics on this core, of {MAX_ALL_WATCHERS} and {MAX_NAMES}"
+                "The broker has {count} topic list watchers with {names} topics on this core; the limits are {MAX_ALL_WATCHERS} watchers and {MAX_NAMES} topics"
             );
             return Err((ServerError::TooManyRequests, text));
         }

@@ -41,7 +41,7 @@ pub enum PatternError {
     Invalid(&'static str),
     /// It has this construct.
     #[error(
-        "This broker does not apply topics patterns with {0}. Rewrite the pattern, or poll the list of topics"
+        "This broker does not support topics patterns with {0}. Rewrite the pattern, or poll the list of topics"
     )]
     Unsupported(&'static str),
     /// A name takes too long.

@@ -247,7 +247,7 @@ impl Driver {
         };
         let read = self.records.refresh(self.host(), changed).await;
         read.inspect_err(|why| {
-            tracing::warn!("geo-replication cannot read the records of clusters: {why}")
+            tracing::warn!("geo-replication cannot read the cluster configurations: {why}")
         })
         .is_ok()
     }

@@ -45,7 +45,7 @@ pub(super) async fn check_topic(
         None if cluster.partitions(topic.as_str()).await?.is_some() => Ok(()),
         // Stray partitions must not spread (apache/pulsar#21234).
         None => Err(format!(
-            "the topic is a partition of no partitioned topic, so it is not created on cluster {}",
+            "the topic is named like a partition but has no partitioned topic, so it is not created on cluster {}",
             cluster.name
         )),
     }
@@ -61,8 +61,8 @@ pub(super) struct Destination {
 impl Destination {
     fn parse(name: &str, stored: &[u8], settings: &Settings) -> Result<Self, String> {
         let named = |why: &str| format!("cluster {name}: {why}");
-        let record: Fields =
-            serde_json::from_slice(stored).map_err(|_| named("its record is not JSON"))?;
+        let record: Fields = serde_json::from_slice(stored)
+            .map_err(|_| named("the cluster's configuration is not valid JSON"))?;
         let cluster = RemoteCluster::new(name, &record, settings)?;
         Ok(Self {
             binary: Service::of(&record, &BINARY, cluster.tls.is_required)

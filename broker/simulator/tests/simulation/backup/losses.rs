@@ -182,5 +182,5 @@ fn a_replaced_broker_ends_although_the_next_writer_is_lost() {
     let name = world.last("writers/");
     world.store.objects.borrow_mut().remove(&name);
     old.files.take();
-    assert!(refusal(world.await_end(&outcome)).contains("has taken the prefix over"));
+    assert!(refusal(world.await_end(&outcome)).contains("has taken over the prefix"));
 }

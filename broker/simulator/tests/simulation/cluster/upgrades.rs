@@ -138,7 +138,7 @@ fn an_upgrade_without_the_bucket_is_completed_by_a_later_leader() {
     cluster.processes().for_each(|it| it.kill());
     cluster.pass(MINUTE);
     store.away_until.set(u64::MAX);
-    assert!(upgrade(cluster).unwrap_err().contains("are shut out"));
+    assert!(upgrade(cluster).unwrap_err().contains("can no longer join"));
     let written = || record(cluster).unwrap().written_format();
     assert_eq!(written(), Format::AUTOMATIC);
     cluster.processes().for_each(|it| it.kill());

@@ -39,7 +39,7 @@ pub enum Refused {
     NotAdjacent(u64, u64),
     #[error("a segment has 1 to {MAX_BUCKETS} buckets, not {0}")]
     Buckets(u32),
-    #[error("it has {MAX_ACTIVE} active segments, the most it may; merge some first")]
+    #[error("it has {MAX_ACTIVE} active segments, which is the limit; merge some first")]
     TooManyActive,
     #[error(
         "it would have more than {MAX_SEGMENTS} segments; sealed ones are deleted when all subscriptions have read \

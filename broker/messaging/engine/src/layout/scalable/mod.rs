@@ -116,7 +116,7 @@ pub struct ScalableTopic {
 pub fn name_refusal(name: &TopicName) -> Option<String> {
     let length = name.path().len();
     let reason = if length > MAX_PATH {
-        format!("tenant, namespace and topic have {length} bytes, at most {MAX_PATH} are taken")
+        format!("tenant, namespace and topic have {length} bytes; the limit is {MAX_PATH}")
     } else if name.partition() >= 0 {
         "it is the name of a partition".into()
     } else if is_system_topic(name.local()) {
@@ -236,7 +236,7 @@ impl ScalableTopic {
             |next: u32, it: &Segment| (u32::from(it.hashes.0) == next).then(|| next + it.width());
         match topic.active().into_iter().try_fold(0, follow) {
             Some(HASHES) => Ok(topic),
-            _ => Err("the active segments do not have every hash once".into()),
+            _ => Err("the active segments do not cover each hash exactly once".into()),
         }
     }
 

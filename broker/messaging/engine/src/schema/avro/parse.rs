@@ -207,7 +207,7 @@ impl Parser {
         let (space, local) = full.rsplit_once('.').unwrap_or(("", &full));
         check_name(local)?;
         if Kind::primitive(&full).is_some() {
-            return bad(format!("{full} is a type of Avro's own"));
+            return bad(format!("{full} is a built-in Avro type"));
         }
         self.note(|| strict::named_type(object, &full));
         let aliases = texts(object.get("aliases"));
@@ -234,7 +234,7 @@ impl Parser {
                 self.push(Kind::Union(branches), Map::new())
             }
             Value::Object(object) => self.object(object, namespace),
-            other => bad(format!("{} is no schema", short(other))),
+            other => bad(format!("{} is not a schema", short(other))),
         }
     }
 
@@ -443,7 +443,7 @@ pub(super) fn check_name(name: &str) -> Result<(), AvroError> {
         Ok(())
     } else {
         bad(format!(
-            "\"{}\" is no name: names hold letters, digits, _ and $",
+            "\"{}\" is not a valid name: names contain only letters, digits, _ and $",
             name.chars().take(120).collect::<String>()
         ))
     }

@@ -115,7 +115,7 @@ impl Resolver<'_> {
         if self.left == 0 || depth > MAX_DEPTH {
             return self.no(|| {
                 format!(
-                    "the schemas are too complex to compare (more than {MAX_PAIRS} pairs of types, or {MAX_DEPTH} within each other)"
+                    "the schemas are too complex to compare (more than {MAX_PAIRS} pairs of types, or {MAX_DEPTH} levels of nesting)"
                 )
             });
         }

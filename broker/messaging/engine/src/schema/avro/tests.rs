@@ -87,7 +87,7 @@ fn what_is_no_definition_is_refused_with_the_reason() {
     for (text, reason) in [
         ("", "no JSON"),
         ("abc", "no JSON"),
-        ("17", "is no schema"),
+        ("17", "is not a schema"),
         ("{}", "no type"),
         (r#""x""#, r#""x" is not defined"#),
         (r#"{"type":"object"}"#, "not defined"),
@@ -103,7 +103,7 @@ fn what_is_no_definition_is_refused_with_the_reason() {
         ),
         (
             r#"{"type":"record","name":"a b","fields":[]}"#,
-            "is no name",
+            "is not a valid name",
         ),
         (r#"{"type":"enum","name":"E"}"#, "no symbols"),
         (r#"{"type":"enum","name":"E","symbols":["A","A"]}"#, "twice"),

@@ -13,8 +13,7 @@ use crate::subscription::Subscription;
 /// Different selectors among the consumers of a subscription. A consumer with a further one is refused.
 const GROUPS_MAX: usize = 256;
 
-const COMPACTED: &str =
-    "readCompacted does not go with a selector, which would hide the updates and deletions of keys";
+const COMPACTED: &str = "readCompacted cannot be combined with a selector, which would hide the updates and deletions of keys";
 
 /// The checked filters of a new consumer and its subscription.
 pub(crate) struct Filters {

@@ -76,7 +76,7 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
     };
     if matches!(request, TopicRequest::Delete { .. }) && transactions::is_coordinator(topic) {
         return Some(Answer::NotAllowed(format!(
-            "topic {} has the outcomes of transactions",
+            "topic {} stores transaction outcomes",
             topic.name
         )));
     }

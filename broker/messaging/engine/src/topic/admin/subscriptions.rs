@@ -372,7 +372,7 @@ pub(crate) fn locate(
         Ok((at, Vec::new()))
     } else if count > WITHIN_MAX {
         Err(format!(
-            "message {at} says that it is a batch of {count}; a cursor can stand within one of at most {WITHIN_MAX}"
+            "message {at} says that it is a batch of {count}; a cursor can point only into a batch of at most {WITHIN_MAX} messages"
         ))
     } else {
         Ok((

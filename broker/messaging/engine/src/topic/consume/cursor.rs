@@ -107,7 +107,7 @@ pub(crate) fn seek_stored(
         && ack_set.len() > MAX_WORDS
     {
         let text = format!(
-            "The ack set of SEEK has {} words, at most {MAX_WORDS} are taken",
+            "The ack set of SEEK has {} words; the limit is {MAX_WORDS}",
             ack_set.len()
         );
         return request.fail(cx.engine, ServerError::MetadataError, text);

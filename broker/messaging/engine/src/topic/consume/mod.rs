@@ -33,7 +33,7 @@ use crate::timers::TopicTimer;
 /// The dispatcher that a subscription gets if this is its first consumer.
 pub(crate) fn new_dispatcher(cx: &Context, open: &OpenConsumer) -> Result<Dispatcher, OpenError> {
     if open.sub_type == SubType::KeyShared && !cx.settings.subscription_key_shared_enable {
-        let text = "Key_Shared subscriptions are switched off: subscriptionKeySharedEnable";
+        let text = "Key_Shared subscriptions are disabled: subscriptionKeySharedEnable is false";
         return Err((ServerError::NotAllowedError, text.into()));
     }
     Dispatcher::new(open, &cx.settings).map_err(|refused| {
@@ -236,7 +236,7 @@ impl Topic {
         }
         if !limits.subscription_types.allow(open.sub_type) {
             let text = format!(
-                "Topic {name} takes no {} subscriptions: subscriptionTypesEnabled",
+                "Topic {name} does not allow {} subscriptions: see subscriptionTypesEnabled",
                 open.sub_type.name()
             );
             return Err((ServerError::NotAllowedError, text));

@@ -129,7 +129,7 @@ pub(super) fn expire_subscriptions(topic: &mut Topic, cx: &mut TopicContext<'_>)
             sub.idle_since = sub.idle_since.map(|_| cx.now.ms);
         }
         if has_expired(sub, minutes, cx.now) {
-            tracing::info!(topic = %topic.name, subscription = sub.name, "nobody was connected to the subscription for {minutes} minutes: it is deleted");
+            tracing::info!(topic = %topic.name, subscription = sub.name, "the subscription had no consumer for {minutes} minutes, so it is deleted");
             topic.delete_subscription(cx, key);
         }
     }

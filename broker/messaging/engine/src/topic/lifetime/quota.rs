@@ -252,7 +252,7 @@ pub(crate) fn admit_producer(
     }
     if !measure(topic, cx.commits) && awaits_sorted_size(topic) {
         let text = format!(
-            "The backlog of {} is being measured for its quota: come again",
+            "The backlog of {} is being measured for its quota; try again",
             topic.name
         );
         return Err((ServerError::ServiceNotReady, text));

@@ -229,8 +229,8 @@ pub(crate) fn warn_of_grace_end(topic: &Topic, cx: &TopicContext<'_>) {
     {
         tracing::info!(
             topic = %topic.name,
-            "messages that no subscription needs and no retention keeps go from {} minutes after this start on \
-             (policyGraceMinutes), or when the topic is used; to keep them, raise its retention",
+            "messages that no subscription needs and no retention policy keeps will be deleted {} minutes after \
+             this start (policyGraceMinutes), or when the topic is used; to keep them, raise the topic's retention",
             grace_ms / 60_000
         );
     }

@@ -90,7 +90,9 @@ impl Access {
                 0..MAX_QUEUED => Ok(Verdict::Queue),
                 _ => Err((
                     ServerError::ProducerBusy,
-                    format!("has {MAX_QUEUED} producers that wait for it, no more are taken"),
+                    format!(
+                        "has {MAX_QUEUED} producers waiting for exclusive access, which is the limit"
+                    ),
                 )),
             },
             _ => self.next_epoch(topic_epoch).map(Verdict::Own),
@@ -119,7 +121,7 @@ impl Access {
         match (asked, self.epoch) {
             (Some(asked), Some(current)) if asked < current => Err((
                 ServerError::ProducerFenced,
-                format!("is at epoch {current}: the producer's epoch {asked} is over"),
+                format!("is at epoch {current}: the producer's epoch {asked} is outdated"),
             )),
             (Some(asked), _) => Ok(asked),
             (None, current) => Ok(current.map_or(0, |epoch| epoch.saturating_add(1))),
@@ -216,7 +218,7 @@ pub(crate) fn refuse_queued(
 /// Closes every producer without notice. Its next SEND ends its connection, and the epoch refuses it afterwards.
 pub(super) fn fence_producers(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let text = format!(
-        "Another producer has fenced the waiting producers of topic {} out",
+        "Another producer has fenced the waiting producers of topic {}",
         topic.name
     );
     refuse_queued(topic, cx, ServerError::ProducerFenced, &text);

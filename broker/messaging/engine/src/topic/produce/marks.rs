@@ -167,7 +167,7 @@ pub(super) fn register(
     let own: &str = &cx.engine.settings.cluster_name;
     if Replicator::source(replicator) == Some(own) {
         let text = format!(
-            "The target is cluster {own} itself: correct the URLs in its record, or give it another clusterName"
+            "The target is cluster {own} itself: correct the URLs in its cluster configuration, or give it another clusterName"
         );
         return Err((ServerError::NotAllowedError, text));
     }

@@ -294,7 +294,7 @@ impl Topic {
         }
         if self.access.bars(open) {
             let text = format!(
-                "A producer of this client was fenced on {}: only a new client can take the topic back",
+                "A producer of this client was fenced on {}: only a new client can regain access to the topic",
                 self.name.scalable()
             );
             return Err((ServerError::ProducerFenced, text));
@@ -360,7 +360,7 @@ impl Topic {
         let max = settings.broker_deduplication_max_number_of_producers;
         sequence.map(Some).ok_or_else(|| {
             let text = format!(
-                "Topic {} deduplicates {max} connected producers, no more are taken: brokerDeduplicationMaxNumberOfProducers is {max}",
+                "Topic {} deduplicates {max} connected producers, which is the limit: brokerDeduplicationMaxNumberOfProducers is {max}",
                 self.name
             );
             (ServerError::ProducerBusy, text)

@@ -46,7 +46,7 @@ pub(super) fn look_inside<T>(
 pub(super) fn take_new(cx: &mut Context, data: &[u8], known: i64) -> Result<BytesMut, Refusal> {
     if cx.turn_units == 0 {
         // Clients open the producer again on this error, and send from there on.
-        let text = "too many batches that were stored before in part: send this one again";
+        let text = "too many batches were already stored in part: send this one again";
         return Err((ServerError::PersistenceError, text));
     }
     let limit = cx.settings.max_message_size as usize;
@@ -56,7 +56,7 @@ pub(super) fn take_new(cx: &mut Context, data: &[u8], known: i64) -> Result<Byte
     cx.turn_units = cx.turn_units.saturating_sub(units);
     part.map(|(part, _)| part).ok_or((
         ServerError::NotAllowedError,
-        "a part of the batch was stored before, and it cannot be taken apart: send its new messages alone",
+        "a part of the batch was stored before, and the batch cannot be split: send only its new messages",
     ))
 }
 

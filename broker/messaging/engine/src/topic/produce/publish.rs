@@ -24,12 +24,12 @@ use crate::topic::{Topic, TopicContext, non_persistent, replicated_subscriptions
 /// The error of SENDs that follow one that could not be stored. On this error clients reconnect and resend in order.
 const AFTER_FAILED: Refusal = (
     ServerError::PersistenceError,
-    "a message before this one could not be stored: open the producer again and send from there on",
+    "a message before this one could not be stored: open the producer again and send from that message onward",
 );
 
 pub(super) const TOO_LARGE: Refusal = (
     ServerError::NotAllowedError,
-    "the message is larger than the log takes: maxMessageSize is smaller than it",
+    "the message is larger than the log accepts: it exceeds maxMessageSize",
 );
 pub(super) const TERMINATED: Refusal = (
     ServerError::TopicTerminatedError,

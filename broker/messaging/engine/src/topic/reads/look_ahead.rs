@@ -89,7 +89,7 @@ impl LookAhead {
     ) -> Result<Box<Self>, String> {
         if !bounds_ms.is_sorted() || bounds_ms.len().max(listed) > LISTED_MAX {
             return Err(format!(
-                "at most {LISTED_MAX} times in rising order and {LISTED_MAX} entries can be asked for"
+                "at most {LISTED_MAX} times in increasing order and {LISTED_MAX} entries can be asked for"
             ));
         }
         let found = Scheduled {

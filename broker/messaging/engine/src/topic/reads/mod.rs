@@ -244,7 +244,7 @@ fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: After
         AfterSearch::Seek(request) | AfterSearch::Rollback(request)
             if topic.subs.find(request.sub).is_none() =>
         {
-            let text = "The subscription was deleted while its position was looked for";
+            let text = "The subscription was deleted during the search for its position";
             let refusal = (ServerError::MetadataError, text);
             fail_search(topic, cx, &then, request, refusal);
         }

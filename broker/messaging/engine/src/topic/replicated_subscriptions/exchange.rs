@@ -189,8 +189,8 @@ fn note_request(this: &mut Controller, topic: &Topic, source: &str, id: RequestI
         this.stored.lost_through = this.stored.message;
         tracing::warn!(
             topic = %topic.name, cluster = source,
-            "the topic was restored or made anew in the other cluster: replicated subscriptions keep their present backlog \
-             here until it is consumed or skipped"
+            "the topic was restored or recreated in the other cluster: replicated \
+             subscriptions keep their present backlog here until it is consumed or skipped"
         );
     }
     if id.wall_ms > last.wall_ms {

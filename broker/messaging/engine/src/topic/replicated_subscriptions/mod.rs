@@ -244,7 +244,7 @@ pub(super) fn set_replicated(
 ) -> Answer {
     if !cx.engine.settings.enable_replicated_subscriptions {
         return Answer::NotAllowed(
-            "replicated subscriptions are switched off: enableReplicatedSubscriptions".into(),
+            "replicated subscriptions are disabled: enableReplicatedSubscriptions is false".into(),
         );
     }
     if !is_eligible(&topic.subs[key]) {

@@ -97,7 +97,7 @@ fn create(topic: &mut Topic, cx: &mut TopicContext<'_>, cluster: &str) {
 fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let (entries, cluster) = (cursor::backlog(topic, key), topic.subs[key].replicates_to());
     if entries > 0 {
-        tracing::warn!(topic = %topic.name, cluster, entries, "the cluster was taken off the replication list: it does not get its backlog");
+        tracing::warn!(topic = %topic.name, cluster, entries, "the cluster was removed from the replication list: its backlog will not be replicated");
     }
     topic.disconnect_consumers(cx, key, None, Disconnect::End);
     super::target::forget(topic, cx, key);
@@ -122,6 +122,6 @@ pub(crate) fn refusal(topic: &Topic, name: &str, request: &SubscriptionRequest) 
         other => matches!(other, Delete { .. } | Scheduled { .. } | SetProperties(_)),
     };
     is_refused.then(|| {
-        format!("{name} is no subscription but the replicator to cluster {cluster}: skip its messages, or take the cluster off the replication list")
+        format!("{name} is not a subscription but the replicator to cluster {cluster}: skip its messages, or remove the cluster from the replication list")
     })
 }

@@ -81,7 +81,7 @@ pub(crate) fn stats(topic: &mut Topic, now: Now) -> BTreeMap<String, ReplicatorS
 
 /// The refusal of an id that [is foreign](is_foreign).
 pub(super) const FOREIGN_ID: &str =
-    "the message id is not of this topic; another cluster may have issued it";
+    "the message id does not belong to this topic; another cluster may have issued it";
 
 /// Whether a replicated topic has never had the ledger of a message id. An id before its oldest ledger passes nothing of the log.
 #[inline]

@@ -35,7 +35,7 @@ pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
         match serde_json::from_slice(value) {
             Ok(target) => replicator.target = target,
             Err(error) => {
-                tracing::error!(topic = %state.name, %error, "what a replicator knew of its target is unreadable, and ignored")
+                tracing::error!(topic = %state.name, %error, "a replicator's stored state about its target is unreadable, and is ignored")
             }
         }
     }

@@ -99,7 +99,7 @@ pub(super) fn open(
     let most = cx.engine.settings.max_active_transactions_per_coordinator;
     if timeout_ms > TIMEOUT_MAX_MS {
         return Answer::NotAllowed(format!(
-            "The time-out of a transaction is {TIMEOUT_MAX_MS} ms at most, not {timeout_ms}"
+            "The timeout of a transaction may be at most {TIMEOUT_MAX_MS} ms, not {timeout_ms}"
         ));
     }
     if let Err(refusal) = roles(topic).may_open(&cx.engine.account, &role, most as u64) {
@@ -194,7 +194,7 @@ pub(super) fn add(
     }
     if found.topics.len() + topics.len() > TOPICS_MAX {
         return Answer::NotAllowed(format!(
-            "A transaction has {TOPICS_MAX} topics and partitions at most"
+            "A transaction may have at most {TOPICS_MAX} topics and partitions"
         ));
     }
     let (account, live) = (&cx.engine.account, live(topic));
@@ -342,7 +342,7 @@ pub(super) fn told(
         return;
     };
     if !matches!(answer, Answer::Done | Answer::NoTopic) {
-        tracing::debug!(%txn, topic = name, ?answer, "a topic is told the outcome of a transaction again");
+        tracing::debug!(%txn, topic = name, ?answer, "the outcome of a transaction is sent to a topic again");
         return untold.get_mut(name).into_iter().for_each(|at| *at = 0);
     }
     if untold.remove(name).is_some() && untold.is_empty() {

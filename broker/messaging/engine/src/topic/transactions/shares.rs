@@ -72,7 +72,7 @@ impl Roles {
         if !pool.allows(&owner, 1) {
             let (all, own) = (pool.total(), pool.held_by(&owner));
             return Err(Answer::NotAllowed(format!(
-                "The coordinator has {all} open transactions, {own} of them of this role: maxActiveTransactionsPerCoordinator"
+                "The coordinator has {all} open transactions, {own} of them of this role: see maxActiveTransactionsPerCoordinator"
             )));
         }
         admit(account, owner, TRANSACTION_BYTES + role.len() as u64)

@@ -43,7 +43,9 @@ pub(super) fn range(first: char, last: char, flags: InlineFlags) -> Parsed<Class
     let mut class = class_of(&[(first, last)]);
     if flags.ignores_case && flags.unicode_case {
         if ClassUnicodeRange::new(first, last).len() > MAX_FOLDED {
-            return Err(Unsupported("so wide a range under the flags i and u"));
+            return Err(Unsupported(
+                "a character range this wide under the flags i and u",
+            ));
         }
         class.case_fold_simple();
     } else if flags.ignores_case {
@@ -181,6 +183,6 @@ impl PatternParser<'_> {
             _ => return Ok(sign),
         };
         let code = code.ok_or(Invalid("an escape is unknown or incomplete"))?;
-        char::from_u32(code).ok_or(Unsupported("an escape that is no whole character"))
+        char::from_u32(code).ok_or(Unsupported("an escape that is not a whole character"))
     }
 }

@@ -125,7 +125,7 @@ impl<'a> PatternParser<'a> {
 
     fn nested<T>(&mut self, parse: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
         if self.depth == MAX_DEPTH {
-            return Err(Unsupported("groups or classes that are nested so deeply"));
+            return Err(Unsupported("groups or classes nested this deeply"));
         }
         self.depth += 1;
         let parsed = parse(self);
@@ -144,7 +144,9 @@ impl<'a> PatternParser<'a> {
             while !self.ends_alternative() {
                 is_empty &= self.piece()?;
                 if self.out.len() > MAX_TRANSLATION {
-                    return Err(Unsupported("so many large classes"));
+                    return Err(Unsupported(
+                        "character classes that expand beyond the size limit",
+                    ));
                 }
             }
             if self.out.len() == start {
