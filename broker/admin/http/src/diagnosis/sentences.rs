@@ -215,12 +215,8 @@ pub(super) fn cause(wait: &Wait) -> String {
         Cause::NoConsumer(n) => format!("it has a backlog of {} and no consumer", entries(*n)),
         Cause::DispatchRate(level, period) => dispatch_rate(*level, *period, wait.usage),
         Cause::NoPermits(balance) => format!("it has no permits left (balance {balance})"),
-        Cause::DeliveryWindow => {
-            format!("its socket has not yet accepted its messages{used}")
-        }
-        Cause::OutputPool => {
-            format!("other connections use up the output memory{used}")
-        }
+        Cause::DeliveryWindow => format!("its socket has not yet accepted its messages{used}"),
+        Cause::OutputPool => format!("other connections use up the output memory{used}"),
         Cause::ConsumerUnacked => format!("it holds too many unacknowledged messages{used}"),
         Cause::SubscriptionUnacked => {
             format!("the subscription has too many unacknowledged messages{used}")
