@@ -71,7 +71,10 @@ impl Credentials {
         let Some(path) = &self.authorities else {
             roots.add_parsable_certificates(system_roots());
             if roots.is_empty() {
-                return Err("the system trusts no authority: set etcdTrustCertsFilePath".to_owned());
+                return Err(
+                    "the system has no trusted CA certificates: set etcdTrustCertsFilePath"
+                        .to_owned(),
+                );
             }
             return Ok(roots);
         };

@@ -8,17 +8,15 @@ use std::rc::Rc;
 use futures_channel::oneshot;
 use prost::Message;
 
-use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, Held, MetadataError};
+use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, Held, MetadataError, applied_report};
 use crate::BrokerId;
 use crate::format::{BROKERS, LOCK, META, key};
 use crate::host::Host;
 use crate::node::Node;
 use crate::replica::Replica;
-use crate::store::{Check, CoordinationStore, Op, StoreError, TRANSACTION_OPS_MAX};
+use crate::store::{Check, CoordinationStore, Op, StoreError};
 use crate::tasks::Signal;
 
-/// A change has up to two checks, and the transaction has a few of its own.
-const BATCH_CHANGES: usize = TRANSACTION_OPS_MAX / 2 - 4;
 /// When a transaction fails, the changes that have waited for so many milliseconds fail too, without being sent.
 const PATIENCE_MS: u64 = 4000;
 /// Changes wait for one takeover for so many milliseconds at most.
@@ -87,10 +85,17 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    fn take_batch(&self) -> Vec<Change> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.changes.borrow().is_empty()
+    }
+
+    /// Takes the oldest changes that fit into a transaction of `ops_max` operations.
+    fn take_batch(&self, ops_max: usize) -> Vec<Change> {
+        // A change has up to two checks, and the transaction has a few of its own.
+        let changes_max = ops_max / 2 - 4;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let mut changes = self.changes.borrow_mut();
-        while batch.len() < BATCH_CHANGES
+        while batch.len() < changes_max
             && let Some(next) = changes.pop_front_if(|next| {
                 batch
                     .iter()
@@ -126,12 +131,10 @@ pub(super) async fn commit<H: Host>(
 pub(crate) async fn write_changes<H: Host>(node: Rc<Node<H>>) {
     let (queue, mut yielded_to) = (&node.metadata.queue, BTreeSet::new());
     loop {
-        queue
-            .has_work
-            .until(|| !queue.changes.borrow().is_empty())
-            .await;
+        queue.has_work.until(|| !queue.is_empty()).await;
         yield_to_takeovers(&node, &mut yielded_to).await;
-        if let Err(error) = write_batch(&node, queue.take_batch()).await {
+        let batch = queue.take_batch(node.etcd.transaction_ops_max());
+        if let Err(error) = write_batch(&node, batch).await {
             let mut changes = queue.changes.borrow_mut();
             while let Some(overdue) =
                 changes.pop_front_if(|it| it.queued_ms + PATIENCE_MS <= node.now())
@@ -268,7 +271,13 @@ async fn commit_as_member<H: Host>(
                 Err(error) => return Err(unavailable(error)),
             }
         }
-        let outcome = node.etcd.commit(&[&is_current, checks].concat(), ops).await;
+        // A full etcd would refuse deletions together with a report.
+        let report = applied_report(node).filter(|_| matches!(ops, [Op::Put(..), ..]));
+        let ops = [ops, report.as_slice()].concat();
+        let outcome = node
+            .etcd
+            .commit(&[&is_current, checks].concat(), &ops)
+            .await;
         let outcome = outcome.inspect_err(|_| doubted.update(|it| it.max(revision)));
         if let Some(changed) = outcome.map_err(unavailable)? {
             return Ok(Some(changed));

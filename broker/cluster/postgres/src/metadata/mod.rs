@@ -18,7 +18,9 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
-use vela_cluster::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
+use vela_cluster::store::{
+    Check, CoordinationStore, Entry, Lease, Op, SERIAL_TRANSACTION_OPS_MAX, StoreError,
+};
 use vela_object_store::Contact;
 
 use self::expiry::{SWEEP, Witness};
@@ -382,6 +384,10 @@ impl Metadata {
 }
 
 impl CoordinationStore for Metadata {
+    fn transaction_ops_max(&self) -> usize {
+        SERIAL_TRANSACTION_OPS_MAX
+    }
+
     async fn initialize(&self) -> Result<(), StoreError> {
         // A failed `pg_restore` can leave keys above the head, which every watch would then bring again.
         let text = "insert into vela_head select $1, coalesce(max(revision), 1) from vela_keys where cluster = $1 and revision > 0 \
@@ -489,8 +495,9 @@ impl CoordinationStore for Metadata {
 
     async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
         // A sequence would repeat its numbers in a database that has gone back.
-        let random = generate(&SystemRandom::new())
-            .map_err(|_| StoreError::Refused("the system gives no random numbers".into()))?;
+        let random = generate(&SystemRandom::new()).map_err(|_| {
+            StoreError::Refused("the operating system's random number generator failed".into())
+        })?;
         let lease = i64::from_le_bytes(random.expose()) & i64::MAX | 1;
         let text = "insert into vela_leases values ($2, $1, $3, clock_timestamp())";
         self.transact(
