@@ -1,20 +1,22 @@
-//! Log lines for each permission that a call changes, with role and address.
+//! Audit log: one line for each permission that an admin call changes, with the caller's role and
+//! address.
 
 use serde_json::{Map, Value};
 use std::net::SocketAddr;
 use vela_engine::principal::Principal;
 
-/// The sender of a request. The default is the broker itself, which completes an interrupted call.
+/// The sender of an admin request. The default value stands for the broker itself, when it
+/// completes an interrupted call.
 #[derive(Default)]
 pub struct Actor {
-    /// `None` if authentication is off.
+    /// The authenticated identity, or `None` if authentication is disabled.
     pub principal: Option<Principal>,
-    /// Its address.
+    /// The client's network address.
     pub peer: Option<SocketAddr>,
 }
 
 impl Actor {
-    /// The role of the client, and that of its proxy.
+    /// Returns the client's role, and the proxy's role if the request came through a proxy.
     pub fn roles(&self) -> (Option<&str>, Option<&str>) {
         let principal = self.principal.as_ref();
         let role = principal.map(|it| &*it.role);
@@ -22,7 +24,8 @@ impl Actor {
         (original.or(role), original.and(role))
     }
 
-    /// Logs a stored change: on the resource `on`, the `entry` of the table `table` has the value `to`, or none.
+    /// Logs a stored permission change: `entry` in `table` of the resource `on` was set to `to`, or
+    /// removed if `to` is `None`.
     pub fn log(&self, table: &str, on: &str, entry: &str, to: Option<&Value>) {
         let (by, proxy) = self.roles();
         tracing::info!(
@@ -38,7 +41,7 @@ impl Actor {
         );
     }
 
-    /// Logs each entry that differs between two states of a table.
+    /// Logs each entry that differs between the old and the new state of a permission table.
     pub(crate) fn log_changes(
         &self,
         table: &str,

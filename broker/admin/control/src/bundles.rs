@@ -1,4 +1,5 @@
-//! Bundles. They only group topics in the admin API: no topic moves when their boundaries change.
+//! Namespace bundles. In Vela, bundles only group topics in the admin API: no topic moves when
+//! bundle boundaries change.
 
 use crate::topic_list::{TopicList, WITH_SEGMENTS};
 use crate::{Control, Result, error};
@@ -7,13 +8,14 @@ use std::collections::BTreeSet;
 use vela_engine::admin::TopicRequest;
 use vela_metadata::Document;
 
-/// Bundles of a namespace whose document has none.
+/// Number of bundles of a namespace whose stored policies specify none.
 const BUNDLES: u64 = 4;
 
-/// Most bundles of a namespace.
+/// Maximum number of bundles in a namespace.
 pub(crate) const BUNDLES_MAX: u64 = 1 << 16;
 
-/// Gives a new namespace the number of bundles that its document specifies, or else the broker's default.
+/// Sets the bundles of a new namespace, using the number in its policies or else the broker's
+/// default.
 pub(crate) fn set_bundles(stored: &mut Document, default: i64) -> Result<()> {
     let given = stored.get("bundles");
     let count = match given.and_then(|bundles| bundles.get("numBundles")?.as_i64()) {
@@ -37,13 +39,13 @@ pub(crate) fn set_bundles(stored: &mut Document, default: i64) -> Result<()> {
     Ok(())
 }
 
-/// Bounds of `count` bundles of about the same size.
+/// Returns the boundaries of `count` bundles of about equal size.
 fn even(count: u64) -> Vec<String> {
     let bound = |index: u64| format!("0x{:08x}", (index * (1 << 32) / count).min(0xffff_ffff));
     (0..=count).map(bound).collect()
 }
 
-/// The bounds of a namespace's bundles.
+/// Returns the boundaries of a namespace's bundles.
 pub fn boundaries(stored: &Document) -> Vec<String> {
     let bounds = stored.get("bundles").and_then(|b| b.get("boundaries"));
     let bounds = bounds
@@ -58,7 +60,7 @@ pub fn boundaries(stored: &Document) -> Vec<String> {
     }
 }
 
-/// The bundle that a topic falls into.
+/// Returns the name of the bundle that contains `topic`.
 pub fn bundle_of(boundaries: &[String], topic: &str) -> String {
     // Pulsar spreads topics over bundles by CRC-32, not by CRC-32C.
     let hash = format!("0x{:08x}", crc32fast::hash(topic.as_bytes()));
@@ -70,7 +72,7 @@ pub fn bundle_of(boundaries: &[String], topic: &str) -> String {
     }
 }
 
-/// The topics in a bundle of `tenant/namespace`.
+/// Lists the topics in one bundle of the namespace `full` (`tenant/namespace`).
 pub async fn topics_of_bundle(control: &Control, full: &str, bundle: &str) -> Result<TopicList> {
     let stored = control.store.namespace(full).await?;
     let stored = stored.ok_or_else(|| error::not_found("Namespace does not exist"))?;
@@ -95,18 +97,18 @@ pub async fn topics_of_bundle(control: &Control, full: &str, bundle: &str) -> Re
     Ok(TopicList::new(control, full, &WITH_SEGMENTS).in_bundle(bounds, bundle))
 }
 
-/// Where a bundle is split.
+/// Selects the hash values at which a bundle is split.
 pub enum SplitAlgorithm {
-    /// In the middle of its range.
+    /// Split in the middle of the bundle's hash range.
     Middle,
-    /// Between the halves of its topics.
+    /// Split so that each new bundle gets half of the topics.
     MedianTopic,
-    /// At these hashes.
+    /// Split at the given hash values.
     Positions(Vec<i64>),
 }
 
 impl SplitAlgorithm {
-    /// The new boundaries in the bundle from `low` to `high`, which holds `topics`.
+    /// Returns the split points for the bundle from `low` to `high`, which contains `topics`.
     async fn positions(self, low: i64, high: i64, mut topics: TopicList) -> Result<Vec<i64>> {
         let middle = vec![i64::midpoint(low, high)];
         Ok(match self {
@@ -194,7 +196,7 @@ mod tests {
                 "0xffffffff"
             ]
         );
-        // As Apache Pulsar 5.0.1 answered it.
+        // The expected bundle is the one that Apache Pulsar 5.0.1 returned.
         let bundle = bundle_of(&bounds, "persistent://op/ns1/t1");
         assert_eq!(bundle, "0x80000000_0xc0000000");
         assert_eq!(bundle_of(&even(1), "x"), "0x00000000_0xffffffff");

@@ -1,4 +1,4 @@
-//! The records of clusters, and their failure domains.
+//! Admin operations on cluster metadata and failure domains.
 
 use crate::geo::lists;
 use crate::intents::{Intent, Scope, Turn};
@@ -8,16 +8,16 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use vela_metadata::{Document, Table};
 
-/// The reason for a missing cluster.
+/// Error message for a cluster that does not exist.
 pub const NO_CLUSTER: &str = "Cluster does not exist";
 
-/// The record of a cluster, which must exist.
+/// Returns a cluster's stored metadata. Fails if the cluster does not exist.
 pub async fn load(control: &Control, name: &str) -> Result<Map<String, Value>> {
     let found = control.store.document(Table::Cluster.key(name)).await?;
     found.ok_or_else(|| error::not_found(NO_CLUSTER))
 }
 
-/// Refuses a cluster that does not exist.
+/// Fails with `refusal` if the cluster does not exist.
 pub async fn known(control: &Control, name: &str, refusal: Refusal) -> Result<()> {
     match control.store.get(Table::Cluster.key(name)).await? {
         Some(_) => Ok(()),
@@ -25,7 +25,7 @@ pub async fn known(control: &Control, name: &str, refusal: Refusal) -> Result<()
     }
 }
 
-/// Stores the record of a new cluster.
+/// Stores the metadata of a new cluster.
 pub async fn create(control: &Control, name: &str, data: Document) -> Result<()> {
     let text = Value::Object(data).to_string();
     let key = Table::Cluster.key(name);
@@ -36,7 +36,7 @@ pub async fn create(control: &Control, name: &str, data: Document) -> Result<()>
     Ok(())
 }
 
-/// Replaces a record by what `change` makes of it.
+/// Replaces a cluster's metadata with the result of `change`.
 pub async fn update<E: From<ControlError>>(
     control: &Control,
     name: &str,
@@ -48,7 +48,7 @@ pub async fn update<E: From<ControlError>>(
     Ok(())
 }
 
-/// Deletes a cluster to which nothing is replicated.
+/// Deletes a cluster. Fails if any namespace or topic is replicated to that cluster.
 pub async fn delete(control: &Control, name: String) -> Result<()> {
     let turn = Turn::take(control, Scope::cluster(&name)).await?;
     known(control, &name, Refusal::Missing).await?;
@@ -81,7 +81,7 @@ pub async fn set_peers(control: &Control, name: &str, peers: Option<Vec<String>>
     Ok(())
 }
 
-/// Refuses brokers that belong to another failure domain of the cluster.
+/// Fails if any of `brokers` already belongs to another failure domain of the cluster.
 async fn check_unassigned(
     control: &Control,
     cluster: &str,

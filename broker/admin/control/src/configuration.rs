@@ -1,10 +1,11 @@
-//! Changes of the whole installation.
+//! Cluster-wide changes: dynamic settings and storage format upgrades.
 
 use crate::{Control, Result, error};
 use std::sync::Arc;
 use vela_metadata::Table;
 
-/// Overrides a setting, or with `None` ends that. False if there was nothing to end.
+/// Sets a dynamic override for a setting, or removes the override if `value` is `None`. Returns
+/// false if there was no override to remove.
 pub async fn set_dynamic(control: &Control, name: &str, value: Option<String>) -> Result<bool> {
     let (key, _changing) = (Table::DynamicSetting.key(name), control.lock().await?);
     match value {
@@ -13,9 +14,10 @@ pub async fn set_dynamic(control: &Control, name: &str, value: Option<String>) -
     }
 }
 
-/// Raises the format of the stored data.
+/// Upgrades the storage format version.
 pub async fn raise_format(control: &Control) -> Result<()> {
-    // The task keeps the lock if the client goes, so at most one upgrade waits for the disk or for etcd.
+    // The detached task keeps the lock even if the client disconnects, so at most one upgrade waits
+    // for the disk or for etcd.
     let (changing, host) = (control.lock().await?, Arc::clone(&control.host));
     let work = async move {
         let outcome = host.upgrade().await;

@@ -1,4 +1,4 @@
-//! The handle through which every call works.
+//! [`Control`], the control plane handle that every admin call uses.
 
 use crate::cores::CoreClient;
 use crate::host::{Guard, MemoryLease};
@@ -15,26 +15,27 @@ use vela_engine::RoutingTable;
 use vela_engine::cluster::ClusterMap;
 use vela_limiter::{Account, Owner};
 
-/// The control plane of one broker. Clones share it.
+/// Handle to one broker's control plane. Clones share the same state.
 #[derive(Clone)]
 pub struct Control {
-    /// The cores of all brokers.
+    /// Client for requests to the cores (engine threads) of this and other brokers.
     pub cores: CoreClient,
-    /// The metadata.
+    /// Client of the metadata store.
     pub store: StoreClient,
-    /// The account of all memory.
+    /// The broker-wide memory account.
     pub account: Account,
     /// The name of the cluster.
     pub cluster: Arc<str>,
     pub(crate) host: Arc<dyn Host>,
-    /// Raised when a call has failed and may have left its intent.
+    /// Signaled when an admin call has failed and may have left an unfinished operation (intent) in
+    /// the metadata store.
     pub(crate) interrupted: Arc<Signal>,
-    /// Raised when a call has asked for a migration, or taken one back.
+    /// Signaled when an admin call has requested or canceled a migration.
     pub(crate) migration_changed: Arc<Signal>,
 }
 
 impl Control {
-    /// `timeout` is the time that a request to a shard may take.
+    /// Creates the handle. `timeout` limits each request to a shard.
     pub fn new(
         host: Arc<dyn Host>,
         routing: Arc<RoutingTable>,
@@ -52,22 +53,24 @@ impl Control {
         }
     }
 
-    /// Whose shares of the common pools its calls take.
+    /// Returns the owner whose share of the common resource pools is charged for calls through this
+    /// handle.
     pub fn owner(&self) -> Owner {
         self.cores.owner
     }
 
-    /// The settings in effect.
+    /// Returns the settings currently in effect.
     pub fn settings(&self) -> Arc<Settings> {
         self.host.settings()
     }
 
-    /// What may be written.
+    /// Returns the storage format version, which determines the features that may be written.
     pub fn format(&self) -> Format {
         self.host.format()
     }
 
-    /// Whether this broker runs the jobs that run only once in a cluster. For a while two may think so.
+    /// Returns whether this broker is the leader, which runs the cluster's singleton jobs. Two
+    /// brokers may briefly both return true.
     pub fn is_leader(&self) -> bool {
         let is_oldest =
             |map: Arc<ClusterMap>| map.brokers.first().is_some_and(|it| it.id == map.me);
@@ -92,7 +95,7 @@ impl Control {
         self.host.lease(self.owner(), 0).await
     }
 
-    /// Runs work to its end, even if the caller goes.
+    /// Runs `work` to completion in its own task, even if the caller is canceled.
     pub(crate) async fn detach<T: Send + 'static>(
         &self,
         work: BoxFuture<'static, Result<T>>,

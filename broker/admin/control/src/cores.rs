@@ -1,4 +1,5 @@
-//! The client of the cores. In a cluster, a request about a topic goes to the broker that owns it.
+//! Client for sending admin requests to the cores (engine threads). In a cluster, a request about a
+//! topic goes to the broker that owns the topic.
 
 use crate::forward::{self, IntentFence, ShardRequest};
 use crate::host::CallLimits;
@@ -15,30 +16,32 @@ use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 use vela_limiter::Owner;
 
-/// Requests of one call that are begun at once, in a cluster and in a single broker. The time of
-/// the others does not run yet.
+/// Maximum number of concurrent requests per admin call, in a cluster and (`LOCAL_WINDOW`) on a
+/// single broker. A queued request's timeout starts when it is sent.
 const WINDOW: usize = 256;
 const LOCAL_WINDOW: usize = 64;
-/// The window at first, and while answers are slow. Requests may queue for one disk, and the last must still be in time.
+/// Concurrency limit at the start of a call and while responses are slow. Requests may queue for
+/// the same disk, and the last request must still meet its timeout.
 const FIRST_WINDOW: usize = 16;
-/// The pause before a request that a moving shard has spoiled is made again, milliseconds.
+/// Delay before retrying a request that was invalidated by a shard move, in milliseconds.
 const RETRY_MS: u64 = 5;
 
 fn failed(text: &str) -> ControlError {
     ErrorKind::Failed.with(text)
 }
 
-/// Sends requests to the cores, and bounds their number and duration.
+/// Sends requests to the cores (engine threads), limiting their concurrency and duration.
 #[derive(Clone)]
 pub struct CoreClient {
     pub(crate) host: Arc<dyn Host>,
-    /// Which core of this broker has which shard.
+    /// Maps each shard to a core of this broker.
     pub routing: Arc<RoutingTable>,
-    /// Whose shares the requests take.
+    /// The owner whose share of the common resource pools is charged for the requests.
     pub owner: Owner,
-    /// How long a request may take, waiting included.
+    /// Timeout of each request, including time spent waiting.
     pub timeout: Duration,
-    /// The intent whose steps the requests are.
+    /// The stored multi-step operation (intent) that the requests belong to, if any. The requests
+    /// are only executed while that intent exists.
     pub(crate) fence: Option<IntentFence>,
 }
 
@@ -53,7 +56,7 @@ impl CoreClient {
         }
     }
 
-    /// Those of a request that begins now.
+    /// Returns the deadline and resource owner for a request that starts now.
     pub(crate) fn limits(&self) -> CallLimits {
         let deadline_ms = self.host.now_ms() + self.timeout.as_millis() as u64;
         CallLimits {
@@ -62,7 +65,7 @@ impl CoreClient {
         }
     }
 
-    /// The numbers of all cores.
+    /// Returns the ids of all cores.
     pub fn ids(&self) -> Range<CoreId> {
         0..self.routing.cores()
     }
@@ -76,18 +79,19 @@ impl CoreClient {
             .ask_core(core, Request::Topic { name, request })
             .await?
         {
-            // The topic's shard is damaged: no caller may conclude that the topic is missing.
+            // The topic's shard is damaged. Return an error, so that callers do not conclude that
+            // the topic is missing.
             Answer::Failed(text) if asks_existence => Err(failed(&text)),
             answer => Ok(answer),
         }
     }
 
-    /// The core that has a topic's shard, or had it last.
+    /// Returns the core that owns a topic's shard, or that owned it last.
     pub fn core_of(&self, name: &TopicName) -> CoreId {
         self.routing.route(name).core
     }
 
-    /// Whether a topic that holds messages has exactly this name.
+    /// Returns whether a non-partitioned topic or a partition with exactly this name exists.
     pub async fn exists(&self, name: &TopicName) -> Result<bool> {
         match self.ask(name, TopicRequest::Clients).await? {
             Answer::Clients { .. } => Ok(true),
@@ -96,8 +100,8 @@ impl CoreClient {
         }
     }
 
-    /// Sends a request to one core, and waits for its answer. In a cluster, a request about one
-    /// shard goes to the core that has it, on any broker.
+    /// Sends a request to one core and waits for the response. In a cluster, a request about a
+    /// single shard goes to the core that owns the shard, on any broker.
     pub async fn ask_core(&self, core: CoreId, request: Request) -> Result<Answer> {
         let request = match self.host.map() {
             None => request,
@@ -135,8 +139,8 @@ impl CoreClient {
         Ok(answers.into_iter().flatten().collect())
     }
 
-    /// Sends a request to every core, again and again until no shard has moved meanwhile. The answers then cover each
-    /// shard exactly once. Fails if shards keep moving until the timeout.
+    /// Sends a request to every core, and retries until no shard moved during the attempt, so that
+    /// the responses cover each shard exactly once. Fails if shards keep moving until the timeout.
     async fn ask_every_shard(&self, request: impl Fn() -> Request) -> Result<Vec<Answer>> {
         let deadline = self.limits().deadline_ms;
         while self.host.now_ms() < deadline {
@@ -156,7 +160,7 @@ impl CoreClient {
     /// Begins a paged scan of all cores.
     pub fn scan(&self) -> ShardScan {
         let routing = Arc::clone(&self.routing);
-        // Read before the owners, so that a move in between changes it.
+        // Read the version before the owners, so that a shard move in between is detected.
         let version = routing.version();
         let owners = (0..routing.shards())
             .map(|shard| routing.owner(shard))
@@ -183,7 +187,8 @@ impl CoreClient {
         Ok(names.iter().zip(answers).collect())
     }
 
-    /// A range of the names of a namespace, from every shard. In a cluster those are the shards of all brokers.
+    /// Lists a range of a namespace's topic names from every shard. In a cluster, this includes the
+    /// shards of all brokers.
     pub(crate) async fn inventory(
         &self,
         namespace: &str,
@@ -206,7 +211,7 @@ impl CoreClient {
         Ok(shards)
     }
 
-    /// Fails while a shard is damaged, because lists leave out its topics.
+    /// Fails if a shard is damaged, because topic lists would omit that shard's topics.
     pub async fn check_shards(&self, namespace: &str) -> Result<()> {
         if self.host.map().is_some() {
             let shards = forward::inventory(self, namespace, &NameRange::default()).await?;
@@ -251,7 +256,7 @@ impl CoreClient {
         Ok(before)
     }
 
-    /// Applies a change to those of `names` that still exist.
+    /// Sends a modifying request to each topic in `names`, ignoring topics that no longer exist.
     pub(crate) async fn change_topics(
         &self,
         names: &[TopicName],
@@ -267,10 +272,11 @@ impl CoreClient {
     }
 }
 
-/// The owners of the shards at the start of a paged scan, which is too expensive to repeat when a shard moves.
+/// Snapshot of shard ownership at the start of a paged scan, which is too expensive to restart when
+/// a shard moves.
 ///
-/// Each shard is taken only from the core that owned it then. So no topic is seen twice, but the topics of a shard that
-/// moves may be missing.
+/// A shard's topics are accepted only from the core that owned the shard at the start. No topic is
+/// seen twice, but the topics of a shard that moves may be missed.
 #[derive(Clone)]
 pub struct ShardScan {
     routing: Arc<RoutingTable>,
@@ -279,12 +285,13 @@ pub struct ShardScan {
 }
 
 impl ShardScan {
-    /// Whether no shard has moved since the scan began, so that no topic is missing so far.
+    /// Returns true if no shard has moved since the scan began, so that no topic has been missed so
+    /// far.
     pub fn is_complete(&self) -> bool {
         self.version.is_some() && self.version == self.routing.version()
     }
 
-    /// Whether a topic in a page that `core` has sent belongs to the scan.
+    /// Returns whether `topic`, from a page returned by `core`, belongs in the scan's results.
     pub fn includes(&self, core: CoreId, topic: &TopicName) -> bool {
         let shard = || topic.shard(self.routing.shards()) as usize;
         self.is_complete() || self.owners.get(shard()) == Some(&core)
@@ -299,7 +306,7 @@ mod tests {
     #[test]
     fn a_scan_during_a_move_takes_each_topic_from_one_core() {
         let routing = Arc::new(RoutingTable::new(2, 2));
-        // Both shards have changed their core since this scan began.
+        // Both shards have moved to another core since this scan began.
         let scan = ShardScan {
             routing: Arc::clone(&routing),
             version: None,

@@ -1,4 +1,5 @@
-//! The steps that delete a topic, a namespace or a tenant. They run under an intent.
+//! The steps that delete a topic, a namespace or a tenant. The operation is stored first (as an
+//! intent), so that it can be resumed after a crash.
 
 use crate::intents::{Intent, Turn};
 use crate::names::{self, NameKind};
@@ -18,7 +19,7 @@ use vela_engine::schema::SchemaId;
 use vela_metadata::Table;
 use vela_metadata::keys::{self, DOMAINS, KeySet};
 
-/// The condition on which a topic is deleted.
+/// The precondition for deleting a topic.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum When {
     Always,
@@ -36,14 +37,14 @@ impl When {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TopicDeletion {
     pub(crate) topic: TopicName,
-    /// `None` if the topic is not partitioned.
+    /// Number of partitions, or `None` if the topic is not partitioned.
     pub(crate) partitions: Option<u32>,
     pub(crate) when: When,
 }
 
 impl TopicDeletion {
     pub(crate) async fn run(self, control: &Control, turn: Turn) -> Result<()> {
-        // A call that is refused should not close the topic, not even for a moment.
+        // Check first: a rejected deletion should not close the topic to clients, even briefly.
         check_clients(control, &self.names(), self.when).await?;
         turn.run(Intent::DeleteTopic(self)).await
     }
@@ -61,7 +62,8 @@ impl TopicDeletion {
     }
 
     pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
-        // The topic is closed now, so what this finds stays true. A lookup may have come just before.
+        // The topic is now closed to clients, so the results of these checks stay valid. A lookup
+        // may have arrived just before it was closed.
         scalable::refuse_taken(control, &self.topic).await?;
         if self.partitions.is_none() && control.store.partitions(&self.topic).await?.is_some() {
             return Err(error::concurrent_modification());
@@ -73,7 +75,8 @@ impl TopicDeletion {
         }
         delete_topics(control, &self.names()).await?;
         let mut doomed = keys::of_topic(self.topic.as_str());
-        // A non-persistent topic owns the schema of its name unless a persistent one does.
+        // A non-persistent topic shares its schema with the persistent topic of the same name.
+        // Delete the schema only if that persistent topic does not exist.
         if self.partitions.is_some()
             && let Ok(twin) = TopicName::parse(self.topic.path())
             && twin != self.topic
@@ -89,7 +92,7 @@ impl TopicDeletion {
     }
 }
 
-/// Refuses to delete topics that do not meet the condition.
+/// Fails if any of the topics does not meet the deletion precondition `when`.
 pub(crate) async fn check_clients(
     control: &Control,
     names: &[TopicName],
@@ -121,7 +124,7 @@ pub(crate) async fn delete_topics(control: &Control, names: &[TopicName]) -> Res
     control.cores.change_topics(names, request).await
 }
 
-/// Refuses a namespace that cannot be deleted.
+/// Fails if the namespace cannot be deleted.
 pub(crate) async fn check_namespace(control: &Control, name: &str, force: bool) -> Result<()> {
     control.cores.check_shards(name).await?;
     check_coordinators(control, name).await?;
@@ -131,8 +134,9 @@ pub(crate) async fn check_namespace(control: &Control, name: &str, force: bool) 
     Ok(())
 }
 
-/// Refuses the namespace of the coordinators once one of them has opened a transaction. Their topics
-/// refuse their deletion too, but only after the rest of the namespace has gone.
+/// Rejects deleting the transaction coordinators' namespace once any coordinator has opened a
+/// transaction. The coordinator topics also reject deletion, but only after the rest of the
+/// namespace has been deleted.
 async fn check_coordinators(control: &Control, namespace: &str) -> Result<()> {
     let names = (0..COORDINATORS).filter_map(|id| coordinator_topic(id.into()));
     let names = Vec::from_iter(names.filter(|name| name.namespace() == namespace));
@@ -175,14 +179,15 @@ async fn is_empty(control: &Control, name: &str) -> Result<bool> {
     Ok(true)
 }
 
-/// Deletes a namespace; with `force` its topics too.
+/// Deletes a namespace. With `force`, also deletes its topics.
 pub(crate) async fn namespace(
     control: &Control,
     name: &str,
     force: bool,
     is_resumed: bool,
 ) -> Result<()> {
-    // Every core has applied the mark when this returns, so no more topics can appear.
+    // When this call returns, every core has seen the deletion mark, so no new topics can be
+    // created.
     if !control.store.mark_deleted(name, true).await? {
         return Ok(());
     }
@@ -204,15 +209,17 @@ pub(crate) async fn namespace(
         .change(|| TopicRequest::Delete { force: true })
         .await?;
     if is_resumed {
-        // The list lacks topics whose deletion is not committed yet.
+        // The topic list omits topics whose deletion is not yet committed, so wait for those
+        // commits.
         await_shards(control, "persistent", name).await?;
     }
     control.store.delete_all(keys::of_namespace(name)).await
 }
 
-/// Has each shard delete a missing system topic. It answers once its definitions of topics in the
-/// namespace have ended, and for a persistent name once its log is committed. A stuck shard has
-/// nothing under way.
+/// Acts as a barrier, by asking each shard to delete a nonexistent system topic. A shard responds
+/// once its pending topic creations in the namespace have finished and, for a persistent name, once
+/// its log is committed. A shard that no broker can load (stuck) has no pending work and is
+/// skipped.
 async fn await_shards(control: &Control, domain: &str, namespace: &str) -> Result<()> {
     let (routing, mut seen) = (&control.cores.routing, BTreeSet::new());
     let name =
@@ -226,7 +233,7 @@ async fn await_shards(control: &Control, domain: &str, namespace: &str) -> Resul
     delete_topics(control, &names).await
 }
 
-/// The namespaces of a tenant, as `tenant/namespace`.
+/// Returns a tenant's namespaces, as `tenant/namespace`.
 pub(crate) async fn namespaces_of(control: &Control, tenant: &str) -> Result<Vec<String>> {
     let names = control.store.names(&Table::Namespace.below(tenant)).await?;
     Ok(names
@@ -235,7 +242,7 @@ pub(crate) async fn namespaces_of(control: &Control, tenant: &str) -> Result<Vec
         .collect())
 }
 
-/// Deletes a tenant with all that it has.
+/// Deletes a tenant with all its namespaces and topics.
 pub(crate) async fn tenant(control: &Control, name: &str, is_resumed: bool) -> Result<()> {
     for each in namespaces_of(control, name).await? {
         namespace(control, &each, true, is_resumed).await?;

@@ -1,6 +1,8 @@
-//! The calls that cores make to other brokers: whether a topic exists, the topics of a namespace, and their tallies.
+//! Executes the queries that cores (engine threads) make to other brokers: whether a topic exists,
+//! the topics of a namespace, and their count and checksum (tally).
 //!
-//! Each core has one request open that it answers with its next calls. Their outcomes go back as further requests.
+//! One long-polling request is kept open to each core, which responds with its next queries. The
+//! results are sent back to the core as separate requests.
 
 use crate::host::CallLimits;
 use crate::signal::before;
@@ -15,12 +17,14 @@ use vela_engine::watch::Tally;
 use vela_limiter::Owner;
 use vela_metadata::keys::DOMAINS;
 
-/// How long other brokers may take to send their tallies, milliseconds. The core soon asks again.
+/// Timeout for other brokers to return their topic counts and checksums (tallies), in milliseconds.
+/// The core repeats the query soon.
 const TALLIES_MS: u64 = 2000;
-/// The pause before a shard that is not available is tried again, milliseconds.
+/// Delay before retrying an unavailable shard, in milliseconds.
 const RETRY_MS: u64 = 20;
 
-/// Makes the calls of all cores until they stop. A single broker has none.
+/// Spawns a task per core that executes the core's queries to other brokers until the core stops.
+/// Does nothing on a single broker.
 pub fn serve_cores(control: &Control) {
     for core in control.cores.ids().filter(|_| control.host.map().is_some()) {
         control
@@ -57,7 +61,7 @@ async fn carry_out(control: Control, core: CoreId, Call { id, question }: Call) 
             control.host.sleep(RETRY_MS).await;
         }
     };
-    // Sooner than the core gives up, so that the client learns the reason.
+    // Time out before the core does, so that the client receives the actual error.
     let outcome = before(control.host.sleep(WAIT_MS - 1000), attempts)
         .await
         .flatten();
@@ -112,7 +116,8 @@ async fn tallies_of_peers(host: &dyn Host, namespaces: &[String]) -> Outcome {
     Outcome::Tallies(all)
 }
 
-/// The count and the sum of each namespace on this broker. Each core knows the tallies of all.
+/// Returns the topic count and checksum (tally) of each namespace on this broker. Any core can
+/// respond, because each core has the tallies of all cores.
 pub async fn own_tallies(control: &Control, namespaces: Vec<String>) -> Result<Vec<(u32, u32)>> {
     match control
         .cores

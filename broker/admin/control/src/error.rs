@@ -1,55 +1,56 @@
-//! Errors by what their caller has to do.
+//! Control plane errors, classified by how the caller should react.
 
 use vela_engine::admin::Answer;
 use vela_engine::name::{Domain, TopicName};
 use vela_limiter::OutOfMemory;
 
-/// The outcome of a call.
+/// The result of a control plane call.
 pub type Result<T, E = ControlError> = std::result::Result<T, E>;
 
-/// Why a call is refused. The same call would be refused again.
+/// The reason why an admin call is rejected. Retrying the same call would fail again.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum Refusal {
     /// The request is malformed.
     Invalid,
-    /// It names what its tenant may not use.
+    /// The request names a resource, such as a cluster, that the tenant may not use.
     Forbidden,
-    /// Its subject does not exist.
+    /// The target resource does not exist.
     Missing,
-    /// Its subject, or the broker, does not support it.
+    /// The target resource or the broker does not support the operation.
     NotAllowed,
-    /// Its subject exists already, or is of another kind.
+    /// The target resource already exists, or is of a different kind.
     Conflict,
-    /// Something else has to be done first.
+    /// A precondition is not met: another operation has to be done first.
     Precondition,
-    /// It is beyond a limit of size.
+    /// The request exceeds a size limit.
     TooLarge,
-    /// Its values do not fit its subject.
+    /// The request's values are not valid for the target resource.
     Unprocessable,
 }
 
-/// What a caller can do about an error.
+/// The category of a control plane error, which determines how the caller should react.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum ErrorKind {
-    /// Nothing. This ends an intent.
+    /// The call was rejected, and retrying will not help. A stored multi-step operation (intent) is
+    /// abandoned.
     Refused(Refusal),
-    /// Try again.
+    /// A temporary failure. The caller should retry.
     Unavailable,
-    /// The request may have been carried out, or may still be.
+    /// The request may have been executed, or may still be executed later.
     OutcomeUnknown,
-    /// No broker can load a shard. Waiting does not help.
+    /// No broker can load a required shard. Waiting does not help.
     Stuck,
     /// A shard is damaged, or another broker has reported a failure.
     Failed,
-    /// Another broker is of a version without the call.
+    /// Another broker runs a version that does not support the call.
     Unsupported,
-    /// Another broker does not understand the request, or this one its answer.
+    /// Another broker cannot parse the request, or this broker cannot parse the response.
     Incompatible,
-    /// A store has failed, or has given what cannot be used.
+    /// A store has failed or has returned unusable data.
     Internal,
 }
 
-/// Why a call has not succeeded.
+/// The error of a failed control plane call: a category and a human-readable message.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct ControlError {
@@ -58,7 +59,7 @@ pub struct ControlError {
 }
 
 impl ErrorKind {
-    /// An error of this kind, with a sentence for people.
+    /// Creates an error of this kind with a human-readable message.
     pub fn with(self, text: &str) -> ControlError {
         ControlError {
             kind: self,
@@ -68,19 +69,19 @@ impl ErrorKind {
 }
 
 impl Refusal {
-    /// Such a refusal, with a sentence for people.
+    /// Creates an error for this rejection reason with a human-readable message.
     pub fn with(self, text: &str) -> ControlError {
         ErrorKind::Refused(self).with(text)
     }
 }
 
 impl ControlError {
-    /// What can be done about it.
+    /// Returns the error's category.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    /// Whether a further attempt would end the same way.
+    /// Returns whether the call was rejected, so that a retry would fail the same way.
     pub fn is_refusal(&self) -> bool {
         matches!(self.kind, ErrorKind::Refused(_))
     }
@@ -92,7 +93,8 @@ impl From<OutOfMemory> for ControlError {
     }
 }
 
-/// For work of the broker itself, which a refusal makes unnecessary.
+/// Treats a rejection as success. Used for the broker's own background changes, where a rejection
+/// means that the change is no longer needed.
 pub(crate) fn unless_refused(outcome: Result<()>) -> Result<()> {
     match outcome {
         Err(error) if error.is_refusal() => {
@@ -135,27 +137,27 @@ pub(crate) fn exists() -> ControlError {
     conflict("This topic already exists")
 }
 
-/// For a conditional write that lost against another one.
+/// Returns the error for a conditional write that lost a race with another write.
 pub fn concurrent_modification() -> ControlError {
     conflict("Concurrent modification")
 }
 
-/// For a request that needs the topics of all shards while one is moving.
+/// Returns the error for a request that needs the topics of all shards while a shard is moving.
 pub fn shards_moving() -> ControlError {
     unavailable("Shards are being moved between cores; try again")
 }
 
-/// For an answer that does not fit its request.
+/// Returns the error for a response that does not match its request.
 pub fn unexpected(answer: &Answer) -> ControlError {
     internal(&format!("unexpected answer {answer:?}"))
 }
 
-/// For a topic that does not exist.
+/// Returns the error for a topic that does not exist.
 pub fn missing(topic: &str) -> ControlError {
     not_found(&format!("Topic {topic} not found"))
 }
 
-/// Converts a core's negative answer about a topic to an error.
+/// Converts a core's error response about a topic to a [`ControlError`].
 pub fn of_answer(name: &TopicName, subscription: &str, answer: Answer) -> ControlError {
     match answer {
         Answer::NoTopic => missing(name.as_str()),
@@ -170,7 +172,7 @@ pub fn of_answer(name: &TopicName, subscription: &str, answer: Answer) -> Contro
         Answer::Busy { subscription } => conflict(&format!(
             "The cursor of subscription {subscription} of topic {name} is being moved; try again"
         )),
-        // Two spaces, as Pulsar has it.
+        // The double space matches Pulsar's message.
         Answer::NothingToExpire { subscription } => conflict(&format!(
             "Expire message by timestamp not issued on topic {name} for subscription {subscription} due to ongoing \
              message expiration not finished or subscription almost catch  up. If it's performed on a partitioned \

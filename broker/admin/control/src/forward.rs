@@ -1,5 +1,5 @@
-//! Requests about shards in a cluster. They go to the owner, wait while there is none, and follow a
-//! shard that moves.
+//! Forwards shard requests in a cluster. A request goes to the broker that owns the shard, waits
+//! while the shard has no owner, and is retried if the shard moves.
 
 use crate::cores::CoreClient;
 use crate::host::{CallError, CallLimits};
@@ -15,7 +15,8 @@ use vela_engine::message::CoreId;
 use vela_engine::metadata::intent_id;
 use vela_engine::name::TopicName;
 
-/// The pause before an owner is asked again, unless the map changes sooner; milliseconds.
+/// Delay before retrying a request to a shard's owner, in milliseconds. A change of the cluster map
+/// ends the delay early.
 const RETRY_MS: u64 = 50;
 
 /// The variants of [`Request`] that concern one shard.
@@ -30,7 +31,7 @@ pub enum ShardRequest {
 }
 
 impl ShardRequest {
-    /// Gives any other request back.
+    /// Converts a single-shard request. Any other request is returned unchanged as the error.
     pub(crate) fn of(request: Request) -> Result<Self, Box<Request>> {
         match request {
             Request::Topic { name, request } => Ok(Self::Topic(name, request)),
@@ -56,14 +57,15 @@ impl ShardRequest {
         }
     }
 
-    /// Whether it may be repeated.
+    /// Returns whether the request is read-only, and therefore safe to retry.
     pub fn only_reads(&self) -> bool {
         matches!(self, Self::Topic(_, request) if request.only_reads())
     }
 }
 
-/// A stored intent. Its steps are carried out only while it is stored. Otherwise a broker that has
-/// lost the lock could delete a topic that was made anew, after another had completed the call.
+/// Fencing token that identifies a stored multi-step operation (intent). Its steps are executed
+/// only while the intent is still stored. Otherwise a broker that has lost the metadata lock could
+/// delete a topic that was recreated after another broker completed the operation.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct IntentFence {
     pub(crate) key: String,
@@ -71,7 +73,8 @@ pub struct IntentFence {
 }
 
 impl IntentFence {
-    /// The name by which cores know the intent. `None` if this broker does not have it, or not yet.
+    /// Returns the id by which cores identify the stored operation (intent), or `None` if this
+    /// broker's metadata replica does not have the intent, or not yet.
     async fn current_id(&self, cores: &CoreClient) -> Result<Option<String>> {
         let stored = cores
             .host
@@ -85,13 +88,14 @@ impl IntentFence {
 /// A request to the owner of a shard.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ShardCall {
-    /// The request.
+    /// The request to execute on the shard.
     pub request: ShardRequest,
-    /// The intent whose step it is.
+    /// The stored multi-step operation (intent) that this request is a step of, if any.
     pub fence: Option<IntentFence>,
 }
 
-/// Attempts until a deadline, each with the newest map.
+/// Retry state of a shard request. Retries continue until a deadline, each using the latest cluster
+/// map.
 struct Attempts<'a> {
     cores: &'a CoreClient,
     map: Arc<ClusterMap>,
@@ -112,7 +116,8 @@ impl<'a> Attempts<'a> {
         refusal.map_or(Ok(()), |text| Err(ErrorKind::Stuck.with(&text)))
     }
 
-    /// Waits until another attempt is due, or fails if the time is up. `why` is what the last has found.
+    /// Waits until the next retry, or fails at the deadline. `why` describes the last attempt's
+    /// failure.
     async fn pause(&mut self, shard: u32, why: &str) -> Result<()> {
         self.refuse_stuck(shard)?;
         let host = &self.cores.host;
@@ -128,7 +133,7 @@ impl<'a> Attempts<'a> {
     }
 }
 
-/// The live owner of a shard.
+/// Returns the live broker that owns a shard, if any.
 pub fn owner(map: &ClusterMap, shard: u32) -> Option<&Peer> {
     map.peer(map.placement(shard).owner?)
 }
@@ -139,8 +144,8 @@ fn not_loaded(peer: &Peer) -> String {
     format!("Broker {} has not loaded it", peer.name)
 }
 
-/// The other broker that clients of a topic are sent to; `None` for this one. It waits while the topic's shard is in
-/// transit, because clients pause longer after each failure.
+/// Returns the broker that serves a topic, or `None` if that is this broker. Waits while the
+/// topic's shard is moving instead of failing, because clients back off longer after each failure.
 pub async fn locate(control: &Control, topic: &TopicName) -> Result<Option<Peer>> {
     if control.host.map().is_none() {
         return Ok(None);
@@ -159,7 +164,8 @@ pub async fn locate(control: &Control, topic: &TopicName) -> Result<Option<Peer>
     }
 }
 
-/// The answer of the shard's owner, which is never [`Answer::NotOwner`].
+/// Sends a request to the shard's owner and returns the response, which is never
+/// [`Answer::NotOwner`].
 pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Answer> {
     let (shard, only_reads) = (request.shard(cores.routing.shards()), request.only_reads());
     let call = ShardCall {
@@ -210,13 +216,14 @@ async fn ask_here(cores: &CoreClient, call: ShardCall, limits: CallLimits) -> Re
         let Some(intent) = fence.current_id(cores).await? else {
             return Ok(Answer::NotOwner);
         };
-        // The core looks again, since this thread may stall. It does not know the versions of keys.
+        // The core checks the intent again, because this thread may stall. Cores do not know key
+        // versions, so the intent is identified by id.
         request = Request::Fenced {
             intent,
             request: Box::new(request),
         };
     }
-    // A request that waited in a core for the shard to be loaded would hold up those for other shards.
+    // A request that waited in a core for its shard to load would block requests for other shards.
     if !cores.routing.is_here(shard) {
         return Ok(Answer::NotOwner);
     }
@@ -226,21 +233,22 @@ async fn ask_here(cores: &CoreClient, call: ShardCall, limits: CallLimits) -> Re
         .await
 }
 
-/// Answers another broker's request.
+/// Handles a shard request forwarded by another broker.
 pub async fn answer(cores: &CoreClient, call: ShardCall) -> Result<Answer> {
     ask_here(cores, call, cores.limits()).await
 }
 
-/// The shards that an inventory is about, and the namespace whose topics it lists.
+/// A request to list the topics of a namespace in the given shards.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct InventoryCall {
     shards: Vec<u32>,
     namespace: Option<String>,
-    /// A broker of an earlier version sends none, and ignores it.
+    /// The range of names to list. Brokers of earlier versions neither send nor honor this field.
     range: Option<NameRange>,
 }
 
-/// Every shard of the cluster exactly once, as its owner has it. Shards that are in transit are asked for again.
+/// Returns the topic listing of every shard in the cluster exactly once, as reported by the shard's
+/// owner. Shards that are moving are retried.
 pub(crate) async fn inventory(
     cores: &CoreClient,
 
@@ -294,8 +302,9 @@ pub(crate) async fn inventory(
     }
 }
 
-/// Those of the wanted shards that this broker's cores have. One that moves between them may be there twice.
-/// One that the broker cannot load is among them if it is known to have nothing of the namespace.
+/// Returns the topic listings of the requested shards that this broker's cores own. A shard that is
+/// moving between cores may appear twice. A shard that the broker cannot load is included if it is
+/// known to contain no topics of the namespace.
 pub async fn own_inventory(
     cores: &CoreClient,
     InventoryCall {
@@ -327,7 +336,8 @@ pub async fn own_inventory(
             .host
             .sleep(limits.deadline_ms.saturating_sub(cores.host.now_ms()));
         let empty = before(end, cores.host.stuck_without(namespace)).await;
-        // Without an answer they are missing, which fails the list.
+        // Without a response, the unloadable shards stay missing from the result, which makes the
+        // listing fail.
         for shard in empty.into_iter().flatten().flatten() {
             all.push(ShardInventory {
                 shard,

@@ -1,4 +1,5 @@
-//! What the control plane needs from the process that runs it. Times are in milliseconds.
+//! Traits through which the control plane accesses time, metadata, cores and other brokers. All
+//! times are in milliseconds.
 
 use crate::forward::{InventoryCall, ShardCall};
 use crate::jobs::JobReport;
@@ -17,55 +18,57 @@ use vela_engine::name::TopicName;
 use vela_limiter::Owner;
 use vela_metadata::Document;
 
-/// Something that is held until this is dropped.
+/// An opaque guard that holds a lock or another resource until it is dropped.
 pub type Guard = Box<dyn Send + Sync>;
 
-/// Bytes that are charged to the account until this is dropped.
+/// A memory reservation, charged to the broker's memory account until it is dropped.
 pub trait MemoryLease: Send + Sync {
-    /// Grows, unless the broker does not have the memory.
+    /// Grows the reservation to `bytes`. Fails if the broker does not have enough memory.
     fn grow_to(&mut self, bytes: u64) -> Result<()>;
-    /// Sets the size, which is never refused.
+    /// Sets the reservation to `bytes` without checking the memory limit.
     fn set(&mut self, bytes: u64);
 }
 
-/// A value of the metadata store. Version 0 stands for a key that does not exist.
+/// A metadata store value with its version. Version 0 stands for a key that does not exist.
 #[derive(Clone, Debug)]
 pub struct Versioned {
-    /// The value.
+    /// The stored bytes.
     pub value: Bytes,
-    /// It changes with each write.
+    /// The key's version, which changes with each write.
     pub version: u64,
 }
 
-/// The metadata store.
+/// The key-value interface of the metadata store.
 #[async_trait]
 pub trait MetadataStore {
-    /// The value of a key.
+    /// Returns the value of a key, if it exists.
     async fn get(&self, key: String) -> Result<Option<Versioned>>;
-    /// The keys that begin with a prefix, in order. Unless they are wanted, the values may be empty.
+    /// Lists the keys that start with `prefix`, in order. The values may be empty unless
+    /// `with_values` is set.
     async fn list(&self, prefix: String, with_values: bool) -> Result<Vec<(String, Versioned)>>;
-    /// Sets a key, and returns its version once every core goes by it. `None` if it does not have
-    /// the expected version.
+    /// Writes a key, and returns the new version once every core has applied the change. Returns
+    /// `None` if the key does not have the `expected` version.
     async fn put(&self, key: String, value: Bytes, expected: Option<u64>) -> Result<Option<u64>>;
-    /// Deletes a key likewise. False if it did not exist.
+    /// Deletes a key, and returns once every core has applied the change. Returns false if the key
+    /// did not exist.
     async fn delete(&self, key: String) -> Result<bool>;
-    /// Takes the lock of changes. Reads then find all that earlier holders have written. In a
-    /// cluster the lock may end early, and then the holder's writes fail.
+    /// Acquires the lock that serializes metadata changes. Later reads see all writes of earlier
+    /// lock holders. In a cluster the lock may expire early, and the holder's writes then fail.
     async fn lock(&self) -> Result<Guard>;
-    /// Raises the format of the stored data.
+    /// Upgrades the storage format version.
     async fn upgrade(&self) -> Result<(), String>;
 }
 
-/// Why a call to another broker has no answer. Each text is a sentence that names that broker.
+/// The failure of a call to another broker. Each message is a sentence that names that broker.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// It has not got the call.
+    /// The other broker did not receive the call.
     #[error("{0}")]
     NotSent(String),
-    /// It may have carried the call out.
+    /// No response arrived. The other broker may have executed the call.
     #[error("{0}")]
     Lost(String),
-    /// It has answered with an error.
+    /// The other broker responded with an error.
     #[error("{0}")]
     Answered(ControlError),
 }
@@ -80,62 +83,69 @@ impl From<CallError> for ControlError {
     }
 }
 
-/// Whose shares of the broker's pools a request takes, and when it fails.
+/// The deadline of a request, and the owner whose share of the broker's resource pools the request
+/// uses.
 #[derive(Copy, Clone)]
 pub struct CallLimits {
-    /// A tenant, or the broker.
+    /// The owner that is charged for the request: a tenant, or the broker itself.
     pub owner: Owner,
-    /// In the time of [`Host::now_ms`].
+    /// The deadline, on the monotonic clock of [`Host::now_ms`].
     pub deadline_ms: u64,
 }
 
-/// Single attempts to reach the cores of this broker, and the other brokers.
+/// Transport for requests to this broker's cores and to other brokers. Each method makes one
+/// attempt, without retries.
 #[async_trait]
 pub trait ShardLinks {
-    /// The brokers and their shards; `None` outside a cluster.
+    /// Returns the cluster map (the brokers and their shards), or `None` on a single broker.
     fn map(&self) -> Option<Arc<ClusterMap>>;
-    /// Returns when the map is another than this one.
+    /// Waits until the cluster map differs from `from`.
     async fn map_changed(&self, from: &Arc<ClusterMap>);
-    /// The answer of a core.
+    /// Sends a request to a core and returns the response.
     async fn ask_core(&self, core: CoreId, request: Request, limits: CallLimits) -> Result<Answer>;
-    /// The same without limits. `None` if the core has stopped.
+    /// Sends a request to a core without a deadline or resource limits. Returns `None` if the core
+    /// has stopped.
     async fn tell_core(&self, core: CoreId, request: Request) -> Option<Answer>;
-    /// Has another broker run [`answer`](crate::forward::answer).
+    /// Asks broker `to` to run [`answer`](crate::forward::answer).
     async fn call_shard(
         &self,
         to: BrokerId,
         call: &ShardCall,
         limits: CallLimits,
     ) -> Result<Answer, CallError>;
-    /// Has it run [`own_inventory`](crate::forward::own_inventory).
+    /// Asks broker `to` to run [`own_inventory`](crate::forward::own_inventory).
     async fn call_inventory(
         &self,
         to: BrokerId,
         wanted: &InventoryCall,
         limits: CallLimits,
     ) -> Result<Vec<ShardInventory>, CallError>;
-    /// Has it run [`own_tallies`](crate::engine_calls::own_tallies).
+    /// Asks broker `to` to run [`own_tallies`](crate::engine_calls::own_tallies).
     async fn call_tallies(
         &self,
         to: BrokerId,
         namespaces: &[String],
         limits: CallLimits,
     ) -> Result<Vec<(u32, u32)>, CallError>;
-    /// The shards that this broker cannot load, and that are known to have nothing of a namespace.
+    /// Returns the shards that this broker cannot load, but that are known to contain no topics of
+    /// `namespace`.
     async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String>;
 }
 
-/// Other clusters, which may be Pulsars. They are reached by their admin API, or by replication.
+/// Access to remote clusters, which may run Apache Pulsar, through their admin API or through
+/// replication.
 #[async_trait]
 pub trait OtherClusters {
-    /// The partitions of a topic there; `None` if it is missing.
+    /// Returns a topic's partition count on a remote cluster, or `None` if the topic does not exist
+    /// there.
     async fn partitions(
         &self,
         control: &Control,
         cluster: &str,
         topic: &TopicName,
     ) -> Result<Option<u32>>;
-    /// The [incarnation](crate::geo::incarnations) of a namespace there; `None` if it is missing or has none.
+    /// Returns a namespace's [incarnation id](crate::geo::incarnations) on a remote cluster, or
+    /// `None` if the namespace is missing or has no such id.
     async fn incarnation(
         &self,
         control: &Control,
@@ -143,7 +153,8 @@ pub trait OtherClusters {
         namespace: &str,
     ) -> Result<Option<u64>>;
 
-    /// Makes or grows a topic there; 0 partitions are a plain one.
+    /// Creates a topic or adds partitions on a remote cluster. 0 partitions means a non-partitioned
+    /// topic.
     async fn make_topic(
         &self,
         control: &Control,
@@ -151,7 +162,8 @@ pub trait OtherClusters {
         topic: &TopicName,
         partitions: u32,
     ) -> Result<()>;
-    /// Makes a namespace with these policies, and its tenant, on the new cluster of a migration.
+    /// Creates a namespace with these policies, and its tenant, on the target cluster of a
+    /// migration.
     async fn copy_namespace(
         &self,
         control: &Control,
@@ -159,9 +171,9 @@ pub trait OtherClusters {
         name: &str,
         policies: &Document,
     ) -> Result<()>;
-    /// Makes its topics and subscriptions there.
+    /// Creates the namespace's topics and subscriptions on the target cluster of a migration.
     async fn copy_topics(&self, control: &Control, plan: &MigrationPlan, name: &str) -> Result<()>;
-    /// A producer on a topic of this cluster, with an Avro schema.
+    /// Opens a producer with an Avro schema on a topic of the local cluster.
     async fn open_events(
         &self,
         topic: &TopicName,
@@ -169,34 +181,36 @@ pub trait OtherClusters {
     ) -> Result<Box<dyn EventProducer>>;
 }
 
-/// A producer of events for other clusters.
+/// A producer of topic policy events, which are replicated to other clusters.
 #[async_trait]
 pub trait EventProducer: Send + Sync {
-    /// Returns when the event is stored.
+    /// Publishes an event and waits until it is stored.
     async fn send(&self, key: String, payload: Bytes, event_ms: u64) -> Result<()>;
 }
 
-/// The process: its time, tasks, settings and memory.
+/// The environment in which the control plane runs: clocks, tasks, settings and memory.
 #[async_trait]
 pub trait Host: MetadataStore + ShardLinks + OtherClusters + Send + Sync {
-    /// The monotonic time.
+    /// Returns the monotonic time in milliseconds.
     fn now_ms(&self) -> u64;
-    /// The time since 1970. No safety depends on it.
+    /// Returns milliseconds since the Unix epoch. Correctness must not depend on this clock.
     fn wall_ms(&self) -> u64;
-    /// Returns after this time.
+    /// Sleeps for `ms` milliseconds.
     async fn sleep(&self, ms: u64);
-    /// Lets other tasks run, if this one has run for long.
+    /// Yields to other tasks if the current task has been running for a long time.
     async fn give_way(&self);
-    /// Runs a task until it or the process ends.
+    /// Spawns a task, which runs until it finishes or the process exits.
     fn spawn(&self, task: BoxFuture<'static, ()>);
-    /// The settings in effect.
+    /// Returns the settings currently in effect.
     fn settings(&self) -> Arc<Settings>;
-    /// What may be written.
+    /// Returns the storage format version, which determines the features that may be written.
     fn format(&self) -> Format;
-    /// A lease of no bytes yet, after a bounded wait for room for so many.
+    /// Waits a bounded time for `bytes` of memory to become available, then returns an empty memory
+    /// reservation.
     async fn lease(&self, owner: Owner, bytes: u64) -> Box<dyn MemoryLease>;
-    /// Waits for a place among the lists of topics that are collected for cores.
+    /// Waits for a permit to collect a topic list for a core. The number of concurrent collections
+    /// is limited.
     async fn list_place(&self, owner: Owner) -> Guard;
-    /// Keeps what a job has found, for diagnoses.
+    /// Records a background job's latest results for diagnostics.
     fn report(&self, report: JobReport);
 }

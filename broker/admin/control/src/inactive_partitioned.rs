@@ -14,10 +14,10 @@ use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::{Domain, TopicName};
 use vela_metadata::Table;
 
-/// The topics that had no partitions at the last scan, and the versions of their metadata.
+/// The partitioned topics that had no partitions at the last scan, each with its metadata version.
 type Idle = BTreeMap<String, u64>;
 
-/// Scans periodically for as long as the server runs.
+/// Periodically deletes partitioned topics that have no partitions left, until the broker stops.
 pub(crate) async fn watch(control: Control) {
     let mut idle = Idle::new();
     loop {

@@ -1,28 +1,29 @@
-//! The work that a broker does without being asked.
+//! The control plane's background jobs.
 
 use crate::geo::{self, Unconfirmed};
 use crate::{Control, engine_calls, inactive_partitioned, intents, migration, packages, scalable};
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 
-/// What a job has found in its last round.
+/// The results of a background job's latest run, kept for diagnostics.
 pub enum JobReport {
-    /// Why scalable topics could not be checked, by their paths.
+    /// The error of each scalable topic that could not be checked, by topic path.
     Unscaled(BTreeMap<String, String>),
-    /// The lists of clusters that have no effect.
+    /// The replication cluster lists that are stored but inactive.
     Unconfirmed(Unconfirmed),
     /// The namespaces that could not exchange their global policies.
     Exchange(Failures),
-    /// Those that could not migrate.
+    /// The namespaces that could not be migrated.
     Migration(Failures),
 }
 
-/// The namespaces that have failed in one round.
+/// Summary of the namespaces that failed in one run of a background job.
 #[derive(Clone, Default)]
 pub struct Failures {
-    /// How many they are.
+    /// Number of failed namespaces.
     pub count: usize,
-    /// The first by name, with its error. The log has the others.
+    /// The alphabetically first failed namespace, with its error. The other failures are only
+    /// logged.
     pub first: Option<(String, String)>,
 }
 
@@ -34,8 +35,9 @@ impl Failures {
     }
 }
 
-/// Starts all jobs. Each asks before a round whether this broker leads, and keeps nothing that a new
-/// leader would need. They are tasks of their own, so that a cluster that is away delays no split.
+/// Starts all background jobs. Before each run, a job checks whether this broker is the leader, and
+/// no job keeps state that a new leader would need. Each job is a separate task, so that an
+/// unavailable remote cluster does not delay a segment split.
 pub fn start(control: &Control) {
     engine_calls::serve_cores(control);
     let jobs: [BoxFuture<'static, ()>; 7] = [

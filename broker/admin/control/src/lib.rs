@@ -1,6 +1,6 @@
-//! The control plane: admin calls that change something, the leader's jobs, and the way of a request
-//! to the owner of a shard. It has no IO and no clock. The HTTP thread and the simulator run it,
-//! each as a [`Host`].
+//! The control plane: admin operations that modify state, the leader's background jobs, and the
+//! forwarding of requests to shard owners. The crate does no IO and reads no clock itself. The HTTP
+//! thread and the simulator each run it by implementing [`Host`].
 //!
 //! This crate is internal: any release may change its API.
 

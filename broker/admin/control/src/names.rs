@@ -1,16 +1,17 @@
-//! What a topic's name stands for. The shard of the name sees to it that it is of one kind only.
+//! Resolves a topic name to its kind. The shard that owns a name ensures that the name has only one
+//! kind.
 
 use crate::partitioned::Partitions;
 use crate::{Control, ErrorKind, Result, error, scalable};
 use vela_engine::admin::{Answer, Definition, TopicRequest};
 use vela_engine::name::TopicName;
 
-/// See the module.
+/// The kind of topic that a name refers to.
 #[derive(Debug)]
 pub enum NameKind {
-    /// Nothing.
+    /// No topic has this name.
     Absent,
-    /// A topic that holds messages, which may be a partition.
+    /// A non-partitioned topic, or a single partition.
     Plain,
     /// A partitioned topic.
     Partitioned(Partitions),
@@ -18,7 +19,7 @@ pub enum NameKind {
     Scalable,
 }
 
-/// What a name stands for now.
+/// Returns the kind of topic that `name` currently refers to.
 pub async fn resolve(control: &Control, name: &TopicName) -> Result<NameKind> {
     Ok(if scalable::is_taken(control, name).await? {
         NameKind::Scalable
@@ -31,7 +32,8 @@ pub async fn resolve(control: &Control, name: &TopicName) -> Result<NameKind> {
     })
 }
 
-/// Makes an absent name that of a partitioned or scalable topic. False if a client was first.
+/// Registers an unused name as a partitioned or scalable topic. Returns false if a client took the
+/// name first.
 pub(crate) async fn define(
     control: &Control,
     name: &TopicName,
@@ -46,7 +48,7 @@ pub(crate) async fn define(
     }
 }
 
-/// The answer of the name's shard to a definition.
+/// Sends a topic definition to the shard that owns `name`, and returns the shard's response.
 pub(crate) async fn ask_owner(
     control: &Control,
     name: &TopicName,
@@ -57,7 +59,8 @@ pub(crate) async fn ask_owner(
         .ask(name, TopicRequest::Define(definition.clone()))
         .await
     {
-        // A broker of an earlier version does not hold names.
+        // The shard's broker runs an earlier version that cannot reserve names, so write the
+        // definition directly.
         Err(error) if error.kind() == ErrorKind::Incompatible => {
             let (key, value) = definition.entry(name);
             let is_stored = matches!(resolve(control, name).await?, NameKind::Absent)

@@ -15,7 +15,7 @@ use vela_engine::name::TopicName;
 use vela_metadata::policy::{AutoCreation, namespace};
 use vela_metadata::{Document, Table};
 
-/// What the first use of this topic creates, if the topic is missing.
+/// Returns the auto-creation policy that applies to `topic` if it does not exist.
 pub async fn auto_creation(control: &Control, topic: &TopicName) -> Result<AutoCreation> {
     let stored = control.store.namespace_of(topic).await?;
     let settings = control.settings();
@@ -24,7 +24,7 @@ pub async fn auto_creation(control: &Control, topic: &TopicName) -> Result<AutoC
     Ok(applied.auto_creation.capped(most))
 }
 
-/// Creates `tenant/namespace` with policies that have passed their parser, and its list of clusters.
+/// Creates `tenant/namespace` with already parsed policies and a list of replication clusters.
 pub async fn create(
     control: &Control,
     actor: Actor,
@@ -46,7 +46,8 @@ pub async fn create(
     if !clusters.is_empty() {
         stored.insert(OF_NAMESPACE.into(), json!(clusters));
     }
-    // A Pulsar that migrates its clients to here sends a list without this cluster, which stays without effect.
+    // A Pulsar cluster that migrates its clients here sends a list without the local cluster. Such
+    // a list is stored but stays inactive.
     if lists::has_own(control, clusters) {
         lists::check(control, tenant, &stored, clusters).await?;
         lists::confirm(control, &mut stored, OF_NAMESPACE);
@@ -75,12 +76,13 @@ pub async fn create(
     call.carry_out(control).await
 }
 
-/// A namespace that is to be created.
+/// The stored operation that creates a namespace.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NewNamespace {
     name: String,
     policies: Document,
-    /// Actions by role of its topics. Each topic's are a key of their own.
+    /// Permissions (actions by role) of the namespace's topics. Each topic's permissions are stored
+    /// under a separate key.
     of_topics: Vec<(TopicName, Document)>,
     #[serde(skip)]
     actor: Actor,
@@ -90,7 +92,7 @@ impl NewNamespace {
     pub(crate) async fn carry_out(&self, control: &Control) -> Result<()> {
         let (name, actor) = (&self.name, &self.actor);
         let (key, text) = (Table::Namespace.key(name), json!(self.policies).to_string());
-        // Otherwise an earlier attempt has stored it.
+        // The write fails only if an earlier attempt already stored the namespace.
         if control.store.put(key, text, Some(0)).await? {
             policies::warn_of_document(control, name, &self.policies);
             lists::warn_if_foreign(
@@ -118,7 +120,7 @@ impl NewNamespace {
     }
 }
 
-/// Deletes `tenant/namespace`; with `force` its topics too.
+/// Deletes `tenant/namespace`. With `force`, also deletes its topics.
 pub async fn delete(control: &Control, full: String, force: bool) -> Result<()> {
     if force && !control.settings().force_delete_namespace_allowed {
         return Err(error::not_allowed(

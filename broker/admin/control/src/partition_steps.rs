@@ -1,4 +1,5 @@
-//! The steps that create or grow a partitioned topic. They run under an intent.
+//! The steps that create a partitioned topic or add partitions. The operation is stored first (as
+//! an intent), so that it can be resumed after a crash.
 
 use crate::cores::CoreClient;
 use crate::intents::{Intent, Scope, Turn};
@@ -15,16 +16,18 @@ use vela_limiter::{Kind, Owner};
 use vela_log::Position;
 use vela_metadata::Table;
 
-/// Gives a topic a number of partitions, and each of them the subscriptions of the first.
+/// The stored operation that sets a topic's partition count and copies the first partition's
+/// subscriptions to all other partitions.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Partitioning {
     topic: TopicName,
-    /// The previous number; 0 for a new topic.
+    /// The previous partition count, or 0 for a new topic.
     before: u32,
     count: u32,
-    /// Those of a new topic.
+    /// The topic properties, if the topic is new.
     properties: BTreeMap<String, String>,
-    /// The partitions that existed before the call. On all others a subscription starts at the first message.
+    /// The partitions that existed before the operation. On all other partitions, subscriptions
+    /// start at the earliest message.
     existed: BTreeSet<i32>,
 }
 
@@ -47,13 +50,14 @@ impl Partitioning {
     }
 
     pub(crate) async fn run(mut self, control: &Control, turn: Turn) -> Result<()> {
-        // Non-persistent partitions are created by their first client, which leaves one step.
+        // Non-persistent partitions are created by their first client, so storing the count is the
+        // only step.
         if self.topic.domain() == Domain::NonPersistent {
             self.store_count(control).await?;
             return Ok(());
         }
         if self.before > 0 {
-            // The names alone can take 40 MB.
+            // Check memory first: the partition names alone can take 40 MB.
             self.admit_bytes(
                 control,
                 u64::from(self.count) * self.topic.as_str().len() as u64,
@@ -72,7 +76,8 @@ impl Partitioning {
         turn.run(Intent::Partition(self)).await
     }
 
-    /// Refuses the call unless all new partitions fit into memory, and the subscriptions that partitions lack.
+    /// Fails unless there is enough memory for all new partitions and for the subscriptions that
+    /// existing partitions lack.
     async fn admit(&self, control: &Control) -> Result<()> {
         let (mut wanted, mut each) = (0, 0);
         let names = partition_names(&self.topic, self.before);
@@ -87,7 +92,7 @@ impl Partitioning {
         }
         let new = u64::from(self.count).saturating_sub(self.existed.len() as u64);
         let mut bytes = new * (cost::TOPIC + 2 * self.topic.as_str().len() as u64 + each);
-        // The last of the old partitions stands for all of them.
+        // Estimate the missing subscriptions of all old partitions from the last partition.
         if let Some(last) = names.last().filter(|_| wanted > 0)
             && let Answer::Names(has) = control.cores.ask(last, TopicRequest::Subscriptions).await?
         {
@@ -98,7 +103,7 @@ impl Partitioning {
     }
 
     fn admit_bytes(&self, control: &Control, bytes: u64) -> Result<()> {
-        // Twice, for the copy in a checkpoint and for what the estimates leave out.
+        // Double the estimate, to cover the copy in a checkpoint and unaccounted overhead.
         let admitted =
             control
                 .account
@@ -106,8 +111,9 @@ impl Partitioning {
         admitted.map_err(|cause| error::unavailable(&cause.to_string()))
     }
 
-    /// The added partitions. Without its subscriptions a partition keeps no messages, and a consumer that came first
-    /// would subscribe at its end.
+    /// Returns the added partitions, which stay closed to clients until the operation finishes. A
+    /// partition retains no messages until its subscriptions exist, and an early consumer would
+    /// subscribe at the latest position.
     pub(crate) fn closed(&self) -> Option<ClosedTopic> {
         (self.before > 0).then(|| ClosedTopic {
             topic: self.topic.clone(),
@@ -122,7 +128,7 @@ impl Partitioning {
         copy_subscriptions(&control.cores, &names, &self.existed).await
     }
 
-    /// Refuses if a client has taken the name meanwhile.
+    /// Stores the partition count. Fails if a client has taken the topic name in the meantime.
     async fn store_count(&self, control: &Control) -> Result<()> {
         let topic = |properties| PartitionedTopic {
             count: self.count,
@@ -137,7 +143,8 @@ impl Partitioning {
             }
             stored = control.store.partitions(&self.topic).await?;
         }
-        // An earlier attempt may have stored the count, which not every core has applied then.
+        // Write again even if an earlier attempt stored the count, because some cores may not have
+        // applied that write yet.
         if let Some(now) = stored.filter(|it| [self.before, self.count].contains(&it.topic.count))
             && control
                 .store
@@ -153,8 +160,9 @@ impl Partitioning {
     }
 }
 
-/// Gives every partition the durable subscriptions of the first, as Pulsar does whenever the number of partitions is
-/// set. So a consumer that is offline while a topic grows misses nothing on the new partitions.
+/// Copies the first partition's durable subscriptions to every other partition, as Pulsar does
+/// whenever the partition count is set. A consumer that is offline while partitions are added
+/// therefore misses no messages on the new partitions.
 async fn copy_subscriptions(
     cores: &CoreClient,
     names: &[TopicName],
@@ -185,7 +193,8 @@ async fn copy_subscriptions(
             for (name, answer) in cores.ask_topics(names, request).await? {
                 match answer {
                     Answer::Done | Answer::Exists | Answer::NoTopic => {}
-                    // The partition is at its limit of subscriptions, which is no reason to undo the partitions.
+                    // The partition has reached its subscription limit. That is no reason to roll
+                    // back the new partitions.
                     Answer::Conflict(text) => {
                         tracing::warn!(%name, %subscription, %text, "a partition lacks a subscription of its topic");
                     }
@@ -200,7 +209,8 @@ async fn copy_subscriptions(
     Ok(())
 }
 
-/// Completes the topics that a release without intents has marked as `unfinished`.
+/// Completes the creation of partitioned topics that an older release (without stored intents)
+/// marked as `unfinished`.
 pub(crate) async fn adopt_unfinished(control: &Control) -> Result<()> {
     for (key, stored) in control.store.list(Table::Partitioned.all().into()).await? {
         let full = Table::Partitioned.topic(&key).unwrap_or_default();
@@ -218,7 +228,8 @@ pub(crate) async fn adopt_unfinished(control: &Control) -> Result<()> {
     Ok(())
 }
 
-/// The same for one topic. The mark does not say which partitions are new, so all count as new and none skips a message.
+/// Completes one partitioned topic that is marked as `unfinished`. The mark does not say which
+/// partitions are new, so all are treated as new and no subscription skips a message.
 pub(crate) async fn adopt(control: &Control, turn: Turn, name: &TopicName) -> Result<()> {
     if let Some(stored) = control.store.partitions(name).await?
         && stored.topic.unfinished

@@ -1,4 +1,5 @@
-//! Partitioned topics: their count and properties in the metadata store, their partitions on the cores.
+//! Partitioned topics. The partition count and properties are in the metadata store, and the
+//! partitions are topics on the cores.
 
 use crate::deletion::{TopicDeletion, When};
 use crate::geo::{events, lists, remote_topics};
@@ -13,50 +14,50 @@ use vela_engine::admin::Definition;
 use vela_engine::metadata::{PartitionedTopic, may_be_partitioned};
 use vela_engine::name::TopicName;
 
-/// Most partitions of one topic: each is a topic that takes memory.
+/// Maximum number of partitions per topic. Each partition is a topic that uses memory.
 pub const PARTITIONS_MAX: u32 = 10_000;
 
-/// The name of a partition, unless it is too long.
+/// Returns the name of partition `index`, or `None` if the name would be too long.
 pub fn partition(base: &TopicName, index: u32) -> Option<TopicName> {
     TopicName::parse(&format!("{base}-partition-{index}")).ok()
 }
 
-/// The names of so many partitions.
+/// Returns the names of the first `count` partitions.
 pub fn partition_names(base: &TopicName, count: u32) -> Vec<TopicName> {
     (0..count)
         .filter_map(|index| partition(base, index))
         .collect()
 }
 
-/// A partitioned topic as it is stored.
+/// The stored metadata of a partitioned topic, with its version.
 #[derive(Debug, Clone)]
 pub struct Partitions {
-    /// Its count and properties.
+    /// The partition count and topic properties.
     pub topic: PartitionedTopic,
-    /// The version of its key.
+    /// The version of the metadata key.
     pub version: u64,
 }
 
 impl Partitions {
-    /// The names of the partitions.
+    /// Returns the names of the partitions.
     pub fn names(&self, base: &TopicName) -> Vec<TopicName> {
         partition_names(base, self.topic.count)
     }
 }
 
-/// `maxNumPartitionsPerPartitionedTopic`, unless it is off.
+/// Returns `maxNumPartitionsPerPartitionedTopic`, or `None` if that limit is disabled.
 pub fn configured_max_partitions(control: &Control) -> Option<u32> {
     let most = control.settings().max_num_partitions_per_partitioned_topic;
     u32::try_from(most).ok().filter(|most| *most > 0)
 }
 
-/// Most partitions that a request may give a topic.
+/// Returns the maximum partition count that a request may set.
 pub fn max_partitions(control: &Control) -> u32 {
     let most = configured_max_partitions(control);
     most.map_or(PARTITIONS_MAX, |most| most.min(PARTITIONS_MAX))
 }
 
-/// Refuses a name that a partitioned topic cannot have.
+/// Fails if `name` is not valid for a partitioned topic.
 pub fn check_name(name: &TopicName) -> Result<()> {
     if name.local().contains("-partition-") {
         let text = "Partitioned Topic Name should not contain '-partition-'";
@@ -65,9 +66,9 @@ pub fn check_name(name: &TopicName) -> Result<()> {
     Ok(())
 }
 
-/// Creates a missing topic if auto-creation makes it a partitioned one, as PARTITIONED_METADATA does.
-/// The partitions are created by their first clients. `None`: the topic is not partitioned.
-/// `when_full` is the refusal at `maxTopicsPerNamespace`.
+/// Auto-creates a missing topic if the auto-creation policy makes it partitioned, as a
+/// PARTITIONED_METADATA request does. Each partition is created by its first client. Returns `None`
+/// if the topic is not partitioned. `when_full` is the error to return at `maxTopicsPerNamespace`.
 pub async fn partitions_on_first_use(
     control: &Control,
     name: &TopicName,
@@ -90,13 +91,14 @@ pub async fn partitions_on_first_use(
             count: creation.partitions,
             ..PartitionedTopic::default()
         };
-        // If a client of the binary protocol was first, its topic is returned.
+        // If a binary protocol client created the topic first, that topic is returned.
         names::define(control, name, Definition::Partitioned(topic.write())).await?;
     }
     control.store.partitions(name).await
 }
 
-/// Creates a partitioned topic, and unless it `is_local` also on the clusters that it is replicated to.
+/// Creates a partitioned topic. Unless `is_local` is set, also creates the topic on the clusters to
+/// which it is replicated.
 pub async fn create(
     control: &Control,
     name: &TopicName,
@@ -123,7 +125,8 @@ pub async fn create(
     Ok(())
 }
 
-/// Raises the number of partitions likewise.
+/// Increases a topic's partition count. Unless `is_local` is set, also does so on the clusters to
+/// which the topic is replicated.
 pub async fn grow(control: &Control, name: &TopicName, wanted: u32, is_local: bool) -> Result<()> {
     let turn = Turn::take(control, Scope::topic(name)).await?;
     scalable::refuse_taken(control, name).await?;
@@ -171,7 +174,7 @@ pub async fn create_missed(control: &Control, name: &TopicName) -> Result<()> {
         .await
 }
 
-/// Deletes a partitioned topic; with `force` even if it has clients or is replicated.
+/// Deletes a partitioned topic. With `force`, deletes it even if it has clients or is replicated.
 pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<()> {
     let turn = Turn::of_topic(control, name).await?;
     let count = match names::resolve(control, name).await? {
@@ -196,7 +199,7 @@ pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<
     deletion.run(control, turn).await
 }
 
-/// Sets and removes properties.
+/// Sets or removes properties of a partitioned topic. A `None` value removes the property.
 pub async fn set_properties(
     control: &Control,
     name: &TopicName,

@@ -13,7 +13,7 @@ use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
 use vela_metadata::Document;
 
-/// Takes an object out of another; an empty one if there is none.
+/// Removes and returns the JSON object in `field` of `parent`, or an empty object if there is none.
 pub fn take(parent: &mut Document, field: &str) -> Document {
     match parent.remove(field) {
         Some(Value::Object(object)) => object,
@@ -21,7 +21,8 @@ pub fn take(parent: &mut Document, field: &str) -> Document {
     }
 }
 
-/// Changes an object within another, and removes it if it is empty afterwards.
+/// Modifies the JSON object in `field` of `parent`, and removes the field if the object ends up
+/// empty.
 pub fn edit(parent: &mut Document, field: &str, change: impl FnOnce(&mut Document)) {
     let mut object = take(parent, field);
     change(&mut object);
@@ -30,7 +31,7 @@ pub fn edit(parent: &mut Document, field: &str, change: impl FnOnce(&mut Documen
     }
 }
 
-/// Replaces a role's actions, or with `None` removes the role.
+/// Replaces a role's actions, or removes the role if `actions` is `None`.
 pub fn assign(by_role: &mut Document, role: &str, actions: Option<Value>) {
     match actions {
         Some(actions) => by_role.insert(role.to_owned(), actions),
@@ -38,7 +39,8 @@ pub fn assign(by_role: &mut Document, role: &str, actions: Option<Value>) {
     };
 }
 
-/// Takes the permissions of its own topics out of the document that a namespace is created from.
+/// Removes the permissions of the namespace's own topics from the policies of a new namespace, and
+/// returns them by topic.
 pub(crate) fn take_of_topics(
     namespace: &str,
     policies: &mut Document,
@@ -56,7 +58,7 @@ pub(crate) fn take_of_topics(
     by_name.into_iter().filter_map(own).collect()
 }
 
-/// Changes one table of the permissions of `tenant/namespace`.
+/// Modifies one permission table (`part`) of `tenant/namespace`.
 pub async fn change_permissions(
     control: &Control,
     actor: &Actor,
@@ -79,7 +81,7 @@ pub async fn change_permissions(
     Ok(())
 }
 
-/// Changes a topic's actions by role. The caller holds the lock.
+/// Modifies a topic's permissions (actions by role). The caller must hold the metadata lock.
 pub(crate) async fn change_topic_permissions(
     store: &StoreClient,
     actor: &Actor,
@@ -108,12 +110,14 @@ pub(crate) async fn change_topic_permissions(
     Ok(())
 }
 
-/// The document with a topic's permissions. The topic must exist, unless `allowAclChangesOnNonExistentTopics` is set.
+/// Returns the policy document that holds a topic's permissions. The topic must exist, unless
+/// `allowAclChangesOnNonExistentTopics` is set.
 pub async fn topic_document(control: &Control, name: &TopicName) -> Result<Document> {
     if !control.settings().allow_acl_changes_on_non_existent_topics {
         return Ok(topic_policies(control, name).await?.0);
     }
-    // Permissions without a namespace would pass to the next one of its name.
+    // Permissions stored for a missing namespace would be inherited by the next namespace of that
+    // name.
     if control.store.namespace(name.namespace()).await?.is_none() {
         return Err(error::not_found("Namespace not found"));
     }
@@ -121,8 +125,8 @@ pub async fn topic_document(control: &Control, name: &TopicName) -> Result<Docum
     Ok(stored.unwrap_or_default())
 }
 
-/// Refuses unless the topic exists or has permissions. A non-persistent topic does not survive a restart, but its
-/// permissions do.
+/// Fails unless the topic exists or has stored permissions. A non-persistent topic does not survive
+/// a restart, but its permissions do.
 async fn check_revocable(control: &Control, name: &TopicName) -> Result<()> {
     let key = topic_policies_key(name);
     let stored = control.store.document(key).await?.unwrap_or_default();
@@ -132,7 +136,7 @@ async fn check_revocable(control: &Control, name: &TopicName) -> Result<()> {
     Ok(())
 }
 
-/// The actions by role that a topic's document grants on exactly this name.
+/// Returns the actions by role that `document` grants on exactly this topic name.
 pub fn granted_on(topic: &TopicName, mut document: Document) -> Document {
     take(&mut take(&mut document, DESTINATION_AUTH), topic.as_str())
 }
@@ -144,7 +148,7 @@ async fn check_changeable(control: &Control, topic: &TopicName, grants: bool) ->
     }
 }
 
-/// Replaces a role's actions on a topic, or with `None` revokes them.
+/// Replaces a role's actions on a topic, or revokes them if `actions` is `None`.
 pub async fn set_on_topic(
     control: &Control,
     actor: &Actor,
@@ -160,7 +164,8 @@ pub async fn set_on_topic(
     .await
 }
 
-/// Grants or revokes actions by role on several topics of one namespace: on all of them, or on none.
+/// Grants or revokes actions by role on several topics of one namespace. Either all topics are
+/// changed or none.
 pub async fn set_on_topics(
     control: &Control,
     actor: Actor,
@@ -188,7 +193,7 @@ pub async fn set_on_topics(
     .await
 }
 
-/// Permissions on several topics that are to be granted or revoked.
+/// The stored operation that grants or revokes permissions on several topics.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TopicGrants {
     by_topic: Vec<(TopicName, Document)>,

@@ -1,4 +1,5 @@
-//! Changes of the policies of namespaces and topics. [`vela_metadata::policy`] knows their values.
+//! Changes to namespace and topic policies. [`vela_metadata::policy`] defines the policies and
+//! their values.
 
 use crate::geo::events;
 use crate::names::{self, NameKind};
@@ -12,8 +13,8 @@ use vela_metadata::Document;
 use vela_metadata::policy::topic::{GLOBAL, PolicyScope};
 use vela_metadata::policy::{Policy, PolicyLevel, PolicySources};
 
-/// Changes the document of `tenant/namespace`. `absent` is the reason for a namespace that is missing
-/// or being deleted.
+/// Modifies the policies of `tenant/namespace`. `absent` is the error message for a namespace that
+/// is missing or being deleted.
 pub async fn change_namespace<E: From<ControlError>>(
     control: &Control,
     name: &str,
@@ -32,7 +33,7 @@ pub async fn change_namespace<E: From<ControlError>>(
         .await
 }
 
-/// The document of a topic, which must exist, and its version.
+/// Returns a topic's policy document and its version. Fails if the topic does not exist.
 pub async fn topic_policies(control: &Control, name: &TopicName) -> Result<(Document, u64)> {
     let exists = match names::resolve(control, name).await? {
         NameKind::Absent => false,
@@ -46,7 +47,7 @@ pub async fn topic_policies(control: &Control, name: &TopicName) -> Result<(Docu
     Ok(found.map_or_else(Default::default, |found| (document(&found), found.version)))
 }
 
-/// The limit of a topic's subscriptions; 0 is none.
+/// Returns the maximum number of subscriptions of a topic. 0 means unlimited.
 pub(crate) async fn max_subscriptions(control: &Control, name: &TopicName) -> Result<u64> {
     let sources = PolicySources {
         topic: &PolicyScope::Local.applied(topic_policies(control, name).await?.0),
@@ -56,7 +57,7 @@ pub(crate) async fn max_subscriptions(control: &Control, name: &TopicName) -> Re
     Ok(sources.applied().max_subscriptions.into())
 }
 
-/// Changes the policies of one scope of a topic.
+/// Modifies a topic's local or global policies, depending on `scope`.
 pub async fn change_topic<E: From<ControlError>>(
     control: &Control,
     name: &TopicName,
@@ -67,8 +68,9 @@ pub async fn change_topic<E: From<ControlError>>(
     change_locked_topic(control, name, scope, change).await
 }
 
-/// [`change_topic`] for a caller that holds the lock. An emptied document stays until the topic or
-/// all of its policies are deleted, as in Pulsar, where GET can tell the difference.
+/// Like [`change_topic`], for a caller that already holds the metadata lock. An emptied policy
+/// document is kept until the topic or all its policies are deleted, as in Pulsar, where a GET
+/// distinguishes empty from absent.
 pub(crate) async fn change_locked_topic<E: From<ControlError>>(
     control: &Control,
     name: &TopicName,
@@ -87,7 +89,8 @@ pub(crate) async fn change_locked_topic<E: From<ControlError>>(
             };
             change(own, &sources)
         })?;
-        // Setting a global policy again sends it again, for a cluster that has joined since.
+        // Resend a global policy even if its value is unchanged, for any cluster that has joined
+        // since it was last set.
         if scope == PolicyScope::Global && own.contains_key(GLOBAL) {
             events::mark_unsent(control, name, &mut own).await?;
         }
@@ -100,7 +103,7 @@ pub(crate) async fn change_locked_topic<E: From<ControlError>>(
     Err(error::concurrent_modification().into())
 }
 
-/// Removes the local and the global policies of a topic. Its permissions stay.
+/// Removes a topic's local and global policies, but keeps its permissions.
 pub async fn remove_all(control: &Control, name: &TopicName) -> Result<()> {
     let _changing = control.lock().await?;
     let (mut own, _) = topic_policies(control, name).await?;
@@ -116,7 +119,8 @@ pub async fn remove_all(control: &Control, name: &TopicName) -> Result<()> {
     Ok(())
 }
 
-/// Says that a policy is only stored, so that scripts written for Pulsar keep working.
+/// Logs a warning that a policy has no effect. Such policies are still stored, so that scripts
+/// written for Pulsar keep working.
 pub fn warn_of_no_effect(of: &str, policy: &str, reason: &str) {
     tracing::warn!(
         of,
@@ -140,7 +144,8 @@ pub fn warn_if_inert(control: &Control, of: &str, policy: &Policy, level: Policy
     warn_of_no_effect(of, name, reason);
 }
 
-/// Warns of the inert policies of a new namespace. Admin clients send empty values for unset ones.
+/// Logs a warning for each policy of a new namespace that has no effect in Vela. Empty values are
+/// ignored, because admin clients send them for unset policies.
 pub(crate) fn warn_of_document(control: &Control, of: &str, policies: &Document) {
     let is_set = |value: &Value| match value {
         Value::Object(members) => !members.is_empty(),

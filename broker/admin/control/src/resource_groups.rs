@@ -1,4 +1,4 @@
-//! Resource groups: the rates that namespaces share.
+//! Resource groups: rate limits that several namespaces share.
 
 use crate::host::Versioned;
 use crate::store::document;
@@ -6,13 +6,13 @@ use crate::{Control, Result, error, policies};
 use serde_json::Value;
 use vela_metadata::{Document, Table};
 
-/// The field in the document of a namespace.
+/// The namespace policy field that names the namespace's resource group.
 pub const GROUP: &str = "resource_group_name";
 
-/// The reason for a missing group.
+/// Error message for a resource group that does not exist.
 pub const NO_GROUP: &str = "ResourceGroup does not exist";
 
-/// Puts `tenant/namespace` into a group.
+/// Assigns `tenant/namespace` to a resource group.
 pub async fn join(control: &Control, name: &str, group: &str) -> Result<()> {
     let _changing = control.lock().await?;
     let found = control.store.get(Table::ResourceGroup.key(group)).await?;
@@ -23,7 +23,7 @@ pub async fn join(control: &Control, name: &str, group: &str) -> Result<()> {
     control.store.change_policies(name, join).await
 }
 
-/// Takes it out of its group.
+/// Removes `tenant/namespace` from its resource group.
 pub async fn leave(control: &Control, name: &str) -> Result<()> {
     let leave = |policies: &mut Document| {
         policies.remove(GROUP);
@@ -32,7 +32,7 @@ pub async fn leave(control: &Control, name: &str) -> Result<()> {
     policies::change_namespace(control, name, "Namespace policies does not exist", leave).await
 }
 
-/// Creates a group, or changes those of its rates that are given.
+/// Creates a resource group, or updates the given rate limits of an existing group.
 pub async fn set(
     control: &Control,
     group: &str,
@@ -53,12 +53,12 @@ pub async fn set(
         };
         stored.insert(name.to_owned(), value);
     }
-    // No version check: groups change only under the lock.
+    // No version check is needed: resource groups change only under the metadata lock.
     control.store.set(key, stored).await?;
     Ok(())
 }
 
-/// Deletes a group that has no namespaces.
+/// Deletes a resource group. Fails if a namespace still uses the group.
 pub async fn delete(control: &Control, group: &str) -> Result<()> {
     let _changing = control.lock().await?;
     let namespaces = control.store.list(Table::Namespace.all().into()).await?;

@@ -1,4 +1,5 @@
-//! Schemas in the metadata store, where the cores change them too. Writes are conditional, and need no lock.
+//! Reads and writes schemas in the metadata store. The cores also modify schemas, so writes are
+//! conditional on the key's version and need no lock.
 
 use crate::store::StoreClient;
 use crate::{Control, ControlError, Result, error};
@@ -8,14 +9,14 @@ fn unreadable(error: SchemaError) -> ControlError {
     error::internal(&error.to_string())
 }
 
-/// The record of a schema, and its version in the store.
+/// Returns a schema's record and the version of its key in the metadata store.
 pub async fn read_record(store: &StoreClient, id: SchemaId) -> Result<(SchemaRecord, u64)> {
     let found = store.get(id.key()).await?;
     let (value, stored) = found.map(|it| (it.value, it.version)).unwrap_or_default();
     Ok((SchemaRecord::read(id, value).map_err(unreadable)?, stored))
 }
 
-/// One version of a schema, also a deleted one.
+/// Returns one version of a schema, even if that version is deleted.
 pub async fn read_version(
     store: &StoreClient,
     record: &SchemaRecord,
@@ -29,7 +30,8 @@ pub async fn read_version(
     found.transpose().map_err(unreadable)
 }
 
-/// Stores the versions. Returns false if another writer has changed them since the version `stored`.
+/// Stores the schema versions `to`. Returns false if another writer has changed the record since
+/// key version `stored`.
 pub async fn save(
     control: &Control,
     record: &SchemaRecord,
@@ -37,7 +39,7 @@ pub async fn save(
     to: &Versions,
 ) -> Result<bool> {
     let change = record.change(to, stored, control.format());
-    // A deletion only moves versions to other keys.
+    // Skip the memory check for a deletion, which only moves schema versions to other keys.
     let store = match to.latest().is_none() && !change.copies.is_empty() {
         true => control.store.admitted(),
         false => control.store.clone(),
@@ -53,7 +55,8 @@ pub async fn save(
     Ok(is_stored)
 }
 
-/// Deletes the versions of erased records. A producer may have begun a new record meanwhile.
+/// Deletes the schema version keys left over from erased records. Keys of a new record, which a
+/// producer may have started in the meantime, are kept.
 pub async fn delete_leftovers(store: &StoreClient, id: &SchemaId) -> Result<()> {
     let prefix = id.version_prefix();
     let names = store.names(&prefix).await?;

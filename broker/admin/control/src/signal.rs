@@ -1,4 +1,4 @@
-//! Waiting for a signal, or for a limited time.
+//! Async helpers: a wakeup signal and a timeout combinator.
 
 use futures_util::future::{Either, select};
 use futures_util::task::AtomicWaker;
@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
-/// Wakes the one job that waits for it. A signal that comes while the job works is kept.
+/// Wakes a single waiting task. A signal raised while the task is not waiting is remembered.
 #[derive(Default)]
 pub(crate) struct Signal {
     is_raised: AtomicBool,
@@ -32,7 +32,7 @@ impl Signal {
     }
 }
 
-/// The outcome of `work`, unless `end` comes first.
+/// Returns the result of `work`, or `None` if `end` completes first.
 pub(crate) async fn before<T>(
     end: impl Future<Output = ()>,
     work: impl Future<Output = T>,

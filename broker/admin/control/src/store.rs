@@ -13,19 +13,22 @@ use vela_limiter::Account;
 use vela_metadata::keys::KeySet;
 use vela_metadata::{Document, Table};
 
-/// Attempts of a conditional write that conflicts with other writers.
+/// Maximum number of attempts of a conditional write that conflicts with other writers.
 pub(crate) const TRIES: usize = 16;
-/// Keys of one call that are deleted at once. In a cluster each waits for the journal.
+/// Number of keys that one call deletes concurrently. In a cluster, each deletion waits for a
+/// journal write.
 const AT_ONCE: usize = 32;
-/// The usual reason for a missing namespace.
+/// The standard error message for a namespace that does not exist.
 pub const NO_NAMESPACE: &str = "Namespace does not exist";
 
-/// Reads and changes the metadata store: raw keys, and the documents that several resources share.
+/// Reads and writes the metadata store, both as raw keys and as the JSON documents that several
+/// admin resources share.
 #[derive(Clone)]
 pub struct StoreClient {
     host: Arc<dyn Host>,
     account: Account,
-    /// Its changes are steps of a call that was admitted as a whole.
+    /// True if writes skip the memory check, because the whole operation has already passed that
+    /// check.
     is_admitted: bool,
 }
 
@@ -38,7 +41,7 @@ impl StoreClient {
         }
     }
 
-    /// A client whose changes are never refused for lack of memory.
+    /// Returns a client whose writes are never rejected for lack of memory.
     pub(crate) fn admitted(&self) -> Self {
         Self {
             is_admitted: true,
@@ -46,24 +49,24 @@ impl StoreClient {
         }
     }
 
-    /// The value of a key.
+    /// Returns the value of a key, if it exists.
     pub async fn get(&self, key: String) -> Result<Option<Versioned>> {
         self.host.get(key).await
     }
 
-    /// All keys that begin with `prefix`.
+    /// Returns all keys that start with `prefix`, with their values.
     pub async fn list(&self, prefix: String) -> Result<Vec<(String, Versioned)>> {
         self.host.list(prefix, true).await
     }
 
-    /// The keys that begin with `prefix`, without it.
+    /// Returns the keys that start with `prefix`, with the prefix removed.
     pub async fn names(&self, prefix: &str) -> Result<Vec<String>> {
         let found = self.host.list(prefix.to_owned(), false).await?;
         let names = found.iter().filter_map(|(key, _)| key.strip_prefix(prefix));
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// Refuses a value for which there is no memory.
+    /// Fails if there is not enough memory to store `value` under `key`.
     pub(crate) async fn admit(&self, key: &str, value: &[u8]) -> Result<()> {
         if !self.is_admitted && !footprint::has_room(&self.account, key, value) {
             let before = self.get(key.to_owned()).await?.map(|it| it.value.len());
@@ -72,7 +75,8 @@ impl StoreClient {
         Ok(())
     }
 
-    /// Sets a key, if it has the version `expected` or none is expected. False on a conflict.
+    /// Writes a key. If `expected` is given, the key must have that version. Returns false on a
+    /// version conflict.
     pub async fn put(
         &self,
         key: String,
@@ -84,12 +88,12 @@ impl StoreClient {
         Ok(self.host.put(key, value, expected).await?.is_some())
     }
 
-    /// Deletes a key. False if it did not exist.
+    /// Deletes a key. Returns false if the key did not exist.
     pub async fn delete(&self, key: String) -> Result<bool> {
         self.host.delete(key).await
     }
 
-    /// Those of the keys that exist.
+    /// Returns the keys in `keys` that exist in the store.
     pub(crate) async fn existing(&self, keys: KeySet) -> Result<Vec<String>> {
         let found = match keys {
             KeySet::One(key) => self
@@ -102,13 +106,13 @@ impl StoreClient {
             }
         };
         match found {
-            // The store has no such long key, and refuses to look for one.
+            // The store rejects lookups of keys that are too long. No such key can exist.
             Err(error) if error.kind() == ErrorKind::Refused(Refusal::TooLarge) => Ok(Vec::new()),
             found => found,
         }
     }
 
-    /// Deletes sets of keys in this order.
+    /// Deletes the given sets of keys, in order.
     pub(crate) async fn delete_all(&self, sets: Vec<KeySet>) -> Result<()> {
         for keys in sets {
             for some in self.existing(keys).await?.chunks(AT_ONCE) {
@@ -121,8 +125,8 @@ impl StoreClient {
         Ok(())
     }
 
-    /// Changes the policies of `tenant/namespace`, and keeps fields that this version does not know.
-    /// `absent` is the reason for a missing namespace.
+    /// Modifies the policies of `tenant/namespace`, preserving fields that this version does not
+    /// know. `absent` is the error message for a missing namespace.
     pub(crate) async fn try_change_policies<E: From<ControlError>>(
         &self,
         name: &str,
@@ -145,7 +149,7 @@ impl StoreClient {
         Err(error::concurrent_modification().into())
     }
 
-    /// The same for a change that cannot fail.
+    /// Modifies the policies of `tenant/namespace` with a `change` that cannot fail.
     pub(crate) async fn change_policies(
         &self,
         name: &str,
@@ -158,47 +162,49 @@ impl StoreClient {
         self.try_change_policies(name, NO_NAMESPACE, change).await
     }
 
-    /// The policies of `tenant/namespace`, which must exist.
+    /// Returns the policies of `tenant/namespace`. Fails if the namespace does not exist.
     pub async fn policies_of(&self, name: &str) -> Result<Document> {
         self.namespace(name)
             .await?
             .ok_or_else(|| error::not_found(NO_NAMESPACE))
     }
 
-    /// The same by the two parts of its name.
+    /// Like [`Self::policies_of`], with the tenant and the namespace as separate arguments.
     pub async fn policies(&self, tenant: &str, name: &str) -> Result<Document> {
         self.policies_of(&format!("{tenant}/{name}")).await
     }
 
-    /// The JSON object that a key holds.
+    /// Returns the JSON object stored under a key, if the key exists.
     pub async fn document(&self, key: String) -> Result<Option<Document>> {
         Ok(self.get(key).await?.as_ref().map(document))
     }
 
-    /// Sets a key to a JSON object, whatever its version.
+    /// Writes a JSON object to a key, without a version check.
     pub(crate) async fn set(&self, key: String, document: Document) -> Result<bool> {
         self.put(key, Value::Object(document).to_string(), None)
             .await
     }
 
-    /// The policies of a topic's namespace; none if that is missing or being deleted.
+    /// Returns the policies of a topic's namespace, or empty policies if the namespace is missing
+    /// or being deleted.
     pub async fn namespace_of(&self, topic: &TopicName) -> Result<Document> {
         Ok(self.namespace(topic.namespace()).await?.unwrap_or_default())
     }
 
-    /// The document of a tenant.
+    /// Returns a tenant's stored metadata, if the tenant exists.
     pub async fn tenant(&self, name: &str) -> Result<Option<Map<String, Value>>> {
         self.document(Table::Tenant.key(name)).await
     }
 
-    /// The policies of the namespace `tenant/namespace`; `None` if it is missing or being deleted.
+    /// Returns the policies of `tenant/namespace`, or `None` if the namespace is missing or being
+    /// deleted.
     pub async fn namespace(&self, name: &str) -> Result<Option<Document>> {
         let stored = self.document(Table::Namespace.key(name)).await?;
         Ok(stored.filter(|stored| stored.get("deleted") != Some(&Value::Bool(true))))
     }
 
-    /// Sets or clears the mark of a namespace that is being deleted. No client creates a topic in a marked namespace.
-    /// Returns false if the namespace is missing.
+    /// Sets or clears a namespace's "being deleted" flag. Clients cannot create topics in a flagged
+    /// namespace. Returns false if the namespace does not exist.
     pub(crate) async fn mark_deleted(&self, name: &str, deleted: bool) -> Result<bool> {
         let key = Table::Namespace.key(name);
         let Some(found) = self.get(key.clone()).await? else {
@@ -216,12 +222,12 @@ impl StoreClient {
         }
     }
 
-    /// The partitioned topic of this name, if there is one.
+    /// Returns the metadata of the partitioned topic `name`, if there is one.
     pub async fn partitions(&self, name: &TopicName) -> Result<Option<Partitions>> {
         self.partitions_of(name.as_str()).await
     }
 
-    /// The partitions of a topic, which must be a partitioned one.
+    /// Returns the names of a topic's partitions. Fails if the topic is not partitioned.
     pub(crate) async fn partition_names(&self, name: &TopicName) -> Result<Vec<TopicName>> {
         let names = self
             .partitions(name)
@@ -241,7 +247,8 @@ impl StoreClient {
         }))
     }
 
-    /// The partitioned topic that `name` is a partition of, judging by the form of the name.
+    /// Returns the partitioned topic of which `name` is a partition, based on the name's
+    /// `-partition-N` suffix.
     pub async fn parent(&self, name: &TopicName) -> Result<Option<Partitions>> {
         if name.partition() < 0 {
             return Ok(None);
@@ -249,7 +256,8 @@ impl StoreClient {
         self.partitions_of(name.base()).await
     }
 
-    /// Whether `name` is a partition after the last one of its topic. Such a partition is never created.
+    /// Returns whether `name` is a partition whose index is beyond its topic's partition count.
+    /// Such a partition is never created.
     pub async fn is_beyond(&self, name: &TopicName) -> Result<bool> {
         let parent = self.parent(name).await?;
         Ok(parent
@@ -266,7 +274,7 @@ impl StoreClient {
         self.put(key, topic.write(), Some(expected)).await
     }
 
-    /// Full names of the partitioned topics of a namespace.
+    /// Returns the full names of a namespace's partitioned topics.
     pub async fn partitioned_of(&self, domain: &str, namespace: &str) -> Result<Vec<String>> {
         let prefix = Table::Partitioned.below(format!("{domain}/{namespace}"));
         let full = |local| format!("{domain}://{namespace}/{local}");
@@ -274,7 +282,7 @@ impl StoreClient {
     }
 }
 
-/// The JSON object that a key holds; empty if it holds anything else.
+/// Parses a stored value as a JSON object. Returns an empty object for any other value.
 pub fn document(stored: &Versioned) -> Map<String, Value> {
     match serde_json::from_slice(&stored.value) {
         Ok(Value::Object(document)) => document,

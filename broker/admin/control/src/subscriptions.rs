@@ -10,10 +10,10 @@ use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
-/// Why a subscription is not deleted.
+/// Error message for deleting a subscription that has connected consumers.
 pub const CONNECTED: &str = "Subscription has active connected consumers";
 
-/// The start of the entry at `position`.
+/// Returns a cursor target at the start of the entry at `position`.
 pub fn cursor_at(position: Position) -> CursorTarget {
     CursorTarget {
         position,
@@ -22,24 +22,24 @@ pub fn cursor_at(position: Position) -> CursorTarget {
     }
 }
 
-/// A subscription that is to be created.
+/// A request to create a subscription.
 #[derive(Serialize, Deserialize)]
 pub struct NewSubscription {
-    /// A plain or partitioned topic.
+    /// The topic, which may be partitioned.
     pub topic: TopicName,
-    /// Its own name.
+    /// The subscription name.
     pub name: String,
-    /// Where it begins.
+    /// The initial cursor position.
     pub at: CursorTarget,
-    /// Its properties.
+    /// The subscription properties.
     pub properties: Vec<(String, String)>,
-    /// Whether other clusters follow it.
+    /// Whether the subscription's state is replicated to other clusters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replicated: bool,
 }
 
 impl NewSubscription {
-    /// Creates it, and its topic if auto-creation allows that.
+    /// Creates the subscription, and also its topic if auto-creation is allowed.
     pub async fn create(self, control: &Control) -> Result<()> {
         let (store, topic) = (&control.store, &self.topic);
         if store.partitions(topic).await?.is_some()
@@ -59,7 +59,8 @@ impl NewSubscription {
         self.outcome(vec![(topic, answer)])
     }
 
-    /// Creates it on all partitions. A partition's refusal is the answer.
+    /// Creates the subscription on all partitions. If a partition rejects the request, that error
+    /// is the operation's result.
     pub(crate) async fn carry_out(&self, control: &Control) -> Result<CallEnd> {
         let names = control.store.partition_names(&self.topic).await?;
         let answers = control
@@ -104,7 +105,8 @@ impl NewSubscription {
     }
 }
 
-/// Makes a new subscription a replicated one, where it exists and the broker allows that.
+/// Marks a new subscription as replicated on each topic where the subscription exists and the
+/// broker allows it.
 pub(crate) async fn replicate(
     cores: &CoreClient,
     topics: &[TopicName],

@@ -19,7 +19,7 @@ async fn check_clusters(control: &Control, tenant: &Document) -> Result<()> {
     }
 }
 
-/// Creates a tenant with its roles and clusters.
+/// Creates a tenant with its admin roles and allowed clusters.
 pub async fn create(control: &Control, actor: &Actor, name: &str, stored: Document) -> Result<()> {
     let _turn = Turn::take(control, Scope::named(name)).await?;
     check_clusters(control, &stored).await?;
@@ -32,7 +32,7 @@ pub async fn create(control: &Control, actor: &Actor, name: &str, stored: Docume
     Ok(())
 }
 
-/// Replaces them.
+/// Replaces a tenant's admin roles and allowed clusters.
 pub async fn update(control: &Control, actor: &Actor, name: &str, stored: Document) -> Result<()> {
     let _changing = control.lock().await?;
     check_clusters(control, &stored).await?;
@@ -50,7 +50,7 @@ pub async fn update(control: &Control, actor: &Actor, name: &str, stored: Docume
     Ok(())
 }
 
-/// Deletes a tenant; with `force` its namespaces too.
+/// Deletes a tenant. With `force`, also deletes its namespaces.
 pub async fn delete(control: &Control, name: String, force: bool) -> Result<()> {
     if force && !control.settings().force_delete_tenant_allowed {
         return Err(error::not_allowed(

@@ -1,7 +1,8 @@
-//! The topics of a namespace, page by page. In a cluster they are those of all brokers.
+//! Lists a namespace's topics page by page. In a cluster, the list includes the topics of all
+//! brokers.
 //!
-//! A page begins after the last name of the previous one, so a topic that exists throughout is listed exactly once,
-//! whatever is created, deleted or moved meanwhile.
+//! Each page starts after the last name of the previous page. A topic that exists throughout is
+//! therefore listed exactly once, regardless of concurrent creations, deletions and shard moves.
 
 use crate::bundles::bundle_of;
 use crate::host::MemoryLease;
@@ -10,27 +11,29 @@ use vela_engine::admin::transactions::COORDINATOR_TOPIC;
 use vela_engine::admin::{NameRange, ShardInventory, TopicRequest};
 use vela_engine::name::TopicName;
 
-/// What stands for the domain in the names of segments. Lists for clients leave them out.
+/// The topic domain used in the names of scalable topic segments. Topic lists returned to clients
+/// omit segments.
 pub const SEGMENTS: &str = "segment";
-/// All that holds messages.
+/// All topic domains that hold messages, including segments of scalable topics.
 pub const WITH_SEGMENTS: [&str; 3] = ["persistent", "non-persistent", SEGMENTS];
-/// Bytes of the names in a page, of all shards together. Further names are on the next page.
+/// Maximum total bytes of topic names per page, across all shards. Further names go on the next
+/// page.
 const PAGE_BYTES: usize = 512 << 10;
 
-/// The rest of a list. The names of each domain are sorted.
+/// A paged iterator over a namespace's topics. Names are sorted within each domain.
 pub struct TopicList {
     control: Control,
     namespace: String,
-    /// One for each domain that is not finished, the next one last.
+    /// The remaining name range of each unfinished domain, in reverse order.
     ranges: Vec<NameRange>,
-    /// The boundaries of the namespace's bundles, and the only bundle that is listed.
+    /// Optional filter: the namespace's bundle boundaries, and the one bundle to list.
     bundle: Option<(Vec<String>, String)>,
-    /// For the page that the caller has.
+    /// The memory reservation for the page last returned to the caller.
     lease: Option<Box<dyn MemoryLease>>,
 }
 
 impl TopicList {
-    /// The topics of `tenant/namespace` in these domains.
+    /// Lists the topics of `tenant/namespace` in the given domains.
     pub fn new(control: &Control, namespace: &str, domains: &[&str]) -> Self {
         let range = |domain| NameRange {
             prefix: format!("{domain}://{namespace}/"),
@@ -46,7 +49,7 @@ impl TopicList {
         }
     }
 
-    /// The segments of one scalable topic.
+    /// Lists the segments of one scalable topic.
     pub(crate) fn segments_of(control: &Control, topic: &TopicName) -> Self {
         Self {
             namespace: topic.namespace().to_owned(),
@@ -59,7 +62,8 @@ impl TopicList {
         self
     }
 
-    /// The next page, which may be empty. It is never refused for lack of memory, because deletions need it.
+    /// Returns the next page of names, which may be empty. Never fails for lack of memory, because
+    /// deletions depend on listing.
     pub async fn next(&mut self) -> Result<Option<Vec<String>>> {
         let Some(mut range) = self.ranges.pop() else {
             return Ok(None);
@@ -87,12 +91,13 @@ impl TopicList {
         Ok(Some(names))
     }
 
-    /// The same as parsed names.
+    /// Returns the next page as parsed topic names.
     pub async fn next_parsed(&mut self) -> Result<Option<Vec<TopicName>>> {
         Ok(self.next().await?.as_deref().map(parsed))
     }
 
-    /// Charges a page now, so that the list fails before its first name if memory is short.
+    /// Reserves memory for a page up front, so that a memory shortage fails the listing before any
+    /// name is returned.
     pub async fn reserve(&mut self) -> Result<()> {
         let lease = self
             .control
@@ -102,7 +107,7 @@ impl TopicList {
         self.lease.insert(lease).grow_to(PAGE_BYTES as u64)
     }
 
-    /// Applies a change to all topics that still exist.
+    /// Sends a modifying request to every listed topic that still exists.
     pub async fn change(mut self, request: fn() -> TopicRequest) -> Result<()> {
         while let Some(names) = self.next_parsed().await? {
             self.control.cores.change_topics(&names, request).await?;
@@ -110,7 +115,7 @@ impl TopicList {
         Ok(())
     }
 
-    /// All names at once, sorted. Fails if the broker does not have the memory.
+    /// Returns all names at once, sorted. Fails if the broker does not have enough memory.
     pub async fn collect(mut self) -> Result<Vec<String>> {
         let (mut all, mut bytes) = (Vec::new(), 0);
         let mut lease = self.control.empty_lease().await;
@@ -124,7 +129,7 @@ impl TopicList {
     }
 }
 
-/// The valid ones of these full names.
+/// Parses full topic names, skipping invalid names.
 pub fn parsed(names: &[String]) -> Vec<TopicName> {
     names
         .iter()
@@ -132,7 +137,7 @@ pub fn parsed(names: &[String]) -> Vec<TopicName> {
         .collect()
 }
 
-/// Whether a name is that of one of Pulsar's system topics.
+/// Returns whether `full` is the name of a Pulsar system topic.
 pub fn is_system(full: &str) -> bool {
     let local = full.rsplit('/').next().unwrap_or_default();
     let partition = full.strip_prefix(COORDINATOR_TOPIC);
@@ -143,7 +148,8 @@ fn size(names: &[String]) -> usize {
     names.iter().map(|name| NameRange::cost(name)).sum()
 }
 
-/// The sorted names up to the first place where a shard may have more, and the last of them if there is such a place.
+/// Merges the shards' pages into a sorted list, cut off at the first name after which some shard
+/// may have more. Also returns that cutoff name, if there is one.
 fn merge(mut shards: Vec<ShardInventory>, range: &NameRange) -> (Vec<String>, Option<String>) {
     for shard in &mut shards {
         // A broker of an earlier version sends the whole namespace.

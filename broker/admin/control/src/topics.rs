@@ -15,8 +15,9 @@ use vela_metadata::Table;
 use vela_metadata::keys::{self, DOMAINS};
 use vela_metadata::policy::namespace::applied;
 
-/// Whether `more` new topics would exceed the limit of the namespace of `name`. False if `name` exists already. As in
-/// Pulsar, non-persistent topics do not count, but partitioned ones are refused like others.
+/// Returns whether `more` new topics would exceed the topic limit of `name`'s namespace. Returns
+/// false if `name` already exists. As in Pulsar, non-persistent topics do not count, but
+/// partitioned non-persistent topics are still rejected at the limit.
 pub async fn is_full(control: &Control, name: &TopicName, more: u32) -> Result<bool> {
     let namespace = control.store.namespace_of(name).await?;
     let limit = u64::from(applied(&namespace, &control.settings()).max_topics);
@@ -45,7 +46,7 @@ pub async fn is_full(control: &Control, name: &TopicName, more: u32) -> Result<b
     Ok(after > limit)
 }
 
-/// Creates a plain topic, or a missing partition.
+/// Creates a non-partitioned topic, or a missing partition.
 pub async fn create(
     control: &Control,
     name: &TopicName,
@@ -76,7 +77,7 @@ pub async fn create(
         }
     }
     if name.partition() < 0 && is_full(control, name, 1).await? {
-        // A conflict here, as in Pulsar.
+        // Pulsar reports the limit as a conflict on this endpoint.
         return Err(error::conflict(TOO_MANY));
     }
     let before = control
@@ -92,7 +93,8 @@ pub async fn create(
     Ok(())
 }
 
-/// Deletes a plain topic or a partition; with `force` even if it has clients or is replicated.
+/// Deletes a non-partitioned topic or a partition. With `force`, deletes it even if it has clients
+/// or is replicated.
 pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<()> {
     scalable::refuse_taken(control, name).await?;
     if control.store.partitions(name).await?.is_some() {
@@ -108,7 +110,7 @@ pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<
     {
         return Err(refusal);
     }
-    // As in Pulsar, its schemas and policies are deleted too, whatever `deleteSchema` says.
+    // As in Pulsar, the topic's schemas and policies are deleted too, regardless of `deleteSchema`.
     if name.partition() < 0 && has_metadata(control, name).await? {
         let turn = Turn::of_topic(control, name).await?;
         scalable::refuse_taken(control, name).await?;
@@ -127,13 +129,15 @@ pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<
         .await?
     {
         Answer::Done => Ok(()),
-        // As in Pulsar: a non-persistent topic stores nothing that could be missing.
+        // As in Pulsar, deleting a missing non-persistent topic succeeds, because such a topic
+        // stores nothing.
         Answer::NoTopic if name.domain() == Domain::NonPersistent => Ok(()),
         other => Err(error::of_answer(name, "", other)),
     }
 }
 
-/// Whether a topic has keys of its own. Otherwise its deletion is one step.
+/// Returns whether a topic has keys in the metadata store. A topic without keys can be deleted in a
+/// single step.
 async fn has_metadata(control: &Control, name: &TopicName) -> Result<bool> {
     for keys in keys::of_topic(name.as_str()) {
         if !control.store.existing(keys).await?.is_empty() {
@@ -149,7 +153,8 @@ pub async fn terminate_partitions(control: &Control, name: &TopicName) -> Result
     turn.run_for_answer(Intent::Terminate(name.clone())).await
 }
 
-/// The steps of that. Whatever a partition answers ends the call.
+/// Terminates each partition of a topic. Any response from a partition, even an error, finishes the
+/// operation.
 pub(crate) async fn terminate_all(control: &Control, topic: &TopicName) -> Result<CallEnd> {
     let names = control.store.partition_names(topic).await?;
     let answers = control
@@ -163,8 +168,8 @@ pub(crate) async fn terminate_all(control: &Control, topic: &TopicName) -> Resul
     Ok(last.collect())
 }
 
-/// Refuses to move cursors of a scalable topic by its ordinary name, which reaches only the segments
-/// that it was migrated from.
+/// Rejects cursor changes that address a scalable topic by its ordinary name, because that name
+/// reaches only the segments that the topic was migrated from.
 pub async fn check_change(
     control: &Control,
     name: &TopicName,
@@ -175,7 +180,7 @@ pub async fn check_change(
         TopicRequest::Subscription { request, .. } => match request {
             SkipIds(ids) => return check_ids(control, name, ids).await,
             SkipAll | Skip(_) | ResetTo(_) | ResetToTime(_) | ExpireBefore(_) | ExpireTo(_) => true,
-            // A selector would change on the first segments only.
+            // A message selector in the properties would change on the original segments only.
             SetProperties(_) => true,
             Create { .. }
             | Delete { .. }
@@ -197,7 +202,8 @@ pub async fn check_change(
     }
 }
 
-/// Ids of those segments pass. One of a later segment could look like an acknowledged one there.
+/// Accepts only message ids from the segments that a scalable topic was migrated from. An id from a
+/// later segment could be mistaken for an already acknowledged id there.
 async fn check_ids(control: &Control, name: &TopicName, ids: &[SkippedId]) -> Result<()> {
     if !scalable::is_taken(control, name).await? {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Notices that a namespace is new, restored or made anew on another Vela, and tells it again what does not come with messages.
+//! Detects that a namespace on a remote Vela cluster is new, restored or recreated (a new
+//! incarnation), and resends the state that message replication does not carry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +16,16 @@ use crate::store::document;
 use crate::topic_list::{TopicList, parsed};
 use crate::{Control, Result};
 
-/// The field of a namespace with the incarnation of each target that has been told everything.
+/// Namespace field that records, for each target cluster, the incarnation id of the remote
+/// namespace that was last fully synchronized.
 const TOLD: &str = "told_incarnations";
-/// The pause between two rounds, and what each namespace adds to it.
+/// Delay between two checks of the remote clusters, and the extra delay per namespace.
 const PAUSE: Duration = Duration::from_secs(5);
 const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(50);
 
-/// The incarnation of a namespace here, which it gets when it is first asked for. `None` in an earlier format.
+/// Returns the local namespace's incarnation id, which distinguishes it from a restored or
+/// recreated namespace of the same name. The id is assigned on first use. Returns `None` if the
+/// storage format is too old.
 pub async fn own(control: &Control, namespace: &str) -> Result<Option<u64>> {
     let stored = async || {
         Ok(control
@@ -40,7 +44,8 @@ pub async fn own(control: &Control, namespace: &str) -> Result<Option<u64>> {
     stored().await
 }
 
-/// Runs for as long as the broker.
+/// Periodically checks remote clusters for restored or recreated namespaces, until the broker
+/// stops.
 pub(crate) async fn watch(control: Control) {
     let mut namespaces = 0;
     loop {
@@ -62,7 +67,8 @@ pub(crate) async fn watch(control: Control) {
     }
 }
 
-/// Returns the number of namespaces that it has read.
+/// Checks all replicated namespaces against their target clusters once. Returns the number of
+/// namespaces read.
 async fn round(control: &Control) -> Result<u32> {
     if control
         .store
@@ -118,7 +124,8 @@ async fn compare(control: &Control, cluster: String, namespaces: Vec<(String, Op
                 }
             }
             Ok(_) => {}
-            // Its replicators report that it is away.
+            // Log only at debug level: the replicators already report that the cluster is
+            // unavailable.
             Err(error) => {
                 return tracing::debug!(cluster, %error, "the other cluster cannot be compared");
             }
@@ -139,7 +146,8 @@ async fn tell(
         make_partitioned(control, cluster, namespace).await?;
     }
     events::send_again(control, namespace).await?;
-    // A new target has new replicators, which do this by themselves.
+    // A newly added target cluster needs no comparison of topics, because its new replicators do
+    // that automatically.
     if told.is_some() {
         tracing::warn!(
             namespace,
@@ -158,7 +166,8 @@ async fn tell(
         .await
 }
 
-/// A client there would create a missing one without its partitions.
+/// Creates the namespace's partitioned topics on the remote cluster. Otherwise a client there would
+/// auto-create a missing topic without its partitions.
 async fn make_partitioned(control: &Control, cluster: &str, namespace: &str) -> Result<()> {
     for domain in vela_metadata::keys::DOMAINS {
         for topic in parsed(&control.store.partitioned_of(domain, namespace).await?) {

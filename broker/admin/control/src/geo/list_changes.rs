@@ -1,4 +1,4 @@
-//! Setting the clusters of a namespace and of a topic. Their rules are in [`lists`].
+//! Sets the replication clusters of namespaces and topics. The validation rules are in [`lists`].
 
 use crate::geo::lists::{self, ALLOWED};
 use crate::geo::{events, remote_topics};
@@ -45,7 +45,7 @@ pub async fn set_replication(
     Ok(())
 }
 
-/// Sets those to which it and its topics may be.
+/// Sets the clusters to which a namespace and its topics may be replicated.
 pub async fn set_allowed(
     control: &Control,
     tenant: &str,
@@ -70,7 +70,7 @@ pub async fn set_allowed(
     Ok(())
 }
 
-/// Sets or removes the list of a topic.
+/// Sets or removes a topic's list of replication clusters.
 pub async fn set_of_topic(
     control: &Control,
     topic: &TopicName,
@@ -85,7 +85,8 @@ pub async fn set_of_topic(
         .await?
         .or(parent)
         .map_or(0, |it| it.topic.count);
-    // Only allowed clusters are asked, and without the lock. So the list is checked twice.
+    // Remote clusters are queried only if they are allowed, and without holding the lock. The list
+    // is therefore validated both before and after.
     check_of_topic(control, topic, list).await?;
     remote_topics::check_alike(control, topic, partitions, lists::names(list)).await?;
     let changing = control.lock().await?;
@@ -118,7 +119,7 @@ async fn check_of_topic(control: &Control, topic: &TopicName, list: Option<&Valu
     }
     let namespace = control.store.namespace_of(topic).await?;
     let mut targets = lists::targets_of_topic(control, topic).await?;
-    // A global list travels to these.
+    // A global cluster list is also sent to the namespace's target clusters.
     targets.extend(lists::targets_of_namespace(control, &namespace));
     lists::check_request(
         control,

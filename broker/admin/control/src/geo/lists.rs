@@ -1,6 +1,7 @@
-//! The rules for lists of replication clusters. A confirmed list has only targets that exist, and that its tenant and
-//! its namespace allow. Every change that could break this is checked here under the lock of changes, so the engine
-//! needs nothing but the list.
+//! Validation of replication cluster lists. A confirmed (validated and active) list contains only
+//! clusters that exist and that the tenant and the namespace allow. Every change that could break
+//! this invariant is checked here under the metadata lock, so the engine needs only the list
+//! itself.
 
 use crate::geo::survey::walk;
 use crate::{Control, ControlError, Refusal, Result, error};
@@ -12,12 +13,13 @@ use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
 use vela_metadata::{Document, Table};
 
-/// The field of a namespace that narrows its tenant's clusters, unless it is empty.
+/// Namespace field that restricts the tenant's allowed clusters further. An empty list means no
+/// restriction.
 pub const ALLOWED: &str = "allowed_clusters";
-/// What clients put into `replicate_to` of a message that must not leave its cluster.
+/// The value that clients put into `replicate_to` to disable replication for a message.
 const NOWHERE: &str = "__local__";
 
-/// The strings of a JSON list.
+/// Returns the strings in a JSON array.
 pub fn names(list: Option<&Value>) -> Vec<String> {
     let items = list.and_then(Value::as_array).into_iter().flatten();
     items.filter_map(Value::as_str).map(str::to_owned).collect()
@@ -27,20 +29,20 @@ fn forbidden(text: &str) -> ControlError {
     Refusal::Forbidden.with(text)
 }
 
-/// The first of `clusters` that is neither this one nor among `allowed`.
+/// Returns the first of `clusters` that is neither the local cluster nor in `allowed`.
 fn beyond<'a>(control: &Control, clusters: &'a [String], allowed: &[String]) -> Option<&'a String> {
     clusters
         .iter()
         .find(|it| it.as_str() != &*control.cluster && !allowed.contains(it))
 }
 
-/// The clusters that a tenant may use.
+/// Returns the clusters that a tenant may use.
 pub(crate) async fn of_tenant(control: &Control, tenant: &str) -> Result<Vec<String>> {
     let stored = control.store.tenant(tenant).await?.unwrap_or_default();
     Ok(names(stored.get("allowedClusters")))
 }
 
-/// Refuses an empty list, and clusters that do not exist.
+/// Fails if the list is empty or names a cluster that does not exist.
 pub(crate) async fn check_known(control: &Control, clusters: &[String]) -> Result<()> {
     if clusters.is_empty() {
         return Err(error::precondition(
@@ -54,18 +56,19 @@ pub(crate) async fn check_known(control: &Control, clusters: &[String]) -> Resul
     Ok(())
 }
 
-/// Whether a list names this cluster.
+/// Returns whether `clusters` includes the local cluster.
 pub(crate) fn has_own(control: &Control, clusters: &[String]) -> bool {
     clusters.iter().any(|it| it.as_str() == &*control.cluster)
 }
 
-/// Whether a list has this cluster send messages to another.
+/// Returns whether `clusters` makes the local cluster replicate to at least one other cluster.
 pub(crate) fn replicates(control: &Control, clusters: &[String]) -> bool {
     has_own(control, clusters) && beyond(control, clusters, &[]).is_some()
 }
 
-/// Checks the list of a request. Scripts may know this cluster by another name, so a list without it passes where it
-/// can end no replication. `targets` are the present ones.
+/// Validates the cluster list of an admin request. Scripts may use another name for the local
+/// cluster, so a list without the local cluster is accepted if it cannot stop any replication.
+/// `targets` are the current target clusters.
 pub(crate) async fn check_request(
     control: &Control,
     tenant: &str,
@@ -79,7 +82,7 @@ pub(crate) async fn check_request(
     }
 }
 
-/// Warns if the list that the namespace or topic `of` has got lacks this cluster.
+/// Logs a warning if the cluster list of the namespace or topic `of` omits the local cluster.
 pub(crate) fn warn_if_foreign(control: &Control, of: &str, clusters: &[String]) {
     if !clusters.is_empty() && !has_own(control, clusters) {
         let own = &*control.cluster;
@@ -91,14 +94,15 @@ pub(crate) fn warn_if_foreign(control: &Control, of: &str, clusters: &[String]) 
     }
 }
 
-/// The refusal of a cluster that a tenant may not use.
+/// Returns the error for a cluster that a tenant may not use.
 pub(crate) fn not_of_tenant(cluster: &str, tenant: &str) -> ControlError {
     forbidden(&format!(
         "Cluster [{cluster}] is not in the list of allowed clusters list for tenant [{tenant}]"
     ))
 }
 
-/// Refuses a list that cannot be confirmed for a namespace with these policies, or for one of its topics.
+/// Fails if `clusters` is not a valid replication list for a namespace with the given policies, or
+/// for one of its topics.
 pub(crate) async fn check(
     control: &Control,
     tenant: &str,
@@ -134,7 +138,8 @@ pub(crate) async fn check(
     Ok(())
 }
 
-/// Gives effect to the list in `field`, or to its absence. One without this cluster gets none.
+/// Activates the replication cluster list in `field` by copying it to the confirmed list. Clears
+/// the confirmed list if `field` is absent or omits the local cluster.
 pub(crate) fn confirm(control: &Control, policies: &mut Document, field: &str) {
     let list = policies.get(field).cloned();
     match list.filter(|it| has_own(control, &names(Some(it)))) {
@@ -148,12 +153,12 @@ fn targets(control: &Control, list: Option<&ClusterList>) -> Vec<String> {
     targets.map(str::to_owned).collect()
 }
 
-/// The clusters to which a namespace with these policies is replicated.
+/// Returns the clusters to which a namespace with these policies is replicated.
 pub fn targets_of_namespace(control: &Control, policies: &Document) -> Vec<String> {
     targets(control, ClusterList::of_namespace(policies).as_ref())
 }
 
-/// The clusters to which a topic is replicated.
+/// Returns the clusters to which a topic is replicated.
 pub async fn targets_of_topic(control: &Control, topic: &TopicName) -> Result<Vec<String>> {
     let own = control.store.document(topic_policies_key(topic)).await?;
     if let Some(list) = ClusterList::of_topic(&effective_policies(own.unwrap_or_default())) {
@@ -165,7 +170,7 @@ pub async fn targets_of_topic(control: &Control, topic: &TopicName) -> Result<Ve
     ))
 }
 
-/// Logs the targets that the namespace or topic `of` has gained and lost.
+/// Logs the target clusters that were added to or removed from the namespace or topic `of`.
 pub(crate) fn log_change(of: &str, before: &[String], after: &[String]) {
     for cluster in after.iter().filter(|it| !before.contains(it)) {
         tracing::info!(of, cluster, "replication is turned on");
@@ -179,8 +184,8 @@ pub(crate) fn log_change(of: &str, before: &[String], after: &[String]) {
     }
 }
 
-/// Says which namespace or topic inside `within` is replicated to a cluster that `is_meant`, if any is. `within` is
-/// empty, `tenant/` or `tenant/namespace/`.
+/// Finds a namespace or topic under `within` that is replicated to a cluster matching `is_meant`,
+/// and returns a message that names it. `within` is empty, `tenant/` or `tenant/namespace/`.
 pub(crate) async fn find_use(
     control: &Control,
     within: &str,
@@ -203,7 +208,8 @@ pub(crate) async fn find_use(
     Ok(found)
 }
 
-/// Refuses to allow only `allowed` inside `within`, while another cluster is a target there.
+/// Fails if a namespace or topic under `within` is replicated to a cluster that is not in
+/// `allowed`.
 pub(crate) async fn check_narrowing(
     control: &Control,
     within: &str,
@@ -216,7 +222,8 @@ pub(crate) async fn check_narrowing(
     found.map_or(Ok(()), |text| Err(error::conflict(&text)))
 }
 
-/// Refuses to delete a replicated topic, which would lose what was not sent, and which the other side would make anew.
+/// Rejects deleting a replicated topic: messages not yet replicated would be lost, and the remote
+/// cluster would recreate the topic.
 pub(crate) async fn check_deletion(control: &Control, topic: &TopicName) -> Result<()> {
     let targets = targets_of_topic(control, topic).await?;
     if targets.is_empty() {

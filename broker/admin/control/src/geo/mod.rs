@@ -1,5 +1,5 @@
-//! What the control plane does for geo-replication: it guards the lists of clusters, makes topics on
-//! the other clusters, and exchanges global topic policies with them.
+//! The control plane's part of geo-replication: validating cluster lists, creating topics on remote
+//! clusters, and exchanging global topic policies with them.
 
 pub(crate) mod events;
 pub mod incarnations;
@@ -13,7 +13,8 @@ pub use self::survey::Unconfirmed;
 use crate::Control;
 use crate::jobs::JobReport;
 
-/// Surveys the metadata for as long as the broker runs. The leader also sends and applies global policies.
+/// Periodically scans the stored policies until the broker stops. On the leader, also sends and
+/// applies global topic policies.
 pub(crate) async fn watch(control: Control) {
     let (mut exchange, mut is_failing) = (events::Exchange::default(), false);
     let mut known = Unconfirmed::default();

@@ -1,7 +1,9 @@
-//! Makes and grows topics on other clusters, so that clients find them there before the first message. A cluster that
-//! is away fails no call: a replicator does the same when it starts.
+//! Creates topics and adds partitions on remote clusters, so that clients find them there before
+//! the first message is replicated. An unavailable cluster does not fail the call, because a
+//! replicator does the same work when it starts.
 //!
-//! Nobody may hold the lock of changes meanwhile, because the other cluster may be calling this one.
+//! Callers must not hold the metadata lock, because the remote cluster may be calling this cluster
+//! at the same time.
 
 use crate::geo::lists;
 use crate::signal::before;
@@ -10,10 +12,12 @@ use futures_util::future::join_all;
 use std::time::Duration;
 use vela_engine::name::TopicName;
 
-/// How long a request waits for other clusters. It is well below the time-out of a cluster that is calling this one.
+/// Time that an admin request waits for remote clusters. Well below the timeout of a remote cluster
+/// that is calling this cluster.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// Gives a topic `partitions` on its targets; 0 is a plain topic.
+/// Creates or grows a topic to `partitions` partitions on its target clusters. 0 means a
+/// non-partitioned topic.
 pub(crate) async fn spread(control: &Control, topic: &TopicName, partitions: u32) -> Result<()> {
     if topic.partition() >= 0
         || !control
@@ -36,12 +40,13 @@ pub(crate) async fn spread(control: &Control, topic: &TopicName, partitions: u32
         };
         calls.push(control.detach(Box::pin(make)));
     }
-    // Calls that take longer go on, and log their failures themselves.
+    // Calls that exceed the timeout continue in the background, and log their own failures.
     before(control.sleep(PATIENCE), join_all(calls)).await;
     Ok(())
 }
 
-/// The partitions of a topic on another cluster; `None` if it is missing there.
+/// Returns a topic's partition count on a remote cluster, or `None` if the topic does not exist
+/// there.
 pub(crate) async fn partitions(
     control: &Control,
     cluster: &str,
@@ -58,7 +63,7 @@ pub(crate) async fn partitions(
         })
 }
 
-/// Refuses to replicate a topic of `ours` partitions to a new target that has it with another number.
+/// Fails if a newly added target cluster has the topic with a partition count other than `ours`.
 pub(crate) async fn check_alike(
     control: &Control,
     topic: &TopicName,

@@ -1,4 +1,4 @@
-//! Walks over the policies of all namespaces and topics.
+//! Scans the policies of all namespaces and topics for pending geo-replication work.
 
 use crate::geo::events;
 use crate::store::document;
@@ -12,24 +12,27 @@ use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::topic::GLOBAL;
 use vela_metadata::{Document, Table};
 
-/// The shortest pause between two surveys.
+/// Minimum delay between two policy scans.
 pub(crate) const PAUSE: Duration = Duration::from_secs(1);
-/// The pause grows with the work, so that surveys take a fixed share of the thread at most.
+/// The delay grows with the number of scanned documents, which caps the share of the thread's time
+/// spent on scans.
 const PAUSE_PER_DOCUMENT: Duration = Duration::from_millis(1);
 const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(10);
-/// Lists without effect that are named. Further ones are only counted.
+/// Maximum number of inactive cluster lists that are reported by name. Further lists are only
+/// counted.
 const NAMED: usize = 20;
 
 /// The policies of a namespace or a topic.
 pub(crate) struct Holder<'a> {
     pub(crate) name: &'a str,
-    /// `None` for a namespace.
+    /// The topic, or `None` if the policies belong to a namespace.
     pub(crate) topic: Option<&'a TopicName>,
     policies: Document,
 }
 
 impl Holder<'_> {
-    /// Its lists, of which the first is in force: a topic may have a local and a global one.
+    /// Returns the replication cluster lists, starting with the effective one. A topic may have
+    /// both a local and a global list.
     pub(crate) fn lists(&self) -> impl Iterator<Item = ClusterList> {
         let own = match self.topic {
             Some(_) => ClusterList::of_topic(&self.policies),
@@ -41,7 +44,8 @@ impl Holder<'_> {
     }
 }
 
-/// Visits what is inside `within`, which is empty, `tenant/` or `tenant/namespace/`.
+/// Visits the policies of each namespace and topic under `within`, which is empty, `tenant/` or
+/// `tenant/namespace/`.
 pub(crate) async fn walk(
     control: &Control,
     within: &str,
@@ -66,26 +70,28 @@ pub(crate) async fn walk(
     Ok(())
 }
 
-/// The lists that name another cluster, and have no effect until they are set again.
+/// Stored replication cluster lists that name a remote cluster, but are inactive until they are set
+/// again.
 #[derive(Clone, Default, PartialEq)]
 pub struct Unconfirmed {
-    /// How many they are.
+    /// Number of inactive lists.
     pub count: usize,
-    /// The namespaces and topics of the first few.
+    /// Names of the first few namespaces and topics with an inactive list.
     pub first: Vec<String>,
 }
 
-/// What the stored policies ask of the broker.
+/// The result of a policy scan: the geo-replication work that the stored policies require.
 #[derive(Default)]
 pub(crate) struct Survey {
     pub(crate) unconfirmed: Unconfirmed,
-    /// The namespaces that exchange global policies, each with the topics whose policies are to be sent next.
+    /// The namespaces that exchange global policies, each with the topics whose policies must be
+    /// sent next.
     pub(crate) namespaces: BTreeMap<String, Vec<TopicName>>,
     documents: u32,
 }
 
 impl Survey {
-    /// Reads no policies unless another cluster is known.
+    /// Scans the stored policies. Reads no policies unless a remote cluster is configured.
     pub(crate) async fn take(control: &Control) -> Result<Self> {
         let (mut survey, own) = (Self::default(), control.cluster.as_ref());
         let clusters = control.store.names(Table::Cluster.all()).await?;
@@ -122,7 +128,7 @@ impl Survey {
         }
     }
 
-    /// The time until the next survey.
+    /// Returns the delay until the next policy scan.
     pub(crate) fn pause(&self) -> Duration {
         let namespaces = u32::try_from(self.namespaces.len()).unwrap_or(u32::MAX);
         PAUSE.max(PAUSE_PER_DOCUMENT * self.documents + PAUSE_PER_NAMESPACE * namespaces)

@@ -1,4 +1,5 @@
-//! The calls that have an intent.
+//! The multi-step admin operations that are stored (as intents) so that they can be resumed after a
+//! failure.
 
 use crate::deletion::{self, TopicDeletion};
 use crate::namespaces::NewNamespace;
@@ -13,7 +14,8 @@ use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_metadata::keys;
 
-/// A call that has passed its checks, with all that its steps need. The names of variants and fields are stored.
+/// A validated multi-step admin operation, with all the data that its steps need. Variant and field
+/// names are part of the storage format.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Intent {
     Partition(Partitioning),
@@ -28,11 +30,13 @@ pub(crate) enum Intent {
     Scalable(ScalableCall),
 }
 
-/// The answer to a call whose steps have ended. A termination has the last position of each partition.
+/// The result of a finished multi-step operation. For a topic termination, holds the last position
+/// of each partition.
 pub(crate) type CallEnd = Result<Vec<Position>>;
 
 impl Intent {
-    /// Makes all steps. An error that is no refusal asks for another attempt.
+    /// Executes all steps of the operation. Any error other than a rejection means that the
+    /// operation must be retried.
     pub(crate) async fn carry_out(&self, control: &Control, is_resumed: bool) -> Result<CallEnd> {
         match self {
             Self::Subscribe(call) => return call.carry_out(control).await,
@@ -51,7 +55,8 @@ impl Intent {
         Ok(Ok(Vec::new()))
     }
 
-    /// What clients must stay out of until the call has ended. A namespace has a mark of its own.
+    /// Returns the topic that is closed to clients until the operation finishes. A namespace being
+    /// deleted has a separate flag instead.
     pub(crate) fn closed(&self) -> Option<ClosedTopic> {
         match self {
             Self::Partition(call) => call.closed(),
@@ -61,7 +66,7 @@ impl Intent {
         }
     }
 
-    /// Whether the call is refused while memory is full.
+    /// Returns whether the operation adds metadata, and is therefore rejected while memory is full.
     pub(crate) fn adds_metadata(&self) -> bool {
         match self {
             Self::Partition(_) | Self::CreateNamespace(_) => true,
@@ -76,7 +81,8 @@ impl Intent {
         }
     }
 
-    /// Whether policies, schemas and cursors in its scope may change before the call has ended.
+    /// Returns whether policies, schemas and cursors in the operation's scope may be changed before
+    /// the operation finishes.
     pub(crate) fn may_be_overtaken(&self) -> bool {
         matches!(self, Self::Partition(_) | Self::Terminate(_))
     }

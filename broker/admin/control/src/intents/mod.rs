@@ -1,5 +1,6 @@
-//! Admin calls of several steps. The intent is stored before the first step and deleted after the last, and an intent
-//! that is found is carried out again from its beginning. So each step must be harmless when it is repeated.
+//! Crash-safe multi-step admin operations. A record of the operation (the intent) is stored before
+//! the first step and deleted after the last. A leftover intent is executed again from the
+//! beginning, so every step must be idempotent.
 
 mod intent;
 mod scope;
@@ -20,13 +21,15 @@ use vela_engine::metadata::ClosedTopic;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 
-/// Calls that have begun and not ended. Further ones have to come again.
+/// Maximum number of unfinished multi-step operations. Further operations are rejected, and the
+/// client must retry.
 const INTENTS_MAX: usize = 256;
-/// The first and the longest pause between attempts. Other changes need the lock meanwhile.
+/// Initial and maximum backoff between attempts. The backoff leaves the metadata lock free for
+/// other changes.
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 
-/// The value of a key of [`Table::Intent`].
+/// The JSON value stored under a key of [`Table::Intent`].
 #[derive(Serialize, Deserialize)]
 struct StoredIntent {
     call: Intent,
@@ -42,7 +45,8 @@ fn read(key: &str, value: &[u8]) -> Result<Intent> {
     Ok(stored.call)
 }
 
-/// The lock of changes, taken when no earlier call was left unfinished on a scope.
+/// Guard of the metadata lock, which also guarantees that no earlier operation on the scope (such
+/// as a tenant, namespace or topic) is left unfinished.
 pub(crate) struct Turn {
     control: Control,
     scope: Scope,
@@ -50,7 +54,8 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
-    /// Takes the lock, and completes the calls on `scope` and on what contains it.
+    /// Acquires the metadata lock, and completes any unfinished operations on `scope` and its
+    /// enclosing scopes.
     pub(crate) async fn take(control: &Control, scope: Scope) -> Result<Self> {
         let turn = Self {
             _changing: control.lock().await?,
@@ -61,7 +66,8 @@ impl Turn {
         Ok(turn)
     }
 
-    /// The same for a topic, unless its namespace was deleted while the request waited.
+    /// Like [`Self::take`] for a topic. Fails if the topic's namespace was deleted while the
+    /// request waited for the lock.
     pub(crate) async fn of_topic(control: &Control, name: &TopicName) -> Result<Self> {
         let turn = Self::take(control, Scope::topic(name)).await?;
         match control.store.namespace(name.namespace()).await? {
@@ -70,7 +76,8 @@ impl Turn {
         }
     }
 
-    /// Completes the calls inside the scope too, which would otherwise outlive its deletion.
+    /// Like [`Self::take`], but also completes the operations nested inside `scope`, which would
+    /// otherwise outlive the scope's deletion.
     pub(crate) async fn for_deletion(control: &Control, scope: Scope) -> Result<Self> {
         let turn = Self::take(control, scope).await?;
         turn.complete(|key| turn.scope.contains(key)).await?;
@@ -96,7 +103,8 @@ impl Turn {
         Ok(())
     }
 
-    /// Stores an intent and carries it out, even if the client disconnects.
+    /// Stores an operation (as an intent) and executes it to completion, even if the client
+    /// disconnects.
     pub(crate) async fn run(self, call: Intent) -> Result<()> {
         self.run_for_answer(call).await.map(drop)
     }
@@ -122,7 +130,8 @@ impl Turn {
         let stored = StoredIntent { call, closed };
         let value =
             serde_json::to_vec(&stored).map_err(|error| error::internal(&error.to_string()))?;
-        // The intent holds all that the call stores, so its admission is that of the call.
+        // The intent contains everything that the operation will store, so this memory check covers
+        // the whole operation.
         if stored.call.adds_metadata() {
             store.admit(key, &value).await?;
         }
@@ -139,7 +148,8 @@ impl Turn {
             .await
     }
 
-    /// Makes the steps and deletes the intent. After an error it stays. Boxed, because each turn may need it.
+    /// Executes the operation's steps and then deletes the stored intent. After an error, the
+    /// intent stays stored. The future is boxed because every acquisition of a `Turn` may need it.
     fn finish<'a>(
         &self,
         fence: IntentFence,
@@ -147,7 +157,8 @@ impl Turn {
         is_resumed: bool,
     ) -> BoxFuture<'a, Result<CallEnd>> {
         let (mut control, key) = (self.control.clone(), fence.key.clone());
-        // A step that waited for memory would hold up the deletions that free it.
+        // Skip memory checks: a step that waited for memory would block the deletions that free
+        // memory.
         (control.store, control.cores.fence) = (control.store.admitted(), Some(fence));
         Box::pin(async move {
             let end = match intent.carry_out(&control, is_resumed).await {
@@ -160,7 +171,7 @@ impl Turn {
     }
 }
 
-/// Completes the calls that would later undo a change within a scope.
+/// Completes any unfinished operations that would later undo a change within `scope`.
 pub async fn complete_first(control: &Control, scope: Scope) -> Result<()> {
     let pending = control.store.list(Table::Intent.all().into()).await?;
     if pending.iter().any(|(key, stored)| {
@@ -171,11 +182,12 @@ pub async fn complete_first(control: &Control, scope: Scope) -> Result<()> {
     Ok(())
 }
 
-/// Completes interrupted calls: at the start, after a call has failed, and when the members of a
-/// cluster change.
+/// Resumes interrupted operations: at startup, after an operation has failed, and when cluster
+/// membership changes.
 ///
-/// Every broker tries once, because the leader may be of a release without intents. Only the leader
-/// and the broker whose call has failed keep trying, because each attempt holds the lock.
+/// Every broker tries once, because the leader may run a release that does not support intents.
+/// Only the leader and the broker whose operation failed keep retrying, because each attempt holds
+/// the metadata lock.
 pub(crate) async fn watch(control: Control) {
     let (mut has_failed, mut pause) = (false, PAUSE);
     loop {
@@ -204,7 +216,7 @@ pub(crate) async fn watch(control: Control) {
     }
 }
 
-/// Returns when the brokers are others than those of a map.
+/// Waits until the set of brokers differs from the set in `map`.
 async fn members_changed(host: &dyn Host, map: Option<Arc<ClusterMap>>) {
     let Some(mut map) = map else {
         return std::future::pending().await;
@@ -217,7 +229,7 @@ async fn members_changed(host: &dyn Host, map: Option<Arc<ClusterMap>>) {
     }
 }
 
-/// Tries each interrupted call once. Returns whether none is left.
+/// Tries once to complete each interrupted operation. Returns true if none remains.
 pub async fn complete_all(control: &Control, has_failed: bool) -> bool {
     let mut outcomes = vec![(
         None,
@@ -244,7 +256,8 @@ pub async fn complete_all(control: &Control, has_failed: bool) -> bool {
 
 async fn pending(control: &Control, has_failed: bool) -> Result<Vec<Scope>> {
     if has_failed {
-        // The write of the intent may have had an unknown outcome. Taking the lock brings the replica up to date.
+        // The write of the intent may have had an unknown outcome. Taking the lock brings the local
+        // metadata replica up to date.
         control.lock().await?;
     }
     let found = control.store.list(Table::Intent.all().into()).await?;

@@ -1,25 +1,27 @@
-//! What an admin call is about.
+//! The scope of an admin operation: the tenant, namespace, topic or cluster that it changes.
 
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 
-/// A tenant, namespace, topic or cluster, as the key of its intent: `intent/TENANT/[NAMESPACE/[TOPIC/]]` or
-/// `intent//CLUSTER/`. A scope contains those whose keys begin with its own.
+/// The tenant, namespace, topic or cluster that an admin operation changes, as the key under which
+/// the operation (intent) is stored: `intent/TENANT/[NAMESPACE/[TOPIC/]]` or `intent//CLUSTER/`. A
+/// scope contains every scope whose key starts with its own key.
 pub struct Scope(String);
 
 impl Scope {
-    /// A tenant, or `tenant/namespace`.
+    /// Returns the scope of a tenant or of `tenant/namespace`.
     pub fn named(name: &str) -> Self {
         Self(Table::Intent.below(name))
     }
 
-    /// A topic with its partitions, in both domains, because they share a schema.
+    /// Returns the scope of a topic and its partitions. The persistent and non-persistent topics of
+    /// one name share a scope, because they share a schema.
     pub fn topic(name: &TopicName) -> Self {
         let base = name.base();
         Self::named(base.split_once("://").map_or(base, |(_, path)| path))
     }
 
-    /// Another cluster, or this one.
+    /// Returns the scope of a local or remote cluster.
     pub fn cluster(name: &str) -> Self {
         Self::named(&format!("/{name}"))
     }

@@ -1,4 +1,5 @@
-//! Moving running clients to another cluster (PIP-188). Calls only store what is wanted; a job acts.
+//! Migrates running clients to another cluster (PIP-188). Admin calls only store the desired state,
+//! and a background job applies it.
 
 pub(crate) mod task;
 
@@ -10,19 +11,20 @@ use vela_base::format::Feature;
 use vela_engine::metadata::migration::{FIELD, Migration, NewCluster};
 use vela_metadata::{Document, Table};
 
-/// The field of a namespace's document that its route sets. `migrated` may have come with a copy of another's policies.
+/// Namespace policy field that the namespace migration endpoint sets. Pulsar's `migrated` field is
+/// not used, because it may have been copied with another cluster's policies.
 const REQUESTED: &str = "migration_requested";
 
-/// Namespaces that an answer names as pending. Further ones are left out.
+/// Maximum number of pending namespaces listed in a response. Further namespaces are omitted.
 const PENDING_MAX: usize = 100;
 
-/// What scalable topics cannot do.
+/// Completes the error message "Scalable topics cannot ...".
 const CANNOT: &str = "migrate to another cluster";
 
-/// Pulsar's `ClusterPolicies`.
+/// A cluster's migration settings (Pulsar's `ClusterPolicies`).
 #[derive(PartialEq, Serialize, Deserialize)]
 pub struct MigrationPlan {
-    /// All namespaces are to move.
+    /// True if all namespaces are to be migrated.
     pub migrated: bool,
     /// The URLs of the new cluster.
     #[serde(rename = "migratedClusterUrl")]
@@ -30,7 +32,8 @@ pub struct MigrationPlan {
 }
 
 impl MigrationPlan {
-    /// The plan of a cluster. One that was stored under an earlier `clusterName` has no effect.
+    /// Loads a cluster's migration plan. A plan stored under an earlier `clusterName` has no
+    /// effect.
     pub async fn load(control: &Control, cluster: &str) -> Result<Option<Self>> {
         let stored = control
             .store
@@ -42,7 +45,7 @@ impl MigrationPlan {
         plan.map_err(|error| error::internal(&error.to_string()))
     }
 
-    /// Where clients are sent.
+    /// Returns the service URLs to which clients are redirected.
     pub fn new_cluster(&self) -> NewCluster {
         let url = |field: &str| Some(self.urls.get(field)?.as_str()?.to_owned());
         NewCluster {
@@ -56,7 +59,7 @@ impl MigrationPlan {
     }
 }
 
-/// The namespaces that are to move and have not, each with the reason.
+/// Returns the namespaces that are still waiting to be migrated, each with the reason.
 pub async fn pending(control: &Control, plan: &MigrationPlan) -> Result<Map<String, Value>> {
     let all = control.store.list(Table::Namespace.all().into()).await?;
     let pending = all.iter().filter_map(|(key, stored)| {
@@ -72,13 +75,14 @@ pub async fn pending(control: &Control, plan: &MigrationPlan) -> Result<Map<Stri
     Ok(pending.take(PENDING_MAX).collect())
 }
 
-/// Whether the clients of a namespace with these policies are to go to another cluster.
+/// Returns whether the clients of a namespace with these policies should be migrated to another
+/// cluster.
 pub(crate) async fn is_wanted(control: &Control, name: &str, policies: &Document) -> Result<bool> {
     let plan = MigrationPlan::load(control, &control.cluster).await?;
     Ok(plan.is_some_and(|plan| plan.includes(name, policies)))
 }
 
-/// Stores the plan of this cluster.
+/// Stores the local cluster's migration plan.
 pub async fn set_plan(control: &Control, cluster: &str, plan: MigrationPlan) -> Result<()> {
     if let Err(too_old) = control.format().require(Feature::Replication) {
         return Err(error::precondition(&format!("A migration {too_old}")));
@@ -103,7 +107,7 @@ pub async fn set_plan(control: &Control, cluster: &str, plan: MigrationPlan) -> 
     Ok(())
 }
 
-/// Asks for the migration of `tenant/namespace`, or takes that back.
+/// Requests or cancels the migration of `tenant/namespace`.
 pub async fn set_namespace(control: &Control, name: &str, migrated: bool) -> Result<()> {
     let _changing = control.lock().await?;
     control.store.policies_of(name).await?;

@@ -1,5 +1,5 @@
-//! Brings the stored [`Migration`] of each namespace in line with the [`MigrationPlan`]. Every step can be repeated, so after a
-//! crash, or on a new leader, the work just begins again.
+//! Reconciles each namespace's stored [`Migration`] state with the [`MigrationPlan`]. Every step is
+//! idempotent, so the work simply restarts after a crash or on a new leader.
 
 use crate::jobs::{Failures, JobReport};
 use crate::migration::MigrationPlan;
@@ -12,11 +12,12 @@ use std::time::Duration;
 use vela_engine::metadata::migration::{FIELD, Migration};
 use vela_metadata::{Document, Table};
 
-/// Between two looks for new namespaces, and for calls that other brokers have taken. It doubles after each failure.
+/// Interval of polling for new namespaces and for migration requests handled by other brokers.
+/// Doubles after each failure.
 const PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// Runs for as long as the server.
+/// Runs the migration job until the broker stops.
 pub(crate) async fn watch(control: Control) {
     let mut pause = PAUSE;
     loop {
@@ -45,7 +46,8 @@ pub(crate) async fn watch(control: Control) {
     }
 }
 
-/// Returns the namespaces that have failed; `None` if this broker has no plan to follow.
+/// Advances the migration of every namespace once. Returns the namespaces that failed, or `None` if
+/// this broker is not the leader or there is no plan.
 async fn pass(control: &Control) -> Result<Option<Failures>> {
     if !control.is_leader() {
         return Ok(None);
@@ -83,7 +85,7 @@ struct Namespace<'a> {
     control: &'a Control,
     plan: &'a MigrationPlan,
     name: &'a str,
-    /// As this task has last read or stored it.
+    /// The namespace's migration state, as this task last read or stored it.
     state: Option<Migration>,
 }
 
@@ -112,7 +114,8 @@ impl Namespace<'_> {
             return Ok(());
         }
         let (control, plan, name) = (self.control, self.plan, self.name);
-        // First, so that no subscriber has to wait for a cluster that is away.
+        // Copy the namespace before entering the `Copying` state, so that subscribers never wait
+        // for an unavailable target cluster.
         control
             .host
             .copy_namespace(control, plan, name, policies)
@@ -122,7 +125,8 @@ impl Namespace<'_> {
         self.check_wanted().await
     }
 
-    /// Copying takes long, and clients that were sent away cannot be called back.
+    /// Fails if the migration was changed or canceled in the meantime. Copying takes a long time,
+    /// and redirected clients cannot be called back.
     async fn check_wanted(&self) -> Result<()> {
         let plan = MigrationPlan::load(self.control, &self.control.cluster).await?;
         let policies = self.control.store.namespace(self.name).await?;
@@ -133,7 +137,7 @@ impl Namespace<'_> {
         }
     }
 
-    /// Changes the state, unless another leader has done so.
+    /// Stores the next migration state, unless another leader has already changed the state.
     async fn store(&mut self, next: Option<Migration>) -> Result<()> {
         if self.state == next {
             return Ok(());
@@ -147,7 +151,8 @@ impl Namespace<'_> {
                 };
             }
         };
-        // A tenant that is short of memory must not stay halfway.
+        // Skip the memory check, so that a tenant that is short of memory is not left half
+        // migrated.
         let store = self.control.store.admitted();
         store.change_policies(self.name, change).await?;
         let namespace = self.name;

@@ -1,4 +1,4 @@
-//! Reads a version part by part.
+//! Downloads a package version, one part at a time.
 
 use super::{PackageName, StoredPackage, ask_patiently, stored};
 use crate::{Control, ErrorKind, Result, error};
@@ -8,18 +8,19 @@ use vela_codec::entry::Entry;
 use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::name::TopicName;
 
-/// The rest of a file.
+/// A package download in progress, which tracks the parts still to be read.
 pub struct Download {
     control: Control,
     name: PackageName,
     topic: TopicName,
     parts: Range<u64>,
-    /// The size of the whole file.
+    /// The size of the whole file, in bytes.
     pub bytes: u64,
 }
 
 impl Download {
-    /// Fails at once if the end of the file is missing, as in a backup that was made during its upload.
+    /// Starts a download. Fails immediately if the file's last part is missing, as in a backup
+    /// taken during the upload.
     pub async fn open(control: &Control, name: PackageName) -> Result<Self> {
         let StoredPackage {
             topic,
@@ -40,12 +41,13 @@ impl Download {
         Ok(download)
     }
 
-    /// The next part; `None` after the last.
+    /// Returns the next part of the file, or `None` after the last part.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         let Some(number) = self.parts.next() else {
             return Ok(None);
         };
-        // The client has its status already, and sees only that the connection ends.
+        // Log the error: the HTTP status is already sent, so the client only sees the connection
+        // close.
         let report =
             |error: &_| tracing::warn!(package = %self.name, %error, "a download has failed");
         self.read(number).await.inspect_err(report).map(Some)
@@ -70,8 +72,8 @@ impl Download {
     }
 }
 
-/// The payload of an entry, if that is the part with this number. It is copied, because the entry would keep its whole
-/// block in memory while the client reads.
+/// Returns an entry's payload if the entry is part `number` of the file. The payload is copied,
+/// because a slice would keep the entry's whole log block in memory while the client reads.
 fn payload(data: &[u8], number: u64) -> Option<Bytes> {
     let entry = Entry::parse(data).ok()?;
     let is_right = entry.verify_checksum().is_ok() && entry.metadata_view()?.sequence_id == number;

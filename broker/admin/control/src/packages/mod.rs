@@ -1,8 +1,9 @@
-//! Packages: files with a type, a name and a version, such as the code of a function.
+//! Package management: files with a type, a name and a version, such as the code of a function.
 //!
-//! The file of a version is a topic of its own, and a key of [`Table::Package`] names that topic once it is complete.
-//! While the topic is filled or deleted, a key of [`Table::PendingPackage`] names it, so that a crash leaves nothing that
-//! cannot be found. Both keys change only under the lock of changes.
+//! Each version's file is stored in its own topic. Once the file is complete, a key in
+//! [`Table::Package`] points to that topic. While the topic is being filled or deleted, a key in
+//! [`Table::PendingPackage`] points to it, so that a crash leaves no orphaned topic. Both keys
+//! change only under the metadata lock.
 
 mod download;
 pub(crate) mod pending;
@@ -23,25 +24,26 @@ use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 
-/// Attempts to store or read one part while its shard is not available. Then the transfer fails.
+/// Number of attempts to store or read one part of a package while its shard is unavailable. After
+/// that, the transfer fails.
 const ATTEMPTS: usize = 3;
 const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
 
-/// One version of a package.
+/// The full name of one package version.
 #[derive(Clone)]
 pub struct PackageName {
     /// `function`, `source` or `sink`.
     pub kind: String,
     /// `tenant/namespace`.
     pub namespace: String,
-    /// The name, without a slash.
+    /// The package name, which contains no slash.
     pub name: String,
-    /// The version, without a slash.
+    /// The version, which contains no slash.
     pub version: String,
 }
 
 impl PackageName {
-    /// The name of its keys.
+    /// Returns the path under which this version's metadata keys are stored.
     fn path(&self) -> String {
         let Self {
             kind,
@@ -65,26 +67,27 @@ impl fmt::Display for PackageName {
     }
 }
 
-/// What the client says about a version, with Pulsar's fields. The broker only stores it.
+/// Client-supplied metadata of a package version, with the same fields as in Pulsar. The broker
+/// stores it without interpreting it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PackageMetadata {
-    /// What it is.
+    /// A description of the package.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
-    /// Whom to ask.
+    /// Contact information for the package.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub contact: Option<String>,
-    /// Milliseconds since the Unix epoch, or 0.
+    /// Creation time in milliseconds since the Unix epoch, or 0.
     pub create_time: i64,
-    /// Likewise.
+    /// Modification time in milliseconds since the Unix epoch, or 0.
     pub modification_time: i64,
-    /// Any other texts, by name.
+    /// User-defined properties.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub properties: Option<BTreeMap<String, String>>,
 }
 
-/// The value of a key of [`Table::Package`].
+/// A complete package version, as stored under a key of [`Table::Package`].
 #[derive(Serialize, Deserialize)]
 struct StoredPackage {
     topic: TopicName,
@@ -93,11 +96,12 @@ struct StoredPackage {
     metadata: PackageMetadata,
 }
 
-/// The value of a key of [`Table::PendingPackage`], and the first fields of a [`StoredPackage`].
+/// The topic and size of a package file. Stored under a key of [`Table::PendingPackage`], and also
+/// the first fields of a [`StoredPackage`].
 #[derive(PartialEq, Serialize, Deserialize)]
 struct PackageFile {
     topic: TopicName,
-    /// During an upload, the most that the file may get; 0 during a deletion.
+    /// During an upload, the maximum size reserved for the file. During a deletion, 0.
     bytes: u64,
 }
 
@@ -124,14 +128,15 @@ async fn stored(control: &Control, name: &PackageName) -> Result<StoredPackage> 
     found.ok_or_else(|| error::not_found(&format!("Package '{name}' does not exist")))
 }
 
-/// The lock of changes, if the namespace of the package exists.
+/// Acquires the metadata lock. Fails if the package's namespace does not exist.
 async fn turn(control: &Control, name: &PackageName) -> Result<Turn> {
     let turn = Turn::take(control, Scope::named(&name.namespace)).await?;
     control.store.policies_of(&name.namespace).await?;
     Ok(turn)
 }
 
-/// Repeats a request about a part, so that a long transfer outlasts the take-over of its shard.
+/// Sends a request about one part of a package, with retries, so that a long transfer survives a
+/// failover of the shard.
 async fn ask_patiently(
     control: &Control,
     topic: &TopicName,
@@ -152,7 +157,8 @@ async fn ask_patiently(
     control.cores.ask(topic, request).await
 }
 
-/// The names of the packages of one kind in `tenant/namespace`; with a `name`, the versions of that package.
+/// Lists the packages of one kind in `tenant/namespace`. If `name` is given, lists that package's
+/// versions instead.
 pub async fn list(
     control: &Control,
     kind: &str,
@@ -165,12 +171,12 @@ pub async fn list(
     Ok(firsts.map(str::to_owned).collect())
 }
 
-/// The metadata of a version.
+/// Returns the metadata of a package version.
 pub async fn metadata(control: &Control, name: &PackageName) -> Result<PackageMetadata> {
     Ok(stored(control, name).await?.metadata)
 }
 
-/// Replaces the metadata of a version.
+/// Replaces the metadata of a package version.
 pub async fn set_metadata(
     control: &Control,
     name: &PackageName,
@@ -184,7 +190,7 @@ pub async fn set_metadata(
     put(&control.store, Table::Package.key(name.path()), &package).await
 }
 
-/// Deletes a version.
+/// Deletes a package version.
 pub async fn delete(control: &Control, name: &PackageName) -> Result<()> {
     let _turn = turn(control, name).await?;
     let (path, topic) = (name.path(), stored(control, name).await?.topic);

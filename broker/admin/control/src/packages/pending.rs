@@ -1,4 +1,4 @@
-//! Removes what interrupted uploads and deletions have left.
+//! Cleans up after interrupted package uploads and deletions.
 
 use super::{PackageFile, decode, get, put};
 use crate::deletion::delete_topics;
@@ -10,13 +10,15 @@ use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_metadata::Table;
 
-/// The time between two scans, as a multiple of `httpServerIdleTimeout`. An upload that stores no part in it is ended.
+/// The interval between cleanup scans, as a multiple of `httpServerIdleTimeout`. An upload that
+/// stores no part during an interval is aborted.
 const SCAN_TIMEOUTS: u64 = 4;
 
-/// The bytes that the topics of pending files had at a scan.
+/// The size in bytes of each pending package file's topic, as of one scan.
 type Sizes = BTreeMap<TopicName, u64>;
 
-/// The topic that a version's key in one of the two tables names.
+/// Returns the topic that a package version's key points to in `table` (complete or pending
+/// packages).
 pub(super) async fn topic_in(
     control: &Control,
     table: Table,
@@ -26,14 +28,16 @@ pub(super) async fn topic_in(
     Ok(file.map(|it| it.topic))
 }
 
-/// Deletes a topic unless it is the file of the version, and then the key that has it as pending. The caller has the lock.
+/// Resolves a pending upload or deletion: deletes `topic` unless it holds the completed version,
+/// then deletes the pending key. The caller must hold the metadata lock.
 pub(super) async fn settle(control: &Control, path: &str, topic: &TopicName) -> Result<()> {
     let key = Table::PendingPackage.key(path);
     let pending = get::<PackageFile>(control, key.clone())
         .await?
         .filter(|it| it.topic == *topic);
     if topic_in(control, Table::Package, path).await?.as_ref() != Some(topic) {
-        // The lock fences only writes of metadata. After this one the upload cannot finish, however late the deletion comes.
+        // The lock fences only metadata writes. After this write the upload can no longer finish,
+        // however late the topic deletion is executed.
         if pending.as_ref().is_some_and(|it| it.bytes > 0) {
             mark_for_deletion(control, path, topic).await?;
         }
@@ -45,7 +49,8 @@ pub(super) async fn settle(control: &Control, path: &str, topic: &TopicName) -> 
     Ok(())
 }
 
-/// Makes a topic pending without a reservation. A deletion frees memory, so this is not refused for lack of it.
+/// Marks a package's topic as pending deletion, with no quota reserved. Deleting frees memory, so
+/// the write is never rejected for lack of memory.
 pub(super) async fn mark_for_deletion(
     control: &Control,
     path: &str,
@@ -63,7 +68,7 @@ pub(super) async fn mark_for_deletion(
     .await
 }
 
-/// Scans periodically for as long as the server runs.
+/// Periodically cleans up unfinished package uploads and deletions, until the broker stops.
 pub(crate) async fn watch(control: Control) {
     let mut sizes = Sizes::new();
     loop {

@@ -1,4 +1,4 @@
-//! Stores a version part by part, within the limits of size.
+//! Uploads a package version one part at a time, enforcing the size limits.
 
 use super::pending::{settle, topic_in};
 use super::{PackageFile, PackageMetadata, PackageName, StoredPackage};
@@ -9,12 +9,14 @@ use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 
-/// Bytes of a file in one entry, unless `maxMessageSize` is less. A transfer waits for one part at a time.
+/// Size of one part of a package file (one entry), unless `maxMessageSize` is smaller. A transfer
+/// has one part in flight at a time.
 pub const PART_BYTES: u64 = 512 << 10;
-/// What a smaller version counts as, so that the quota bounds the number of keys and topics too.
+/// Minimum size charged to the quota per package version, so that the quota also bounds the number
+/// of keys and topics.
 const COUNTED_MIN: u64 = 1 << 20;
 
-/// A version that is being stored. Nobody sees it before [`Self::finish`].
+/// A package upload in progress. The version is not visible until [`Self::finish`].
 pub struct Upload {
     control: Control,
     name: PackageName,
@@ -24,11 +26,12 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Reserves `most` bytes, or as many as the limits allow. An unfinished upload of the same version ends. `id` must be
-    /// random.
+    /// Starts an upload and reserves `most` bytes, or as many as the limits allow. Any unfinished
+    /// upload of the same version is aborted. `id` must be random.
     ///
     /// # Errors
-    /// If the version exists, the tenant's quota is used up, or the stored data has an earlier format.
+    /// Fails if the version exists, the tenant's quota is used up, or the storage format is too
+    /// old.
     pub async fn begin(control: &Control, name: PackageName, id: u128, most: u64) -> Result<Self> {
         if let Err(too_old) = control.format().require(Feature::Packages) {
             return Err(error::precondition(&format!("A package {too_old}")));
@@ -64,12 +67,12 @@ impl Upload {
         })
     }
 
-    /// The most bytes that [`Self::append`] takes.
+    /// Returns the maximum number of bytes that one [`Self::append`] call accepts.
     pub fn part_bytes(&self) -> usize {
         PART_BYTES.min(self.control.settings().max_message_size) as usize
     }
 
-    /// Refuses a file of this size if it is beyond a limit.
+    /// Fails if a file of `bytes` bytes would exceed the package size limit or the tenant's quota.
     pub fn check_size(&self, bytes: u64) -> Result<()> {
         let most = self.control.settings().packages_max_size_mb;
         if bytes > most << 20 {
@@ -82,7 +85,7 @@ impl Upload {
         }
     }
 
-    /// Returns when the next part is committed.
+    /// Stores the next part of the file, and waits until it is committed.
     pub async fn append(&mut self, data: bytes::Bytes) -> Result<()> {
         let (number, bytes) = (self.parts, self.bytes + data.len() as u64);
         self.check_size(bytes)?;
@@ -95,7 +98,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Makes the parts a version.
+    /// Completes the upload and makes the package version visible.
     pub async fn finish(&self, metadata: PackageMetadata) -> Result<()> {
         let (control, topic, path) = (&self.control, &self.file.topic, self.name.path());
         let _turn = turn(control, &self.name).await?;
@@ -117,7 +120,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Removes the parts, unless they have become a version. If that fails, the leader does it later.
+    /// Deletes the uploaded parts, unless the upload has completed. If the deletion fails, the
+    /// leader retries it later.
     pub async fn abandon(self) {
         let removal = async {
             let _changing = self.control.lock().await?;
@@ -136,7 +140,7 @@ impl Upload {
     }
 }
 
-/// The bytes of its quota that a tenant has neither used nor reserved.
+/// Returns the number of bytes of a tenant's package quota that are neither used nor reserved.
 async fn room_of(control: &Control, tenant: &str) -> Result<u64> {
     let mut room = control.settings().packages_quota_per_tenant_mb << 20;
     for table in [Table::Package, Table::PendingPackage] {

@@ -1,5 +1,6 @@
-//! Checks each scalable topic at an interval: scales it, and deletes the segments and subscriptions whose time is over.
-//! In a cluster the leader does that. It keeps only samples, so a new leader just begins again.
+//! Periodically checks each scalable topic: splits or merges segments, and deletes expired segments
+//! and subscriptions. In a cluster, only the leader does this. The controller's only state is
+//! traffic samples, so a new leader simply starts over.
 
 use super::change;
 use crate::intents::{Intent, Turn};
@@ -14,18 +15,18 @@ use vela_engine::scalable::scaling::{GroupSizes, Scaler};
 use vela_engine::scalable::{Change, Segment};
 use vela_metadata::Table;
 
-/// What is remembered of a topic between two checks.
+/// The controller's state for one scalable topic, kept between checks.
 #[derive(Default)]
 struct Watched {
     scaler: Scaler,
-    /// Why the last check has failed. It is logged when it changes.
+    /// The error of the last check, if it failed. Logged only when it changes.
     failure: Option<String>,
 }
 
-/// The use of the segments that exist, by id.
+/// The usage of each existing segment, by segment id.
 type Usages = BTreeMap<u64, SegmentUsage>;
 
-/// Runs for as long as the server.
+/// Runs the scaling controller until the broker stops.
 pub(crate) async fn watch(control: Control) {
     let mut watched = BTreeMap::<String, Watched>::new();
     loop {
@@ -64,9 +65,11 @@ pub(crate) async fn watch(control: Control) {
     }
 }
 
-/// Checks one topic.
+/// Checks one scalable topic: scales it if needed, and deletes expired subscriptions and unneeded
+/// segments.
 pub async fn check(control: &Control, path: &str, scaler: &mut Scaler) -> Result<()> {
-    // The engine reports a key that names no topic. The topic may have been deleted meanwhile.
+    // Skip a key that is not a valid topic name, which the engine reports. Also skip a topic that
+    // has been deleted in the meantime.
     let Ok(name) = TopicName::parse(path) else {
         return Ok(());
     };
@@ -75,7 +78,8 @@ pub async fn check(control: &Control, path: &str, scaler: &mut Scaler) -> Result
     };
     let usages = usages(control, &stored).await?;
     let scaled = scale(control, &stored, &usages, scaler).await;
-    // A topic that cannot be split for its many segments needs these all the more.
+    // Clean up even if scaling failed: a topic with too many segments to be split needs the cleanup
+    // most.
     expire(control, &stored, &usages).await?;
     if !expendable(control, &stored, &usages).is_empty() {
         error::unless_refused(retire(control, &name).await)?;
@@ -130,7 +134,8 @@ async fn scale(
         )
     };
     scaler.sample(&policy, active.iter().map(traffic), now_ms);
-    // A restored record may be older than the restored log. Such a segment takes no messages, and needs a successor.
+    // After a restore, the stored layout may be older than the log and list a terminated segment as
+    // active. Such a segment accepts no messages, and needs a successor.
     let stuck = active
         .iter()
         .find(|it| usages.get(&it.id).is_some_and(|it| it.is_terminated));
@@ -145,7 +150,8 @@ async fn scale(
         return Ok(());
     };
     match change(control, name, Some(record.epoch()), wanted).await {
-        // An operator was first, or the segment was sealed by a change that was under way.
+        // An operator changed the layout first, or a change in progress has already sealed the
+        // segment.
         Err(error) if error.kind() == ErrorKind::Refused(Refusal::Conflict) => {}
         outcome => {
             outcome?;
@@ -174,7 +180,8 @@ async fn expire(control: &Control, stored: &StoredTopic, usages: &Usages) -> Res
     Ok(())
 }
 
-/// The sealed segments that nobody needs. Each stays for an interval, in which clients come that saw it as active.
+/// Returns the sealed segments that are no longer needed. A segment is kept for one check interval
+/// after sealing, for clients that still saw it as active.
 fn expendable(control: &Control, stored: &StoredTopic, usages: &Usages) -> Vec<u64> {
     let interval_ms = control
         .settings()
@@ -187,7 +194,8 @@ fn expendable(control: &Control, stored: &StoredTopic, usages: &Usages) -> Vec<u
     })
 }
 
-/// Decides again under the lock, which keeps a seek from needing a segment that is about to go.
+/// Deletes the unneeded sealed segments. They are selected again under the metadata lock, so that a
+/// concurrent seek cannot move to a segment that is about to be deleted.
 async fn retire(control: &Control, name: &TopicName) -> Result<()> {
     let turn = Turn::of_topic(control, name).await?;
     let stored = StoredTopic::load(control, name).await?;

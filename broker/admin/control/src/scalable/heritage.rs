@@ -1,4 +1,5 @@
-//! Passes the state of segments on to their children, and declines the changes that would break a promise of the topic.
+//! Passes a segment's producer state (epoch, fences and sequence ids) on to its child segments, and
+//! rejects layout changes that would break deduplication or producer fencing.
 
 use vela_base::format::Feature;
 use vela_engine::admin::{Answer, Heritage, TopicRequest};
@@ -23,12 +24,13 @@ async fn page(control: &Control, parent: &TopicName, from: u32) -> Result<Herita
     }
 }
 
-/// No answer may end a call that has sealed a segment.
+/// Converts an unexpected response to a retryable error. An operation that has already sealed a
+/// segment must never be abandoned.
 fn not_yet(name: &TopicName, answer: Answer) -> error::ControlError {
     error::unavailable(&error::of_answer(name, "", answer).to_string())
 }
 
-/// What the children of a segment would lack.
+/// Describes the producer state that a segment's children would lose, if any.
 fn loss(heritage: &Heritage, is_merge: bool) -> Option<String> {
     let ended = heritage
         .sequences
@@ -49,7 +51,8 @@ fn loss(heritage: &Heritage, is_merge: bool) -> Option<String> {
     fenced.or(compacted).map(str::to_owned)
 }
 
-/// Refuses a change of these segments that the controller should not make, or for which there is no memory.
+/// Rejects a change of the `parents` segments if the change would lose producer state that must be
+/// kept, or if there is not enough memory.
 pub(super) async fn check(
     control: &Control,
     parents: &[TopicName],
@@ -57,12 +60,13 @@ pub(super) async fn check(
 ) -> Result<()> {
     for parent in parents {
         let (mut heritage, topic) = (page(control, parent, 0).await?, parent.scalable());
-        // It needs a successor at any price.
+        // A terminated segment needs a successor, even if producer state is lost.
         if heritage.is_terminated {
             continue;
         }
         if let Some(loss) = loss(&heritage, parents.len() > 1).filter(|_| is_automatic) {
-            // The controller reports no conflict, and nobody misses a merge.
+            // The controller does not log conflict errors. Use one for a merge, because a skipped
+            // merge is harmless.
             let refuse = if parents.len() > 1 {
                 error::conflict
             } else {
@@ -70,7 +74,8 @@ pub(super) async fn check(
             };
             return Err(refuse(&format!("{topic} does not scale by itself: {loss}")));
         }
-        // Another broker would not recognise its connection.
+        // In a cluster, a child segment may be on another broker, which would not recognize the
+        // fenced producer's connection.
         if let Some(address) = heritage
             .fenced
             .first()
@@ -90,7 +95,7 @@ pub(super) async fn check(
             let Some(next) = heritage.next else { break };
             heritage = page(control, parent, next).await?;
         }
-        // Two copies in each of two children.
+        // Each of the two child segments holds two copies of the state.
         let admitted = control.account.admit(
             Kind::ProducerNames,
             Owner::tenant(parent.tenant()),
@@ -101,7 +106,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Runs between the seal and the record.
+/// Copies the parents' producer state to the child segments. Runs after the parents are sealed and
+/// before the new layout is stored.
 pub(super) async fn pass_on(
     control: &Control,
     parents: &[TopicName],
@@ -111,7 +117,8 @@ pub(super) async fn pass_on(
         let mut next = Some(0);
         while let Some(from) = next {
             let mut heritage = page(control, parent, from).await?;
-            // An id of one parent says nothing about the keys of the other.
+            // Drop the sequence ids in a merge: a sequence id from one parent says nothing about
+            // the other parent's keys.
             if parents.len() > 1 {
                 (heritage.sequences, heritage.next) = (Vec::new(), None);
             }

@@ -1,4 +1,5 @@
-//! Makes an ordinary or partitioned topic a scalable one. Its logs become the first sealed segments.
+//! Converts a non-partitioned or partitioned topic to a scalable topic. The topic or its partitions
+//! become the first sealed segments.
 
 use super::{admit, bucket_budget, check_new};
 use crate::intents::{Intent, Turn};
@@ -21,7 +22,7 @@ fn topics(name: &TopicName, partitions: Option<u32>) -> Vec<TopicName> {
     partitions.map_or_else(|| vec![name.clone()], |count| partition_names(name, count))
 }
 
-/// `None` for a partition that no client has used yet.
+/// Returns a topic's stats, or `None` for a partition that no client has used yet.
 async fn stats(control: &Control, name: &TopicName) -> Result<Option<Box<TopicStats>>> {
     match control
         .cores
@@ -34,7 +35,8 @@ async fn stats(control: &Control, name: &TopicName) -> Result<Option<Box<TopicSt
     }
 }
 
-/// The clients of a topic that would not follow it. Stream consumers send no metadata, but name themselves by segment.
+/// Counts the topic's clients that would not follow it to the new segments. Stream consumers send
+/// no metadata, but are recognized by the segment suffix in their names.
 fn count_old_clients(name: &TopicName, stats: &TopicStats) -> usize {
     let suffix = format!("-seg-{}", name.partition().max(0));
     let is_old = |name: &str, metadata: &[(String, String)]| {
@@ -51,7 +53,8 @@ fn count_old_clients(name: &TopicName, stats: &TopicStats) -> usize {
             .count()
 }
 
-/// Refuses a topic to which another cluster replicates. A Vela is not connected while it has nothing to send.
+/// Rejects a topic to which another cluster replicates. Checking connections is not enough, because
+/// a Vela source disconnects while it has nothing to send.
 async fn refuse_target(control: &Control, name: &TopicName, stats: &TopicStats) -> Result<()> {
     let connected = stats
         .replicators
@@ -66,7 +69,8 @@ async fn refuse_target(control: &Control, name: &TopicName, stats: &TopicStats) 
     source.map_or(Ok(()), |source| Err(error::conflict(&format!("Cluster {source} has replicated to {name}, and could not go on; if it has stopped, use force=true"))))
 }
 
-/// Migrates a topic; with `force` even if it has clients that would not follow it.
+/// Converts a topic to a scalable topic. With `force`, does so even if connected clients would not
+/// follow the topic to its new segments.
 pub async fn migrate(control: &Control, name: &TopicName, force: bool) -> Result<()> {
     let turn = Turn::of_topic(control, name).await?;
     let partitions = match names::resolve(control, name).await? {
@@ -118,8 +122,9 @@ pub async fn migrate(control: &Control, name: &TopicName, force: bool) -> Result
     .await
 }
 
-/// The steps. Subscriptions are registered before the successors can take a message, and again for those that were
-/// created until the topics knew that they are segments.
+/// Executes the migration steps. Subscriptions are registered before the new segments can accept
+/// messages, and again afterwards to cover subscriptions created before the old topics became
+/// segments.
 pub(crate) async fn carry_out(
     control: &Control,
     name: &TopicName,
@@ -136,9 +141,10 @@ pub(crate) async fn carry_out(
         (None, _) => Default::default(),
     };
     control.cores.create_topics(topics.clone(), &[]).await?;
-    // A plain topic can go without the lock, and a lookup can then give its name another kind.
+    // A non-partitioned topic can be deleted without the metadata lock, and a lookup can then
+    // recreate its name as another kind of topic.
     if partitions.is_none() && !control.cores.exists(name).await? {
-        // An earlier attempt may have registered its subscriptions.
+        // An earlier attempt may have registered the topic's subscriptions.
         if control.store.get(record_key(name)).await?.is_none() {
             control
                 .store
@@ -149,7 +155,7 @@ pub(crate) async fn carry_out(
     }
     register(control, name, &topics).await?;
     seal(control, &topics).await?;
-    // An earlier attempt may have stored it.
+    // Ignore a conflict: an earlier attempt may have stored the record.
     control
         .store
         .put(record_key(name), record.write(), Some(0))
@@ -174,7 +180,8 @@ async fn register(control: &Control, name: &TopicName, topics: &[TopicName]) -> 
             {
                 continue;
             }
-            // It was created after the check, which is no reason to leave the topic terminated.
+            // The subscription was created after validation. Skip it rather than fail, which would
+            // leave the topic terminated.
             if let Some(text) = subscription_refusal(name, known.len(), &subscription) {
                 tracing::warn!(%topic, text, "a subscription does not follow its topic to the new segments");
                 continue;

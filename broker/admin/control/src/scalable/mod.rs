@@ -1,4 +1,5 @@
-//! Scalable topics: their creation, layout and deletion. The engine has their model.
+//! Creating and deleting scalable topics, and changing their layout. The data model is in the
+//! engine crate.
 
 pub mod controller;
 mod heritage;
@@ -26,17 +27,17 @@ use vela_engine::{TOO_MANY, cost};
 use vela_limiter::{Kind, Owner};
 use vela_metadata::Table;
 
-/// A scalable topic as it is stored.
+/// The stored metadata of a scalable topic, with its name and version.
 pub struct StoredTopic {
-    /// The persistent name with its path.
+    /// The topic's name in `persistent://` form.
     pub name: TopicName,
-    /// Its layout and properties.
+    /// The topic's segment layout and properties.
     pub record: ScalableTopic,
     version: u64,
 }
 
 impl StoredTopic {
-    /// The scalable topic with the base name of a topic, if there is one.
+    /// Loads the scalable topic that has the same base name as `topic`, if there is one.
     pub async fn find(control: &Control, topic: &TopicName) -> Result<Option<Self>> {
         let Some(found) = stored_record(control, topic).await? else {
             return Ok(None);
@@ -55,7 +56,7 @@ impl StoredTopic {
         }))
     }
 
-    /// The scalable topic of exactly this name, which must exist.
+    /// Loads the scalable topic with exactly this name. Fails if it does not exist.
     pub async fn load(control: &Control, name: &TopicName) -> Result<Self> {
         let found = Self::find(control, name)
             .await?
@@ -70,12 +71,12 @@ impl StoredTopic {
         found.ok_or_else(|| error::not_found(&text()))
     }
 
-    /// The topics that hold its messages, by the ids of their segments.
+    /// Returns the topics that back the segments, ordered by segment id.
     pub fn topics(&self) -> Vec<TopicName> {
         self.record.topics(&self.name)
     }
 
-    /// Replaces the record. The caller holds the lock of changes.
+    /// Replaces the topic's stored metadata. The caller must hold the metadata lock.
     async fn replace(&self, control: &Control, record: &ScalableTopic) -> Result<()> {
         let stored = control
             .store
@@ -86,19 +87,19 @@ impl StoredTopic {
 }
 
 async fn stored_record(control: &Control, name: &TopicName) -> Result<Option<Versioned>> {
-    // The store refuses to look for a key that is too long.
+    // The metadata store rejects lookups of keys that are too long.
     match name.domain() == Domain::Persistent && name.path().len() <= MAX_PATH {
         true => Ok(control.store.get(record_key(name)).await?),
         false => Ok(None),
     }
 }
 
-/// Whether a scalable topic has the base name of a topic.
+/// Returns whether a scalable topic uses the base name of `name`.
 pub async fn is_taken(control: &Control, name: &TopicName) -> Result<bool> {
     Ok(stored_record(control, name).await?.is_some())
 }
 
-/// The refusal of a call on an ordinary topic whose name a scalable one has.
+/// Returns the error for an ordinary topic operation on a name that belongs to a scalable topic.
 pub(crate) fn taken(name: &TopicName) -> ControlError {
     let (name, path) = (name.scalable(), name.path());
     error::conflict(&format!(
@@ -106,7 +107,7 @@ pub(crate) fn taken(name: &TopicName) -> ControlError {
     ))
 }
 
-/// Refuses such a call.
+/// Fails if `name` belongs to a scalable topic.
 pub async fn refuse_taken(control: &Control, name: &TopicName) -> Result<()> {
     match is_taken(control, name).await? {
         true => Err(taken(name)),
@@ -114,7 +115,8 @@ pub async fn refuse_taken(control: &Control, name: &TopicName) -> Result<()> {
     }
 }
 
-/// Refuses what scalable topics cannot do, if there is one `within`: empty, or `tenant/namespace/`.
+/// Rejects `what`, an operation that scalable topics do not support, if a scalable topic exists
+/// under `within` (empty, or `tenant/namespace/`).
 pub(crate) async fn refuse_within(control: &Control, within: &str, what: &str) -> Result<()> {
     match control
         .store
@@ -129,7 +131,7 @@ pub(crate) async fn refuse_within(control: &Control, within: &str, what: &str) -
     }
 }
 
-/// Refuses a name that cannot become a scalable topic.
+/// Fails if a scalable topic cannot be created under `name`.
 async fn check_new(control: &Control, name: &TopicName) -> Result<()> {
     if let Some(text) = name_refusal(name) {
         return Err(error::precondition(&text));
@@ -149,7 +151,8 @@ async fn check_new(control: &Control, name: &TopicName) -> Result<()> {
     Err(error::precondition(&obstacle.text(name)))
 }
 
-/// Refuses a layout that no frame holds, or whose `added` segments do not fit into memory with their cursors.
+/// Fails if the layout does not fit in one protocol frame, or if the `added` segments and their
+/// cursors do not fit in memory.
 async fn admit(
     control: &Control,
     name: &TopicName,
@@ -171,7 +174,7 @@ async fn admit(
         .iter()
         .map(|(key, it)| cost::SUBSCRIPTION + 2 * (key.len() + it.value.len()) as u64);
     let each = cost::TOPIC + 2 * name.as_str().len() as u64 + cursors.sum::<u64>();
-    // Twice, for the copy in a checkpoint and for what the estimates leave out.
+    // Double the estimate, to cover the copy in a checkpoint and unaccounted overhead.
     let admitted = control.account.admit(
         Kind::Topics,
         Owner::tenant(name.tenant()),
@@ -184,7 +187,7 @@ fn bucket_budget(control: &Control) -> u32 {
     u32::try_from(control.settings().scalable_topic_entry_bucket_budget).unwrap_or(u32::MAX)
 }
 
-/// Creates a scalable topic with so many segments.
+/// Creates a scalable topic with the given number of segments.
 pub async fn create(
     control: &Control,
     name: &TopicName,
@@ -212,19 +215,20 @@ pub async fn create(
     let mut record = ScalableTopic::new(segments, bucket_budget(control), control.wall_ms());
     record.properties = properties.into_iter().collect();
     admit(control, name, &record, record.segments().len()).await?;
-    // The first client of a segment creates it, so this is the only step.
+    // Each segment is created by its first client, so storing the definition is the only step.
     let is_created = names::define(control, name, Definition::Scalable(record.write())).await?;
     is_created.then_some(()).ok_or_else(error::exists)
 }
 
-/// Deletes a scalable topic; with `force` even if it has clients.
+/// Deletes a scalable topic. With `force`, deletes it even if it has clients.
 pub async fn delete(control: &Control, name: &TopicName, force: bool) -> Result<()> {
     let turn = Turn::of_topic(control, name).await?;
     let (topic, when) = (name.clone(), When::of(force));
-    // With force even an unreadable record goes.
+    // A forced deletion skips loading the topic's record, so that even an unreadable record can be
+    // deleted.
     if !matches!(when, When::Always) || topic.partition() >= 0 || !is_taken(control, &topic).await?
     {
-        // A call that is refused should not close the topic, not even for a moment.
+        // Check first: a rejected deletion should not close the topic to clients, even briefly.
         check_clients(
             control,
             &StoredTopic::load(control, &topic).await?.topics(),
@@ -247,7 +251,8 @@ fn refusal(name: &TopicName, refused: &Refused) -> ControlError {
     }
 }
 
-/// Changes the layout of a topic. The controller names an `epoch`: it is a conflict if the layout has another.
+/// Changes a scalable topic's layout. If `epoch` is given, as the scaling controller does, fails
+/// with a conflict unless the layout still has that epoch.
 pub async fn change(
     control: &Control,
     name: &TopicName,

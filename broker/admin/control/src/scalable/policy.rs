@@ -1,4 +1,5 @@
-//! The policies of scaling: a topic's own, in its record, and a namespace's.
+//! Auto-scaling policies of scalable topics, at the topic level (stored in the topic's record) and
+//! at the namespace level.
 
 use crate::intents::Turn;
 use crate::scalable::StoredTopic;
@@ -8,10 +9,11 @@ use vela_engine::name::TopicName;
 use vela_engine::scalable::scaling::{Overrides, Policy};
 use vela_metadata::Document;
 
-/// The field of a namespace's document, and the end of its path.
+/// The name of the namespace policy field, and the last segment of its REST path.
 pub const FIELD: &str = "scalableTopicAutoScalePolicy";
 
-/// The policy of the topics of a namespace. An invalid one, as the document of a new namespace may have, sets nothing.
+/// Returns the auto-scaling policy for a namespace's topics. An invalid stored policy, which a
+/// namespace may have been created with, is ignored.
 fn of_namespace(control: &Control, namespace: &Document) -> Policy {
     let stored = namespace
         .get(FIELD)
@@ -19,13 +21,14 @@ fn of_namespace(control: &Control, namespace: &Document) -> Policy {
     Policy::of(&control.settings()).with(stored.as_ref())
 }
 
-/// The policy that is in effect on a topic.
+/// Returns the effective auto-scaling policy of a topic.
 pub async fn applied(control: &Control, stored: &StoredTopic) -> Result<Policy> {
     let namespace = control.store.namespace_of(&stored.name).await?;
     Ok(of_namespace(control, &namespace).with(stored.record.scaling.as_ref()))
 }
 
-/// Gives a topic the overrides that `checked` finds valid beside what it inherits.
+/// Sets a topic's auto-scaling overrides to the result of `checked`, which validates them against
+/// the inherited policy.
 pub async fn set<E: From<ControlError>>(
     control: &Control,
     name: &TopicName,
@@ -41,7 +44,7 @@ pub async fn set<E: From<ControlError>>(
     Ok(stored.replace(control, &record).await?)
 }
 
-/// Sets or removes the overrides of `tenant/namespace`.
+/// Sets or removes the auto-scaling overrides of `tenant/namespace`.
 pub async fn set_of_namespace(
     control: &Control,
     name: &str,

@@ -1,4 +1,5 @@
-//! The calls of several steps on a scalable topic. They run under an intent, so each step can be repeated.
+//! Multi-step operations on scalable topics. Each operation is stored first (as an intent) and may
+//! be resumed, so every step is idempotent.
 
 use super::{migration, refusal, subscriptions};
 use crate::deletion::{When, check_clients, delete_topics};
@@ -14,21 +15,22 @@ use vela_engine::name::TopicName;
 use vela_engine::scalable::{Change, ScalableTopic};
 use vela_metadata::keys::{self, KeySet};
 
-/// A call that has passed its checks. The names of variants and fields are stored.
+/// A validated multi-step operation on a scalable topic. Variant and field names are part of the
+/// storage format.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ScalableCall {
-    /// Changes the layout that has this epoch.
+    /// Applies `change` to the layout with this epoch.
     Change {
         topic: TopicName,
         epoch: u64,
         change: Change,
     },
-    /// Makes an ordinary topic a scalable one.
+    /// Converts an ordinary topic to a scalable topic.
     Migrate {
         topic: TopicName,
         partitions: Option<u32>,
     },
-    /// Deletes sealed segments, each with its id and its topic.
+    /// Deletes sealed segments, each given by its id and its backing topic.
     Retire {
         topic: TopicName,
         segments: Vec<(u64, TopicName)>,
@@ -76,7 +78,8 @@ impl ScalableCall {
     }
 }
 
-/// Terminates topics that exist. When this returns, all that they will ever have is committed.
+/// Terminates existing topics. When this function returns, all their messages are committed and no
+/// more can be added.
 pub(crate) async fn seal(control: &Control, names: &[TopicName]) -> Result<()> {
     for (name, answer) in control
         .cores
@@ -85,7 +88,8 @@ pub(crate) async fn seal(control: &Control, names: &[TopicName]) -> Result<()> {
     {
         match answer {
             Answer::Id { .. } => {}
-            // No answer may end the call, which would leave a sealed segment in the layout as an active one.
+            // Always return a retryable error. Abandoning the operation would leave a sealed
+            // segment listed as active in the layout.
             other => {
                 let why = error::of_answer(name, "", other).to_string();
                 return Err(error::unavailable(&format!(
@@ -97,8 +101,9 @@ pub(crate) async fn seal(control: &Control, names: &[TopicName]) -> Result<()> {
     Ok(())
 }
 
-/// The parents are sealed before any client hears of the children. A reader that has reached the end of a sealed segment
-/// goes on to its children, so nothing may be added to it later.
+/// Applies a layout change. The parent segments are sealed before any client sees the child
+/// segments: a reader at the end of a sealed segment continues with its children, so nothing may be
+/// appended to the parent later.
 async fn change_layout(
     control: &Control,
     name: &TopicName,
@@ -106,10 +111,12 @@ async fn change_layout(
     change: Change,
 ) -> Result<()> {
     let stored = StoredTopic::load(control, name).await?;
-    // A restore raises the epoch without making the change.
+    // A different epoch does not prove that the change was made, because a restore also raises the
+    // epoch.
     let is_active = |id: &u64| stored.record.segment(*id).is_some_and(|it| it.is_active());
     if stored.record.epoch() != epoch && !change.parents().iter().all(is_active) {
-        // An earlier attempt has stored the record, which not every core may have applied then.
+        // An earlier attempt already stored the layout. Write it again, because some cores may not
+        // have applied it yet.
         return stored.replace(control, &stored.record).await;
     }
     let next = stored
@@ -122,7 +129,8 @@ async fn change_layout(
     };
     let parents = topics(change.parents());
     let children = topics((stored.record.next_id()..next.next_id()).collect());
-    // Producers wait from the seal on, so the children's shards must have shown that they can write.
+    // Producers are blocked from the moment of sealing, so first create the child topics to prove
+    // that their shards are writable.
     control
         .cores
         .create_topics([&parents[..], &children[..]].concat(), &[])
@@ -139,7 +147,8 @@ async fn change_layout(
     Ok(())
 }
 
-/// The segments leave the layout first, so that no client creates them again.
+/// Deletes sealed segments. The segments are removed from the layout first, so that no client
+/// recreates them.
 async fn retire(control: &Control, name: &TopicName, segments: &[(u64, TopicName)]) -> Result<()> {
     let stored = StoredTopic::load(control, name).await?;
     let (ids, topics): (Vec<u64>, Vec<TopicName>) = segments.iter().cloned().unzip();
@@ -162,17 +171,19 @@ async fn retire(control: &Control, name: &TopicName, segments: &[(u64, TopicName
     Ok(())
 }
 
-/// The record goes last: while it exists, no ordinary topic takes the name.
+/// Deletes a scalable topic. Its record is deleted last, because the record prevents an ordinary
+/// topic from taking the name.
 async fn delete(control: &Control, name: &TopicName, when: When) -> Result<()> {
     let Some(stored) = control.store.get(record_key(name)).await? else {
         return Ok(());
     };
-    // An unreadable record names no segments. They are found by their names.
+    // An unreadable record lists no segments. In that case, the segments are found by name below.
     let listed =
         ScalableTopic::read(&stored.value).map_or_else(|_| Vec::new(), |it| it.topics(name));
-    // The topic is closed now, so what this finds stays true.
+    // The topic is now closed to clients, so the result of this check stays valid.
     check_clients(control, &listed, when).await?;
-    // A shard answers for a topic that is gone only when its deletion is committed, which a list does not wait for.
+    // Delete the listed segments explicitly. A shard responds to the deletion of a missing topic
+    // only once the earlier deletion is committed, whereas listing topics does not wait for that.
     delete_topics(control, &listed).await?;
     let segments = TopicList::segments_of(control, name);
     segments

@@ -1,4 +1,5 @@
-//! The subscriptions of a scalable topic. Each is a key of the metadata store, and a cursor on every segment.
+//! Subscriptions of scalable topics. Each subscription is a key in the metadata store, plus a
+//! cursor on every segment.
 
 use crate::intents::{Intent, Turn};
 use crate::scalable::{ScalableCall, StoredTopic};
@@ -22,7 +23,8 @@ async fn is_registered(control: &Control, topic: &TopicName, name: &str) -> Resu
             .is_some())
 }
 
-/// Creates a subscription for queue or stream consumers at the first message, unless it exists.
+/// Creates a subscription for queue or stream consumers at the earliest message, unless the
+/// subscription exists.
 pub async fn create(control: &Control, topic: &TopicName, name: &str, queue: bool) -> Result<()> {
     let _turn = Turn::of_topic(control, topic).await?;
     let stored = StoredTopic::load(control, topic).await?;
@@ -53,7 +55,7 @@ pub async fn create(control: &Control, topic: &TopicName, name: &str, queue: boo
             queue,
             properties: Vec::new(),
         };
-        // A consumer may have been first.
+        // Ignore a conflict: a consumer may have created the subscription first.
         control
             .store
             .put(subscription_key(topic, name), registration.write(), Some(0))
@@ -77,7 +79,8 @@ pub async fn unsubscribe(control: &Control, topic: &TopicName, name: &str) -> Re
     .await
 }
 
-/// Deletes a subscription from the scalable topics of a namespace, up to the first on which it has consumers.
+/// Deletes a subscription from all scalable topics of a namespace. Stops at the first topic where
+/// the subscription has consumers.
 pub async fn unsubscribe_namespace(control: &Control, namespace: &str, name: &str) -> Result<()> {
     for local in control
         .store
@@ -112,7 +115,8 @@ fn about(name: &str, request: SubscriptionRequest) -> TopicRequest {
     TopicRequest::Subscription { name, request }
 }
 
-/// The steps of a deletion. The key goes first, or the segments would create their cursors again.
+/// Executes the steps that delete a subscription. The metadata key is deleted first, because the
+/// segments would otherwise recreate their cursors.
 pub(crate) async fn delete(control: &Control, topic: &TopicName, name: &str) -> Result<()> {
     control.store.delete(subscription_key(topic, name)).await?;
     let topics = StoredTopic::load(control, topic).await?.topics();
@@ -133,7 +137,7 @@ pub(crate) async fn delete(control: &Control, topic: &TopicName, name: &str) -> 
     forget_drained(control, topic, name).await
 }
 
-/// Deletes the marks of a subscription.
+/// Deletes the metadata keys that mark segments as fully consumed (drained) by a subscription.
 async fn forget_drained(control: &Control, topic: &TopicName, name: &str) -> Result<()> {
     for key in control
         .store
@@ -149,8 +153,9 @@ async fn forget_drained(control: &Control, topic: &TopicName, name: &str) -> Res
     Ok(())
 }
 
-/// Moves a subscription's cursors. It has no intent, because a cursor that was moved after a restart would skip or
-/// repeat messages that the caller has not meant. The lock keeps the layout as it is.
+/// Moves a subscription's cursors on all segments. The operation is not stored for resumption,
+/// because moving a cursor after a restart would skip or repeat messages that the caller did not
+/// intend. The metadata lock keeps the layout unchanged.
 pub async fn move_cursors(
     control: &Control,
     topic: &TopicName,
@@ -172,7 +177,8 @@ pub async fn move_cursors(
             together.push(log);
             continue;
         }
-        // A group must go back to each segment before a descendant delivers anything again. Parents have lower ids.
+        // A consumer group must return to each segment before any descendant segment redelivers
+        // messages. Parents have lower ids, so they are handled first.
         ask_each(control, &[log], name, &request).await?;
         (control.store.delete(drained_key(topic, segment.id, name))).await?;
     }

@@ -1,5 +1,6 @@
-//! A namespace's `__change_events`, and the broker's subscription to it. The topic is made for the first event, here or
-//! by another cluster. It has partitions if a Pulsar has made it so.
+//! Manages a namespace's `__change_events` topic and the broker's subscription to it. The topic is
+//! created for the first event, by this or another cluster. It is partitioned if a Pulsar cluster
+//! created it that way.
 
 use crate::geo::{lists, remote_topics};
 use crate::intents::Turn;
@@ -17,12 +18,15 @@ use vela_log::Position;
 use vela_metadata::Document;
 
 const SUBSCRIPTION: &str = "__global_policies";
-/// A field of the topic's document, by which a survey finds the namespaces that only receive.
+/// Field in the topic's policy document that marks the topic as consumed by the broker. The
+/// periodic policy scan (survey) uses this field to find namespaces that only receive events.
 const FOLLOWED: &str = "is_followed";
-/// Another field: the topic was made under this version, so only admins have written to it.
+/// Field in the topic's policy document that says that the topic was created by a version that lets
+/// only admins write to it.
 const GUARDED: &str = "is_guarded";
 
-/// Whether this is the document of a `__change_events` that the broker reads, or waits for.
+/// Returns whether `document` holds the policies of a `__change_events` topic that the broker
+/// consumes, or will consume once it exists.
 pub(crate) fn is_followed(document: &Document) -> bool {
     document.contains_key(FOLLOWED)
 }
@@ -32,13 +36,13 @@ pub(crate) fn name(namespace: &str) -> Result<TopicName> {
         .map_err(|_| error::precondition("Namespace name is not valid"))
 }
 
-/// The topic itself, or its partitions.
+/// Returns the partitions of the events topic, or the topic itself if it is not partitioned.
 pub(crate) async fn parts(control: &Control, events: &TopicName) -> Result<Vec<TopicName>> {
     let stored = control.store.partitions(events).await?;
     Ok(stored.map_or_else(|| vec![events.clone()], |it| it.names(events)))
 }
 
-/// A request about the broker's subscription.
+/// Wraps `request` so that it addresses the broker's own subscription to the events topic.
 pub(crate) fn about(request: SubscriptionRequest) -> TopicRequest {
     let name = SUBSCRIPTION.to_owned();
     TopicRequest::Subscription { name, request }
@@ -52,9 +56,11 @@ async fn exists(control: &Control, events: &TopicName) -> Result<bool> {
     Ok(!matches!(answer, Answer::NoTopic))
 }
 
-/// Makes the topic if it is missing, with as many partitions as a target has.
+/// Creates the events topic if it is missing, with as many partitions as it has on a target
+/// cluster.
 ///
-/// Fails while no target answers: a topic of the wrong kind would never be replicated.
+/// Fails if no target cluster responds, because a topic with the wrong partitioning would never be
+/// replicated.
 pub(crate) async fn create(control: &Control, events: &TopicName) -> Result<()> {
     if exists(control, events).await? {
         return Ok(());
@@ -97,9 +103,10 @@ async fn is_shared(control: &Control, events: &TopicName) -> Result<bool> {
     Ok(clusters.len() > 1 || !lists::targets_of_namespace(control, &namespace).is_empty())
 }
 
-/// Notes that a new namespace has no events yet, so that the first is applied however the topic comes to exist.
+/// Records that a new namespace has no policy events yet, so that the first event is applied
+/// regardless of who creates the events topic.
 pub(crate) async fn expect_first(control: &Control, namespace: &str) -> Result<()> {
-    // A namespace with a very long name can have no such topic.
+    // A namespace with a very long name cannot have an events topic.
     if let Ok(events) = name(namespace)
         && is_shared(control, &events).await?
     {
@@ -108,7 +115,8 @@ pub(crate) async fn expect_first(control: &Control, namespace: &str) -> Result<(
     Ok(())
 }
 
-/// Subscribes to a topic that a request has just made, if it is a `__change_events` and its tenant has another cluster.
+/// Subscribes to a newly created topic if it is a `__change_events` topic and its tenant is allowed
+/// to use another cluster.
 pub(crate) async fn follow_created(control: &Control, topic: &TopicName) -> Result<()> {
     if is_events_topic(topic) && topic.domain() == Domain::Persistent {
         let clusters = lists::of_tenant(control, topic.tenant()).await?;
@@ -119,7 +127,8 @@ pub(crate) async fn follow_created(control: &Control, topic: &TopicName) -> Resu
     Ok(())
 }
 
-/// Subscribes to the topic of a namespace whose list was set, or waits for it.
+/// Subscribes to the events topic of a namespace whose replication clusters were just set. If the
+/// topic is missing, marks it for a later subscription.
 pub(crate) async fn follow_listed(control: &Control, namespace: &str) -> Result<()> {
     if let Ok(events) = name(namespace)
         && is_shared(control, &events).await?
@@ -129,7 +138,8 @@ pub(crate) async fn follow_listed(control: &Control, namespace: &str) -> Result<
     Ok(())
 }
 
-/// Waits for a missing topic. Its marks go when it is deleted.
+/// Marks a missing events topic for a later subscription. Deleting the topic also deletes these
+/// marks.
 pub(crate) async fn follow_missing(control: &Control, events: &TopicName) -> Result<()> {
     let document = control.store.document(topic_policies_key(events)).await?;
     match document.is_some_and(|it| it.contains_key(GUARDED)) {
@@ -138,8 +148,9 @@ pub(crate) async fn follow_missing(control: &Control, events: &TopicName) -> Res
     }
 }
 
-/// Marks the topic as followed, and returns where to begin. Under earlier versions any producer could write to it, so
-/// what it holds is applied only if it is known to be newer.
+/// Marks the events topic as consumed by the broker, and returns the position to start reading
+/// from. Earlier versions let any producer write to the topic, so existing messages are applied
+/// only if the topic is known to be newer than those versions.
 async fn mark(control: &Control, events: &TopicName, is_new: bool) -> Result<Position> {
     let key = topic_policies_key(events);
     let before = control
@@ -159,13 +170,13 @@ async fn mark(control: &Control, events: &TopicName, is_new: bool) -> Result<Pos
         false => Position::LATEST,
     };
     if document != before {
-        // A namespace has one such document at most.
+        // Skip the memory check: a namespace has at most one such document.
         control.store.admitted().set(key, document).await?;
     }
     Ok(from)
 }
 
-/// Subscribes, if the topic exists. `is_new`: it was made just now.
+/// Subscribes to the events topic, if it exists. `is_new` says that the topic was just created.
 pub(crate) async fn follow(control: &Control, events: &TopicName, is_new: bool) -> Result<()> {
     let _turn = Turn::of_topic(control, events).await?;
     if control.store.namespace(events.namespace()).await?.is_none() {
@@ -190,7 +201,8 @@ pub(crate) async fn follow(control: &Control, events: &TopicName, is_new: bool) 
     Ok(())
 }
 
-/// The topic's own policies, so that those of its namespace neither drop nor refuse an event.
+/// Returns topic policies for the events topic that override the namespace's policies, so that no
+/// event is dropped or rejected.
 fn exemptions() -> Document {
     let none =
         json!({ "limit": -1, "limitSize": -1, "limitTime": -1, "policy": "producer_exception" });

@@ -1,4 +1,5 @@
-//! The form of an event: Pulsar's `PulsarEvent` in Avro, under a key that names the topic.
+//! The encoding of a topic policy event: Pulsar's `PulsarEvent` in Avro, with a message key that
+//! names the topic.
 
 use crate::Result;
 use serde_json::{Value, json};
@@ -9,14 +10,15 @@ use vela_metadata::policy::events;
 
 /// The schema that Pulsar 5.0 registers for `__change_events`.
 pub(super) const DEFINITION: &[u8] = include_bytes!("pulsar_event.avsc");
-/// Tells the key of global policies from that of local ones.
+/// Message key prefix that distinguishes global topic policies from local ones.
 const KEY_PREFIX: &str = "__G__";
 
 pub(crate) fn key(topic: &TopicName) -> String {
     format!("{KEY_PREFIX}{}", topic.base())
 }
 
-/// The event that gives a topic these global policies. Fails if the other side could not read it.
+/// Encodes the event that sets a topic's global policies. Fails if the receiving cluster could not
+/// decode the event.
 pub(crate) fn encode(topic: &TopicName, policies: &Document) -> Result<Vec<u8>, AvroError> {
     let avro = Avro::parse(DEFINITION)?;
     let bytes = avro.encode_plain(&json!({
@@ -33,14 +35,15 @@ pub(crate) fn encode(topic: &TopicName, policies: &Document) -> Result<Vec<u8>, 
     avro.decode_plain(&bytes).map(|_| bytes)
 }
 
-/// All global policies of a topic.
+/// A decoded policy event, which holds all global policies of one topic.
 pub(crate) struct Event {
     pub(crate) topic: TopicName,
     pub(crate) policies: Document,
 }
 
 impl Event {
-    /// A message without a value removes the policies that its key names. `None` if those are local ones.
+    /// Builds the event for a message without a value, which removes the policies of the topic
+    /// named by `key`. Returns `None` if the key refers to local policies.
     pub(crate) fn of_key(key: &str) -> Option<Self> {
         Some(Self {
             topic: TopicName::parse(key.strip_prefix(KEY_PREFIX)?).ok()?,
@@ -48,7 +51,8 @@ impl Event {
         })
     }
 
-    /// `None` if the decoded value is about anything but global policies.
+    /// Builds the event from a decoded Avro value. Returns `None` if the value is not about global
+    /// topic policies.
     pub(crate) fn of_value(value: &Value) -> Option<Self> {
         let event = value.get("topicPoliciesEvent")?;
         let given = event.get("policies")?.as_object()?;

@@ -1,8 +1,10 @@
-//! Global topic policies travel as in Pulsar: each change is an event in the namespace's `__change_events`, which is
-//! replicated like any topic. An event has all global policies of one topic, and the latest change wins.
+//! Replicates global topic policies as Pulsar does: each change is an event in the namespace's
+//! `__change_events` topic, which is replicated like any other topic. An event holds all global
+//! policies of one topic, and the latest change wins.
 //!
-//! A change is stored together with a mark that it is unsent, and an event is acknowledged after it was applied. So a
-//! crash repeats events, and loses none. Applying an event sets no mark, so nothing loops.
+//! A change is stored together with an "unsent" flag, and an event is acknowledged only after it is
+//! applied. A crash can therefore repeat events, but not lose them. Applying an event does not set
+//! the flag, so events do not loop between clusters.
 
 mod channel;
 mod event;
@@ -25,9 +27,10 @@ use vela_metadata::Document;
 
 /// The field of a topic's document that holds the [`Version`] of its global policies.
 pub(crate) const VERSION: &str = "global_version";
-/// Events that a namespace sends, and that it applies, in one round. The others wait for the next.
+/// Maximum number of policy events that a namespace sends, and that it applies, in one pass.
+/// Remaining events wait for the next pass.
 pub(crate) const ROUND: usize = 256;
-/// Namespaces that are served at once.
+/// Number of namespaces that are processed concurrently.
 const AT_ONCE: usize = 8;
 
 /// When and where a topic's global policies were last changed.
@@ -36,7 +39,7 @@ struct Version {
     /// Milliseconds since the Unix epoch.
     at_ms: u64,
     cluster: String,
-    /// The change was made here, and is not in `__change_events` yet.
+    /// True if the change was made on this cluster and is not yet published to `__change_events`.
     is_unsent: bool,
 }
 
@@ -57,20 +60,23 @@ impl Version {
     }
 }
 
-/// Whether a topic's global policies are yet to be sent.
+/// Returns whether a topic's global policies have a change that is not yet published to other
+/// clusters.
 pub(crate) fn is_unsent(document: &Document) -> bool {
     Version::of(document).is_unsent
 }
 
-/// Sends and applies events, round by round.
+/// Periodically publishes local changes of global topic policies, and applies the changes from
+/// other clusters.
 #[derive(Default)]
 pub(crate) struct Exchange {
-    /// The namespaces whose last round has failed, which the log has told.
+    /// Namespaces whose last pass failed. Their failures are already logged.
     failing: BTreeSet<String>,
 }
 
 impl Exchange {
-    /// Serves each namespace once. `namespaces` has the topics whose policies are unsent.
+    /// Sends and applies the policy events of each namespace once. `namespaces` maps each namespace
+    /// to its topics with unsent policies.
     pub(crate) async fn round(
         &mut self,
         control: &Control,
@@ -98,7 +104,8 @@ impl Exchange {
     }
 }
 
-/// An error has the namespace and the cause.
+/// Applies and publishes one namespace's pending policy events. An error holds the namespace and
+/// the cause.
 async fn serve(
     mut control: Control,
     namespace: String,

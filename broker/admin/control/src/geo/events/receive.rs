@@ -1,5 +1,5 @@
-//! Applies the events of other clusters. An event that is refused is logged and passed over; after any other failure
-//! it is read again.
+//! Applies policy events from other clusters. A rejected event is logged and skipped. After any
+//! other failure, the event is read again.
 
 use super::Version;
 use crate::geo::events::event::Event;
@@ -21,12 +21,13 @@ use vela_engine::schema::{SchemaId, read_version};
 use vela_metadata::Document;
 use vela_metadata::policy::topic::GLOBAL;
 
-/// Applies the next events of a namespace.
+/// Applies the next batch of a namespace's pending policy events.
 pub(crate) async fn apply_waiting(control: &Control, namespace: &str) -> Result<()> {
     let events = channel::name(namespace)?;
     let mut left = ROUND;
     for part in channel::parts(control, &events).await? {
-        // A peek would create a missing subscription, at the first message.
+        // Check that the subscription exists: a peek would create a missing subscription at the
+        // earliest message.
         let probe = channel::about(SubscriptionRequest::Properties);
         match control.cores.ask(&part, probe).await? {
             Answer::Properties(_) => {}
@@ -45,7 +46,7 @@ pub(crate) async fn apply_waiting(control: &Control, namespace: &str) -> Result<
     Ok(())
 }
 
-/// False if no event was waiting.
+/// Applies and acknowledges the next policy event. Returns false if no event was pending.
 async fn apply_next(control: &Control, events: &TopicName) -> Result<bool> {
     let peek = channel::about(SubscriptionRequest::Peek(1));
     let (position, data) = match control.cores.ask(events, peek).await? {
@@ -69,7 +70,8 @@ async fn apply_next(control: &Control, events: &TopicName) -> Result<bool> {
     }
 }
 
-/// The text of an error that a further attempt would have too. Any other error is returned.
+/// Returns the message of a permanent error (a rejection) as `Ok`. Any other error is returned as
+/// `Err`.
 fn refusal(error: ControlError) -> Result<String> {
     if !error.is_refusal() {
         return Err(error);
@@ -126,7 +128,8 @@ async fn apply_entry(control: &Control, events: &TopicName, data: &[u8]) -> Resu
     }
 }
 
-/// Reads a payload with the schema that it was written with: each release of Pulsar has its own.
+/// Decodes an event payload with the schema version that it was written with, because each Pulsar
+/// release has its own event schema.
 async fn decode(
     control: &Control,
     events: &TopicName,
@@ -134,7 +137,7 @@ async fn decode(
     payload: &[u8],
 ) -> Result<Value> {
     let (record, _) = {
-        // The schema may be new, and taking the lock brings this broker's replica up to date.
+        // The schema may be new. Taking the lock brings this broker's metadata replica up to date.
         let _changing = control.lock().await?;
         schemas::read_record(&control.store, SchemaId::of(events)).await?
     };
@@ -151,14 +154,14 @@ async fn decode(
     avro.decode_plain(payload).map_err(unreadable)
 }
 
-/// Stores the policies, also for a topic that has not been replicated to here yet.
+/// Stores the event's policies, even if the topic has not been replicated to this cluster yet.
 async fn apply(control: &Control, mut event: Event, version: Version) -> Result<()> {
     let mut lease = control.empty_lease().await;
     lease.grow_to(json_tree(
         &serde_json::to_vec(&event.policies).map_err(unreadable)?,
     ))?;
     let _turn = Turn::of_topic(control, &event.topic).await?;
-    // Policies that outlast their namespace would never be freed.
+    // Policies stored for a deleted namespace would never be removed.
     if control
         .store
         .namespace(event.topic.namespace())
@@ -185,8 +188,9 @@ async fn apply(control: &Control, mut event: Event, version: Version) -> Result<
     Ok(())
 }
 
-/// Confirms the event's list of clusters if a request could set it. Otherwise only those that are usable here, so
-/// that one unknown cluster does not cost the others their backlogs.
+/// Activates the event's replication cluster list if an admin request could set that list here.
+/// Otherwise activates only the usable clusters, so that one unknown cluster does not discard the
+/// replication backlogs of the others.
 async fn judge_list(control: &Control, event: &mut Event) -> Result<()> {
     let (topic, clusters) = (&event.topic, lists::names(event.policies.get(OF_TOPIC)));
     if clusters.is_empty() {
@@ -205,7 +209,8 @@ async fn judge_list(control: &Control, event: &mut Event) -> Result<()> {
     Ok(())
 }
 
-/// The part of a list that a request could set. It is empty if the list lacks this cluster.
+/// Returns the subset of `clusters` that an admin request could set here. The result is empty if
+/// `clusters` omits the local cluster.
 async fn usable(
     control: &Control,
     topic: &TopicName,

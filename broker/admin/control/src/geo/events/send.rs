@@ -21,9 +21,9 @@ fn payload(topic: &TopicName, document: &Document) -> Result<Bytes> {
     })
 }
 
-/// Marks the global policies in a topic's document for sending, if its namespace is replicated.
+/// Flags a topic's global policies as unsent, if the topic's namespace is replicated.
 ///
-/// Refuses those that do not fit into an event.
+/// Fails if the policies cannot be encoded as an event.
 pub(crate) async fn mark_unsent(
     control: &Control,
     topic: &TopicName,
@@ -34,7 +34,8 @@ pub(crate) async fn mark_unsent(
     if before.is_unsent || !lists::targets_of_namespace(control, &namespace).is_empty() {
         payload(topic, document)?;
         let version = Version {
-            // The change must win over the one that it replaces, even if that cluster's clock is ahead.
+            // The new timestamp must exceed that of the replaced change, even if the other
+            // cluster's clock is ahead.
             at_ms: control.wall_ms().max(before.at_ms.saturating_add(1)),
             cluster: control.cluster.to_string(),
             is_unsent: true,
@@ -44,7 +45,8 @@ pub(crate) async fn mark_unsent(
     Ok(())
 }
 
-/// Marks the global policies of a namespace that were sent or received before. They keep their times, so later ones still win.
+/// Flags all previously sent or received global policies of a namespace for resending. The policies
+/// keep their timestamps, so newer changes still win.
 pub(crate) async fn send_again(control: &Control, namespace: &str) -> Result<()> {
     for domain in vela_metadata::keys::DOMAINS {
         let prefix = vela_metadata::Table::TopicPolicies.below(format!("{domain}/{namespace}"));
@@ -66,7 +68,8 @@ pub(crate) async fn send_again(control: &Control, namespace: &str) -> Result<()>
     Ok(())
 }
 
-/// Publishes the global policies of these topics of a namespace, and removes their marks.
+/// Publishes the global policies of `topics` to the namespace's events topic, and clears their
+/// "unsent" flags.
 pub(crate) async fn publish(
     control: &Control,
     namespace: &str,
@@ -86,7 +89,7 @@ pub(crate) async fn publish(
             .await?
             .unwrap_or_default();
         let version = Version::of(&document);
-        // Since the survey, the topic may have been deleted or a later event applied.
+        // Since the policy scan, the topic may have been deleted or a newer event applied.
         if version.is_unsent {
             producer
                 .send(event::key(topic), payload(topic, &document)?, version.at_ms)
