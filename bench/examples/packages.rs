@@ -1,8 +1,10 @@
-//! Measures the broker's own code beside the packages that it stands in for. `docs/design.md` has the conclusions.
+//! Benchmarks the broker's own implementations against the third-party crates that could replace
+//! them. `docs/design.md` has the conclusions.
 //!
 //! `cargo run --release -p vela-bench --example packages`
 //!
-//! Figures are CPU time of this thread, the kernel's included: medians of rounds in which the two sides take turns.
+//! The figures are CPU time of this thread, including kernel time. Each is the median of several
+//! rounds in which the two implementations alternate.
 
 use std::error::Error;
 use std::hint::black_box;
@@ -49,7 +51,8 @@ fn median(mut rounds: [f64; ROUNDS]) -> f64 {
     *rounds.select_nth_unstable_by(ROUNDS / 2, f64::total_cmp).1
 }
 
-/// Prints the cost of one operation. Each side makes as many as it is told.
+/// Prints the CPU time per operation of both implementations. Each closure must run the number of
+/// operations that it is given.
 fn compare(
     name: &str,
     count: u32,
@@ -66,7 +69,8 @@ fn compare(
     Ok(())
 }
 
-/// A side that repeats one operation, whose result the compiler must not discard.
+/// Returns a closure that repeats `operation` and keeps the compiler from optimizing the result
+/// away.
 fn repeated<T>(mut operation: impl FnMut(u32) -> Outcome<T>) -> impl FnMut(u32) -> Outcome {
     move |count| {
         for index in 0..count {
@@ -76,7 +80,7 @@ fn repeated<T>(mut operation: impl FnMut(u32) -> Outcome<T>) -> impl FnMut(u32) 
     }
 }
 
-/// A turn without work: a sleep until the next tick.
+/// Measures an idle event loop iteration, which only sleeps until the next tick.
 fn tick() -> Outcome {
     const TICK: Duration = Duration::from_millis(2);
     let (ring, timeout) = (IoUring::new(8)?, Timespec::from(TICK));
@@ -103,7 +107,8 @@ fn tick() -> Outcome {
     )
 }
 
-/// prost reads from `Bytes`, so that it may share them, and checks no required fields.
+/// Compares a hand-written parser with prost. prost decodes from `Bytes`, so it can avoid copies,
+/// and does not check required fields.
 fn parser<M: Message + Default>(
     name: &str,
     message: &M,
@@ -174,7 +179,8 @@ fn parsers() -> Outcome {
     Ok(())
 }
 
-/// Both cover the same range with the same precision, a power of two.
+/// Compares the broker's histogram with hdrhistogram. Both cover the same range with the same
+/// precision (power-of-two buckets).
 fn histograms() -> Outcome {
     let mut own = Histogram::default();
     let mut package = hdrhistogram::Histogram::<u64>::new_with_max(1 << 24, 0)?;
@@ -190,9 +196,11 @@ fn histograms() -> Outcome {
     )
 }
 
-/// The exporter with the series of many topics. `scripts/compare scrape` measures the broker's side.
+/// Measures the Prometheus exporter crate with the series of many topics. `scripts/compare scrape`
+/// measures the broker's own exporter.
 ///
-/// It has its best case: names and labels are shared, the series are registered beforehand, and the text is not kept.
+/// This is the crate's best case: names and labels are shared, the series are registered
+/// beforehand, and the rendered text is not kept.
 fn exporter() -> Outcome {
     const TOPICS: u32 = 5000;
     const SERIES: u32 = 60;

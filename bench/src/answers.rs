@@ -1,4 +1,5 @@
-//! What a server of this program answers to the commands that set up a run.
+//! Responses of vela-bench's own servers (`sink` and `floor`) to the commands that set up a
+//! benchmark run.
 
 use bytes::BytesMut;
 use vela_codec::encode;
@@ -8,7 +9,8 @@ use vela_proto::{
     BaseCommand, CommandConnected, CommandLookupTopicResponse, CommandProducerSuccess,
 };
 
-/// Answers CONNECT, LOOKUP (the topic is at `url`), PRODUCER and PING. False: it is none of these.
+/// Responds to CONNECT, LOOKUP (with `url` as the topic's owner), PRODUCER and PING. Returns
+/// `false` for any other command.
 pub(crate) fn answer(command: &BaseCommand, url: &str, out: &mut BytesMut) -> bool {
     let answer = match command.r#type() {
         Type::Connect => BaseCommand {

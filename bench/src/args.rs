@@ -1,4 +1,4 @@
-//! What can be typed: every flag once, with its unit, default and bounds.
+//! Command-line arguments of vela-bench, with their units, defaults and bounds.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,10 +15,11 @@ use crate::scenario::{Overrides, SubscriptionType};
 
 /// A load generator for brokers that speak the Apache Pulsar binary protocol.
 ///
-/// Exit code: 0 if the run is valid, 1 if it could not be carried out, 2 for wrong arguments, 3 if it is invalid (an answer was
-/// missing, an error, or out of order; a message was lost, repeated or altered).
+/// Exit code: 0 if the run is valid, 1 if it could not be carried out, 2 for wrong arguments, 3 if
+/// the run is invalid (a response was missing, an error, or out of order; a message was lost,
+/// duplicated or corrupted).
 ///
-/// A size in bytes can be given with a unit instead (64K, 1MiB; powers of 1024), and so can a time (500ms, 30s, 5min).
+/// Sizes accept a unit (64K, 1MiB; powers of 1024), and so do times (500ms, 30s, 5min).
 #[derive(Debug, Parser)]
 #[command(name = "vela-bench", version)]
 pub(crate) struct Cli {
@@ -28,30 +29,34 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a scenario: load, measurements and verification, with a result file
+    /// Run a benchmark scenario: generate load, measure, verify the messages and write a result
+    /// file
     Run(Box<RunArgs>),
-    /// Publish as fast as a window of outstanding sends allows, or at a fixed rate
+    /// Publish at a fixed rate, or as fast as the limit on outstanding sends allows
     Publish(PublishArgs),
-    /// Subscribe, verify and acknowledge what is delivered
+    /// Subscribe, then verify and acknowledge the delivered messages
     Consume(ConsumeArgs),
-    /// Consume, transform and produce in transactions, on one broker or on several in turn
+    /// Consume, transform and produce in transactions, on one broker or on several brokers in turn
     Transactions(crate::transactions::TransactionsArgs),
-    /// Open many connections, hold them, and tell what each costs the broker in memory
+    /// Open many idle connections and report the broker's memory per connection
     Idle(IdleArgs),
-    /// Start a broker program repeatedly and tell how long it takes until it is ready
+    /// Start a broker repeatedly and report its startup time
     Start(StartArgs),
-    /// Answer every send at once without doing anything: the ceiling of the load generator itself
+    /// Run a server that confirms and discards every message, to find the load generator's own
+    /// maximum throughput
     Sink(SinkArgs),
-    /// Receive and deliver what a broker would, and do nothing else: what a broker's figures are multiples of
+    /// Run a minimal server that only receives and delivers messages, as a baseline for a broker's
+    /// cost
     Floor(FloorArgs),
-    /// Make one HTML page of the results of runs
+    /// Generate an HTML report from the result files of runs
     Report(crate::report_page::ReportArgs),
-    /// Pass everything on between load and broker, and make faults that a run must notice
+    /// Run a proxy between load generator and broker that injects faults, which a run must detect
     Proxy(crate::proxy::ProxyArgs),
 }
 
 impl Command {
-    /// The broker, for the commands that are its clients.
+    /// Returns the arguments that identify the broker, or `None` if the command has no such
+    /// arguments.
     pub(crate) fn target(&self) -> Option<&TargetArgs> {
         match self {
             Self::Run(args) => match &args.own {
@@ -66,7 +71,7 @@ impl Command {
     }
 }
 
-/// Where the broker is, and what of it is measured.
+/// The address of the broker under test, and options for measuring it.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TargetArgs {
     /// Broker to connect to
@@ -74,10 +79,11 @@ pub(crate) struct TargetArgs {
     pub(crate) url: String,
     #[command(flatten)]
     pub(crate) security: Security,
-    /// Process of the broker on this machine: its processor time and memory are measured
+    /// Process ID of the broker on this machine, to measure its CPU time and memory
     #[arg(long, value_name = "PID")]
     pub(crate) broker_pid: Option<u32>,
-    /// Processors this program may use, such as 1 or 0,2-3: one executor on each [default: one executor, as inherited]
+    /// CPUs that this program may use, such as 1 or 0,2-3, with one executor thread on each
+    /// [default: one executor, inherited affinity]
     #[arg(long, value_name = "LIST", value_parser = cpus)]
     pub(crate) cpu: Option<Cpus>,
     /// Print one line of JSON instead of a table
@@ -86,19 +92,19 @@ pub(crate) struct TargetArgs {
 }
 
 impl TargetArgs {
-    /// The processors that were named.
+    /// Returns the CPUs given with `--cpu`.
     pub(crate) fn cpus(&self) -> Option<Vec<usize>> {
         self.cpu.as_ref().map(|Cpus(list)| list.clone())
     }
 }
 
-/// What is sent to which topics; shared by both sides of a run.
+/// The topics of a run, shared by the `publish` and `consume` commands.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TopicArgs {
-    /// Number of topics: the prefix followed by -0, -1 and so on
+    /// Number of topics. Their names are the prefix followed by -0, -1 and so on
     #[arg(long, default_value_t = 8, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) topics: u32,
-    /// Start of the topics' names
+    /// Prefix of the topic names
     #[arg(
         long,
         default_value = "persistent://public/default/vela-bench",
@@ -107,21 +113,21 @@ pub(crate) struct TopicArgs {
     pub(crate) topic_prefix: String,
 }
 
-/// When measuring begins and ends.
+/// The durations of a run's warm-up and measurement.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TimeArgs {
-    /// Seconds measured
+    /// Duration of the measurement in seconds
     #[arg(long, default_value_t = 10.0, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) duration: f64,
-    /// Seconds of load before that
+    /// Seconds of load before the measurement starts
     #[arg(long, default_value_t = 3.0, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) warmup: f64,
-    /// Seconds without any progress after which outstanding answers or deliveries count as missing
+    /// Seconds without any progress after which outstanding receipts or deliveries count as missing
     #[arg(long, default_value_t = 10.0, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) patience: f64,
 }
 
-// Scenarios with flags and a report of their own.
+// Scenarios that have their own flags and their own report format.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum OwnScenario {
     #[command(about = crate::scheduled::ABOUT)]
@@ -136,21 +142,22 @@ pub(crate) struct RunArgs {
     /// Name of a built-in scenario
     #[arg(value_name = "SCENARIO", required_unless_present_any = ["file", "list"], conflicts_with = "file")]
     pub(crate) scenario: Option<String>,
-    /// A scenario of your own, in TOML
+    /// TOML file with a custom scenario
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
-    /// Name the built-in scenarios
+    /// List the built-in scenarios
     #[arg(long)]
     pub(crate) list: bool,
-    /// Print the scenario with everything given here, and do not run it
+    /// Print the scenario with all overrides applied, without running it
     #[arg(long)]
     pub(crate) show: bool,
     #[command(flatten)]
     pub(crate) target: TargetArgs,
-    /// Cgroup of the broker, such as /sys/fs/cgroup/broker: its processor time is measured instead of the process's
+    /// Cgroup of the broker, such as /sys/fs/cgroup/broker, whose CPU time is measured instead of
+    /// that of the process
     #[arg(long, value_name = "PATH")]
     pub(crate) broker_cgroup: Option<PathBuf>,
-    /// Where the broker shows its metrics, such as http://127.0.0.1:8080/metrics; looked at each second
+    /// URL of the broker's metrics, such as http://127.0.0.1:8080/metrics; scraped once per second
     #[arg(long, value_name = "URL")]
     pub(crate) metrics_url: Option<String>,
     /// Write the result to this file, as JSON
@@ -159,13 +166,14 @@ pub(crate) struct RunArgs {
     /// Write PREFIX.publish.hlog and PREFIX.delivery.hlog, HdrHistogram interval logs
     #[arg(long, value_name = "PREFIX")]
     pub(crate) hdr: Option<PathBuf>,
-    /// Text passed through to the result
+    /// Label to copy into the result
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
-    /// No progress on standard error
+    /// Do not print progress to standard error
     #[arg(long)]
     pub(crate) quiet: bool,
-    /// Keep the topics' names as they are: without it a run id is appended, so that runs do not meet
+    /// Use the topic names unchanged. By default a run id is appended, so that runs do not share
+    /// topics
     #[arg(long)]
     pub(crate) same_topics: bool,
     #[command(flatten)]
@@ -180,26 +188,28 @@ pub(crate) struct PublishArgs {
     pub(crate) topic: TopicArgs,
     #[command(flatten)]
     pub(crate) time: TimeArgs,
-    /// Connections; each carries at least one producer, and each topic has at least one
+    /// Number of connections. Each connection and each topic gets at least one producer
     #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) connections: u32,
-    /// Payload of a message in bytes
+    /// Payload size of a message in bytes
     #[arg(long, default_value_t = 128, value_name = "BYTES", value_parser = |text: &str| bytes_within(text, HEADER_LEN as u32, 5_000_000))]
     pub(crate) size: u32,
-    /// SENDs on their way at a time, over all connections
+    /// Maximum number of outstanding SENDs over all connections
     #[arg(long, default_value_t = 1024, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) window: u32,
-    /// Messages in a SEND; 1 is unbatched
+    /// Number of messages per SEND; 1 disables batching
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) batch: u32,
-    /// Messages per second in total, whatever the broker does (open loop): latency counts from when a message was due, not from
-    /// when the window let it out [default: as fast as the window allows]
+    /// Total messages per second, regardless of the broker's speed (open loop). Latency is measured
+    /// from a message's scheduled time, not from its actual send time [default: as fast as the
+    /// window allows]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub(crate) rate: Option<u64>,
-    /// With a rate: microseconds between two looks at sockets and schedule; 0: at every event
+    /// With --rate: interval in microseconds at which sockets are polled and due messages are sent;
+    /// 0 reacts to every event
     #[arg(long, default_value_t = 200, value_name = "MICROSECONDS", value_parser = micros)]
     pub(crate) tick_us: u32,
-    /// Consume in the same process too, with one consumer per topic: a round trip with delivery latency
+    /// Also consume in the same process, with one consumer per topic, to measure end-to-end latency
     #[arg(long)]
     pub(crate) consume: bool,
     #[command(flatten)]
@@ -220,13 +230,13 @@ pub(crate) struct SubscriptionArgs {
         ignore_case = true
     )]
     pub(crate) subscription_type: SubscriptionType,
-    /// Consumers of each topic; more than 1 needs a shared or key-shared subscription
+    /// Number of consumers per topic; more than 1 needs a shared or key-shared subscription
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) consumers: u32,
-    /// Permits a consumer holds at most, in messages; half are given back at a time
+    /// Maximum permits of a consumer, in messages. They are replenished when half are used
     #[arg(long, default_value_t = 1000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) receiver_queue: u32,
-    /// Most messages in an ACK; the rest is acknowledged every 100 ms
+    /// Maximum number of messages per ACK. Smaller groups are sent every 100 ms
     #[arg(long, default_value_t = 1000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) ack_group: u32,
 }
@@ -241,16 +251,16 @@ pub(crate) struct ConsumeArgs {
     pub(crate) time: TimeArgs,
     #[command(flatten)]
     pub(crate) subscription: SubscriptionArgs,
-    /// A new subscription starts at the oldest message, not at the end
+    /// Start a new subscription at the earliest message instead of the latest
     #[arg(long)]
     pub(crate) earliest: bool,
-    /// Stop after this many messages, and count missing ones, instead of after a time
+    /// Stop after this many messages instead of after a duration, and count missing messages
     #[arg(long, value_name = "N")]
     pub(crate) messages: Option<u64>,
     /// Number in the name of the first topic
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub(crate) first_topic: u32,
-    /// Connections that the consumers share; 0: each has its own
+    /// Number of connections that the consumers share; 0 gives each consumer its own
     #[arg(long, default_value_t = 0, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=10_000))]
     pub(crate) applications: u32,
     /// Remove the subscription at the end
@@ -262,63 +272,65 @@ pub(crate) struct ConsumeArgs {
 pub(crate) struct IdleArgs {
     #[command(flatten)]
     pub(crate) target: TargetArgs,
-    /// Connections to open; beyond about 28000 the client side runs out of ports
+    /// Number of connections to open; beyond about 28000 the client side runs out of ports
     #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) connections: u32,
-    /// Seconds to hold them all
+    /// Seconds to keep all connections open
     #[arg(long, default_value_t = 5.0, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) hold: f64,
 }
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct StartArgs {
-    /// The broker's program. It gets --bind 127.0.0.1, --port 0, --web-port 0 and --data-dir with an empty directory, and prints
-    /// "vela is ready: pulsar://HOST:PORT ..." once it accepts connections
+    /// Path of the broker executable. It is run with --bind 127.0.0.1, --port 0, --web-port 0 and
+    /// an empty --data-dir, and must print "vela is ready: pulsar://HOST:PORT ..." once it accepts
+    /// connections
     #[arg(long, value_name = "PATH")]
     pub(crate) exec: PathBuf,
-    /// Starts; the median is reported
+    /// Number of starts; the median is reported
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) runs: u32,
-    /// Seconds between ready and the measuring of memory
+    /// Seconds to wait after the broker is ready before measuring its memory
     #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) settle: f64,
-    /// Seconds to wait for the ready line, and for the end after SIGTERM
+    /// Seconds to wait for the ready line, and for the broker to exit after SIGTERM
     #[arg(long, default_value_t = 30.0, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) patience: f64,
-    /// Cores of the broker, passed on [default: not passed]
+    /// Value of --cores to pass to the broker [default: not passed]
     #[arg(long, value_name = "N")]
     pub(crate) cores: Option<u32>,
     /// Print one line of JSON instead of a table
     #[arg(long)]
     pub(crate) json: bool,
-    /// Further arguments of the broker, behind --
+    /// Additional arguments for the broker, after --
     #[arg(last = true, value_name = "ARGUMENTS")]
     pub(crate) arguments: Vec<String>,
 }
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SinkArgs {
-    /// Port on 127.0.0.1; 0 takes a free one
+    /// Port on 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     pub(crate) port: u16,
-    /// Processors the sink may use, such as 1 or 0,2-3 [default: as inherited]
+    /// CPUs that the sink may use, such as 1 or 0,2-3 [default: inherited affinity]
     #[arg(long, value_name = "LIST", value_parser = cpus)]
     pub(crate) cpu: Option<Cpus>,
 }
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FloorArgs {
-    /// Port on 127.0.0.1; 0 takes a free one
+    /// Port on 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     pub(crate) port: u16,
-    /// The processor it runs on [default: as inherited]
+    /// CPU that the server runs on [default: inherited affinity]
     #[arg(long, value_name = "LIST", value_parser = cpus)]
     pub(crate) cpu: Option<Cpus>,
-    /// While little comes: microseconds between two looks at the connections; 0: woken by each event
+    /// Interval in microseconds at which connections are polled under light load; 0 reacts to every
+    /// event
     #[arg(long, default_value_t = 2000, value_name = "MICROSECONDS", value_parser = clap::value_parser!(u64).range(0..=1_000_000))]
     pub(crate) tick_us: u64,
-    /// The bare loop: write everything to a synced log before it is answered. The log is a file without a name in this directory,
-    /// 256 MiB, gone with the process
+    /// Write every message to a synced log before confirming it (the "bare loop" baseline). The log
+    /// is an unnamed file of 256 MiB in this directory, which disappears when the process exits
     #[arg(long, value_name = "DIR")]
     pub(crate) log: Option<PathBuf>,
 }
@@ -330,7 +342,7 @@ fn url(text: &str) -> Result<String, String> {
     }
 }
 
-/// A list of processors.
+/// A list of CPU numbers.
 #[derive(Debug, Clone)]
 pub(crate) struct Cpus(pub(crate) Vec<usize>);
 
@@ -338,7 +350,8 @@ fn cpus(text: &str) -> Result<Cpus, String> {
     parse_cpus(text).map(Cpus).map_err(|Failure(why)| why)
 }
 
-/// Microseconds, or a time with a unit that makes a whole number of them.
+/// Parses a number of microseconds, or a time with a unit that equals a whole number of
+/// microseconds.
 pub(crate) fn micros(text: &str) -> Result<u32, String> {
     let with_unit = || Unit::Time(Duration::from_micros(1)).count(text);
     match text.parse().ok().or_else(with_unit) {

@@ -1,4 +1,5 @@
-//! A connection to the broker: address, handshake, and the requests that set up a run, which wait for their answer.
+//! A blocking connection to the broker: address resolution, the handshake, and the requests that
+//! set up a run.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
@@ -20,20 +21,21 @@ use crate::transport::Transport;
 use crate::wire::{Input, RawFrame};
 
 const TLS_SCHEME: &str = "pulsar+ssl://";
-/// The version of the protocol spoken.
+/// The Pulsar protocol version sent in CONNECT.
 const PROTOCOL_VERSION: i32 = 21;
-/// How long a request may take.
+/// Timeout for the response to a request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Redirects followed by a lookup.
+/// Maximum number of redirects that a lookup follows.
 const MAX_REDIRECTS: usize = 20;
 
-/// Where to connect.
+/// The resolved address of a broker.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Address {
     pub(crate) socket: SocketAddr,
-    /// With TLS: the host that the broker's certificate must be for.
+    /// With TLS, the host name that the broker's certificate must match.
     pub(crate) tls_host: Option<String>,
-    /// `host:port` of the broker behind the proxy, if the lookup said to go through it.
+    /// `host:port` of the broker behind the proxy, if the lookup response requires connecting
+    /// through a proxy.
     pub(crate) behind_proxy: Option<String>,
 }
 
@@ -61,7 +63,7 @@ impl Address {
     }
 }
 
-/// `host:port` of a URL such as `pulsar://localhost:6650`.
+/// Returns the `host:port` part of a URL such as `pulsar://localhost:6650`.
 pub(crate) fn host_of(url: &str) -> Option<&str> {
     let host = url
         .strip_prefix("pulsar://")
@@ -71,7 +73,7 @@ pub(crate) fn host_of(url: &str) -> Option<&str> {
     (!name.is_empty() && port.parse::<u16>().is_ok()).then_some(host)
 }
 
-/// A connection after its handshake.
+/// A blocking connection to a broker.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) stream: TcpStream,
@@ -81,7 +83,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects without CONNECT. Input is read `input` bytes at a time.
+    /// Opens the socket without sending CONNECT. `input` is the read size in bytes.
     pub(crate) fn dial(address: &Address, input: usize) -> Result<Self> {
         let mut stream = TcpStream::connect(address.socket)
             .context(|| format!("cannot connect to {}", address.socket))?;
@@ -101,7 +103,7 @@ impl Connection {
         })
     }
 
-    /// Connects and shakes hands.
+    /// Opens the socket and performs the CONNECT handshake.
     pub(crate) fn open(address: &Address, input: usize) -> Result<Self> {
         let mut connection = Self::dial(address, input)?;
         connection.send(&connect(address.behind_proxy.clone())?)?;
@@ -109,7 +111,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Waits for the answer to CONNECT.
+    /// Waits for the response to CONNECT.
     pub(crate) fn await_connected(&mut self) -> Result<()> {
         let answer = self.receive("CONNECT")?;
         match answer.connected {
@@ -118,7 +120,8 @@ impl Connection {
         }
     }
 
-    /// Finds the connection that serves a topic: this one's address, or another.
+    /// Looks up the address of the broker that serves `topic`, following redirects. `from` is this
+    /// connection's address.
     pub(crate) fn lookup(&mut self, from: &Address, topic: &str) -> Result<Address> {
         let mut from = from.clone();
         let mut other: Option<Self> = None;
@@ -174,7 +177,7 @@ impl Connection {
         ))
     }
 
-    /// Makes a producer; answers its name.
+    /// Creates a producer and returns the name that the broker assigned to it.
     pub(crate) fn producer(&mut self, topic: &str, producer_id: u64) -> Result<String> {
         let request_id = self.request_id();
         self.send(&BaseCommand {
@@ -197,7 +200,7 @@ impl Connection {
         }
     }
 
-    /// Subscribes.
+    /// Sends SUBSCRIBE and waits for the response.
     pub(crate) fn subscribe(
         &mut self,
         topic: &str,
@@ -231,20 +234,20 @@ impl Connection {
         }
     }
 
-    /// A request id of this connection.
+    /// Returns the next request id of this connection.
     pub(crate) fn request_id(&mut self) -> u64 {
         self.next_request += 1;
         self.next_request
     }
 
-    /// Writes a command, waiting for room.
+    /// Writes a command, blocking while the socket buffer is full.
     pub(crate) fn send(&mut self, command: &BaseCommand) -> Result<()> {
         let mut out = BytesMut::new();
         encode::command(command, &mut out);
         self.write(&out)
     }
 
-    /// Writes bytes, waiting for room.
+    /// Writes bytes, blocking while the socket buffer is full.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.transport
             .outgoing(&mut BytesMut::from(bytes))
@@ -252,14 +255,15 @@ impl Connection {
             .context(|| "the connection broke while sending".into())
     }
 
-    /// Sets how long a read waits.
+    /// Sets the socket's read timeout.
     pub(crate) fn wait_at_most(&self, time: Duration) -> Result<()> {
         self.stream
             .set_read_timeout(Some(time))
             .context(|| "cannot set up a socket".into())
     }
 
-    /// Reads once, and offers each frame to `take`. A frame that it refuses must be keep-alive or a notice.
+    /// Reads from the socket once and passes each frame to `take`. If `take` returns `false`, the
+    /// frame must be a keep-alive or a notification.
     pub(crate) fn poll(&mut self, mut take: impl FnMut(RawFrame<'_>) -> bool) -> Result<()> {
         match self.stream.read(self.transport.space(&mut self.input)) {
             Ok(0) => return fail("the broker closed the connection"),
@@ -280,7 +284,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Answers keep-alive and challenges, drops notices, and returns any other command.
+    /// Responds to PING and AUTH_CHALLENGE, discards PONG and ACTIVE_CONSUMER_CHANGE, and returns
+    /// any other command.
     fn unless_routine(&mut self, command: BaseCommand) -> Result<Option<BaseCommand>> {
         let mut out = BytesMut::new();
         match command.r#type() {
@@ -292,7 +297,7 @@ impl Connection {
         self.write(&out).map(|()| None)
     }
 
-    /// Waits for the next command that is neither keep-alive nor a notice.
+    /// Waits for the next command that is neither a keep-alive nor a notification.
     pub(crate) fn receive(&mut self, request: &str) -> Result<BaseCommand> {
         loop {
             while let Some(frame) = self.input.next()? {
@@ -322,7 +327,7 @@ impl Connection {
     }
 }
 
-/// The first command of a connection.
+/// Builds the CONNECT command.
 pub(crate) fn connect(behind_proxy: Option<String>) -> Result<BaseCommand> {
     let credentials = credentials::auth_data(None)?;
     Ok(BaseCommand {
@@ -343,7 +348,8 @@ pub(crate) fn connect(behind_proxy: Option<String>) -> Result<BaseCommand> {
     })
 }
 
-/// An unexpected command in words: its type, and the error it carries.
+/// Describes an unexpected command for an error message: its type and the error that it carries, if
+/// any.
 pub(crate) fn describe(command: &BaseCommand) -> String {
     if let Some(error) = &command.error {
         return format!("ERROR {:?}: {}", error.error(), error.message);

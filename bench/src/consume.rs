@@ -1,4 +1,5 @@
-//! The raw command `consume`: the engine without publishers, for whatever messages of this program there are.
+//! The `consume` command: a run without producers that consumes any messages previously published
+//! by vela-bench.
 
 use serde::Serialize;
 
@@ -24,10 +25,10 @@ pub(crate) struct ConsumeReport {
     work: Work,
     cpu_seconds_per_million: PerMillion,
     cost: Cost,
-    /// Messages of the whole run.
+    /// Number of messages received during the whole run.
     received: u64,
     verification: Verification,
-    /// Age of messages at delivery, from their send: only of messages sent on this machine.
+    /// Time from send to delivery. Only meaningful for messages that were sent on this machine.
     age_us: LatencySummary,
 }
 
@@ -49,14 +50,14 @@ impl Report for ConsumeReport {
     }
 }
 
-/// Consumes; answers whether the run is valid.
+/// Runs the `consume` command, prints the report and returns whether the run is valid.
 pub(crate) fn run(args: &ConsumeArgs) -> Result<bool> {
     let report = measured(args)?;
     report.print(args.target.json)?;
     Ok(report.valid)
 }
 
-/// Consumes and measures.
+/// Consumes messages and returns the measurements.
 fn measured(args: &ConsumeArgs) -> Result<ConsumeReport> {
     let subscription = &args.subscription;
     let spec = Spec {
@@ -87,7 +88,8 @@ fn measured(args: &ConsumeArgs) -> Result<ConsumeReport> {
         },
         any_run: true,
         messages: args.messages,
-        // Others may share the subscription, and what this one misses be theirs.
+        // Other consumers may share the subscription, so messages missing here may have been
+        // delivered to them.
         complete: args.messages.is_some()
             || subscription.subscription_type == SubscriptionType::Exclusive,
         unsubscribe: args.unsubscribe,

@@ -1,4 +1,5 @@
-//! The consuming side of one executor: every delivery is verified, acknowledged, and its permit given back.
+//! The consumers of one executor thread, which verify and acknowledge every delivery and replenish
+//! their permits.
 
 mod consumer;
 
@@ -24,9 +25,9 @@ use crate::setup::{ConsumerPart, Plan};
 use crate::verify::{Book, Kind, Offence, Seen, Verification};
 use crate::wire::{Delivery, RawFrame};
 
-/// Acknowledgements wait at most this long for others, in nanoseconds.
+/// Maximum time for which acknowledgments are grouped before being sent, in nanoseconds.
 const ACK_EVERY: u64 = 100_000_000;
-/// Between two looks at what waits, in nanoseconds.
+/// Interval between checks for due acknowledgments and permits, in nanoseconds.
 const TICK_EVERY: u64 = 10_000_000;
 
 /// One subscription of one topic.
@@ -38,27 +39,29 @@ struct Subscribed {
     slow: bool,
 }
 
-/// Messages counted over all consumers of an executor.
+/// Message counts, summed over all consumers of an executor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Counts {
-    /// Each first delivery of this run.
+    /// Number of distinct messages of this run that were delivered.
     pub(crate) received: u64,
-    /// Those of subscriptions that are not slow, and the bytes of their payloads.
+    /// Number of messages delivered to subscriptions that are not deliberately slow.
+    /// `payload_bytes` is their total payload size.
     pub(crate) timely: u64,
     pub(crate) payload_bytes: u64,
 }
 
-/// What consumers do, apart from who they are.
+/// Settings shared by all consumers of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Conduct {
-    /// Only messages of this run count, if given.
+    /// If set, only messages that carry this run id are counted.
     pub(crate) run: Option<u32>,
     pub(crate) ordered: bool,
     pub(crate) queue: u64,
     pub(crate) ack_group: usize,
     pub(crate) topics: Arc<[String]>,
     pub(crate) subscriptions: Arc<[String]>,
-    /// The subscriptions before this one are not slow; the others take so many messages per second.
+    /// Index of the first deliberately slow subscription. Slow subscriptions consume `slow_rate`
+    /// messages per second.
     pub(crate) slow_from: u32,
     pub(crate) slow_rate: u64,
 }
@@ -78,13 +81,13 @@ impl Conduct {
     }
 }
 
-/// All consumers of an executor. Their ids are their indexes.
+/// All consumers of an executor. A consumer's id is its index in `consumers`.
 pub(crate) struct Consumers {
     consumers: Vec<Consumer>,
     subscribed: Vec<Subscribed>,
     conduct: Conduct,
     pub(crate) counts: Counts,
-    /// From send or due time to delivery.
+    /// Latencies from a message's send time (or scheduled send time) to its delivery.
     pub(crate) latencies: Recorder,
     pub(crate) verification: Verification,
     began: u64,
@@ -133,7 +136,7 @@ impl Consumers {
         })
     }
 
-    /// Gives each consumer its permits.
+    /// Sends each consumer's initial FLOW permits.
     pub(crate) fn begin(&mut self, links: &mut Links, now: u64) {
         self.began = now;
         for (id, consumer) in self.consumers.iter_mut().enumerate() {
@@ -149,7 +152,7 @@ impl Consumers {
         }
     }
 
-    /// Slow consumers take what there is from now on.
+    /// Removes the rate limit of the slow consumers, so that they drain their backlog.
     pub(crate) fn catch_up(&mut self) {
         for consumer in &mut self.consumers {
             consumer.slow = 0;
@@ -157,10 +160,10 @@ impl Consumers {
         self.next_tick = 0;
     }
 
-    /// A frame for a consumer.
+    /// Handles a frame received on a consumer's connection.
     ///
     /// # Errors
-    /// If the broker reports an error, or what came makes no sense.
+    /// If the broker reports an error, or the frame is malformed or unexpected.
     pub(crate) fn handle(
         &mut self,
         frame: RawFrame<'_>,
@@ -187,7 +190,8 @@ impl Consumers {
         Ok(())
     }
 
-    /// Sends acknowledgements that waited long enough, and permits of slow consumers whose time has come.
+    /// Sends the grouped acknowledgments that are due, and the permits that the rate of slow
+    /// consumers now allows.
     pub(crate) fn tick(&mut self, links: &mut Links, now: u64) {
         if now < self.next_tick {
             return;
@@ -210,8 +214,10 @@ impl Consumers {
         }
     }
 
-    /// Sends what is left to acknowledge and closes the consumers: at first all but one of each subscription, and with the second call, when
-    /// they are closed, the others. With `unsubscribe` the latter remove their subscriptions. True: both have been done.
+    /// Sends the remaining acknowledgments and closes the consumers in two steps. The first call
+    /// closes all but the last consumer of each subscription. Once these are closed, another call
+    /// closes the last consumers, which also delete their subscriptions if `unsubscribe` is set.
+    /// Returns `true` once both steps have been sent.
     pub(crate) fn close(&mut self, links: &mut Links, unsubscribe: bool) -> bool {
         let mut last = vec![None; self.subscribed.len()];
         for (id, consumer) in self.consumers.iter().enumerate() {
@@ -240,12 +246,13 @@ impl Consumers {
         others_closed
     }
 
-    /// Whether the broker has confirmed every close.
+    /// Returns whether the broker has confirmed the close of every consumer.
     pub(crate) fn closed(&self) -> bool {
         self.consumers.iter().all(|consumer| consumer.closed)
     }
 
-    /// Messages missing between the first and the last of each device: what a reader of unknown messages can know.
+    /// Returns the number of messages missing between the first and the last received message of
+    /// each device. Without knowing what was published, these gaps are the only detectable losses.
     pub(crate) fn missing_inside(&self) -> u64 {
         self.subscribed
             .iter()
@@ -253,7 +260,8 @@ impl Consumers {
             .sum()
     }
 
-    /// Counts what a device's messages, acknowledged to their publisher, left missing in each subscription of its topic as lost.
+    /// Counts as lost every message that the broker confirmed to its producer but did not deliver
+    /// to a subscription of the topic.
     pub(crate) fn count_lost(&mut self, devices: impl Iterator<Item = (u32, u64, u32)> + Clone) {
         let Some(run) = self.conduct.run else {
             let missing = self.missing_inside();
@@ -329,7 +337,7 @@ impl Consumers {
         Ok(())
     }
 
-    /// Verifies an entry; answers how many messages it holds.
+    /// Verifies an entry and returns the number of messages in it.
     fn entry(&mut self, book: usize, delivery: &Delivery, bytes: &[u8], now: u64) -> u64 {
         let altered =
             |what: String| format!("message {}:{}: {what}", delivery.ledger, delivery.entry);
@@ -341,7 +349,7 @@ impl Consumers {
             }
         };
         if let Err(error) = entry.verify_checksum() {
-            // The payload may be whole, and tell which device's message this is.
+            // The payload header may still be intact and identify the device that sent the message.
             let header = match Payload::read(entry.payload) {
                 Payload::Whole(header) | Payload::Altered(header) => Some(header),
                 Payload::Short => None,
@@ -379,7 +387,8 @@ impl Consumers {
         messages.max(1)
     }
 
-    /// One message: is it ours, whole, and the next of its device?
+    /// Verifies that a message belongs to this run, is intact, and is the next in its device's
+    /// sequence.
     fn message(
         &mut self,
         book: usize,
@@ -430,7 +439,8 @@ impl Consumers {
             .enter((header.run, header.device), header.device_sequence);
         let offence = match seen {
             Seen::Next => None,
-            // Whether it is lost or late shows later.
+            // A gap in the sequence. Whether the skipped messages are lost or only late is decided
+            // later.
             Seen::Ahead(_) => None,
             Seen::Late(expected) if self.conduct.ordered => Some((Kind::OutOfOrder, expected)),
             Seen::Late(_) => None,
@@ -463,7 +473,8 @@ impl Consumers {
         self.latencies.record(header.time, now, 1);
     }
 
-    /// Counts an altered message. If its header is believable, the message counts as delivered, not as lost too.
+    /// Counts a corrupt message. If its header is plausible, the message counts as delivered, so
+    /// that it is not also reported as lost.
     fn corrupt(&mut self, book: usize, header: Option<Header>, what: &str) {
         self.verification.checked += 1;
         self.verification.corrupt += 1;

@@ -1,4 +1,5 @@
-//! Whom this process trusts and how it signs in: the same for all its connections, and set once, before the first.
+//! The process-wide TLS configuration and authentication provider. Both are set once, before the
+//! first connection.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,7 +17,7 @@ use crate::error::{Context as _, Result, fail};
 static TLS: OnceLock<Arc<ClientConfig>> = OnceLock::new();
 static AUTH: OnceLock<(Box<dyn AuthProvider>, Runtime)> = OnceLock::new();
 
-/// Reads the files that the flags name.
+/// Sets up TLS and authentication from the command-line flags, reading the files that they name.
 pub(crate) fn install(flags: &Security) -> Result<()> {
     let connector = flags
         .tls()
@@ -37,7 +38,8 @@ pub(crate) fn tls() -> Result<Arc<ClientConfig>> {
         .map_or_else(|| fail("this command does not speak TLS"), Ok)
 }
 
-/// The credentials for a CONNECT, or for a challenge; empty if there are none. Blocks while a token is fetched.
+/// Returns the credentials for a CONNECT or a challenge, which are empty without authentication.
+/// Blocks while a token is fetched.
 pub(crate) fn auth_data(challenge: Option<Bytes>) -> Result<AuthData> {
     let Some((provider, runtime)) = AUTH.get() else {
         return Ok(AuthData::default());

@@ -1,4 +1,5 @@
-//! A whole run: opens everything, starts an executor per processor, watches them and the broker, and adds up what they bring back.
+//! Coordinates a benchmark run: opens the connections, starts one executor thread per CPU, monitors
+//! the executors and the broker, and aggregates the results.
 
 mod ending;
 
@@ -21,39 +22,43 @@ use crate::verify::Verification;
 use crate::worker::{self, Control, Done, Gauges, Interval, Order, Parcel, Ties};
 
 const SECOND: u64 = 1_000_000_000;
-/// An executor whose thread has not begun after this long is replaced.
+/// An executor whose thread has not started within this time is replaced.
 const BEGIN_WITHIN: u64 = 2 * SECOND;
-/// An executor that makes no turn for this long is woken; it makes one every 10 ms.
+/// An executor whose event loop has not iterated for this long is woken. It normally iterates at
+/// least every 10 ms.
 const STILL: u64 = SECOND / 4;
-/// Longest pause between two looks at everything.
+/// Maximum interval between two polls of the executors' progress, in nanoseconds.
 const LOOK_EVERY: u64 = 20_000_000;
-/// Turns in a row that find nothing before a connection is armed, under a paced load.
+/// Under rate-limited load, the number of consecutive empty reads after which a connection waits
+/// for readiness instead of being polled.
 const PATIENT: u32 = 16;
-/// From everything being ready to the start of load.
+/// Delay between all executors being ready and the start of the load, in nanoseconds.
 const LEAD: u64 = 5_000_000;
 
-/// What is to be run.
+/// The full specification of a benchmark run.
 #[derive(Debug, Clone)]
 pub(crate) struct Spec {
     pub(crate) settings: Settings,
     pub(crate) place: Place,
-    /// Whatever is delivered counts, not only what this run published.
+    /// Whether to count every delivered message, not only the messages that this run published.
     pub(crate) any_run: bool,
-    /// Stop after so many deliveries instead of after a time.
+    /// Stop after this many deliveries instead of after a duration.
     pub(crate) messages: Option<u64>,
-    /// Missing messages are waited for at the end, and lost if they do not come.
+    /// Whether to wait for missing messages at the end, and count them as lost if they do not
+    /// arrive.
     pub(crate) complete: bool,
-    /// Subscriptions are removed at the end.
+    /// Whether to delete the subscriptions at the end.
     pub(crate) unsubscribe: bool,
-    /// One executor on each; without, one anywhere.
+    /// The CPUs that each get one executor thread. `None` starts a single unpinned executor.
     pub(crate) cpus: Option<Vec<usize>>,
     pub(crate) sources: Sources,
-    /// SIGINT and SIGTERM end the load, not the process: what was seen until then is told. SIGUSR1
-    /// ends the measured window, and the run stays valid.
+    /// Whether to handle signals. SIGINT and SIGTERM then stop the load instead of the process, and
+    /// the results so far are reported. SIGUSR1 ends the measurement window, and the run stays
+    /// valid.
     pub(crate) interruptible: bool,
 }
 
-/// When in a run.
+/// The phase of a benchmark run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Phase {
@@ -62,10 +67,10 @@ pub(crate) enum Phase {
     Drain,
 }
 
-/// What was counted at one moment.
+/// A snapshot of the run's counters.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Mark {
-    /// Monotonic nanoseconds.
+    /// Time of the snapshot, in nanoseconds of the monotonic clock.
     pub(crate) at: u64,
     pub(crate) sent: u64,
     pub(crate) settled: u64,
@@ -76,10 +81,10 @@ pub(crate) struct Mark {
     look: Look,
 }
 
-/// A second of the run.
+/// The measurements for one second of the run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sample {
-    /// Seconds since the start of load: the end of this second.
+    /// End of the sampled second, in seconds since the load started.
     pub(crate) t: f64,
     pub(crate) phase: Phase,
     pub(crate) sent_per_second: f64,
@@ -101,33 +106,35 @@ pub(crate) struct Drain {
     pub(crate) messages_per_second: f64,
 }
 
-/// What came of a run.
+/// The results of a benchmark run.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) producers: usize,
     pub(crate) consumers: usize,
-    /// When load began.
+    /// Wall-clock time at which the load started.
     pub(crate) started: SystemTime,
-    /// The same in monotonic nanoseconds.
+    /// Time at which the load started, in nanoseconds of the monotonic clock.
     pub(crate) start_ns: u64,
-    /// Begin and end of the measured window, and the end of all.
+    /// Counter snapshots at the start (`from`) and end (`to`) of the measurement window, and at the
+    /// end of the run (`end`).
     pub(crate) from: Mark,
     pub(crate) to: Mark,
     pub(crate) end: Mark,
     pub(crate) cost: Cost,
     pub(crate) publish: Latencies,
     pub(crate) delivery: Latencies,
-    /// By second of the load.
+    /// Publish and delivery latencies for each second of the load.
     pub(crate) intervals: BTreeMap<u64, (Latencies, Latencies)>,
     pub(crate) samples: Vec<Sample>,
     pub(crate) drain: Option<Drain>,
-    /// How late a message due in the measured window left at worst, in nanoseconds.
+    /// Maximum delay between the scheduled and the actual send time of a message in the measurement
+    /// window, in nanoseconds.
     pub(crate) late_max: u64,
-    /// Messages that were due in the measured window and never sent.
+    /// Number of messages that were due in the measurement window but never sent.
     pub(crate) unsent: u64,
     pub(crate) verification: Verification,
     pub(crate) interrupted: bool,
-    /// Why the run does not count; none: it does.
+    /// The reasons why the run is invalid. Empty for a valid run.
     pub(crate) faults: Vec<String>,
 }
 
@@ -148,7 +155,8 @@ impl Spec {
             } else {
                 0
             },
-            // With less than a message per tick, ticks would cost more than being woken.
+            // With less than one message per tick, periodic polling would cost more than waiting
+            // for readiness.
             patient: if per_tick > 0 { PATIENT } else { 1 },
             patience: ns(settings.patience),
             unsubscribe: self.unsubscribe,
@@ -163,7 +171,8 @@ struct Executor {
     parcel: Parcel,
     order: Order,
     ties: Ties,
-    /// Turns when last looked at, and when they last grew.
+    /// The executor's number of event loop iterations at the last check, and the time at which that
+    /// number last increased.
     turns: (u64, u64),
 }
 
@@ -183,10 +192,10 @@ struct Run<'a> {
     samples: Vec<Sample>,
 }
 
-/// Carries out a run.
+/// Executes a benchmark run.
 ///
 /// # Errors
-/// If it cannot be set up. What goes wrong later stands in the outcome.
+/// If the run cannot be set up. Later failures are reported in the returned outcome.
 pub(crate) fn run(spec: &Spec, progress: &mut Progress) -> Result<Outcome> {
     spec.settings.check()?;
     if let Some(cpus) = &spec.cpus {
@@ -232,7 +241,7 @@ pub(crate) fn run(spec: &Spec, progress: &mut Progress) -> Result<Outcome> {
     }
     let run = Run {
         spec,
-        // Until here there was nothing to tell.
+        // Signals are handled only from here on, because there were no results to report earlier.
         signals: Signals::new(spec.interruptible)?,
         control,
         executors,
@@ -268,7 +277,7 @@ impl Run<'_> {
             } else {
                 settings.warmup
             });
-        // A number of messages ends the run, not a time.
+        // With a message limit, the run has no deadline.
         let mut to = match self.spec.messages {
             Some(_) => u64::MAX,
             None => from + ns(settings.duration),
@@ -297,14 +306,14 @@ impl Run<'_> {
                 }
                 if now >= to {
                     ended = Some(self.mark(true));
-                    // What ends in its warm-up has an empty window.
+                    // A run that ends during its warm-up has an empty measurement window.
                     begun = begun.or(ended);
                 }
             }
             if now >= next_second {
                 let mark = self.mark(true);
                 let phase = match now {
-                    // The second that has just ended.
+                    // Classify the second that has just ended by its midpoint.
                     now if now - SECOND / 2 < from => Phase::Warmup,
                     now if now - SECOND / 2 < to => Phase::Measured,
                     _ => Phase::Drain,
@@ -338,7 +347,7 @@ impl Run<'_> {
         self.outcome(plan, (started, start), (from, to, end), drain, interrupted)
     }
 
-    /// Until every executor has begun and the backlog, if any, is there.
+    /// Waits until every executor has started and the initial backlog, if any, has been published.
     fn await_ready(&mut self, progress: &mut Progress) -> Result<()> {
         let mut asked = monotonic_ns();
         let mut said = asked;
@@ -387,16 +396,16 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits for the next executor to finish, at most so long.
+    /// Waits up to `wait` for the next executor to finish.
     fn receive(&mut self, wait: Duration) {
         match self.done.recv_timeout(wait) {
             Ok(Ok(done)) => {
                 self.results.push(done);
                 self.finished += 1;
             }
-            // Its fault stands in the control.
+            // The executor has already recorded its error in `control`.
             Ok(Err(_)) => self.finished += 1,
-            // Nobody hangs up: we hold the other end ourselves.
+            // The channel cannot disconnect, because this thread also holds a sender.
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
         }
         self.collect_intervals();
@@ -420,7 +429,8 @@ impl Run<'_> {
         }
     }
 
-    /// Wakes executors that stand still: one that is parked by mistake stays so.
+    /// Wakes executors that have made no progress. An executor that missed a wakeup would otherwise
+    /// stay parked forever.
     fn wake_the_still(&mut self, now: u64) {
         for executor in &mut self.executors {
             let turns = executor.gauges.turns.load(Relaxed);
@@ -433,7 +443,8 @@ impl Run<'_> {
         }
     }
 
-    /// Counts of all executors, and a look at the broker if it is wanted.
+    /// Takes a snapshot of all executors' counters. With `look`, also samples the broker's CPU time
+    /// and memory.
     fn mark(&mut self, look: bool) -> Mark {
         let mut mark = Mark {
             own_cpu: own_cpu_seconds(),

@@ -1,17 +1,17 @@
-//! Why a run could not be carried out.
+//! The error type for failures that prevent a benchmark run.
 
 use std::fmt::Display;
 
 use thiserror::Error;
 
-/// Says what was being done, with its name and value, and what went wrong.
+/// An error message that names the failed operation, its subject and the cause.
 #[derive(Debug, Clone, Error)]
 #[error("{0}")]
 pub(crate) struct Failure(pub(crate) String);
 
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
-/// Adds what was being done to an error.
+/// Adds a description of the failed operation to an error.
 pub(crate) trait Context<T> {
     fn context(self, doing: impl FnOnce() -> String) -> Result<T>;
 }
@@ -22,7 +22,7 @@ impl<T, E: Display> Context<T> for std::result::Result<T, E> {
     }
 }
 
-/// A failure of the given text.
+/// Returns an error with the given message.
 pub(crate) fn fail<T>(text: impl Into<String>) -> Result<T> {
     Err(Failure(text.into()))
 }

@@ -1,12 +1,16 @@
-//! What brokers are measured against: a server that does what every broker must, and nothing else.
+//! The baseline that brokers are measured against: a server that does only the work that no broker
+//! can avoid.
 //!
-//! The *floor* receives what is published and sends receipts and deliveries: the same connections, batches and bytes, for the same load. With a
-//! synced log (`--log`) it is the *bare loop*: nothing is answered before it is on disk. Both are one thread on one io_uring ([`turns`]); what it
-//! keeps of the protocol is in [`topics`], without IO. Machines differ and so does one machine from day to day, so a broker's cost is told
-//! as a multiple of theirs, measured in the same minutes.
+//! The *floor* server receives published messages and sends receipts and deliveries, with the same
+//! connections, batches and bytes as a broker under the same load. With a synced log (`--log`) it
+//! is called the *bare loop*, and confirms nothing before it is on disk. Both use one thread and
+//! one io_uring ([`turns`]). The protocol state is in [`topics`], without IO. Performance varies
+//! between machines and from day to day, so a broker's cost is reported as a multiple of a baseline
+//! measured within the same minutes.
 //!
-//! While little comes, the loop looks at all connections together once a tick, and sleeps in between: a message then shares its price, the
-//! sleep, the system call, the packet that acknowledges it, with the others of its tick. When much comes, any event wakes it.
+//! Under light load, the event loop polls all connections once per tick and sleeps in between. All
+//! messages of a tick then share the overhead of the sleep, the system call and the acknowledging
+//! packet. Under heavy load, every event wakes the loop.
 
 mod log;
 mod ring;
@@ -21,10 +25,10 @@ use crate::error::{Context as _, Result};
 use crate::floor::log::Log;
 use crate::{measure, sink};
 
-/// Runs until the process is ended.
+/// Runs the baseline server until the process is terminated.
 pub(crate) fn run(args: &FloorArgs) -> Result<()> {
     measure::pin_to(args.cpu.as_ref())?;
-    // As far as the system lets it: most loads have few connections.
+    // Best effort: most workloads use few connections.
     let _ = measure::raise_open_files(20_000);
     let log = args.log.as_deref().map(Log::create).transpose()?;
     let (listener, url) = sink::bind(args.port)?;

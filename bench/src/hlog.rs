@@ -1,5 +1,5 @@
-//! Latencies over time as an HdrHistogram interval log: V2 compressed histograms in nanoseconds, one interval a second, as the tools of HdrHistogram
-//! read it.
+//! Writes latencies as an HdrHistogram interval log for the standard HdrHistogram tools: one V2
+//! compressed histogram per second, in nanoseconds.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -11,17 +11,18 @@ use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 use crate::error::{Context as _, Failure, Result};
 use crate::measure::Latencies;
 
-/// What the log's maxima are divided by: they are shown in milliseconds.
+/// Divisor that converts the log's maximum values from nanoseconds to milliseconds.
 const SHOWN_IN: f64 = 1e6;
 
-/// Which side of a run.
+/// Selects publish latencies or delivery latencies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Publish,
     Delivery,
 }
 
-/// Writes the intervals of one side. Those that begin before the second `from` are tagged `warmup`, those from `to` on `drain`.
+/// Writes the publish or delivery histograms. Intervals that start before second `from` are tagged
+/// `warmup`, and intervals from second `to` on `drain`.
 pub(crate) fn write<W: Write>(
     out: &mut W,
     side: Side,

@@ -1,4 +1,4 @@
-//! Many connections that do nothing: what they cost the broker.
+//! The `idle` command, which measures the broker's memory and CPU cost of many idle connections.
 
 use serde::Serialize;
 use vela_codec::{decode_command, encode};
@@ -12,12 +12,12 @@ use crate::measure::{self, monotonic_ns, ns};
 use crate::net::Net;
 use crate::report::{Report, Table, grouped, mebibytes};
 
-/// Connections whose handshakes are under way at a time; within the backlog of any listening socket.
+/// Number of concurrent handshakes, small enough for the backlog of any listening socket.
 const AT_A_TIME: usize = 100;
-/// An idle connection receives keep-alive only, in bytes.
+/// Input buffer size in bytes. An idle connection receives only keep-alives.
 const INPUT: usize = 256;
 
-/// The result.
+/// The result of the `idle` command.
 #[derive(Debug, Clone, Serialize)]
 struct IdleReport {
     kind: &'static str,
@@ -26,10 +26,10 @@ struct IdleReport {
     connections: usize,
     connect_seconds: f64,
     hold_seconds: f64,
-    /// Connections that ended while held.
+    /// Number of connections that were closed during the idle period.
     closed: usize,
     pings: u64,
-    /// The broker's CPU time while they were held, in percent of a core.
+    /// The broker's CPU usage during the idle period, in percent of a core.
     core_percent: Option<f64>,
     rss: Option<IdleRss>,
 }
@@ -40,7 +40,7 @@ struct IdleRss {
     before: u64,
     connected: u64,
     held: u64,
-    /// Of what was added when held.
+    /// Memory growth from `before` to `held`, divided by the number of connections.
     per_connection: f64,
 }
 
@@ -68,7 +68,7 @@ impl Report for IdleReport {
     }
 }
 
-/// Keeps the connections alive until then; answers how many pings came.
+/// Keeps the connections alive until the time `until`, and returns the number of PINGs received.
 fn hold(net: &mut Net, until: u64) -> Result<u64> {
     let mut pings = 0;
     while monotonic_ns() < until {
@@ -89,7 +89,7 @@ fn hold(net: &mut Net, until: u64) -> Result<u64> {
     Ok(pings)
 }
 
-/// Opens, holds and measures; answers whether all connections stayed.
+/// Runs the `idle` command and returns whether all connections stayed open.
 pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
     measure::pin_to(args.target.cpu.as_ref())?;
     let wanted = args.connections as usize;

@@ -1,9 +1,12 @@
-//! The connections of one executor: glommio waits for their sockets, system calls of ours move their bytes.
+//! The connections of one executor. glommio waits for socket readiness, and direct system calls
+//! read and write the data.
 //!
-//! One task serves them all, for a task a connection costs a turn of the executor each time one of many has something to say. A
-//! connection is *hot* or *cold*. A hot one is read at every turn. A cold one is armed: glommio polls its socket through
-//! io_uring and wakes us with its index. Under a paced load connections stay hot and turns come at a tick, so that the price of a turn (some
-//! 30 us with glommio's timers) is paid by many messages; see [`Links::turn`] and [`Links::wait`].
+//! A single task serves all connections, because a task per connection would cost an executor
+//! iteration whenever any connection has data. A *hot* connection is read in every event loop
+//! iteration (turn). A *cold* connection is armed: glommio polls its socket through io_uring and
+//! wakes the task with the connection's index. Under rate-limited load, connections stay hot and
+//! the loop iterates once per tick, so that many messages share the cost of an iteration (about 30
+//! us with glommio's timers). See [`Links::turn`] and [`Links::wait`].
 
 use std::future::poll_fn;
 use std::net::TcpStream;
@@ -25,24 +28,25 @@ use crate::transport::Transport;
 use crate::wire::{Input, RawFrame};
 
 struct Link {
-    /// The socket, for reading and writing at once.
+    /// The socket, used for nonblocking reads and writes.
     socket: TcpStream,
-    /// The same socket, for waiting.
+    /// A duplicate of the socket, used to wait for readiness.
     stream: glommio::net::TcpStream,
     transport: Transport,
     input: Input,
     output: BytesMut,
-    /// In the list of those with something to write.
+    /// Whether the connection is in the list of connections with pending output.
     dirty: bool,
-    /// The socket was full: wait until it can be written to.
+    /// Whether the socket buffer was full, so that writing must wait for writability.
     blocked: bool,
     hot: bool,
-    /// Turns in a row that found nothing.
+    /// Number of consecutive reads that found no data.
     empty: u32,
     waker: Waker,
 }
 
-/// What glommio woke since the last turn, and how to wake the task that serves it.
+/// The connections that glommio has reported ready since the last event loop iteration, and the
+/// waker of the task that serves them.
 #[derive(Debug, Default)]
 pub(crate) struct Woken {
     links: Mutex<Vec<usize>>,
@@ -50,7 +54,7 @@ pub(crate) struct Woken {
 }
 
 impl Woken {
-    /// Makes the task look at everything again. From any thread.
+    /// Wakes the executor's task so that it rechecks its state. Callable from any thread.
     pub(crate) fn wake(&self) {
         if let Some(waker) = &*self.task.lock().unwrap_or_else(PoisonError::into_inner) {
             waker.wake_by_ref();
@@ -99,24 +103,25 @@ impl Wake for LinkWaker {
     }
 }
 
-/// What a turn did.
+/// The result of one pass over the connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Turn {
     /// Bytes read.
     pub(crate) read: usize,
-    /// Connections that are still hot: the next turn must come by itself.
+    /// Number of connections that are still polled (hot). If nonzero, the caller must schedule the
+    /// next pass, because no wakeup will arrive for them.
     pub(crate) hot: usize,
 }
 
-/// The connections, by index in the order they were added.
+/// The connections of an executor, indexed in the order in which they were added.
 pub(crate) struct Links {
     links: Vec<Option<Link>>,
     hot: Vec<usize>,
     dirty: Vec<usize>,
-    /// Reused by each turn.
+    /// Scratch list of connection indexes, reused by each call of `turn`.
     turn: Vec<usize>,
     woken: Arc<Woken>,
-    /// Connections that ended, and why.
+    /// The closed connections, each with the reason.
     pub(crate) closed: Vec<(usize, String)>,
 }
 
@@ -132,7 +137,8 @@ impl Links {
         }
     }
 
-    /// Takes over a connection; answers its index. Inside an executor only.
+    /// Takes ownership of a connection and returns its index. Must be called inside a glommio
+    /// executor.
     pub(crate) fn add(&mut self, connection: Connection) -> Result<usize> {
         let index = self.links.len();
         let doing = || format!("cannot set up connection {index}");
@@ -158,7 +164,7 @@ impl Links {
         Ok(index)
     }
 
-    /// What waits to be written to a connection, for appending. It is written with the next [`Links::flush`].
+    /// Returns a connection's output buffer for appending. The next [`Links::flush`] writes it.
     pub(crate) fn output(&mut self, index: usize) -> Option<&mut BytesMut> {
         let link = self.links.get_mut(index)?.as_mut()?;
         if !link.dirty {
@@ -168,7 +174,7 @@ impl Links {
         Some(&mut link.output)
     }
 
-    /// Bytes that wait to be written to a connection.
+    /// Returns the number of bytes waiting to be written to a connection.
     pub(crate) fn backlog(&self, index: usize) -> usize {
         match self.links.get(index) {
             Some(Some(link)) => link.output.len() + link.transport.backlog(),
@@ -176,7 +182,7 @@ impl Links {
         }
     }
 
-    /// Writes what was appended, as far as the sockets take it.
+    /// Writes as much pending output as the sockets accept.
     pub(crate) fn flush(&mut self) {
         while let Some(index) = self.dirty.pop() {
             if let Some(Some(link)) = self.links.get_mut(index) {
@@ -188,11 +194,12 @@ impl Links {
         }
     }
 
-    /// Reads every hot connection once and calls `handle` with each frame: connection, frame, the connection's output, and the time it
-    /// was read. A connection that had nothing for more than `patience` turns in a row is armed.
+    /// Reads every polled (hot) connection once, and calls `handle` for each frame with the
+    /// connection index, the frame, the connection's output buffer and the read time. A connection
+    /// without data for more than `patience` consecutive calls switches to waiting for readiness.
     ///
     /// # Errors
-    /// The first error of `handle`, or bytes that are no frames.
+    /// The first error of `handle`, or invalid framing.
     pub(crate) fn turn(
         &mut self,
         patience: u32,
@@ -236,7 +243,8 @@ impl Links {
         })
     }
 
-    /// Waits until `until`, or until a cold connection has something, but then at least until `not_before`.
+    /// Sleeps until the time `until`. Returns earlier if a connection becomes ready, but not before
+    /// `not_before`.
     pub(crate) async fn wait(&self, not_before: u64, until: u64) {
         let mut timer: Option<(u64, Timer)> = None;
         poll_fn(|cx| {
@@ -265,7 +273,7 @@ impl Links {
         .await;
     }
 
-    /// Lets the executor look at its rings and comes back at once.
+    /// Yields to the executor once, so that it can poll its io_uring rings.
     pub(crate) async fn pass(&self) {
         let mut passed = false;
         poll_fn(|cx| {
@@ -370,7 +378,7 @@ impl Links {
                 }
             }
         }
-        // All written: the buffer begins at its start again.
+        // Everything was written, so reset the buffer.
         output.clear();
     }
 

@@ -1,11 +1,14 @@
-//! The load generator: raw pipelined clients of the Pulsar binary protocol that cost less than the broker they measure.
+//! The load generator: minimal pipelined clients of the Pulsar binary protocol that use less CPU
+//! than the broker they measure.
 //!
-//! A run ([`engine`]) opens its connections with plain blocking requests ([`setup`], [`connection`]) and deals them out to one glommio executor
-//! per processor ([`worker`]), each with one task ([`links`]). From then on nothing is allocated per message: frames are encoded once and
-//! patched ([`message`], [`publisher`]), receipts and deliveries are read in place ([`wire`]) and matched with what was sent ([`pending`],
-//! [`consumers`], [`verify`]). A run in which anything is missing, repeated, altered or out of order is invalid, and says so with its exit
-//! code. What is no load, the sink and idle connections, is one thread on epoll ([`net`]); what brokers are
-//! measured against ([`floor`]) is one on io_uring.
+//! A run ([`engine`]) opens its connections with blocking requests ([`setup`], [`connection`]) and
+//! distributes them to one glommio executor per CPU ([`worker`]), each with a single task
+//! ([`links`]). After that, nothing is allocated per message. Frames are encoded once and patched
+//! for each send ([`message`], [`publisher`]). Receipts and deliveries are parsed in place
+//! ([`wire`]) and matched with the sent messages ([`pending`], [`consumers`], [`verify`]). A run
+//! with missing, duplicated, corrupt or reordered messages is invalid, which its exit code reports.
+//! The sink and idle connections use one thread on epoll ([`net`]). The baseline server ([`floor`])
+//! uses one thread on io_uring.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -52,11 +55,11 @@ use clap::Parser as _;
 
 use crate::args::{Cli, Command, OwnScenario};
 
-/// The run could not be carried out.
+/// Exit code: the run could not be carried out.
 const FAILED: u8 = 1;
-/// What was asked for cannot be.
+/// Exit code: the arguments are invalid.
 const WRONG: u8 = 2;
-/// The run is invalid.
+/// Exit code: the run failed verification.
 const INVALID: u8 = 3;
 
 fn main() -> ExitCode {

@@ -1,4 +1,4 @@
-//! What a process costs: processor time and memory, from /proc; and clocks.
+//! Clocks, latency histograms, and measurement of a process's CPU time and memory.
 
 use std::fs;
 use std::ops::Range;
@@ -15,20 +15,21 @@ use serde::Serialize;
 use crate::args::Cpus;
 use crate::error::{Context as _, Failure, Result, fail};
 
-/// Longest latency told apart, in nanoseconds; longer ones count as this.
+/// Largest recordable latency in nanoseconds. Larger values are clamped to it.
 const LATENCY_MAX: u64 = 600_000_000_000;
 
-/// Nanoseconds of the machine's monotonic clock: comparable between processes of one machine.
+/// Returns the monotonic clock in nanoseconds. Values are comparable between processes on one
+/// machine.
 pub(crate) fn monotonic_ns() -> u64 {
     nanoseconds(ClockId::Monotonic)
 }
 
-/// Milliseconds since 1970.
+/// Returns the Unix time in milliseconds.
 pub(crate) fn unix_ms() -> u64 {
     nanoseconds(ClockId::Realtime) / 1_000_000
 }
 
-/// Processor seconds this process has used, with all threads.
+/// Returns the CPU seconds used by all threads of this process.
 pub(crate) fn own_cpu_seconds() -> f64 {
     nanoseconds(ClockId::ProcessCPUTime) as f64 / 1e9
 }
@@ -38,19 +39,21 @@ fn nanoseconds(clock: ClockId) -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Nanoseconds of a number of seconds.
+/// Converts seconds to nanoseconds.
 pub(crate) fn ns(seconds: f64) -> u64 {
     Duration::from_secs_f64(seconds).as_nanos() as u64
 }
 
-/// Processor seconds a process has used: the time for which the scheduler ran its threads, those that have ended and those that the kernel
-/// made for it (io_uring's workers) too. To the nanosecond, but what a thread that runs now has used since the last tick of its
-/// processor, a few milliseconds, is missing.
+/// Returns the CPU seconds that a process has used, including exited threads and io_uring's kernel
+/// workers. The resolution is one nanosecond, but a running thread's time since the last scheduler
+/// tick (a few milliseconds) is missing.
 ///
-/// With it comes when the process started, in ticks since the machine did: what tells a process from a later one of the same number.
+/// Also returns the start time of the process in clock ticks since boot, which distinguishes it
+/// from a later process with the same PID.
 pub(crate) fn cpu_seconds(pid: u32) -> Result<(f64, u64)> {
     let doing = || format!("cannot measure process {pid}");
-    // The sum of `/proc/PID/task/*/schedstat`, which lacks ended threads. `/proc/PID/stat` has them, but in steps of 10 ms.
+    // The CPU clock is like the sum of `/proc/PID/task/*/schedstat`, but that lacks exited threads.
+    // `/proc/PID/stat` includes them, but has a resolution of 10 ms.
     let used = clock_getcpuclockid(Pid::from_raw(pid as i32))
         .and_then(|clock| clock.now())
         .context(doing)?;
@@ -59,7 +62,8 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<(f64, u64)> {
     Ok((Duration::from(used).as_secs_f64(), started))
 }
 
-/// The name, in parentheses, may hold anything, so fields count from the last `)`.
+/// Parses the start time from `/proc/PID/stat`. The process name in parentheses may contain any
+/// character, so fields are counted from the last `)`.
 fn start_time(stat: &str) -> Option<u64> {
     let (_, fields) = stat.rsplit_once(')')?;
     fields.split_ascii_whitespace().nth(19)?.parse().ok()
@@ -100,7 +104,7 @@ pub(crate) struct RssSummary {
 }
 
 impl RssSummary {
-    /// `None` without samples.
+    /// Summarizes the memory samples. Returns `None` if there are none.
     pub(crate) fn of(mut samples: Vec<u64>) -> Option<Self> {
         let last = *samples.last()?;
         samples.sort_unstable();
@@ -114,14 +118,14 @@ impl RssSummary {
     }
 }
 
-/// What the measured window cost.
+/// CPU and memory usage during the measurement window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Cost {
-    /// Length of the window.
+    /// Length of the measurement window in seconds.
     pub(crate) seconds: f64,
-    /// Processor seconds of this program in the window.
+    /// CPU seconds that the load generator used in the measurement window.
     pub(crate) own_cpu_seconds: f64,
-    /// Processor seconds of the broker in the window, if its process is known.
+    /// CPU seconds that the broker used in the measurement window, if its process is known.
     pub(crate) broker_cpu_seconds: Option<f64>,
     /// Memory of the broker in the window, if its process is known.
     pub(crate) broker_rss: Option<RssSummary>,
@@ -152,13 +156,13 @@ impl Latencies {
             .context(|| "cannot make a histogram".into())
     }
 
-    /// Adds `messages` of the same latency in nanoseconds.
+    /// Records the same latency, in nanoseconds, for `messages` messages.
     pub(crate) fn record(&mut self, latency_ns: u64, messages: u64) {
         self.0
             .saturating_record_n(latency_ns.clamp(1, LATENCY_MAX), messages);
     }
 
-    /// Adds all of another collection.
+    /// Merges another histogram into this histogram.
     pub(crate) fn add(&mut self, other: &Self) -> Result<()> {
         self.0
             .add(&other.0)
@@ -169,19 +173,19 @@ impl Latencies {
         self.0.is_empty()
     }
 
-    /// Forgets everything.
+    /// Removes all recorded latencies.
     pub(crate) fn clear(&mut self) {
         self.0.reset();
     }
 
-    /// Takes out what there is.
+    /// Returns the recorded latencies and resets the histogram.
     pub(crate) fn take(&mut self) -> Self {
         let taken = Self(self.0.clone());
         self.0.reset();
         taken
     }
 
-    /// The values, in nanoseconds.
+    /// Returns the underlying histogram, whose values are nanoseconds.
     pub(crate) fn histogram(&self) -> &Histogram<u64> {
         &self.0
     }
@@ -202,14 +206,16 @@ impl Latencies {
     }
 }
 
-/// Latencies of one side over a run: each is recorded once, as one of the measured window's or not.
+/// Records the publish or delivery latencies of a run, separately for messages inside and outside
+/// the measurement window.
 #[derive(Debug)]
 pub(crate) struct Recorder {
-    /// Those of the measured window, up to the last [`Recorder::take`].
+    /// Latencies of the measurement window, up to the last [`Recorder::take`].
     total: Latencies,
     inside: Latencies,
     outside: Latencies,
-    /// What was due or sent in this range of monotonic nanoseconds is of the measured window.
+    /// The measurement window in monotonic nanoseconds. A message belongs to it by its scheduled or
+    /// actual send time.
     pub(crate) measured: Range<u64>,
 }
 
@@ -223,7 +229,8 @@ impl Recorder {
         })
     }
 
-    /// Adds `messages` that were due or sent at `time` and arrived now.
+    /// Records the latency of `messages` messages that were due or sent at `time` and arrived at
+    /// `now`.
     pub(crate) fn record(&mut self, time: u64, now: u64, messages: u64) {
         let latency = now.saturating_sub(time);
         if self.measured.contains(&time) {
@@ -233,7 +240,8 @@ impl Recorder {
         }
     }
 
-    /// Takes out what was recorded since the last call, of the measured window or not.
+    /// Removes and returns all latencies recorded since the last call, both inside and outside the
+    /// measurement window.
     pub(crate) fn take(&mut self) -> Result<Latencies> {
         let mut taken = self.inside.take();
         self.total.add(&taken)?;
@@ -244,21 +252,21 @@ impl Recorder {
         Ok(taken)
     }
 
-    /// Forgets everything.
+    /// Discards all recorded latencies.
     pub(crate) fn forget(&mut self) {
         for each in [&mut self.total, &mut self.inside, &mut self.outside] {
             each.clear();
         }
     }
 
-    /// All of the measured window.
+    /// Returns all latencies of the measurement window.
     pub(crate) fn total(mut self) -> Result<Latencies> {
         self.take()?;
         Ok(self.total)
     }
 }
 
-/// Binds this thread, and those it starts, to processors.
+/// Pins this thread, and the threads that it starts later, to the given CPUs.
 pub(crate) fn pin(cpus: &[usize]) -> Result<()> {
     let mut set = CpuSet::new();
     for cpu in cpus {
@@ -268,12 +276,13 @@ pub(crate) fn pin(cpus: &[usize]) -> Result<()> {
         .context(|| format!("cannot run on the processors {cpus:?} of this machine"))
 }
 
-/// Binds this thread to processors, if any are named.
+/// Pins this thread to the given CPUs, if any.
 pub(crate) fn pin_to(cpus: Option<&Cpus>) -> Result<()> {
     cpus.map_or(Ok(()), |Cpus(list)| pin(list))
 }
 
-/// The processors this process may use and that no thread of another is bound to: on which it is not in the way. All if that leaves none.
+/// Returns the CPUs that this process may use, excluding CPUs to which a thread of process `pid` is
+/// pinned. Returns all usable CPUs if none would remain.
 pub(crate) fn processors_beside(pid: Option<u32>) -> Vec<usize> {
     let list = |set: &CpuSet| {
         (0..CpuSet::MAX_CPU)
@@ -302,7 +311,7 @@ pub(crate) fn processors_beside(pid: Option<u32>) -> Vec<usize> {
     if left.is_empty() { own } else { left }
 }
 
-/// Reads a list of processors.
+/// Parses a CPU list such as `0,2-3`.
 pub(crate) fn parse_cpus(list: &str) -> Result<Vec<usize>> {
     let mut cpus = Vec::new();
     for part in list.split(',') {
@@ -322,13 +331,13 @@ pub(crate) fn parse_cpus(list: &str) -> Result<Vec<usize>> {
     Ok(cpus)
 }
 
-/// Makes sure that this process may have `files` open, as far as the system lets it.
+/// Raises the limit on open files to at least `files`, or fails if the system does not allow that.
 pub(crate) fn raise_open_files(files: u64) -> Result<()> {
     let now = getrlimit(Resource::Nofile);
     if now.current.is_none_or(|current| current >= files) {
         return Ok(());
     }
-    // Above the hard limit needs a privilege; up to it does not.
+    // Raising the hard limit requires a privilege, so raise it only if necessary.
     let wanted = Rlimit {
         current: Some(files),
         maximum: now.maximum.map(|maximum| maximum.max(files)),
@@ -342,7 +351,7 @@ pub(crate) fn raise_open_files(files: u64) -> Result<()> {
     })
 }
 
-/// Median of some numbers, 0 of none.
+/// Returns the median of `values`, or 0 if the slice is empty.
 pub(crate) fn median(values: &mut [f64]) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(0.0)

@@ -1,8 +1,9 @@
-//! The messages sent: encoded once, and patched for each send.
+//! The messages that the load generator sends. A frame is encoded once and patched for each send.
 //!
-//! Every payload begins with a header that lets whoever receives it verify order, completeness and age, all big-endian:
-//! send time (8 bytes, monotonic nanoseconds), sequence id (8), run (4), producer (4), device (4), sequence of the device (8), and the
-//! CRC-32C of all other bytes of the payload (4). A fixed pattern follows.
+//! Every payload begins with a header that lets the receiver verify order, completeness and age.
+//! Its big-endian fields are: send time (8 bytes, monotonic nanoseconds), sequence id (8), run id
+//! (4), producer (4), device (4), the device's sequence number (8), and the CRC-32C of all other
+//! bytes of the payload (4). A fixed pattern follows.
 
 use std::sync::Arc;
 
@@ -15,23 +16,24 @@ use vela_proto::{BaseCommand, CommandSend, MessageMetadata, SingleMessageMetadat
 
 use crate::error::{Context as _, Result};
 
-/// Bytes of the payload's header: the smallest payload.
+/// Size of the payload header in bytes, which is also the minimum payload size.
 pub(crate) const HEADER_LEN: usize = 40;
-/// Bytes of the header in front of its checksum.
+/// Size of the payload header without its checksum.
 const HEAD_LEN: usize = HEADER_LEN - 4;
 
-/// Length of every key: `d` and seven digits.
+/// Length of every message key: `d` followed by the seven-digit device number.
 pub(crate) const KEY_LEN: usize = 8;
-/// Devices that such a key can name.
+/// Number of simulated devices that the seven-digit keys can distinguish.
 pub(crate) const MAX_DEVICES: u32 = 10_000_000;
 
-/// Sequence ids of all producers begin here and end at [`LAST_SEQUENCE`]: in this range each takes four bytes on the wire, so that
-/// a frame keeps its length.
+/// The first sequence id of every producer. Ids from here to [`LAST_SEQUENCE`] all encode as
+/// four-byte varints, so patching a frame never changes its length.
 pub(crate) const FIRST_SEQUENCE: u64 = 1 << 21;
-/// The largest sequence id of four bytes.
+/// The largest sequence id that encodes as a four-byte varint.
 pub(crate) const LAST_SEQUENCE: u64 = (1 << 28) - 1;
 
-/// From this length on, the constant end of a frame has its checksum computed once and combined, not computed again.
+/// Minimum length of a frame's constant tail for which a precomputed checksum is combined instead
+/// of being recomputed.
 const COMBINE_FROM: usize = 512;
 
 /// The header of a payload.
@@ -43,15 +45,15 @@ pub(crate) struct Header {
     pub(crate) run: u32,
     pub(crate) producer: u32,
     pub(crate) device: u32,
-    /// Counts the device's messages, from 0.
+    /// Sequence number of the message within its device, starting at 0.
     pub(crate) device_sequence: u64,
 }
 
-/// A payload as it was found.
+/// The result of parsing and verifying a received payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Payload {
     Whole(Header),
-    /// Its checksum is wrong: the header may be, too.
+    /// The checksum does not match, so the header may be corrupt too.
     Altered(Header),
     /// Too short for a header.
     Short,
@@ -73,7 +75,7 @@ impl Payload {
 }
 
 impl Header {
-    /// The header, its checksum, and what follows.
+    /// Splits a payload into its header, its checksum and the remaining bytes.
     fn split(payload: &[u8]) -> Option<(Self, u32, &[u8])> {
         let (time, rest) = payload.split_first_chunk()?;
         let (sequence, rest) = rest.split_first_chunk()?;
@@ -105,7 +107,7 @@ impl Header {
     }
 }
 
-/// The key of a device's messages.
+/// Returns the message key of a simulated device.
 pub(crate) fn key(device: u32) -> [u8; KEY_LEN] {
     let mut key = [b'd'; KEY_LEN];
     let mut rest = device;
@@ -116,7 +118,8 @@ pub(crate) fn key(device: u32) -> [u8; KEY_LEN] {
     key
 }
 
-/// What follows the header in all payloads of one size, and its checksum.
+/// The constant bytes that follow the header in all payloads of one size, with their precomputed
+/// checksum.
 #[derive(Debug)]
 pub(crate) struct Body {
     bytes: Vec<u8>,
@@ -125,7 +128,7 @@ pub(crate) struct Body {
 }
 
 impl Body {
-    /// Of payloads of `size` bytes, at least [`HEADER_LEN`].
+    /// Creates the body for payloads of `size` bytes. `size` must be at least [`HEADER_LEN`].
     pub(crate) fn new(size: usize) -> Self {
         let bytes = pattern(size.saturating_sub(HEADER_LEN));
         Self {
@@ -136,9 +139,9 @@ impl Body {
     }
 }
 
-/// What follows the header in every payload, `len` bytes of it.
+/// Generates the `len` filler bytes that follow the header in every payload.
 fn pattern(len: usize) -> Vec<u8> {
-    // Not compressible by simple means, and different at every offset of a word.
+    // Pseudo-random bytes, which compress poorly and do not repeat from word to word.
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     (0..len)
         .map(|_| {
@@ -150,27 +153,29 @@ fn pattern(len: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Where one message of the frame has its changing parts.
+/// Offsets of the fields of one message that are patched for each send.
 #[derive(Debug, Clone, Copy)]
 struct Slot {
-    /// Sequence id of the single message's metadata; only in a batch.
+    /// Offset of the sequence id in `SingleMessageMetadata`. Only set in a batch.
     single_sequence: Option<usize>,
     key: Option<usize>,
     header: usize,
 }
 
-/// A SEND frame of one producer.
+/// A pre-encoded SEND frame of one producer, which is patched for each send.
 #[derive(Debug)]
 pub(crate) struct Template {
     frame: Vec<u8>,
-    /// Offsets of four-byte sequence ids: of the first message, and of the last.
+    /// Offsets of the first message's four-byte sequence id. `last_sequence` has those of the last
+    /// message in a batch.
     first_sequence: [usize; 2],
     last_sequence: Option<[usize; 2]>,
     publish_time: usize,
     metadata_key: Option<usize>,
     checksum: usize,
     slots: Vec<Slot>,
-    /// Where the body of the last message begins, if it is long enough for its checksum to be combined.
+    /// Offset of the last message's body, if the body is long enough to use its precomputed
+    /// checksum.
     tail: Option<usize>,
     body: Arc<Body>,
     run: u32,
@@ -178,7 +183,7 @@ pub(crate) struct Template {
 }
 
 impl Template {
-    /// A SEND of `batch` messages, with a key if `keyed`.
+    /// Encodes a SEND frame with `batch` messages, which have a key if `keyed` is set.
     ///
     /// # Errors
     /// If the batch cannot be encoded.
@@ -252,13 +257,15 @@ impl Template {
         let body_at = out.len();
         out.extend_from_slice(&body);
 
-        // Fields stand in the order of their numbers. In the command: .. 2 sequence_id [3 num_messages, 6 highest_sequence_id].
+        // Protobuf fields are encoded in field number order. CommandSend ends with: 2 sequence_id
+        // [3 num_messages, 6 highest_sequence_id].
         let command_sequence = if batched {
             entry - 4 - 1 - (1 + varint_len(batch as u64)) - 4
         } else {
             entry - 4
         };
-        // In the metadata: 1 producer_name, 2 sequence_id, 3 publish_time, 6 partition_key .. 24 highest_sequence_id (last).
+        // Field order in MessageMetadata: 1 producer_name, 2 sequence_id, 3 publish_time, 6
+        // partition_key .. 24 highest_sequence_id (last).
         let name_len = producer_name.len();
         let metadata_sequence = metadata_at + 1 + varint_len(name_len as u64) + name_len + 1;
         let publish_time = metadata_sequence + 4 + 1;
@@ -269,7 +276,8 @@ impl Template {
                 if batched {
                     let at = body_at + i * (4 + single_len + size);
                     Slot {
-                        // 2 partition_key, 3 payload_size, 8 sequence_id (last).
+                        // Field order in SingleMessageMetadata: 2 partition_key, 3 payload_size, 8
+                        // sequence_id (last).
                         single_sequence: Some(at + 4 + single_len - 4),
                         key: keyed.then_some(at + 4 + 2),
                         header: at + 4 + single_len,
@@ -299,15 +307,15 @@ impl Template {
         })
     }
 
-    /// Bytes of the frame.
+    /// Returns the frame's length in bytes.
     pub(crate) fn len(&self) -> usize {
         self.frame.len()
     }
 
-    /// Appends the frame whose first message has this sequence id, and this sequence of its device. `time` goes into the payloads'
-    /// headers.
+    /// Patches the frame and appends it to `out`. `sequence` and `device_sequence` apply to the
+    /// first message, and `time` is written into every payload header.
     ///
-    /// The sequence ids lie between [`FIRST_SEQUENCE`] and [`LAST_SEQUENCE`].
+    /// The sequence ids must lie between [`FIRST_SEQUENCE`] and [`LAST_SEQUENCE`].
     pub(crate) fn write(
         &mut self,
         sequence: u64,
@@ -350,7 +358,7 @@ impl Template {
             patch(&mut self.frame, slot.header, head);
             patch(&mut self.frame, slot.header + HEAD_LEN, sum.to_be_bytes());
         }
-        // The checksum covers everything behind itself.
+        // The checksum covers all bytes after the checksum field.
         let covered = self.checksum + 4;
         let crc = match self.tail {
             Some(tail) => {
@@ -370,7 +378,7 @@ fn patch<const N: usize>(frame: &mut [u8], at: usize, bytes: [u8; N]) {
     }
 }
 
-/// The varint of a value from 2^21 to 2^28 - 1.
+/// Encodes a value from 2^21 to 2^28 - 1 as a four-byte varint.
 fn varint4(value: u64) -> [u8; 4] {
     let part = |shift: u32| (value >> shift) as u8;
     [
@@ -381,7 +389,8 @@ fn varint4(value: u64) -> [u8; 4] {
     ]
 }
 
-/// The varint of a value from 2^35 to 2^42 - 1: milliseconds since 1970 of the years 1971 to 2109.
+/// Encodes a value from 2^35 to 2^42 - 1 as a six-byte varint. This covers Unix times in
+/// milliseconds from 1971 to 2109.
 fn varint6(value: u64) -> [u8; 6] {
     let part = |shift: u32| (value >> shift) as u8;
     [
@@ -398,7 +407,8 @@ fn varint_len(value: u64) -> usize {
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// What appending a number of bytes does to a CRC-32C: a linear map, tabulated per byte.
+/// Lookup tables that advance a CRC-32C over a fixed number of appended bytes, for combining
+/// checksums. The map is linear, so there is one table per CRC byte.
 struct Shift([[u32; 256]; 4]);
 
 impl std::fmt::Debug for Shift {
@@ -408,7 +418,8 @@ impl std::fmt::Debug for Shift {
 }
 
 impl Shift {
-    /// Takes tens of milliseconds, so all producers share the table of their [`Body`].
+    /// Builds the tables for `len` appended bytes. This takes tens of milliseconds, so all
+    /// producers share the tables of their [`Body`].
     fn new(len: usize) -> Self {
         let mut tables = [[0; 256]; 4];
         for (position, table) in tables.iter_mut().enumerate() {

@@ -1,4 +1,5 @@
-//! Connections that are no load, in one thread: nonblocking sockets on epoll, large reads, one write per turn and connection.
+//! A single-threaded epoll loop for the `sink` and `idle` commands: nonblocking sockets, large
+//! reads, and one write per connection and iteration.
 
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,11 +16,11 @@ use crate::measure::monotonic_ns;
 use crate::transport::Transport;
 use crate::wire::{Input, RawFrame};
 
-/// Bytes asked for in one read of a connection at first.
+/// Initial size of a socket read in bytes.
 pub(crate) const READ_SIZE: usize = 16 * 1024;
-/// Events taken in one turn.
+/// Maximum number of epoll events handled per iteration.
 const EVENTS: usize = 1024;
-/// Token of the listening socket.
+/// The epoll token of the listening socket.
 const LISTENER: u64 = u64::MAX;
 
 struct Link {
@@ -27,20 +28,20 @@ struct Link {
     transport: Transport,
     input: Input,
     output: BytesMut,
-    /// In the list of those with something to write.
+    /// Whether the connection is in the list of connections with pending output.
     dirty: bool,
-    /// The socket was full: wait until it can be written to.
+    /// Whether the socket buffer was full, so that writing must wait for writability.
     blocked: bool,
 }
 
-/// The connections, by index in the order they were added; accepted ones take indexes too.
+/// A set of connections on epoll, indexed in the order in which they were added or accepted.
 pub(crate) struct Net {
     epoll: OwnedFd,
     events: Vec<epoll::Event>,
     links: Vec<Option<Link>>,
     dirty: Vec<usize>,
     listener: Option<TcpListener>,
-    /// Connections that ended since the caller last took them, and why.
+    /// The connections closed since the caller last drained this list, each with the reason.
     pub(crate) closed: Vec<(usize, String)>,
 }
 
@@ -57,12 +58,12 @@ impl Net {
         })
     }
 
-    /// Takes over a connection; answers its index.
+    /// Takes ownership of a connection and returns its index.
     pub(crate) fn add(&mut self, connection: Connection) -> Result<usize> {
         self.add_stream(connection.stream, connection.transport, connection.input)
     }
 
-    /// Accepts connections from now on.
+    /// Starts accepting connections on `listener`.
     pub(crate) fn listen(&mut self, listener: TcpListener) -> Result<()> {
         listener
             .set_nonblocking(true)
@@ -72,7 +73,7 @@ impl Net {
         Ok(())
     }
 
-    /// Writes what was appended, as far as the sockets take it.
+    /// Writes as much pending output as the sockets accept.
     pub(crate) fn flush(&mut self) {
         while let Some(index) = self.dirty.pop() {
             if let Some(Some(link)) = self.links.get_mut(index) {
@@ -84,8 +85,8 @@ impl Net {
         }
     }
 
-    /// Waits for events, at most `timeout` nanoseconds, and calls `handle` with each frame: connection, frame, the connection's
-    /// output, and the time it was read.
+    /// Waits up to `timeout` nanoseconds for events, and calls `handle` for each frame with the
+    /// connection index, the frame, the connection's output buffer and the read time.
     ///
     /// # Errors
     /// The first error of `handle`.
@@ -161,9 +162,10 @@ impl Net {
 
     fn accept(&mut self) {
         while let Some(Ok((stream, _))) = self.listener.as_ref().map(TcpListener::accept) {
-            // Without it a connection is slow, not wrong.
+            // Ignore a failure: without TCP_NODELAY the connection is slower but still works.
             let _ = stream.set_nodelay(true);
-            // One that cannot be watched is dropped, that is closed: its peer notices.
+            // A socket that cannot be registered with epoll is dropped, so the peer sees the
+            // connection close.
             let _ = self.add_stream(stream, Transport::default(), Input::new(READ_SIZE));
         }
     }
@@ -224,7 +226,7 @@ impl Net {
             }
         }
         if !full {
-            // All written: the buffer begins at its start again.
+            // Everything was written, so reset the buffer.
             output.clear();
         }
         if full != link.blocked {
@@ -241,7 +243,7 @@ impl Net {
         }
     }
 
-    /// Drops a connection; that takes its socket out of the epoll instance too.
+    /// Closes a connection, which also removes its socket from the epoll instance.
     fn close(&mut self, index: usize, reason: String) {
         if let Some(link) = self.links.get_mut(index)
             && link.take().is_some()

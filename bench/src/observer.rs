@@ -1,4 +1,4 @@
-//! The broker under test, seen from outside: processor time, memory, and two of its metrics.
+//! Observes the broker under test from outside: its CPU time, its memory and two of its metrics.
 
 use std::fs;
 use std::io::Read as _;
@@ -15,16 +15,17 @@ use ureq::tls::TlsConfig;
 use crate::error::{Context as _, Result, fail};
 use crate::measure::{cpu_seconds, rss};
 
-/// Memory that received messages keep alive, in bytes (PIP-442).
+/// The metric for the buffer memory retained by publishes in progress, in bytes (PIP-442).
 const RETAINED: &str = "pulsar_broker_publish_in_progress_buffer_memory_usage";
-/// Whether reading is held back because of it.
+/// The metric that shows whether the broker has paused reading because publish buffer memory is at
+/// its limit.
 const THROTTLED: &str = "pulsar_broker_publish_in_progress_buffer_memory_throttled";
-/// How long a page of metrics may take.
+/// Timeout for scraping the metrics endpoint.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest page of metrics read, in bytes.
+/// Maximum size of a metrics response in bytes.
 const MAX_PAGE: u64 = 64 << 20;
 
-/// Where the broker's figures come from.
+/// The sources from which the broker's CPU time, memory and metrics are read.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sources {
     pub(crate) pid: Option<u32>,
@@ -32,16 +33,16 @@ pub(crate) struct Sources {
     pub(crate) metrics_url: Option<String>,
 }
 
-/// A look at the broker; what cannot be known is `None`.
+/// A sample of the broker's resource usage. Unavailable values are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Look {
-    /// Processor seconds so far.
+    /// Cumulative CPU seconds.
     pub(crate) cpu_seconds: Option<f64>,
-    /// Bytes.
+    /// Resident memory in bytes.
     pub(crate) rss: Option<u64>,
 }
 
-/// Looks at the broker's processor time and memory, and notices a restart.
+/// Samples the broker's CPU time and memory, and detects a restart of the broker.
 #[derive(Debug)]
 pub(crate) struct Observer {
     sources: Sources,
@@ -50,8 +51,10 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
+    /// Creates an observer and takes a first sample.
+    ///
     /// # Errors
-    /// If a source cannot be read now.
+    /// If a source cannot be read.
     pub(crate) fn new(sources: Sources) -> Result<Self> {
         let mut observer = Self {
             sources,
@@ -62,8 +65,10 @@ impl Observer {
         Ok(observer)
     }
 
+    /// Samples the broker's CPU time and memory.
+    ///
     /// # Errors
-    /// If the broker was restarted or is gone.
+    /// If the broker has restarted or exited.
     pub(crate) fn look(&mut self) -> Result<Look> {
         let of_process = match self.sources.pid {
             None => None,
@@ -97,7 +102,8 @@ impl Observer {
     }
 }
 
-/// Processor seconds of a cgroup: of version 2, or of version 1's `cpuacct`.
+/// Returns the CPU seconds used by a cgroup, from `cpu.stat` (cgroup v2) or `cpuacct.usage` (cgroup
+/// v1).
 fn cgroup_cpu_seconds(path: &Path) -> Result<f64> {
     if let Ok(text) = fs::read_to_string(path.join("cpu.stat"))
         && let Some(seconds) = usage_seconds(&text)
@@ -122,7 +128,7 @@ fn usage_seconds(stat: &str) -> Option<f64> {
     Some(line.trim().parse::<u64>().ok()? as f64 / 1e6)
 }
 
-/// What a page of metrics says.
+/// The values of the broker's two publish buffer metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Metrics {
     pub(crate) retained: Option<f64>,
@@ -130,7 +136,8 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Reads the page's text; of several series the sum of what is retained and the largest of what is throttled.
+    /// Parses Prometheus text. If a metric has several series, `retained` is their sum and
+    /// `throttled` their maximum.
     fn parse(page: &str) -> Self {
         let values = |name: &'static str| {
             page.lines().filter_map(move |line| {
@@ -150,7 +157,8 @@ impl Metrics {
     }
 }
 
-/// Looks at the metrics once a second, in a thread of its own: a page that takes long delays nobody.
+/// Scrapes the broker's metrics once per second on a dedicated thread, so that a slow response does
+/// not delay the run.
 #[derive(Debug)]
 pub(crate) struct Scraper {
     latest: Arc<Mutex<Option<Metrics>>>,
@@ -159,8 +167,10 @@ pub(crate) struct Scraper {
 }
 
 impl Scraper {
+    /// Scrapes the metrics once, then starts the scraper thread.
+    ///
     /// # Errors
-    /// If the page cannot be read now.
+    /// If the first scrape fails.
     pub(crate) fn start(url: &str) -> Result<Self> {
         let first = fetch(url)?;
         let latest = Arc::new(Mutex::new(Some(first)));
@@ -177,7 +187,8 @@ impl Scraper {
         })
     }
 
-    /// What was seen since the last call.
+    /// Returns the latest metrics, or `None` if there has been no successful scrape since the last
+    /// call.
     pub(crate) fn take(&self) -> Option<Metrics> {
         self.latest
             .lock()
@@ -190,7 +201,7 @@ impl Drop for Scraper {
     fn drop(&mut self) {
         drop(self.end.take());
         if let Some(thread) = self.thread.take() {
-            // It cannot panic; if it did, there is nothing more to see.
+            // The thread is not expected to panic, and a panic would only end the scraping.
             let _ = thread.join();
         }
     }
@@ -198,7 +209,7 @@ impl Drop for Scraper {
 
 fn scrape(url: &str, latest: &Mutex<Option<Metrics>>, ended: &Receiver<()>) {
     while let Err(RecvTimeoutError::Timeout) = ended.recv_timeout(Duration::from_secs(1)) {
-        // A page that cannot be read is a look that saw nothing.
+        // A failed scrape yields no sample.
         let seen = fetch(url).ok();
         *latest.lock().unwrap_or_else(PoisonError::into_inner) = seen;
     }
@@ -206,7 +217,7 @@ fn scrape(url: &str, latest: &Mutex<Option<Metrics>>, ended: &Receiver<()>) {
 
 fn fetch(url: &str) -> Result<Metrics> {
     let doing = || format!("cannot read the metrics at {url}");
-    // ureq panics without a provider, also at a redirection to HTTPS.
+    // Without a crypto provider, ureq panics on HTTPS, including after a redirect.
     let tls =
         TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
     let config = Agent::config_builder()

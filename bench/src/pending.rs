@@ -1,4 +1,4 @@
-//! Matching receipts with sends: in order, per producer, each exactly once.
+//! Matches receipts with sends. Each send must get exactly one receipt, in order per producer.
 
 use std::collections::VecDeque;
 
@@ -6,16 +6,18 @@ use thiserror::Error;
 
 use crate::wire::Receipt;
 
-/// What makes a run invalid.
+/// An incorrect send receipt, which makes the run invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(crate) enum Mismatch {
-    /// Nothing of this sequence id is outstanding: its receipt came already, or it was never sent.
+    /// No send with this sequence id is outstanding: its receipt has already arrived, or it was
+    /// never sent.
     #[error("a receipt for sequence id {got} came when {expected} was the oldest outstanding")]
     Unexpected { expected: u64, got: u64 },
-    /// The broker took the message for a repetition, or dropped it.
+    /// The broker treated the message as a duplicate, or dropped it.
     #[error("the receipt for sequence id {got} names no position: the message was not stored")]
     NotStored { got: u64 },
-    /// Positions of one topic only grow.
+    /// The receipt's position is not after the previous receipt's. Positions within a topic must
+    /// increase.
     #[error(
         "the receipt for sequence id {sequence_id} names position {ledger}:{entry}, which is not behind that of the one before"
     )]
@@ -26,40 +28,42 @@ pub(crate) enum Mismatch {
     },
 }
 
-/// A send on its way.
+/// A send that has no receipt yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sent {
-    /// When it was due or sent.
+    /// The scheduled or actual send time, in monotonic nanoseconds.
     pub(crate) time: u64,
-    /// Index of its device.
+    /// Index of the simulated device that sent the message.
     pub(crate) device: u32,
-    /// Sequence of the device, of the first message.
+    /// The device's sequence number of the first message in the send.
     pub(crate) device_sequence: u64,
 }
 
-/// What a receipt settles.
+/// The result of matching one receipt with the outstanding sends.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Settlement {
-    /// Sends before it that have no receipt; a broker answers in order, so theirs is missing.
+    /// Earlier sends that have no receipt. The broker responds in order, so their receipts count as
+    /// missing.
     pub(crate) skipped: Vec<Sent>,
     pub(crate) settled: Option<Sent>,
     pub(crate) mismatch: Option<Mismatch>,
 }
 
-/// The outstanding sends of one producer. Bounded by the window, which whoever pushes keeps.
+/// The outstanding sends of one producer. The caller bounds their number by its send window.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    /// Oldest first.
+    /// The outstanding sends, oldest first.
     sends: VecDeque<Sent>,
-    /// Sequence id of the oldest.
+    /// Sequence id of the oldest outstanding send.
     oldest: u64,
-    /// Sequence ids a send takes: the messages of its batch.
+    /// Number of sequence ids that each send uses, which is its batch size.
     step: u64,
     last_position: Option<(u64, u64)>,
 }
 
 impl Pending {
-    /// The first send has sequence id `first`; each takes `step` of them, at least 1.
+    /// Creates an empty queue. The first send has sequence id `first`, and each send uses `step`
+    /// ids (at least 1).
     pub(crate) fn new(first: u64, step: u64) -> Self {
         Self {
             sends: VecDeque::new(),
@@ -73,12 +77,12 @@ impl Pending {
         self.sends.push_back(sent);
     }
 
-    /// The sends outstanding, oldest first.
+    /// Iterates over the outstanding sends, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Sent> {
         self.sends.iter()
     }
 
-    /// Settles a send, the oldest if all is well.
+    /// Matches a receipt with its send, which should be the oldest outstanding send.
     pub(crate) fn settle(&mut self, receipt: &Receipt) -> Settlement {
         let (got, expected) = (receipt.sequence_id, self.oldest);
         let mut settlement = Settlement::default();

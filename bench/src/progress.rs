@@ -1,4 +1,5 @@
-//! What is shown on standard error while a run goes on: one line that is written over on a terminal, else a plain line now and then. No colour.
+//! Progress output on standard error, without colour: a single updating line on a terminal,
+//! otherwise a new line at intervals.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -6,9 +7,9 @@ use crate::engine::{Phase, Sample};
 use crate::measure::Latencies;
 use crate::report::{grouped, mebibytes, time};
 
-/// Cells of the bar.
+/// Width of the progress bar in characters.
 const BAR: usize = 20;
-/// Seconds between two lines where nothing can be written over.
+/// Seconds between progress lines when standard error is not a terminal.
 const LINE_EVERY: u32 = 10;
 
 /// The progress of a run.
@@ -16,13 +17,13 @@ const LINE_EVERY: u32 = 10;
 pub(crate) struct Progress {
     terminal: bool,
     quiet: bool,
-    /// Length of the line that stands there.
+    /// Length of the line currently displayed, which the next line must overwrite.
     width: usize,
     seconds: u32,
 }
 
 impl Progress {
-    /// Shows nothing.
+    /// Returns a progress display that prints nothing.
     pub(crate) fn quiet() -> Self {
         Self {
             terminal: false,
@@ -35,7 +36,7 @@ impl Progress {
     pub(crate) fn new() -> Self {
         let stderr = std::io::stderr();
         Self {
-            // A terminal that cannot move its cursor says so.
+            // `TERM=dumb` indicates a terminal that cannot move its cursor.
             terminal: stderr.is_terminal()
                 && std::env::var_os("TERM").is_none_or(|term| term != "dumb"),
             quiet: false,
@@ -43,12 +44,13 @@ impl Progress {
         }
     }
 
-    /// Says what is being done.
+    /// Shows a status message.
     pub(crate) fn note(&mut self, text: &str) {
         self.show(text);
     }
 
-    /// Shows a second of the run, whose measured window begins and ends so many nanoseconds after its start.
+    /// Shows the measurements of one second. `window` is the start and end of the measurement
+    /// window, in nanoseconds since the load started.
     pub(crate) fn second(
         &mut self,
         sample: &Sample,
@@ -62,7 +64,7 @@ impl Progress {
         self.show(&line(sample, window, latest));
     }
 
-    /// Leaves the last line where it is.
+    /// Ends the progress line with a newline, so that it stays visible.
     pub(crate) fn end(&mut self) {
         if self.terminal && self.width > 0 && !self.quiet {
             eprintln!();
@@ -76,7 +78,7 @@ impl Progress {
         }
         if self.terminal {
             let mut stderr = std::io::stderr();
-            // Nobody to show it to is no reason to stop.
+            // A failure to write progress must not stop the run.
             let _ = write!(stderr, "\r{text:width$}", width = self.width);
             let _ = stderr.flush();
             self.width = text.chars().count();

@@ -1,8 +1,8 @@
-//! A proxy between load and broker that makes the faults a verifier must notice: without it, nobody knows that a valid run could
-//! have been an invalid one.
+//! A fault-injecting proxy between the load generator and the broker. It shows that verification
+//! really detects lost, duplicated, reordered and corrupt messages.
 //!
-//! It reads and writes whole frames, with two threads per connection; answers of lookups name the proxy instead of the broker. It is no
-//! part of a measurement.
+//! The proxy relays whole frames with two threads per connection, and rewrites lookup responses to
+//! point to itself. It is not used for performance measurements.
 
 mod fault;
 
@@ -23,22 +23,22 @@ use crate::net::READ_SIZE;
 use crate::sink;
 use crate::wire::{Input, RawFrame};
 
-/// Faults told of; later ones are only made.
+/// Maximum number of injected faults that are printed. Later faults are injected silently.
 const TOLD_MAX: u64 = 1000;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ProxyArgs {
-    /// Broker to pass everything on to
+    /// Broker to forward connections to
     #[arg(long, default_value = "pulsar://127.0.0.1:6650", value_name = "URL")]
     to: String,
-    /// Port on 127.0.0.1; 0 takes a free one
+    /// Port on 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     port: u16,
     #[command(flatten)]
     faults: FaultArgs,
 }
 
-/// What all connections share.
+/// State shared by all connections of the proxy.
 struct Shared {
     url: String,
     faults: Mutex<Faults>,
@@ -57,22 +57,23 @@ impl Shared {
     }
 }
 
-/// One connection of a client, and the one to the broker that belongs to it.
+/// A client connection and its corresponding connection to the broker.
 struct Pair {
     client: TcpStream,
     broker: TcpStream,
-    /// Held while writing to the client, so that frames of both directions stay whole.
+    /// The connection's fault state. The lock is held while writing to the client, so that the two
+    /// threads do not interleave frames.
     link: Mutex<Link>,
 }
 
 impl Pair {
-    /// What ends one direction ends the other.
+    /// Shuts down both sockets, so that the end of one direction also ends the other.
     fn end(&self, result: Result<()>) {
         if let Err(failure) = result {
             eprintln!("proxy: {failure}");
         }
         for socket in [&self.client, &self.broker] {
-            // Already closed is as good.
+            // The socket may already be closed.
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
@@ -97,7 +98,8 @@ impl Pair {
         pass(&self.client, |frames| {
             let (mut out, mut back) = (BytesMut::new(), BytesMut::new());
             while let Some(frame) = frames.next()? {
-                // Locked for SENDs only: a client that does not read must still be able to send what makes it read again.
+                // Take the lock only for SENDs. The other thread holds it while blocked on a client
+                // that is not reading, and the client's other commands must still get through.
                 if frame.type_is(Type::Send) && lock(&shared.faults).drops_sends() {
                     let mut link = lock(&self.link);
                     let done =
@@ -115,7 +117,7 @@ impl Pair {
     }
 }
 
-/// Runs until the process is ended.
+/// Runs the proxy until the process is terminated.
 pub(crate) fn run(args: &ProxyArgs) -> Result<()> {
     let broker = Address::resolve(&args.to)?;
     if broker.tls_host.is_some() {
@@ -132,7 +134,7 @@ pub(crate) fn run(args: &ProxyArgs) -> Result<()> {
         let (client, _) = listener
             .accept()
             .context(|| "cannot accept a connection".into())?;
-        // A connection that cannot be passed on is closed: its peer notices.
+        // If the connection cannot be forwarded, it is dropped and the client sees it close.
         if let Err(failure) = join(client, &broker, &shared) {
             eprintln!("proxy: {failure}");
         }
@@ -159,7 +161,8 @@ fn join(client: TcpStream, to: &Address, shared: &Arc<Shared>) -> Result<()> {
     Ok(())
 }
 
-/// Reads until the end of the stream; `whole` takes the frames that are complete after each read.
+/// Reads until the end of the stream. After each read, calls `whole` to consume the complete
+/// frames.
 fn pass(mut from: &TcpStream, mut whole: impl FnMut(&mut Input) -> Result<()>) -> Result<()> {
     let mut input = Input::new(READ_SIZE);
     loop {
@@ -167,7 +170,8 @@ fn pass(mut from: &TcpStream, mut whole: impl FnMut(&mut Input) -> Result<()>) -
             Ok(0) => return Ok(()),
             Ok(n) => input.filled(n),
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-            // The other direction has ended, or the peer is gone: an end like any other.
+            // The other direction has shut down the socket, or the peer has disconnected. Both are
+            // a normal end.
             Err(_) => return Ok(()),
         }
         whole(&mut input)?;
@@ -175,12 +179,13 @@ fn pass(mut from: &TcpStream, mut whole: impl FnMut(&mut Input) -> Result<()>) -
 }
 
 fn write(mut to: &TcpStream, bytes: &[u8]) -> Result<()> {
-    // Whoever does not take it has gone, and the other direction sees its end.
+    // A failed write means that the peer has disconnected, which the thread reading from that peer
+    // detects.
     let _ = to.write_all(bytes);
     Ok(())
 }
 
-/// Passes on the answer of a lookup that names this proxy where it named the broker.
+/// Forwards a lookup response, replacing the broker's URL with the proxy's.
 fn redirect(frame: RawFrame<'_>, url: &str, out: &mut BytesMut) -> Result<()> {
     let mut command =
         decode_command(frame.command).context(|| "a damaged answer of LOOKUP".into())?;
@@ -193,7 +198,7 @@ fn redirect(frame: RawFrame<'_>, url: &str, out: &mut BytesMut) -> Result<()> {
     Ok(())
 }
 
-/// A thread that panicked leaves what it had: counters, which are never half changed.
+/// Locks a mutex, ignoring poisoning. The protected counters are never left partially updated.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! The raw command `publish`: the engine with every figure given as a flag, and a short report.
+//! The `publish` command: a run that is configured by flags instead of a scenario, with a short
+//! report.
 
 use serde::Serialize;
 
@@ -26,23 +27,24 @@ pub(crate) struct PublishReport {
     window: u32,
     batch: u32,
     rate: Option<u64>,
-    /// Messages with receipt in the measured window.
+    /// Throughput of the messages that got a receipt in the measurement window.
     pub(crate) work: Work,
     cpu_seconds_per_million: PerMillion,
     cost: Cost,
-    /// From send, or with a rate from when it was due, to receipt, of the messages sent or due in the measured window.
+    /// Latency from send (with a rate, from the scheduled send time) to receipt, for the messages
+    /// of the measurement window.
     pub(crate) receipt_us: LatencySummary,
     delivered: Option<Delivered>,
     verification: Verification,
 }
 
-/// The consuming side of a round trip.
+/// The consumer results of `publish --consume`.
 #[derive(Debug, Clone, Serialize)]
 struct Delivered {
     consumers: usize,
     /// Messages delivered in the measured window.
     work: Work,
-    /// From send, or with a rate from when it was due, to delivery.
+    /// Latency from send (with a rate, from the scheduled send time) to delivery.
     delivery_us: LatencySummary,
 }
 
@@ -78,19 +80,19 @@ impl Report for PublishReport {
     }
 }
 
-/// Publishes; answers whether the run is valid.
+/// Runs the `publish` command, prints the report and returns whether the run is valid.
 pub(crate) fn run(args: &PublishArgs) -> Result<bool> {
     let report = measured(args)?;
     report.print(args.target.json)?;
     Ok(report.valid)
 }
 
-/// A number that tells this run's messages from those of others.
+/// Generates an id that distinguishes this run's messages from those of other runs.
 pub(crate) fn run_id() -> u32 {
     monotonic_ns() as u32 ^ std::process::id().rotate_left(16)
 }
 
-/// What the flags ask of the engine.
+/// Builds the run specification from the command-line flags.
 fn spec(args: &PublishArgs) -> Spec {
     let settings = Settings {
         topics: args.topic.topics,
@@ -135,7 +137,7 @@ fn spec(args: &PublishArgs) -> Spec {
     }
 }
 
-/// Publishes and measures.
+/// Publishes messages and returns the measurements.
 pub(crate) fn measured(args: &PublishArgs) -> Result<PublishReport> {
     let outcome = engine::run(&spec(args), &mut Progress::quiet())?;
     Ok(report(args, outcome))

@@ -1,4 +1,5 @@
-//! The publishing side of one executor: a window of outstanding sends, at a fixed rate or as fast as it allows, every receipt matched.
+//! The producers of one executor thread. They send at a fixed rate or as fast as the window of
+//! outstanding sends allows, and verify every receipt.
 
 use std::sync::Arc;
 
@@ -18,11 +19,13 @@ use crate::setup::{DevicePart, ProducerPart};
 use crate::verify::{Kind, Offence, Verification};
 use crate::wire::{RawFrame, Receipt};
 
-/// A connection with more than this to write takes no more sends, in bytes: the socket is full, and the broker decides.
+/// Bytes of unwritten output above which a connection accepts no more sends, because the broker is
+/// applying backpressure.
 const MAX_BACKLOG: usize = 512 * 1024;
-/// Sends between two looks at the clock while a window is filled.
+/// Number of sends between two reads of the clock while the window is being filled.
 const SENDS_PER_LOOK: u32 = 32;
-/// Devices passed over in a row because their connections are full, before the rest has to wait too.
+/// Number of consecutive devices that may be skipped because their connections are full before
+/// sending pauses.
 const MAX_SKIPPED: usize = 256;
 
 struct Producer {
@@ -37,48 +40,49 @@ struct Producer {
 struct Device {
     producer: u32,
     id: u32,
-    /// Messages sent, and the sequence of the next.
+    /// Number of messages sent, which is also the next message's sequence number.
     sent: u64,
-    /// Messages with receipt.
+    /// Number of messages that have a receipt.
     settled: u64,
 }
 
-/// What may be sent.
+/// The rule that limits how fast messages are sent.
 #[derive(Debug, Clone)]
 pub(crate) enum Pace {
-    /// Nothing.
+    /// Send nothing.
     Stopped,
-    /// As much as the window allows.
+    /// Send as fast as the window of outstanding sends allows.
     Window,
-    /// So many messages more, as fast as the window allows.
+    /// Send this many more messages, as fast as the window allows.
     Backlog(u64),
-    /// What is due.
+    /// Send messages at the fixed rate of the schedule.
     Rate(Schedule),
 }
 
-/// All producers of an executor. Their ids are their indexes.
+/// All producers of an executor. A producer's id is its index in `producers`.
 pub(crate) struct Publisher {
     producers: Vec<Producer>,
     devices: Vec<Device>,
     topics: Arc<[String]>,
-    /// The device to send next.
+    /// Index of the device that sends next.
     turn: usize,
     window: usize,
     batch: u64,
     pub(crate) pace: Pace,
-    /// What is due from this time on is not sent.
+    /// Messages scheduled at or after this time are not sent.
     last_due: u64,
-    /// Messages that were due and never sent.
+    /// Number of messages that were due but never sent.
     pub(crate) unsent: u64,
-    /// SENDs without receipt.
+    /// Number of SENDs without a receipt.
     pub(crate) outstanding: usize,
-    /// Messages sent.
+    /// Number of messages sent.
     pub(crate) sent: u64,
-    /// Messages with receipt.
+    /// Number of messages that have a receipt.
     pub(crate) settled: u64,
-    /// From send or due time to receipt.
+    /// Latencies from a message's send time (or scheduled send time) to its receipt.
     pub(crate) latencies: Recorder,
-    /// How late a message due in the measured window left at worst, in nanoseconds.
+    /// Maximum delay between the scheduled and the actual send time of a message in the measurement
+    /// window, in nanoseconds.
     pub(crate) late_max: u64,
     pub(crate) verification: Verification,
 }
@@ -130,10 +134,11 @@ impl Publisher {
         })
     }
 
-    /// Sends what the pace, the window and the sockets allow. Answers how many.
+    /// Sends as much as the rate, the window and the sockets allow, and returns the number of
+    /// SENDs.
     ///
     /// # Errors
-    /// If a producer has used up its sequence ids, or a connection is gone.
+    /// If a producer has used up its sequence ids, or a connection is closed.
     pub(crate) fn fill(&mut self, links: &mut Links) -> Result<usize> {
         let mut now = monotonic_ns();
         let mut now_ms = unix_ms();
@@ -205,10 +210,10 @@ impl Publisher {
         Ok(sends)
     }
 
-    /// A frame of a publishing connection.
+    /// Handles a frame received on a producer's connection.
     ///
     /// # Errors
-    /// If it is an error of the broker, or makes no sense.
+    /// If the broker reports an error, or the frame is malformed or unexpected.
     pub(crate) fn handle(
         &mut self,
         frame: RawFrame<'_>,
@@ -251,7 +256,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// When the next send is due, if there is a schedule and room for it.
+    /// Returns the time of the next scheduled send, if the rate is fixed and the window is not
+    /// full.
     pub(crate) fn next_due(&self) -> Option<u64> {
         match &self.pace {
             Pace::Rate(schedule) if self.outstanding < self.window => {
@@ -261,7 +267,8 @@ impl Publisher {
         }
     }
 
-    /// Load ends: only what was due before `end` is still sent. To leave it out would hide the messages that waited longest.
+    /// Ends the load at time `end`. Messages that were due before `end` are still sent, because
+    /// skipping them would hide the highest latencies.
     pub(crate) fn finish(&mut self, end: u64) {
         match &self.pace {
             Pace::Rate(_) => self.last_due = end,
@@ -269,7 +276,7 @@ impl Publisher {
         }
     }
 
-    /// Whether something was due before the end and has not been sent.
+    /// Returns whether a message that was due before the end of the load is still unsent.
     pub(crate) fn is_behind(&self) -> bool {
         match &self.pace {
             Pace::Rate(schedule) => schedule.group_due(self.batch) < self.last_due,
@@ -277,7 +284,7 @@ impl Publisher {
         }
     }
 
-    /// Nothing is sent any more; what was due counts as unsent.
+    /// Stops sending, and counts the messages that were already due as unsent.
     pub(crate) fn stop(&mut self) {
         if let Pace::Rate(schedule) = &self.pace {
             self.unsent += schedule.left_before(self.last_due.min(monotonic_ns()));
@@ -285,7 +292,7 @@ impl Publisher {
         self.pace = Pace::Stopped;
     }
 
-    /// Each device's number, its messages with receipt, and its topic.
+    /// Returns each device's id, its number of messages with a receipt, and its topic.
     pub(crate) fn settled_devices(&self) -> impl Iterator<Item = (u32, u64, u32)> + Clone {
         self.devices.iter().map(|device| {
             let topic = self
@@ -296,7 +303,7 @@ impl Publisher {
         })
     }
 
-    /// Counts what is still outstanding as unanswered: nobody waits for it any more.
+    /// Stops waiting for receipts, and counts all outstanding sends as unanswered.
     pub(crate) fn give_up(&mut self) {
         let left: Vec<_> = self
             .producers

@@ -1,11 +1,11 @@
-//! What is printed: a table for people, or a line of JSON.
+//! Prints results as a human-readable table or as one line of JSON.
 
 use serde::Serialize;
 
 use crate::error::{Context as _, Result};
 use crate::measure::{Cost, LatencySummary};
 
-/// A result that can be shown both ways.
+/// A result that can be printed as a table or as JSON.
 pub(crate) trait Report: Serialize {
     fn rows(&self, table: &mut Table);
 
@@ -24,7 +24,7 @@ pub(crate) trait Report: Serialize {
     }
 }
 
-/// Names and values below each other.
+/// A two-column text table of names and values.
 #[derive(Debug, Default)]
 pub(crate) struct Table(Vec<(String, String)>);
 
@@ -33,13 +33,13 @@ impl Table {
         self.0.push((name.into(), value.into()));
     }
 
-    /// Whether the run counts, and if not, why.
+    /// Adds a row that says whether the run is valid, and if not, why.
     pub(crate) fn verdict(&mut self, fault: Option<&str>) {
         let verdict = fault.map(|fault| format!("INVALID: {fault}"));
         self.row("run", verdict.unwrap_or_else(|| "valid".into()));
     }
 
-    /// Rates and costs of a number of messages.
+    /// Adds rows for the message count and the throughput.
     pub(crate) fn work(&mut self, work: &Work) {
         self.row("messages", grouped(work.messages as f64));
         self.row("messages/s", grouped(work.messages_per_second));
@@ -99,12 +99,12 @@ impl Table {
     }
 }
 
-/// Messages of the measured window.
+/// The message count and throughput of the measurement window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Work {
     pub(crate) messages: u64,
     pub(crate) messages_per_second: f64,
-    /// Of payload, in 10^6 bytes.
+    /// Payload throughput, with 10^6 bytes per megabyte.
     pub(crate) megabytes_per_second: f64,
 }
 
@@ -119,7 +119,7 @@ impl Work {
     }
 }
 
-/// Processor seconds per million messages.
+/// CPU seconds per million messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub(crate) struct PerMillion {
     pub(crate) broker: Option<f64>,
@@ -136,7 +136,7 @@ impl PerMillion {
     }
 }
 
-/// Microseconds, in the unit that reads best.
+/// Formats a time given in microseconds with a suitable unit (us, ms or s).
 pub(crate) fn time(us: f64) -> String {
     match us {
         us if us < 1000.0 => format!("{us:.0} us"),
@@ -145,12 +145,12 @@ pub(crate) fn time(us: f64) -> String {
     }
 }
 
-/// Bytes in MiB.
+/// Formats a number of bytes in MiB.
 pub(crate) fn mebibytes(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / 1_048_576.0)
 }
 
-/// A whole number with its thousands set apart.
+/// Formats a number as an integer with spaces as thousands separators.
 pub(crate) fn grouped(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();

@@ -1,4 +1,5 @@
-//! `report`: one self-contained HTML page of the results of `run`, side by side.
+//! The `report` command, which renders the results of `run` side by side on one self-contained HTML
+//! page.
 
 mod hlog;
 mod html;
@@ -16,15 +17,15 @@ use crate::error::{Context as _, Result};
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReportArgs {
-    /// Result files of `run`, or the directory of a comparison
+    /// Result files of `run`, or the output directory of a comparison
     #[arg(required = true, value_name = "DIR|FILES")]
     paths: Vec<PathBuf>,
-    /// Where the page goes
+    /// Path of the HTML file to write
     #[arg(long, short, default_value = "report.html", value_name = "PATH")]
     output: PathBuf,
 }
 
-/// Writes the page.
+/// Reads the results and writes the HTML report.
 pub(crate) fn run(args: &ReportArgs) -> Result<()> {
     let page = page::page(&load::read(&args.paths)?);
     let name = args.output.display();

@@ -1,4 +1,4 @@
-//! The result file of `run`: its fields are stated in the crate's README.
+//! The JSON result file of `run`. The crate's README documents its fields.
 
 use std::time::SystemTime;
 
@@ -11,11 +11,12 @@ use crate::report::{Report, Table, grouped, mebibytes, time};
 use crate::scenario::Settings;
 use crate::verify::Verification;
 
-/// Version of the file's layout.
+/// Schema version of the result file.
 const SCHEMA: u32 = 1;
-/// A rate is not reached below this part of it.
+/// The fraction of the offered rate that must be achieved for the rate to count as reached.
 const REACHED: f64 = 0.99;
-/// A due message that left later than this, in nanoseconds, shows that the broker did not keep up.
+/// A message sent more than this many nanoseconds after its scheduled time shows that the broker
+/// did not keep up.
 const LATE: u64 = 1_000_000_000;
 
 /// Latencies in microseconds.
@@ -49,7 +50,7 @@ impl Latency {
     }
 }
 
-/// What one side did in the measured window.
+/// Throughput and latency of publishing or of delivery in the measurement window.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Side {
     pub(crate) messages: u64,
@@ -80,7 +81,7 @@ struct Publish {
     late_max_us: f64,
 }
 
-/// A gauge of the broker, looked at each second.
+/// Summary of a broker gauge that was sampled once per second.
 #[derive(Debug, Clone, Serialize)]
 struct Gauge {
     max: f64,
@@ -155,7 +156,7 @@ struct Second {
     own_cpu_cores: f64,
 }
 
-/// The whole file.
+/// The complete content of a result file.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct RunResult {
     schema: u32,
@@ -182,7 +183,7 @@ pub(crate) struct RunResult {
     series: Vec<Second>,
 }
 
-/// What a run is called.
+/// The scenario name and the optional label of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Names {
     pub(crate) scenario: String,
@@ -199,7 +200,7 @@ impl RunResult {
         let delivered = to.counts.timely - from.counts.timely;
         let delivered_bytes = (to.counts.payload_bytes - from.counts.payload_bytes) as f64;
         let delivery = Side::new(delivered, delivered_bytes, cost.seconds, &outcome.delivery);
-        // Without publishing it is the deliveries that cost.
+        // CPU cost is per published message, or per delivered message if nothing was published.
         let messages = if published > 0 { published } else { delivered };
         let million = |seconds: f64| (messages > 0).then(|| seconds * 1e6 / messages as f64);
         let measured = || {
@@ -281,7 +282,7 @@ fn series(outcome: &Outcome) -> Vec<Second> {
         .samples
         .iter()
         .map(|sample| {
-            // The interval of a second begins a second before its sample.
+            // A sample is timed at the end of its second, whereas intervals are keyed by the start.
             let interval = outcome
                 .intervals
                 .get(&((sample.t.round() as u64).saturating_sub(1)));
@@ -427,14 +428,14 @@ impl Report for RunResult {
     }
 }
 
-/// A moment as `2026-01-31T12:00:00Z`.
+/// Formats a time in UTC, such as `2026-01-31T12:00:00Z`.
 fn utc(at: SystemTime) -> Result<String> {
     let seconds = at
         .duration_since(SystemTime::UNIX_EPOCH)
         .context(|| "the clock stands before 1970".into())?
         .as_secs();
     let (days, of_day) = (seconds / 86_400, seconds % 86_400);
-    // Days since 1970 to a date of the Gregorian calendar, by 400-year eras that begin on 1 March.
+    // Convert days since 1970 to a Gregorian date, using 400-year eras that begin on 1 March.
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
     let year_of_era =

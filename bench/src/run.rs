@@ -1,4 +1,5 @@
-//! The command `run`: a scenario, its measurements, its verdict, and the files it leaves.
+//! The `run` command: executes a scenario, reports whether the run is valid, and writes the result
+//! files.
 
 use std::fs::{self, File};
 use std::io::BufWriter;
@@ -19,13 +20,14 @@ use crate::result::{Names, RunResult};
 use crate::scenario::{BUILT_IN, Settings};
 use crate::setup::Place;
 
-/// Most executors without `--cpu`.
+/// Maximum number of executor threads when `--cpu` is not given.
 const EXECUTORS: usize = 4;
 
-/// What was asked for: the scenario's name, or that of its file, and its settings, flags included.
+/// Loads the scenario and applies the flags to it. Returns its name (or file name) and its
+/// settings.
 ///
 /// # Errors
-/// If there is no such scenario, or a setting cannot be.
+/// If the scenario does not exist, or a setting is invalid.
 pub(crate) fn read(args: &RunArgs) -> Result<(String, Settings)> {
     let (name, mut settings) = match (&args.scenario, &args.file) {
         (Some(name), _) if name == "scheduled" => {
@@ -42,13 +44,13 @@ pub(crate) fn read(args: &RunArgs) -> Result<(String, Settings)> {
     };
     args.overrides.apply(&mut settings);
     settings.check()?;
-    // Found out now rather than when there is something to write.
+    // Check now that the output file is writable, instead of failing after the run.
     if let Some(path) = &args.out {
         let there = path.exists();
         let file = File::options().create(true).append(true).open(path);
         file.context(|| format!("cannot write the result to {}", path.display()))?;
         if !there {
-            // A file is a result.
+            // Remove the empty file again, because it could be mistaken for a result.
             fs::remove_file(path).context(|| format!("cannot remove {}", path.display()))?;
         }
     }
@@ -63,7 +65,7 @@ fn list_scenarios() {
     println!("{:15} {}", "scheduled", crate::scheduled::ABOUT);
 }
 
-/// Runs what [`read`] found; answers whether the run is valid.
+/// Runs the scenario loaded by [`read`] and returns whether the run is valid.
 pub(crate) fn run(args: &RunArgs, name: String, mut settings: Settings) -> Result<bool> {
     if args.list {
         list_scenarios();

@@ -1,4 +1,5 @@
-//! Scenarios: what a run does, as small TOML files. Those of the issue are built in.
+//! Benchmark scenarios: small TOML files that describe a run's workload. The standard scenarios are
+//! built in.
 
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,7 @@ use crate::args::micros;
 use crate::error::{Context as _, Result, fail};
 use crate::message::{HEADER_LEN, MAX_DEVICES};
 
-/// The scenarios built in: name and text.
+/// The built-in scenarios, as (name, TOML text).
 pub(crate) const BUILT_IN: [(&str, &str); 9] = [
     ("iot", include_str!("../scenarios/iot.toml")),
     ("fan-out", include_str!("../scenarios/fan-out.toml")),
@@ -42,14 +43,14 @@ pub(crate) const BUILT_IN: [(&str, &str); 9] = [
 pub(crate) enum SubscriptionType {
     Exclusive,
     Shared,
-    /// Messages without a key: each has one of its own
+    /// Key_Shared, which spreads messages without a key as if each had its own
     KeyShared,
 }
 
-/// Declares the keys of a scenario once: their default, and their flag with what reads it.
+/// Declares each scenario setting once, with its default value, its flag and the flag's parser.
 macro_rules! settings {
     ($($(#[doc = $doc:literal])+ $key:ident: $type:ty = $default:expr, $($value_name:literal)? $(by $parser:expr)?;)+) => {
-        /// What a run does.
+        /// The workload settings of a benchmark run.
         #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
         #[serde(deny_unknown_fields, default)]
         pub(crate) struct Settings {
@@ -62,7 +63,7 @@ macro_rules! settings {
             }
         }
 
-        /// A flag for every key of a scenario.
+        /// Command-line flags that override the settings of a scenario.
         #[derive(Debug, Clone, Default, Args)]
         #[command(next_help_heading = "Instead of what the scenario says")]
         pub(crate) struct Overrides {
@@ -70,7 +71,7 @@ macro_rules! settings {
         }
 
         impl Overrides {
-            /// Puts what was given in the place of what the scenario says.
+            /// Overwrites the scenario's settings with the flags that were given.
             pub(crate) fn apply(&self, settings: &mut Settings) {
                 $(if let Some(value) = &self.$key {
                     settings.$key = value.clone();
@@ -85,68 +86,69 @@ settings! {
     topics: u32 = 8, "N";
     /// Number in the name of the first topic
     first_topic: u32 = 0, "N";
-    /// Start of the topics' names
+    /// Prefix of the topic names
     topic_prefix: String = "persistent://public/default/vela-bench".into(), "NAME";
-    /// Publishing connections; 0: nothing is published
+    /// Number of publishing connections; 0 disables publishing
     clients: u32 = 10, "N";
-    /// Keys; 0: messages without a key
+    /// Number of simulated devices, each with its own message key; 0 sends messages without a key
     devices: u32 = 10_000, "N";
-    /// Payload of a message in bytes
+    /// Payload size of a message in bytes
     size: u32 = 128, "BYTES" by bytes::<u32>;
-    /// Messages per second in total; 0: as fast as the window allows
+    /// Total messages per second; 0 sends as fast as the window allows
     rate: u64 = 20_000, "N";
-    /// With rate 0: the run ends early when so many messages are published; 0: no limit
+    /// With rate 0: end the run early once this many messages are published; 0 means no limit
     messages: u64 = 0, "N";
-    /// SENDs on their way at a time, over all clients
+    /// Maximum number of outstanding SENDs over all clients
     window: u32 = 1024, "N";
-    /// Messages in a SEND; 1: batching off
+    /// Number of messages per SEND; 1 disables batching
     batch: u32 = 1, "N";
-    /// Subscriptions of every topic; 0: publish only
+    /// Number of subscriptions per topic; 0 only publishes
     subscriptions: u32 = 1, "N";
     /// Type of the subscriptions
     subscription_type: SubscriptionType = SubscriptionType::KeyShared, "TYPE";
-    /// Consumers of each subscription of each topic
+    /// Number of consumers per subscription and topic
     consumers: u32 = 1, "N";
-    /// Connections that the consumers share; 0: each has its own
+    /// Number of connections that the consumers share; 0 gives each consumer its own
     applications: u32 = 1, "N";
-    /// Permits a consumer holds at most, in messages
+    /// Maximum permits of a consumer, in messages
     receiver_queue: u32 = 1000, "N";
-    /// Most messages in an ACK
+    /// Maximum number of messages per ACK
     ack_group: u32 = 1000, "N";
-    /// Of the subscriptions, how many are slow
+    /// Number of subscriptions per topic that consume slowly
     slow_subscriptions: u32 = 0, "N";
-    /// Messages per second a slow consumer takes
+    /// Messages per second that a slow consumer accepts
     slow_rate: u32 = 100, "N";
-    /// Messages published before any consumer has permits
+    /// Number of messages to publish before any consumer grants permits
     backlog: u64 = 0, "N";
-    /// Connections that send a part of a frame and fall silent
+    /// Number of connections that send part of a frame and then stall
     stalled_connections: u32 = 0, "N";
-    /// How much of it, in bytes
+    /// Bytes of the frame that each stalled connection sends
     stalled_bytes: u32 = 65_536, "BYTES" by bytes::<u32>;
-    /// Repeated deliveries that say so do not make the run invalid
+    /// Accept duplicate deliveries that are marked as redeliveries, instead of invalidating the run
     expect_redelivered: bool = false, "BOOL";
-    /// At a fixed rate: microseconds between two looks at sockets and schedule; 0: at every event
+    /// With a fixed rate: interval in microseconds at which sockets are polled and due messages are
+    /// sent; 0 reacts to every event
     tick_us: u32 = 200, "MICROSECONDS" by micros;
-    /// Seconds of load before the measured window
+    /// Seconds of load before the measurement starts
     warmup: f64 = 20.0, "SECONDS" by seconds;
-    /// Seconds measured
+    /// Duration of the measurement in seconds
     duration: f64 = 60.0, "SECONDS" by seconds;
-    /// Seconds without any progress after which answers count as missing
+    /// Seconds without any progress after which outstanding receipts or deliveries count as missing
     patience: f64 = 10.0, "SECONDS" by seconds;
 }
 
 impl Settings {
-    /// Reads a scenario. `name` stands in errors.
+    /// Parses a scenario from TOML. `name` is used in error messages.
     pub(crate) fn parse(name: &str, text: &str) -> Result<Self> {
         toml::from_str(text).context(|| format!("scenario {name}"))
     }
 
-    /// The scenario as a file would state it.
+    /// Serializes the scenario as TOML.
     pub(crate) fn to_toml(&self) -> Result<String> {
         toml::to_string(self).context(|| "cannot write the scenario".into())
     }
 
-    /// A built-in scenario.
+    /// Returns the built-in scenario with the given name.
     pub(crate) fn built_in(name: &str) -> Result<Self> {
         match BUILT_IN.iter().find(|(known, _)| *known == name) {
             Some((_, text)) => Self::parse(name, text),
@@ -160,7 +162,7 @@ impl Settings {
         }
     }
 
-    /// Refuses what cannot be run, with the key, its value and its bounds.
+    /// Validates the settings. The error names the key, its value and its allowed range.
     pub(crate) fn check(&self) -> Result<()> {
         let within = |key: &str, value: u64, from: u64, to: u64| match value {
             value if (from..=to).contains(&value) => Ok(()),
@@ -209,7 +211,7 @@ impl Settings {
         self.check_combinations()
     }
 
-    /// Refuses keys that contradict each other.
+    /// Rejects settings that contradict each other.
     fn check_combinations(&self) -> Result<()> {
         if self.messages > 0
             && (self.rate > 0 || self.backlog > 0 || self.warmup > 0.0 || self.clients == 0)
@@ -236,7 +238,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether each subscription sees the messages of a device in order.
+    /// Returns whether each subscription is expected to receive a device's messages in order.
     pub(crate) fn ordered(&self) -> bool {
         match self.subscription_type {
             SubscriptionType::Exclusive => true,

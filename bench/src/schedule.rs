@@ -1,27 +1,29 @@
-//! When a message is due in an open loop.
+//! The send schedule of an open-loop (fixed-rate) load.
 //!
-//! A generator that waits for answers before it sends again leaves out exactly the messages that would have waited longest
-//! ("coordinated omission"). Here the times are fixed before the run: message i is due i / rate seconds after the start, and its
-//! latency counts from then, however late the window or the socket let it out.
+//! A generator that waits for responses before sending again omits exactly the messages that would
+//! have had the highest latency ("coordinated omission"). Here the send times are fixed in advance:
+//! message i is due i / rate seconds after the start. Its latency is measured from that time,
+//! however long the send window or the socket delayed it.
 
-/// Due times of a fixed rate, in nanoseconds, without rounding drift.
+/// Generates the due times of events at a fixed rate, in nanoseconds and without rounding drift.
 #[derive(Debug, Clone)]
 pub(crate) struct Schedule {
-    /// Events in 1000 seconds.
+    /// Number of events per 1000 seconds.
     rate: u64,
     next: u64,
-    /// What `next` was rounded down by, in 1/rate nanoseconds.
+    /// The remainder by which `next` was rounded down, in units of 1/`rate` nanoseconds.
     fraction: u64,
 }
 
 impl Schedule {
-    /// `rate` events per second from `start` on.
+    /// Creates a schedule of `rate` events per second, beginning at `start`.
     #[cfg(test)]
     pub(crate) fn new(start: u64, rate: u64) -> Self {
         Self::share(start, rate, 1, 1)
     }
 
-    /// `part` of `whole` parts of `rate` events per second from `start` on, rounded to a thousandth of an event per second.
+    /// Creates a schedule of `rate * part / whole` events per second, beginning at `start`. The
+    /// rate is rounded to a thousandth of an event per second.
     pub(crate) fn share(start: u64, rate: u64, part: u64, whole: u64) -> Self {
         let millis = u128::from(rate) * 1000 * u128::from(part) / u128::from(whole.max(1));
         Self {
@@ -31,12 +33,13 @@ impl Schedule {
         }
     }
 
-    /// Takes the next event if it is due by `now`; answers when it was due.
+    /// Consumes the next event if it is due by `now`, and returns its due time.
     pub(crate) fn take(&mut self, now: u64) -> Option<u64> {
         (self.next <= now).then(|| self.step(1))
     }
 
-    /// Takes the next `count` events as one, if the last of them is due by `now`; answers when that was due.
+    /// Consumes the next `count` events if all are due by `now`, and returns the due time of the
+    /// last event.
     pub(crate) fn take_group(&mut self, count: u64, now: u64) -> Option<u64> {
         if count <= 1 {
             return self.take(now);
@@ -48,14 +51,14 @@ impl Schedule {
         Some(due)
     }
 
-    /// When the last of the next `count` events is due.
+    /// Returns the due time of the last of the next `count` events.
     pub(crate) fn group_due(&self, count: u64) -> u64 {
         let mut ahead = self.clone();
         ahead.step(count.saturating_sub(1));
         ahead.next
     }
 
-    /// Events due from the next one on, before `end`.
+    /// Returns the number of remaining events that are due before `end`.
     pub(crate) fn left_before(&self, end: u64) -> u64 {
         let span = u128::from(end.saturating_sub(self.next)) * u128::from(self.rate);
         u64::try_from(span.div_ceil(1_000_000_000_000)).unwrap_or(u64::MAX)
@@ -63,7 +66,7 @@ impl Schedule {
 
     fn step(&mut self, count: u64) -> u64 {
         let due = self.next;
-        // At most 10 000 (a batch) times 10^12: within 64 bits.
+        // `count` is at most 10 000 (the largest batch), so the product fits in 64 bits.
         let advance = count * 1_000_000_000_000 + self.fraction;
         self.next += advance / self.rate;
         self.fraction = advance % self.rate;
@@ -127,8 +130,10 @@ mod tests {
         assert_eq!(schedule.group_due(1), 10_000_000);
     }
 
-    /// A broker that answers in 1 ms, but stands still for one second of ten. Of 10 000 messages, 1000 come due in the pause and
-    /// wait half a second on average: p90 is untouched, p99 near 0.9 s. Counting from the actual send would see one slow message.
+    /// Simulates a broker that responds in 1 ms but stalls for one second out of ten. Of 10 000
+    /// messages, 1000 fall due during the stall and wait half a second on average, so p90 is
+    /// unaffected and p99 is near 0.9 s. Measuring from the actual send time would show only one
+    /// slow message.
     #[test]
     fn messages_due_in_a_pause_count_their_wait() {
         const MS: u64 = 1_000_000;
@@ -137,7 +142,7 @@ mod tests {
         let (mut corrected, mut naive) = (Latencies::new().unwrap(), Latencies::new().unwrap());
         let mut now = 0;
         while now < 10_000 * MS {
-            // A window of one: nothing goes out before the answer came.
+            // The window is 1: the next message is sent only after the previous response.
             let Some(due) = schedule.take(now) else {
                 now = schedule.group_due(1);
                 continue;

@@ -1,7 +1,9 @@
-//! `run scheduled`: a job queue. Scheduled messages are published in random order of their times, between plain ones.
-//! Some then fall due at a fixed rate while the others go on waiting.
+//! `run scheduled`: a job queue workload. Scheduled (delayed) messages are published in random
+//! order of their delivery times, alternating with ordinary messages. Some then fall due at a fixed
+//! rate while the others keep waiting.
 //!
-//! One thread publishes and one consumes. A message follows from its number, so verification keeps one bit for each.
+//! One thread publishes and one consumes. A message's content is derived from its number, so
+//! verification needs only one bit per message.
 
 mod consumer;
 mod producer;
@@ -31,22 +33,23 @@ pub(crate) const ABOUT: &str =
 pub(crate) struct ScheduledArgs {
     #[command(flatten)]
     pub(crate) target: TargetArgs,
-    /// Scheduled messages that do not fall due in the run, but from a week later
+    /// Number of scheduled messages that stay pending during the run; they fall due a week later
     #[arg(long, default_value_t = 1_000_000, value_name = "N", value_parser = value_parser!(u64).range(..=2_000_000_000))]
     waiting: u64,
-    /// Scheduled messages that fall due in the run
+    /// Number of scheduled messages that fall due during the run
     #[arg(long, default_value_t = 200_000, value_name = "N", value_parser = value_parser!(u64).range(1..=2_000_000_000))]
     due: u64,
-    /// Messages that fall due in a second
+    /// Number of messages that fall due per second
     #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = value_parser!(u64).range(1..=100_000_000))]
     rate: u64,
-    /// Seconds from the start until the first falls due; publishing must end before
+    /// Seconds from the start until the first message falls due; publishing must finish before then
     #[arg(long, default_value_t = 90.0, value_name = "SECONDS", value_parser = seconds)]
     lead: f64,
-    /// Payload of a message in bytes
+    /// Payload size of a message in bytes
     #[arg(long, default_value_t = 64, value_name = "BYTES", value_parser = |text: &str| bytes_within(text, timetable::HEADER_LEN, 65_536))]
     size: u32,
-    /// Seconds that a message may come early: the broker's delayedDeliveryTickTimeMillis, or 0 if it is strict
+    /// Seconds by which a message may be delivered early: the broker's
+    /// delayedDeliveryTickTimeMillis, or 0 for strict delivery times
     #[arg(long, default_value_t = 1.0, value_name = "SECONDS", value_parser = seconds)]
     tick: f64,
     /// Seconds without any progress after which receipts or deliveries count as missing
@@ -57,10 +60,10 @@ pub(crate) struct ScheduledArgs {
     topic: Option<String>,
 }
 
-/// What the two threads tell each other.
+/// State shared between the publishing thread and the consuming thread.
 #[derive(Default)]
 struct Shared {
-    /// The plain messages that were delivered.
+    /// Number of ordinary (not scheduled) messages delivered so far.
     plain: AtomicU64,
     has_ended: AtomicBool,
 }
@@ -99,7 +102,7 @@ fn millis(seconds: f64) -> u64 {
     measure::ns(seconds) / 1_000_000
 }
 
-/// Answers whether the run is valid.
+/// Runs the `scheduled` scenario and returns whether the run is valid.
 pub(crate) fn run(args: &ScheduledArgs) -> Result<bool> {
     measure::pin_to(args.target.cpu.as_ref())?;
     args.target
@@ -135,7 +138,8 @@ pub(crate) fn run(args: &ScheduledArgs) -> Result<bool> {
         (publisher.join(), consumed)
     });
     let published_ms = published.unwrap_or_else(|_| fail("the publisher has panicked"))?;
-    // Otherwise the time is not that of the due messages.
+    // The CPU time reflects the due messages only if all were delivered and publishing ended before
+    // the first fell due.
     let is_measured = tally.is_complete() && published_ms + millis(args.tick) <= timetable.first_ms;
     let cpu_seconds = consumed?.filter(|_| is_measured);
     consumer.close(args.topic.is_none())?;

@@ -1,6 +1,8 @@
-//! Opening everything a run needs, with blocking requests, and dealing it out to the executors.
+//! Opens a run's connections, consumers and producers with blocking requests, and distributes them
+//! to the executors.
 //!
-//! A topic and all its producers and consumers stay with one executor, so that nothing need be shared to verify it.
+//! A topic and all its producers and consumers belong to one executor, so verification needs no
+//! shared state.
 
 use std::collections::HashMap;
 use std::net::TcpStream;
@@ -18,24 +20,24 @@ use crate::measure::{self, unix_ms};
 use crate::message::{Body, Template};
 use crate::scenario::{Settings, SubscriptionType};
 
-/// Bytes asked for in one read of a connection at first.
+/// Initial size of a socket read in bytes.
 const READ_SIZE: usize = 16 * 1024;
-/// The same of a stalled connection, which receives the answers to two requests only.
+/// Read size in bytes for a stalled connection, which receives only two responses.
 const STALLED_INPUT: usize = 256;
 
-/// Which run, and where.
+/// The broker URL, run id and subscription options of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Place {
     pub(crate) url: String,
-    /// Identifies the messages of this run. Consumers ignore those of others.
+    /// Identifies the messages of this run. Consumers ignore messages of other runs.
     pub(crate) run: u32,
-    /// Name of the subscription; several are numbered.
+    /// Name of the subscription. With several subscriptions, a number is appended.
     pub(crate) subscription: String,
-    /// A new subscription begins with the oldest message, not behind the newest.
+    /// Whether a new subscription starts at the earliest message instead of the latest.
     pub(crate) earliest: bool,
 }
 
-/// A producer of an executor, by its index there, which is its id.
+/// A producer assigned to an executor. Its index in the executor's list is its producer id.
 #[derive(Debug)]
 pub(crate) struct ProducerPart {
     pub(crate) link: usize,
@@ -43,16 +45,16 @@ pub(crate) struct ProducerPart {
     pub(crate) topic: u32,
 }
 
-/// A device of an executor.
+/// A simulated device (message key) assigned to an executor.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DevicePart {
-    /// Index of its producer in the executor.
+    /// Index of the device's producer within the executor.
     pub(crate) producer: u32,
-    /// Its number in the run.
+    /// The device's number, unique within the run.
     pub(crate) id: u32,
 }
 
-/// A consumer of an executor, by its index there, which is its id.
+/// A consumer assigned to an executor. Its index in the executor's list is its consumer id.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ConsumerPart {
     pub(crate) link: usize,
@@ -60,38 +62,38 @@ pub(crate) struct ConsumerPart {
     pub(crate) subscription: u32,
 }
 
-/// What one executor does.
+/// The connections and the share of the workload assigned to one executor.
 #[derive(Debug, Default)]
 pub(crate) struct Part {
     pub(crate) connections: Vec<Connection>,
     pub(crate) producers: Vec<ProducerPart>,
     pub(crate) devices: Vec<DevicePart>,
     pub(crate) consumers: Vec<ConsumerPart>,
-    /// Its share of the window.
+    /// The executor's share of the window of outstanding sends.
     pub(crate) window: usize,
-    /// Its share of the backlog.
+    /// The executor's share of the backlog to publish, in messages.
     pub(crate) backlog: u64,
-    /// Its share of the messages that end the run; 0: no limit.
+    /// The executor's share of the run's message limit; 0 means no limit.
     pub(crate) messages: u64,
-    /// Its share of the rate: so many of so many parts.
+    /// The executor's share of the publish rate, as (numerator, denominator).
     pub(crate) share: (u64, u64),
 }
 
-/// What is open.
+/// The opened connections, producers and consumers of a run, divided among the executors.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) parts: Vec<Part>,
-    /// Number of all producers.
+    /// Total number of producers.
     pub(crate) producers: usize,
-    /// Number of all consumers.
+    /// Total number of consumers.
     pub(crate) consumers: usize,
     pub(crate) topics: Arc<[String]>,
     pub(crate) subscriptions: Arc<[String]>,
-    /// Held to the end of the run.
+    /// The stalled connections, kept open until the end of the run.
     _stalled: Vec<TcpStream>,
 }
 
-/// Client and topic of each device, or of each producer if messages have no key.
+/// Returns the (client, topic) indexes of each device, or of each producer if messages have no key.
 fn devices(settings: &Settings) -> Vec<(u32, u32)> {
     let (clients, topics) = (settings.clients.max(1), settings.topics.max(1));
     match (settings.clients, settings.devices) {
@@ -99,14 +101,14 @@ fn devices(settings: &Settings) -> Vec<(u32, u32)> {
         (_, 0) => (0..clients.max(topics))
             .map(|i| (i % clients, i % topics))
             .collect(),
-        // One device after the other goes to another client and another topic.
+        // Consecutive devices are assigned to different clients and topics.
         (_, devices) => (0..devices)
             .map(|d| ((d / topics + d % topics) % clients, d % topics))
             .collect(),
     }
 }
 
-/// Whose connection it is.
+/// The publishing client or consuming application that a connection belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Owner {
     Client(u32),
@@ -121,12 +123,13 @@ struct Opener<'a> {
 }
 
 impl Opener<'_> {
-    /// The executor that has a topic.
+    /// Returns the index of the executor that serves a topic.
     fn part_of(&self, topic: u32) -> usize {
         topic as usize % self.parts.len().max(1)
     }
 
-    /// The owner's connection to an address: the executor's and its index there.
+    /// Finds or opens the owner's connection to `address`. Returns the executor's assignment and
+    /// the connection's index in it.
     fn connection(
         &mut self,
         topic: u32,
@@ -168,7 +171,7 @@ impl Opener<'_> {
                 for _ in 0..each {
                     let application = match settings.applications {
                         0 => ordinal,
-                        // Neighbours share one.
+                        // Consecutive consumers share an application's connection.
                         applications => ordinal * u64::from(applications) / all.max(1),
                     };
                     ordinal += 1;
@@ -231,7 +234,8 @@ impl Opener<'_> {
     }
 }
 
-/// Opens all connections, subscribes, and makes producers, in this order: what is published is delivered from the first message on.
+/// Opens all connections, then subscribes, then creates the producers, so that every published
+/// message is delivered.
 pub(crate) fn open(settings: &Settings, place: &Place, executors: usize) -> Result<Plan> {
     let topics = settings.topics as usize;
     let sockets = u64::from(settings.clients.max(1)) * executors as u64
@@ -242,7 +246,7 @@ pub(crate) fn open(settings: &Settings, place: &Place, executors: usize) -> Resu
             }
             applications => u64::from(applications) * executors as u64,
         };
-    // Each socket of the load is known to us and to glommio.
+    // Each load connection uses two file descriptors, because glommio gets a duplicate.
     measure::raise_open_files(2 * sockets + 128)?;
 
     let service = Address::resolve(&place.url)?;
@@ -300,7 +304,8 @@ pub(crate) fn open(settings: &Settings, place: &Place, executors: usize) -> Resu
     })
 }
 
-/// A connection with a producer that has sent the first `bytes` of a SEND frame and will never send the rest.
+/// Opens a connection with a producer, sends the first `bytes` bytes of a SEND frame, and never
+/// sends the rest.
 fn stall(address: &Address, topic: &str, bytes: usize) -> Result<TcpStream> {
     let mut connection = Connection::open(address, STALLED_INPUT)?;
     connection.producer(topic, 0)?;

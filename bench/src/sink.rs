@@ -1,5 +1,5 @@
-//! A broker that does nothing: it answers every send with a receipt at once and keeps no message. What can be published to it is the
-//! ceiling of the load generator.
+//! A minimal server that immediately responds to every SEND with a receipt and discards the
+//! message. Publishing to it measures the load generator's maximum throughput.
 
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -16,10 +16,10 @@ use crate::measure;
 use crate::net::Net;
 use crate::wire::RawFrame;
 
-/// How long a turn waits for events, in nanoseconds.
+/// Timeout of one wait for socket events, in nanoseconds.
 const TURN: u64 = 1_000_000_000;
 
-/// Runs until the process is ended.
+/// Runs the sink server until the process is terminated.
 pub(crate) fn run(args: &SinkArgs) -> Result<()> {
     measure::pin_to(args.cpu.as_ref())?;
     let (listener, url) = bind(args.port)?;
@@ -30,7 +30,7 @@ pub(crate) fn run(args: &SinkArgs) -> Result<()> {
     serve(listener, &url)
 }
 
-/// Listens on 127.0.0.1; answers the URL too.
+/// Binds a listener on 127.0.0.1 and returns it with its `pulsar://` URL.
 pub(crate) fn bind(port: u16) -> Result<(TcpListener, String)> {
     let listener = TcpListener::bind(("127.0.0.1", port))
         .context(|| format!("cannot listen on 127.0.0.1:{port}"))?;
@@ -41,7 +41,7 @@ pub(crate) fn bind(port: u16) -> Result<(TcpListener, String)> {
     Ok((listener, format!("pulsar://127.0.0.1:{port}")))
 }
 
-/// Answers for ever. A connection that sends what is not understood ends the sink.
+/// Serves connections forever. An unsupported command stops the sink with an error.
 pub(crate) fn serve(listener: TcpListener, url: &str) -> Result<()> {
     let mut net = Net::new()?;
     net.listen(listener)?;

@@ -1,4 +1,4 @@
-//! How long a broker takes from exec to ready, and what it weighs then.
+//! The `start` command, which measures a broker's time from exec to ready, and its idle memory.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -15,10 +15,10 @@ use crate::error::{Context as _, Failure, Result, fail};
 use crate::measure::{self, median};
 use crate::report::{Report, Table, mebibytes};
 
-/// What the ready line begins with; the URL follows.
+/// The prefix of the line that the broker prints when it is ready. The URL follows.
 const READY: &str = "vela is ready: ";
 
-/// The result: medians of the runs.
+/// The result of the `start` command: medians over all starts.
 #[derive(Debug, Clone, Serialize)]
 struct StartReport {
     kind: &'static str,
@@ -27,20 +27,20 @@ struct StartReport {
     connected_ms: f64,
     stop_ms: f64,
     idle_rss: u64,
-    /// Every run, in the order they were made.
+    /// The measurements of each start, in order.
     each: Vec<Run>,
 }
 
-/// One start.
+/// The measurements of one broker start.
 #[derive(Debug, Clone, Copy, Serialize)]
 struct Run {
-    /// From exec to the ready line.
+    /// Time from exec until the broker prints its ready line.
     ready_ms: f64,
-    /// From exec to the answer to CONNECT.
+    /// Time from exec until the response to CONNECT.
     connected_ms: f64,
-    /// From SIGTERM to the end of the process.
+    /// Time from SIGTERM until the process exits.
     stop_ms: f64,
-    /// Resident memory some seconds after ready, in bytes.
+    /// Resident memory in bytes, `--settle` seconds after the broker became ready.
     idle_rss: u64,
 }
 
@@ -54,7 +54,7 @@ impl Report for StartReport {
     }
 }
 
-/// Starts, measures and stops the broker, run by run.
+/// Starts, measures and stops the broker `--runs` times, and prints the report.
 pub(crate) fn run(args: &StartArgs) -> Result<bool> {
     let each = (0..args.runs)
         .map(|_| one(args))
@@ -73,12 +73,12 @@ pub(crate) fn run(args: &StartArgs) -> Result<bool> {
     Ok(true)
 }
 
-/// A broker that does not outlive its measurement.
+/// A broker child process that is killed on drop.
 struct Broker(Child);
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        // Already ended and waited for, as a rule; both fail then.
+        // Usually the process has already exited and been reaped, so errors are ignored.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -129,7 +129,8 @@ fn milliseconds(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1e3
 }
 
-/// Reads the broker's output until the ready line; a thread goes on reading so that the broker never waits for us.
+/// Waits for the broker's ready line and returns its URL. A thread keeps draining the output, so
+/// that the broker never blocks on a full pipe.
 fn await_ready(broker: &mut Broker, patience: Duration) -> Result<String> {
     let Some(output) = broker.0.stdout.take() else {
         return fail("its output cannot be read");
@@ -139,7 +140,7 @@ fn await_ready(broker: &mut Broker, patience: Duration) -> Result<String> {
         for line in BufReader::new(output).lines() {
             let Ok(line) = line else { break };
             if let Some(url) = url_of(&line) {
-                // Nobody waits for a second one.
+                // Only the first ready line is needed.
                 let _ = sender.try_send(url.to_owned());
             }
         }

@@ -1,7 +1,9 @@
-//! Consume-transform-produce transactions, by `vela-client`, against several brokers in turn.
+//! Benchmarks consume-transform-produce transactions with `vela-client`, against one or more
+//! brokers in turn.
 //!
-//! Each worker has a topic of inputs, which it keeps filled outside its transactions. All share one topic of outputs.
-//! A transaction sends one output and acknowledges one input, side by side, and commits.
+//! Each worker has its own input topic, which it refills outside its transactions. All workers
+//! share one output topic. A transaction concurrently sends one output and acknowledges one input,
+//! and then commits.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,30 +15,31 @@ use vela_client::{Client, Consumer, Message, Producer, SubscriptionType};
 
 use crate::error::{Context as _, Result, fail};
 
-/// Inputs that are published ahead of a worker.
+/// Number of input messages that are published ahead of a worker's consumption.
 const AHEAD: u64 = 100;
-/// Bytes of a message.
+/// Payload size in bytes.
 const SIZE: usize = 128;
-/// The time-out of a transaction, and the longest wait for a message.
+/// The transaction timeout, also used as the timeout for receiving a message.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 pub(crate) struct TransactionsArgs {
-    /// A broker with transactions on; repeat it to compare several
+    /// Broker with transactions enabled; repeat the flag to compare several brokers
     #[arg(long, default_value = "pulsar://127.0.0.1:6650", value_name = "URL")]
     url: Vec<String>,
-    /// Numbers of transactions that are under way at once, each measured by itself
+    /// Numbers of concurrent transactions; each value is measured separately
     #[arg(long, default_value = "16,1", value_name = "LIST", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=1000))]
     workers: Vec<u16>,
-    /// Load before each measurement
+    /// Duration of the load before each measurement
     #[arg(long, default_value = "20s", value_name = "TIME", value_parser = vela_input::duration)]
     warmup: Duration,
-    /// Length of each measurement
+    /// Duration of each measurement
     #[arg(long, default_value = "15s", value_name = "TIME", value_parser = vela_input::duration)]
     duration: Duration,
 }
 
-/// Prints a Markdown table. `false` if an input had not exactly one output.
+/// Runs the benchmark and prints a Markdown table. Returns `false` unless every input had exactly
+/// one output.
 pub(crate) fn run(args: &TransactionsArgs) -> Result<bool> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime
@@ -74,7 +77,8 @@ pub(crate) fn run(args: &TransactionsArgs) -> Result<bool> {
     Ok(valid)
 }
 
-/// How long each commit of the measured time took, and whether each input had exactly one output.
+/// Returns the commit latencies of the measurement window, and whether every input had exactly one
+/// output.
 async fn measure(
     args: &TransactionsArgs,
     url: &str,
@@ -148,11 +152,11 @@ struct Worker {
 }
 
 struct Tally {
-    /// How long each commit of the measured time took.
+    /// The commit latencies of the measurement window.
     commits: Vec<Duration>,
-    /// Those of the warm-up too.
+    /// Number of committed transactions, including the warm-up.
     committed: u64,
-    /// Each input came once, in its turn.
+    /// Whether every input was received exactly once and in order.
     in_order: bool,
 }
 

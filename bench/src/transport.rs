@@ -1,4 +1,5 @@
-//! What lies between a connection's buffers and its socket: nothing, or TLS. The caller does the reads and writes.
+//! The optional TLS layer between a connection's buffers and its socket. The caller performs the
+//! socket reads and writes.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -11,7 +12,7 @@ use crate::credentials;
 use crate::error::{Context as _, Result};
 use crate::wire::{BUSY_MAX, Input};
 
-/// Bytes asked for in one read at first; it doubles while reads fill it.
+/// Initial size of a read in bytes. It doubles whenever a read fills the buffer.
 const FIRST_READ: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -25,12 +26,12 @@ struct Tls {
 }
 
 impl Transport {
-    /// Shakes hands with `host` over a blocking socket.
+    /// Performs the TLS handshake with `host` over a blocking socket.
     pub(crate) fn tls(stream: &mut TcpStream, host: &str) -> Result<Self> {
         let doing = || format!("no TLS session with {host}");
         let name = ServerName::try_from(host.to_owned()).context(doing)?;
         let mut session = ClientConnection::new(credentials::tls()?, name).context(doing)?;
-        // The window of sends bounds the output.
+        // No limit is needed, because the window of outstanding sends bounds the output.
         session.set_buffer_limit(None);
         while session.is_handshaking() {
             session.complete_io(stream).context(doing)?;
@@ -42,7 +43,7 @@ impl Transport {
         }))))
     }
 
-    /// Where the socket's next bytes go: never empty.
+    /// Returns the buffer for the next socket read, which is never empty.
     pub(crate) fn space<'a>(&'a mut self, input: &'a mut Input) -> &'a mut [u8] {
         match &mut self.0 {
             Some(tls) => &mut tls.received,
@@ -50,7 +51,8 @@ impl Transport {
         }
     }
 
-    /// `n` bytes were put into the space.
+    /// Processes the `n` bytes that were read into the buffer from `space`, decrypting them with
+    /// TLS.
     pub(crate) fn filled(&mut self, input: &mut Input, n: usize) -> Result<()> {
         match &mut self.0 {
             Some(tls) => tls.decrypt(input, n).context(|| "TLS failed".into())?,
@@ -59,7 +61,8 @@ impl Transport {
         Ok(())
     }
 
-    /// What is to be written to the socket for `output`. The caller removes from it what the socket takes.
+    /// Returns the bytes to write to the socket for `output`, encrypted with TLS. The caller
+    /// removes the bytes that it has written.
     pub(crate) fn outgoing<'a>(
         &'a mut self,
         output: &'a mut BytesMut,
@@ -75,7 +78,7 @@ impl Transport {
         Ok(&mut tls.unsent)
     }
 
-    /// Bytes that were taken from the output and are not written yet.
+    /// Returns the number of encrypted bytes that have not yet been written to the socket.
     pub(crate) fn backlog(&self) -> usize {
         self.0.as_ref().map_or(0, |tls| tls.unsent.len())
     }

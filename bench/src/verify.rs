@@ -1,6 +1,8 @@
-//! What was delivered against what was sent: per subscription, every device's messages once, complete and in order.
+//! Verifies deliveries: each subscription must receive every device's messages exactly once and in
+//! order.
 //!
-//! Delivery is at least once: a repeated delivery that says so (its redelivery count is above 0) is told apart from one that does not.
+//! Delivery is at least once, so a duplicate with a redelivery count above 0 is counted separately
+//! from an unmarked duplicate.
 
 use rustc_hash::FxHashMap;
 use serde::ser::SerializeMap;
@@ -9,12 +11,14 @@ use serde::{Serialize, Serializer};
 use crate::engine::Spec;
 use crate::report::Table;
 
-/// Offences named by their topic, device and sequence; all are counted.
+/// Maximum number of violations that are reported with topic, device and sequence number. All
+/// violations are counted.
 pub(crate) const NAMED: usize = 20;
-/// Ranges of missing sequences kept per device; beyond it the oldest is given up, and is lost even if it comes later.
+/// Maximum number of missing sequence ranges tracked per device. Beyond it, the oldest range is
+/// dropped and counts as lost even if it arrives later.
 const MAX_GAPS: usize = 4096;
 
-/// What can be wrong with a run.
+/// The kinds of violation that verification detects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Kind {
@@ -27,7 +31,7 @@ pub(crate) enum Kind {
     Unanswered,
 }
 
-/// One thing that is wrong.
+/// One violation of the delivery or receipt guarantees.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Offence {
     pub(crate) kind: Kind,
@@ -39,28 +43,30 @@ pub(crate) struct Offence {
     pub(crate) detail: String,
 }
 
-/// Counts over a whole run, and the first offences.
+/// The verification counts of a whole run, and the details of the first violations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Verification {
-    /// Deliveries looked at.
+    /// Number of deliveries that were verified.
     pub(crate) checked: u64,
     pub(crate) duplicates: u64,
     pub(crate) lost: u64,
     pub(crate) out_of_order: u64,
     pub(crate) corrupt: u64,
-    /// Sends without receipt.
+    /// Number of messages that never got a receipt.
     pub(crate) unanswered: u64,
     pub(crate) wrong_receipts: u64,
-    /// Delivered again, and said so.
+    /// Number of duplicate deliveries that the broker marked as redeliveries.
     pub(crate) redelivered: u64,
-    /// Of another run: left over in the subscription. Acknowledged, not counted.
+    /// Number of messages left in the subscription by other runs. They are acknowledged but not
+    /// counted as received.
     pub(crate) foreign: u64,
     pub(crate) offences: Vec<Offence>,
-    /// The names of the counts whose checks the run could not make.
+    /// The names of the checks that the run could not perform.
     pub(crate) skipped: Vec<&'static str>,
 }
 
-/// A count of 0 would claim that a check has passed, so that of a skipped check is `null`.
+/// Serializes the count of a skipped check as `null`, because 0 would suggest that the check
+/// passed.
 impl Serialize for Verification {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
@@ -87,7 +93,8 @@ impl Verification {
         ]
     }
 
-    /// Records at the end of a run which checks it has not made. An aborted run cannot tell what was still on its way.
+    /// Records at the end of a run which checks were not performed. An aborted run cannot
+    /// distinguish lost messages from messages in flight.
     pub(crate) fn note_skipped(&mut self, spec: &Spec, publishes: bool, is_aborted: bool) {
         let receives = self.checked > 0;
         let is_made = |name| match name {
@@ -111,14 +118,15 @@ impl Verification {
         }
     }
 
-    /// Keeps an offence if there is room for its name. The caller has counted it.
+    /// Stores the details of a violation, unless [`NAMED`] are already stored. The caller has
+    /// already counted it.
     pub(crate) fn name(&mut self, offence: impl FnOnce() -> Offence) {
         if self.offences.len() < NAMED {
             self.offences.push(offence());
         }
     }
 
-    /// Adds what another part of the run found.
+    /// Merges the verification results of another part of the run.
     pub(crate) fn add(&mut self, other: Self) {
         self.checked += other.checked;
         self.duplicates += other.duplicates;
@@ -133,7 +141,8 @@ impl Verification {
         self.offences.truncate(NAMED);
     }
 
-    /// Why the run does not count, in words, one per kind. Redelivered messages are no reason if they are expected.
+    /// Returns the reasons why the run is invalid, one per kind of violation. Redeliveries are
+    /// ignored if `expect_redelivered` is set.
     pub(crate) fn faults(&self, expect_redelivered: bool) -> Vec<String> {
         let redelivered = if expect_redelivered {
             0
@@ -179,7 +188,7 @@ impl Verification {
 }
 
 impl Offence {
-    /// The offence in words.
+    /// Describes the violation for the report.
     pub(crate) fn text(&self) -> String {
         let mut text = format!("topic {}", self.topic);
         if let Some(subscription) = &self.subscription {
@@ -201,19 +210,19 @@ impl Offence {
     }
 }
 
-/// Which device of which run.
+/// Identifies a simulated device as (run id, device number).
 pub(crate) type DeviceKey = (u32, u32);
 
-/// What a delivery is, in the light of those before it.
+/// The classification of a delivery relative to the earlier deliveries of its device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Seen {
-    /// The next of its device.
+    /// The message has the device's next expected sequence number.
     Next,
-    /// Not seen before; others of its device before it are missing so far, from the number given on.
+    /// A new message that skips ahead. The value is the first missing sequence number.
     Ahead(u64),
-    /// Not seen before, and one behind it was: late.
+    /// A new message that arrives after a later message of its device.
     Late(u64),
-    /// Seen before.
+    /// A duplicate of a message that was already delivered.
     Again(u64),
 }
 
@@ -222,20 +231,21 @@ struct Device {
     first: u64,
     next: u64,
     received: u64,
-    /// Missing between first and next: half-open, ascending.
+    /// The missing sequence numbers between `first` and `next`, as ascending half-open ranges.
     gaps: Vec<(u64, u64)>,
 }
 
-/// All devices of one subscription of one topic.
+/// Tracks the sequence numbers that one subscription has received from each device.
 #[derive(Debug, Default)]
 pub(crate) struct Book {
     devices: FxHashMap<DeviceKey, Device>,
-    /// A device seen for the first time begins with what came, not with 0.
+    /// Whether a device's sequence starts at its first received message instead of at 0.
     begins_anywhere: bool,
 }
 
 impl Book {
-    /// Of devices whose first message has sequence 0, or any if `begins_anywhere`.
+    /// Creates a tracker that expects each device to start at sequence 0, or at any sequence if
+    /// `begins_anywhere` is set.
     pub(crate) fn new(begins_anywhere: bool) -> Self {
         Self {
             devices: FxHashMap::default(),
@@ -243,7 +253,7 @@ impl Book {
         }
     }
 
-    /// Enters a delivery.
+    /// Records a delivery and classifies it as in order, ahead, late or duplicate.
     pub(crate) fn enter(&mut self, key: DeviceKey, sequence: u64) -> Seen {
         let begins_anywhere = self.begins_anywhere;
         let device = self.devices.entry(key).or_insert_with(|| {
@@ -287,7 +297,8 @@ impl Book {
         Seen::Late(expected)
     }
 
-    /// Whether this would be the device's next: what makes an unreadable header believable.
+    /// Returns whether `sequence` is the device's next expected number. This decides whether the
+    /// header of a corrupt message is plausible.
     pub(crate) fn is_next(&self, key: DeviceKey, sequence: u64) -> bool {
         match self.devices.get(&key) {
             Some(device) => device.next == sequence,
@@ -295,7 +306,8 @@ impl Book {
         }
     }
 
-    /// Messages missing between the first and the last of each device.
+    /// Returns the number of messages missing between the first and the last received message of
+    /// each device.
     pub(crate) fn missing_inside(&self) -> u64 {
         self.devices
             .values()
@@ -303,7 +315,8 @@ impl Book {
             .sum()
     }
 
-    /// Messages of a device that are missing if `sent` were sent from 0 on, and the first of them.
+    /// Returns how many of a device's first `sent` messages are missing, and the first missing
+    /// sequence number.
     pub(crate) fn missing(&self, key: DeviceKey, sent: u64) -> (u64, Option<u64>) {
         let Some(device) = self.devices.get(&key) else {
             return (sent, (sent > 0).then_some(0));

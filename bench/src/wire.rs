@@ -1,48 +1,50 @@
-//! Reading frames and the commands that arrive per message, in place and without allocating.
+//! Parses frames and the per-message commands in place, without allocating.
 //!
-//! Only the form that encoders write is read here: the type first, then its body. Anything else goes through
-//! [`vela_codec::decode_command`], which reads every form.
+//! Only the canonical encoding is parsed here: the type field followed by its body. Anything else
+//! goes through [`vela_codec::decode_command`], which accepts every valid encoding.
 
 use vela_proto::base_command::Type;
 
 use crate::error::{Result, fail};
 
-/// Largest frame taken, in bytes: the default `maxMessageSize` and its padding, with room for larger settings.
+/// Maximum accepted frame size in bytes, well above the default `maxMessageSize` plus padding, to
+/// allow larger settings.
 const MAX_FRAME: usize = 64 * 1024 * 1024;
 
-/// Bytes up to which an input grows just because its connection is busy.
+/// Size in bytes up to which an input buffer grows merely because reads keep filling it.
 pub(crate) const BUSY_MAX: usize = 256 * 1024;
 
-/// A frame, borrowed from the input.
+/// A frame that borrows from the connection's input buffer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RawFrame<'a> {
     /// The encoded `BaseCommand`.
     pub(crate) command: &'a [u8],
-    /// What follows it: the entry of a SEND or MESSAGE.
+    /// The bytes after the command: the entry of a SEND or MESSAGE.
     pub(crate) rest: &'a [u8],
 }
 
 impl RawFrame<'_> {
-    /// The command's type, if it stands first; all types are below 128.
+    /// Returns whether the command starts with a type field of value `wanted`. All types are below
+    /// 128 and fit in one byte.
     pub(crate) fn type_is(&self, wanted: Type) -> bool {
         matches!(self.command, [0x08, number, ..] if i32::from(*number) == wanted as i32)
     }
 }
 
-/// Bytes received of one connection and not yet used up.
+/// A connection's buffer of received bytes that have not yet been consumed.
 #[derive(Debug)]
 pub(crate) struct Input {
     buffer: Vec<u8>,
     capacity: usize,
     start: usize,
     end: usize,
-    /// The last read filled all there was: the peer has more to say at a time.
+    /// Whether the last read filled the buffer, which indicates that it should grow.
     busy: bool,
 }
 
 impl Input {
-    /// Takes `capacity` bytes at a time at first; busy connections and longer frames make it grow. Nothing is allocated before the
-    /// first byte.
+    /// Creates a buffer that initially reads `capacity` bytes at a time and grows for busy
+    /// connections and long frames. Nothing is allocated before the first read.
     pub(crate) fn new(capacity: usize) -> Self {
         Self {
             buffer: Vec::new(),
@@ -53,7 +55,7 @@ impl Input {
         }
     }
 
-    /// Where the next bytes go: never empty.
+    /// Returns the free space for the next read, which is never empty.
     pub(crate) fn space(&mut self) -> &mut [u8] {
         if self.buffer.is_empty() {
             self.buffer.resize(self.capacity, 0);
@@ -71,13 +73,13 @@ impl Input {
         self.buffer.get_mut(self.end..).unwrap_or_default()
     }
 
-    /// `n` bytes were put into the space.
+    /// Records that `n` bytes were read into the slice from `space`.
     pub(crate) fn filled(&mut self, n: usize) {
         self.end = (self.end + n).min(self.buffer.len());
         self.busy = self.end == self.buffer.len();
     }
 
-    /// The next whole frame.
+    /// Removes and returns the next complete frame, if any.
     pub(crate) fn next(&mut self) -> Result<Option<RawFrame<'_>>> {
         let bytes = self.buffer.get(self.start..self.end).unwrap_or_default();
         let Some((total, body)) = split_u32(bytes) else {
@@ -109,17 +111,18 @@ fn split_u32(bytes: &[u8]) -> Option<(usize, &[u8])> {
     Some((u32::from_be_bytes(*size) as usize, rest))
 }
 
-/// A SEND_RECEIPT.
+/// The fields of a SEND_RECEIPT that the load generator needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Receipt {
     pub(crate) producer_id: u64,
     pub(crate) sequence_id: u64,
-    /// Ledger and entry.
+    /// The ledger id and entry id of the stored message.
     pub(crate) position: Option<(u64, u64)>,
 }
 
 impl Receipt {
-    /// Reads an encoded `BaseCommand`; `None` if it is no SEND_RECEIPT of the usual form.
+    /// Parses an encoded `BaseCommand`. Returns `None` unless it is a canonically encoded
+    /// SEND_RECEIPT.
     pub(crate) fn parse(command: &[u8]) -> Option<Self> {
         let (mut producer_id, mut sequence_id, mut position) = (None, None, None);
         fields(body(command, Type::SendReceipt)?, |number, value| {
@@ -138,19 +141,19 @@ impl Receipt {
     }
 }
 
-/// What a MESSAGE says about the entry behind it.
+/// The fields of a MESSAGE command that the load generator needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Delivery {
     pub(crate) consumer_id: u64,
     pub(crate) ledger: u64,
     pub(crate) entry: u64,
     pub(crate) redelivery_count: u64,
-    /// What the broker debited, if it says so (PIP-491).
+    /// The number of permits that the broker charged for the delivery, if reported (PIP-491).
     pub(crate) permits: Option<u64>,
 }
 
 impl Delivery {
-    /// Reads an encoded `BaseCommand`; `None` if it is no MESSAGE of the usual form.
+    /// Parses an encoded `BaseCommand`. Returns `None` unless it is a canonically encoded MESSAGE.
     pub(crate) fn parse(command: &[u8]) -> Option<Self> {
         let (mut consumer_id, mut position) = (None, None);
         let (mut redelivery_count, mut permits) = (0, None);
@@ -184,7 +187,8 @@ fn read_position(id: &[u8]) -> Option<(u64, u64)> {
     Some((ledger?, entry?))
 }
 
-/// The body of a command of the wanted type: the field whose number is the type's.
+/// Returns the body of a command of type `wanted`, which is the field whose number equals the
+/// type's value.
 fn body(command: &[u8], wanted: Type) -> Option<&[u8]> {
     let (&[0x08, number], mut rest) = command.split_first_chunk()? else {
         return None;
@@ -201,7 +205,8 @@ enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Calls `field` with each field; `None` if the bytes are malformed or use a fixed-size type, which these commands do not.
+/// Calls `field` for each protobuf field. Returns `None` for malformed bytes or a fixed-size wire
+/// type, which these commands do not use.
 #[inline]
 fn fields<'a>(mut bytes: &'a [u8], mut field: impl FnMut(u64, Value<'a>)) -> Option<()> {
     while !bytes.is_empty() {

@@ -1,8 +1,10 @@
-//! One executor of the load: a pinned thread with glommio's rings and one task that serves all its connections.
+//! One executor of the load generator: a pinned glommio thread with a single task that serves all
+//! its connections.
 //!
-//! glommio 0.9 can park although its task is ready, if its preemption timer has just expired. There is one task here and nobody to
-//! preempt it for, so that timer is set far beyond any run. [`crate::engine`] wakes an executor that stands still all the same, and replaces one
-//! that never began.
+//! glommio 0.9 can park although its task is ready, if its preemption timer has just expired. A
+//! single task needs no preemption, so that timer is set far beyond the length of any run. As a
+//! safeguard, [`crate::engine`] wakes an executor that makes no progress, and replaces an executor
+//! that never started.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -21,46 +23,50 @@ use crate::schedule::Schedule;
 use crate::setup::Part;
 use crate::verify::Verification;
 
-/// Preemption is not wanted: there is one task.
+/// A preemption interval that never expires, since the executor has only one task.
 const NEVER: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Memory glommio registers with the kernel for files, in bytes: there are none. Its least.
+/// Memory that glommio registers with the kernel for file IO, in bytes. No files are used, so this
+/// is glommio's minimum.
 const IO_MEMORY: usize = 64 * 1024;
-/// Entries of each ring; polls in excess of it wait in glommio's own queue.
+/// Number of entries in each io_uring. Excess polls wait in glommio's own queue.
 const RING_DEPTH: usize = 1024;
-/// Longest wait for events, in nanoseconds: how late the end of a phase may be noticed.
+/// Maximum wait for events in nanoseconds, which bounds how late the end of a phase is noticed.
 const MAX_WAIT: u64 = 10_000_000;
-/// A turn that reads as much, in bytes, is followed by the next one at once.
+/// An event loop iteration that reads this many bytes is followed by the next without waiting.
 const BUSY: usize = 64 * 1024;
-/// Busy turns between two looks at glommio's rings.
+/// Number of busy event loop iterations after which the task yields, so that glommio can poll its
+/// rings.
 const TURNS_PER_PASS: u32 = 16;
-/// How long messages that were due before the end of load are still sent after it, in nanoseconds.
+/// Grace period after the end of the load for sending messages that were already due, in
+/// nanoseconds.
 const LAST_SENDS: u64 = 1_000_000_000;
-/// How long the end of a run waits for the broker to confirm it, in nanoseconds.
+/// Timeout for the broker to confirm the closing of the consumers at the end of a run, in
+/// nanoseconds.
 const CLOSE_PATIENCE: u64 = 5_000_000_000;
 
-/// What all executors of a run share.
+/// The run's schedule and abort flag, shared by all executors.
 #[derive(Debug, Default)]
 pub(crate) struct Control {
-    /// When load begins, in monotonic nanoseconds; 0: not yet.
+    /// Start time of the load in monotonic nanoseconds; 0 until the start is decided.
     pub(crate) start: AtomicU64,
-    /// When measuring begins, from the start.
+    /// Start time of the measurement window in monotonic nanoseconds.
     pub(crate) from: AtomicU64,
-    /// When load ends.
+    /// End time of the load in monotonic nanoseconds.
     pub(crate) to: AtomicU64,
-    /// Somebody failed: all stop as they are.
+    /// Set after a failure, to make all executors stop immediately.
     pub(crate) abort: AtomicBool,
     fault: Mutex<Option<String>>,
 }
 
 impl Control {
-    /// Ends the run; the first reason counts.
+    /// Aborts the run. Only the first reason is kept.
     pub(crate) fn fail(&self, reason: String) {
         let mut fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
         fault.get_or_insert(reason);
         self.abort.store(true, Relaxed);
     }
 
-    /// Why the run was ended.
+    /// Returns the reason why the run was aborted, if any.
     pub(crate) fn fault(&self) -> Option<String> {
         self.fault
             .lock()
@@ -69,7 +75,7 @@ impl Control {
     }
 }
 
-/// What an executor shows while it works.
+/// Live counters that an executor publishes to the coordinating thread.
 #[derive(Debug, Default)]
 pub(crate) struct Gauges {
     pub(crate) sent: AtomicU64,
@@ -79,44 +85,47 @@ pub(crate) struct Gauges {
     pub(crate) payload_bytes: AtomicU64,
     pub(crate) outstanding: AtomicU64,
     pub(crate) undelivered: AtomicU64,
-    /// Only grows: an executor whose turns stay the same stands still.
+    /// Number of event loop iterations. If it stops increasing, the executor is stalled.
     pub(crate) turns: AtomicU64,
-    /// The backlog is there, or none was asked for.
+    /// Whether the initial backlog has been published, or none was requested.
     pub(crate) ready: AtomicBool,
-    /// When consumers had caught up with the backlog, in monotonic nanoseconds; 0: not yet.
+    /// The time at which the consumers drained the backlog, in monotonic nanoseconds; 0 until then.
     pub(crate) caught_up: AtomicU64,
 }
 
-/// Latencies of what completed within one second of the load.
+/// The latencies of the publishes and deliveries that completed within one second of the load.
 #[derive(Debug)]
 pub(crate) struct Interval {
-    /// Counted from the start of load.
+    /// Index of the second, counted from the start of the load.
     pub(crate) second: u64,
     pub(crate) publish: Latencies,
     pub(crate) delivery: Latencies,
 }
 
-/// How an executor works, apart from its part.
+/// The settings of an executor, apart from its assigned connections and workload.
 #[derive(Debug, Clone)]
 pub(crate) struct Order {
     pub(crate) cpu: Option<usize>,
     pub(crate) conduct: Conduct,
     pub(crate) batch: u32,
-    /// Messages per second of the whole run; 0: as fast as the window allows.
+    /// Messages per second of the whole run; 0 means as fast as the send window allows.
     pub(crate) rate: u64,
-    /// With a backlog, rate 0 means that nothing is published behind it.
+    /// Whether the run starts with a backlog. A rate of 0 then means that nothing is published
+    /// after the backlog.
     pub(crate) has_backlog: bool,
-    /// Nanoseconds between two turns under a paced load.
+    /// Interval between event loop iterations under rate-limited load, in nanoseconds.
     pub(crate) tick: u64,
-    /// Turns that find nothing before a connection is waited for by io_uring.
+    /// Number of consecutive empty reads after which a connection waits for readiness through
+    /// io_uring instead of being polled.
     pub(crate) patient: u32,
     pub(crate) patience: u64,
     pub(crate) unsubscribe: bool,
-    /// Missing messages are waited for at the end, and lost if they do not come.
+    /// Whether to wait for missing messages at the end, and count them as lost if they do not
+    /// arrive.
     pub(crate) complete: bool,
 }
 
-/// What an executor brings back.
+/// The final results of one executor.
 #[derive(Debug)]
 pub(crate) struct Done {
     pub(crate) publish: Latencies,
@@ -126,10 +135,11 @@ pub(crate) struct Done {
     pub(crate) verification: Verification,
 }
 
-/// The part, until the executor's thread takes it. One that is parked by mistake before it runs its task has taken nothing.
+/// Holds an executor's assignment until its task takes it. If the executor parks before running its
+/// task, the assignment remains available for a replacement.
 pub(crate) type Parcel = Arc<Mutex<Option<Part>>>;
 
-/// How an executor and those who watch it are connected.
+/// The shared state and channels between an executor and the coordinating thread.
 #[derive(Debug, Clone)]
 pub(crate) struct Ties {
     pub(crate) control: Arc<Control>,
@@ -139,7 +149,7 @@ pub(crate) struct Ties {
     pub(crate) done: mpsc::Sender<Result<Done>>,
 }
 
-/// Starts the thread of an executor. Its result, or why it failed, comes through the ties.
+/// Starts an executor's thread. Its result or error is sent through `ties.done`.
 pub(crate) fn spawn(parcel: Parcel, order: Order, ties: Ties) -> Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("vela-bench-load".into())
@@ -172,13 +182,14 @@ pub(crate) fn spawn(parcel: Parcel, order: Order, ties: Ties) -> Result<JoinHand
                 let Some(part) = taken else {
                     return;
                 };
-                // The first sleep of an executor is late by 20 to 30 ms, once: have it now.
+                // An executor's first sleep is 20 to 30 ms late, so perform it before the
+                // measurement.
                 Timer::new(Duration::from_micros(100)).await;
                 let result = work(part, &order, &ties).await;
                 if let Err(failure) = &result {
                     ties.control.fail(failure.0.clone());
                 }
-                // If nobody listens any more, the run has ended.
+                // If the receiver is gone, the run has already ended.
                 let _ = ties.done.send(result);
             });
         })
@@ -187,10 +198,10 @@ pub(crate) fn spawn(parcel: Parcel, order: Order, ties: Ties) -> Result<JoinHand
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The backlog is published, or the start waited for.
+    /// Publishing the initial backlog, or waiting for the start time.
     Fill,
     Load,
-    /// What is outstanding is waited for.
+    /// Waiting for the outstanding receipts and deliveries.
     Drain,
 }
 
@@ -200,17 +211,17 @@ struct Worker<'a> {
     links: Links,
     publisher: Publisher,
     consumers: Consumers,
-    /// By connection: whether it is an application's.
+    /// For each connection, whether it carries consumers.
     consuming: Vec<bool>,
     share: (u64, u64),
     window: usize,
-    /// Most messages that it publishes; 0: no limit.
+    /// Maximum number of messages that this executor publishes; 0 means no limit.
     messages: u64,
     subscriptions: u64,
     phase: Phase,
     start: u64,
     second: u64,
-    /// The sum of what moves, and when it last did.
+    /// The number of receipts plus deliveries, and the time at which that number last changed.
     progress: (u64, u64),
 }
 
@@ -257,7 +268,8 @@ async fn work(part: Part, order: &Order, ties: &Ties) -> Result<Done> {
         second: 0,
         progress: (0, monotonic_ns()),
     };
-    // What was found until a fault is worth showing, but nothing can be said of what was on its way then.
+    // After a failure, the results so far are still reported, but messages in flight are not
+    // counted as lost.
     if let Err(Failure(fault)) = worker.serve().await {
         ties.control.fail(fault);
     }
@@ -285,7 +297,8 @@ async fn work(part: Part, order: &Order, ties: &Ties) -> Result<Done> {
 }
 
 impl Worker<'_> {
-    /// Until everything is sent, answered and delivered, or will not be.
+    /// Runs the event loop until all messages are sent, confirmed and delivered, or until the run
+    /// times out or is aborted.
     async fn serve(&mut self) -> Result<()> {
         let (mut arm, mut busy_turns) = (false, 0);
         while !self.ties.control.abort.load(Relaxed) {
@@ -324,7 +337,8 @@ impl Worker<'_> {
                 continue;
             }
             if tick == 0 && turn.hot > 0 {
-                // Nothing anywhere: all are armed with the next turn, and waited for if that finds nothing either.
+                // No connection has data. The next iteration switches all of them to waiting for
+                // readiness, and sleeps if it also finds nothing.
                 arm = true;
                 continue;
             }
@@ -339,7 +353,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// When there is something to do by the clock.
+    /// Returns the time of the next scheduled work.
     fn next_event(&self, now: u64) -> u64 {
         let mut next = now + MAX_WAIT;
         if let Some(due) = self.publisher.next_due() {
@@ -354,7 +368,7 @@ impl Worker<'_> {
         next
     }
 
-    /// Moves on from phase to phase. True: nothing is left to do.
+    /// Advances the executor's phase. Returns `true` when the run is over.
     fn over(&mut self, now: u64) -> Result<bool> {
         let control = &self.ties.control;
         let undelivered = self.undelivered();
@@ -403,7 +417,8 @@ impl Worker<'_> {
         let outstanding = self.publisher.outstanding > 0 || self.publisher.is_behind();
         let missing = match (self.phase, self.order.conduct.run) {
             (Phase::Fill, _) => 0,
-            // A reader of unknown messages looks for gaps at the end.
+            // A consumer of other runs' messages does not know how many were sent, so it only
+            // checks for gaps at the end.
             (Phase::Drain, None) if self.order.complete => self.consumers.missing_inside(),
             (_, None) => 0,
             (_, Some(_)) => undelivered,
@@ -414,7 +429,8 @@ impl Worker<'_> {
         Ok((outstanding || missing > 0) && now > self.progress.1 + self.order.patience)
     }
 
-    /// Deliveries on their way while consumers keep up.
+    /// Returns the number of deliveries that may be in flight while the consumers still count as
+    /// caught up.
     fn slack(&self) -> u64 {
         let in_flight =
             self.window as u64 + self.order.rate * self.share.0 / self.share.1.max(1) / 100;
@@ -438,7 +454,8 @@ impl Worker<'_> {
         };
         self.publisher.latencies.forget();
         self.publisher.latencies.measured = measured.clone();
-        // The age of whatever a reader of unknown messages finds.
+        // A consumer of other runs' messages records the age of every message, regardless of the
+        // measurement window.
         self.consumers.latencies.measured = match self.order.conduct.run {
             Some(_) => measured,
             None => 0..u64::MAX,
@@ -464,7 +481,7 @@ impl Worker<'_> {
             publish: self.publisher.latencies.take()?,
             delivery: self.consumers.latencies.take()?,
         };
-        // If nobody listens any more, the run has ended.
+        // If the receiver is gone, the run has already ended.
         let _ = self.ties.intervals.send(interval);
         Ok(())
     }
@@ -502,7 +519,7 @@ impl Worker<'_> {
                 if !consuming.get(link).copied().unwrap_or(false) {
                     publisher.handle(frame, out, now)
                 } else if frame.type_is(vela_proto::base_command::Type::Message) {
-                    // Deliveries still under way are not wanted any more.
+                    // Deliveries that are still in flight are ignored.
                     Ok(())
                 } else {
                     consumers.handle(frame, out, now)

@@ -1,4 +1,4 @@
-//! One consumer: its permits, its acknowledgements, and the commands it sends.
+//! The state of one consumer (permits and pending acknowledgments) and the commands that it sends.
 
 use bytes::BytesMut;
 use vela_codec::encode;
@@ -10,15 +10,15 @@ use vela_proto::{BaseCommand, CommandAck, CommandCloseConsumer, CommandFlow, Com
 pub(super) struct Consumer {
     /// Index of the connection.
     pub(super) link: usize,
-    /// Index of its subscription's book.
+    /// Index of the subscription's verification state.
     pub(super) book: usize,
-    /// Permits to give back.
+    /// Number of used permits that have not yet been granted to the broker again.
     pub(super) owed: u64,
-    /// It takes so many messages per second only; 0: as many as come.
+    /// Rate limit in messages per second; 0 means unlimited.
     pub(super) slow: u64,
-    /// Permits given so far.
+    /// Total number of permits granted so far.
     pub(super) given: u64,
-    /// The ACK in the making, used again for each.
+    /// The ACK command that collects message ids. It is reused for every group.
     pub(super) ack: BaseCommand,
     pub(super) acked_at: u64,
     pub(super) closing: bool,
@@ -30,7 +30,8 @@ impl Consumer {
         self.ack.ack.as_ref().map_or(0, |ack| ack.message_id.len())
     }
 
-    /// Permits to give back now: half the queue at a time, of a slow consumer what its rate allows.
+    /// Returns the number of permits to grant now: all used permits once half of the queue is used,
+    /// or as many as a slow consumer's rate allows.
     pub(super) fn permits_due(&self, queue: u64, elapsed_ns: u64) -> u64 {
         if self.slow == 0 {
             return if self.owed * 2 >= queue { self.owed } else { 0 };
@@ -69,7 +70,7 @@ pub(super) fn new_ack(consumer_id: u64) -> BaseCommand {
     }
 }
 
-/// Unsubscribes or closes. The request's id is the consumer's.
+/// Encodes UNSUBSCRIBE or CLOSE_CONSUMER, with the consumer id as the request id.
 pub(super) fn end(id: u64, unsubscribe: bool, out: &mut BytesMut) {
     let command = if unsubscribe {
         BaseCommand {

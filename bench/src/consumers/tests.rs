@@ -1,4 +1,5 @@
-//! Deliveries, as a broker would send them, against what consumers must notice and answer.
+//! Feeds deliveries to the consumers and checks the faults that they detect and the commands that
+//! they send.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use vela_codec::encode::{MessageHead, message_head};
@@ -10,7 +11,8 @@ use crate::wire::Input;
 
 const SIZE: usize = 100;
 const RUN: u32 = 1;
-/// Where the payload's checksum stands behind the entry's magic, checksum and metadata is not fixed; its last byte is.
+/// Offset from the end of an entry of the byte to corrupt. The payload's start varies with the
+/// metadata, but the last byte is always payload.
 const LAST: usize = 1;
 
 fn conduct(ordered: bool) -> Conduct {
@@ -40,7 +42,7 @@ fn consumers(ordered: bool, parts: &[ConsumerPart]) -> Consumers {
     all
 }
 
-/// The entry that a device's message is, or a batch of them.
+/// Encodes an entry with one message of a device, or with a batch of `batch` messages.
 fn entry(run: u32, (device, sequence): (u32, u64), batch: usize) -> Vec<u8> {
     let body = Arc::new(Body::new(SIZE));
     let mut out = BytesMut::new();
@@ -56,7 +58,7 @@ fn entry(run: u32, (device, sequence): (u32, u64), batch: usize) -> Vec<u8> {
     frames(&out)[0].1.clone()
 }
 
-/// Delivers an entry to a consumer; answers what the consumer sends back.
+/// Delivers an entry to a consumer and returns the commands that the consumer sends in response.
 fn deliver(
     all: &mut Consumers,
     id: u64,
@@ -124,7 +126,8 @@ fn messages_in_order_are_counted_acknowledged_and_paid_for() {
     let latencies = all.latencies.total().unwrap().summary();
     assert_eq!(latencies.messages, 10);
     assert!((3.99..4.01).contains(&latencies.max));
-    // Half of the 10 permits at a time, and 4 acknowledgements at a time.
+    // Permits are granted 5 at a time (half of the queue), and acknowledgments are sent in groups
+    // of 4.
     let flows: Vec<_> = answers.iter().filter_map(|c| c.flow.as_ref()).collect();
     assert_eq!(flows.len(), 2);
     assert!(flows.iter().all(|flow| flow.message_permits == 5));
@@ -229,14 +232,15 @@ fn altered_bytes_are_noticed_with_and_without_the_checksum_of_the_entry() {
     let last = altered.len() - LAST;
     altered[last] ^= 1;
     deliver(&mut all, 0, 0, 0, &altered);
-    // Its header is whole: the message is there, and altered.
+    // The payload header is intact, so the message counts as both received and corrupt.
     assert_eq!((all.verification.corrupt, all.counts.received), (1, 1));
     let offence = &all.verification.offences[0];
     assert_eq!(
         (offence.kind, offence.device, offence.sequence),
         (Kind::Corrupt, Some(7), Some(0))
     );
-    // Without magic and checksum of the entry: the payload's own is left.
+    // Without the entry's magic number and checksum, only the payload's own checksum can detect the
+    // corruption.
     let mut altered = entry(RUN, (7, 1), 1);
     altered[last] ^= 1;
     deliver(&mut all, 0, 1, 0, &altered[6..]);
@@ -272,7 +276,7 @@ fn leftovers_of_other_runs_do_not_count() {
 fn a_slow_consumer_gets_permits_at_its_rate_and_then_all() {
     let mut all = consumers(true, &[consumer(0, 1)]);
     let slow = &mut all.consumers[0];
-    // As begin leaves it: 3 permits at once, 7 held back.
+    // The state after `begin`: 3 permits granted immediately, 7 withheld.
     (slow.given, slow.owed) = (3, 7);
     assert_eq!(slow.permits_due(10, 0), 0);
     assert_eq!(slow.permits_due(10, 2_000_000_000), 3);

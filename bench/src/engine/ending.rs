@@ -1,4 +1,5 @@
-//! What ends a run before its duration is over: a signal, a number of messages, or a backlog that is drained.
+//! Conditions that end a run before its duration is over: a signal, a message limit, or a drained
+//! backlog.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -10,7 +11,7 @@ use crate::error::{Context as _, Result};
 use crate::measure::ns;
 use crate::scenario::Settings;
 
-/// The signals that have arrived.
+/// Flags that record which Unix signals have been received.
 #[derive(Default)]
 pub(super) struct Signals {
     interrupt: Arc<AtomicBool>,
@@ -18,7 +19,8 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Without `handled`, signals keep their default action and none is ever noted here.
+    /// Registers the signal handlers if `handled` is set. Otherwise signals keep their default
+    /// action and the flags are never set.
     pub(super) fn new(handled: bool) -> Result<Self> {
         let signals = Self::default();
         if handled {
@@ -40,7 +42,8 @@ impl Signals {
 }
 
 impl Run<'_> {
-    /// Whether the run is to end now, before its time.
+    /// Returns the time at which the measurement ends, if the run must end before its duration is
+    /// over.
     pub(super) fn early_end(&self, now: u64, moved: &mut (u64, u64)) -> Option<u64> {
         if self.control.abort.load(Relaxed) || self.signals.finish.load(Relaxed) {
             return Some(now);
@@ -80,7 +83,8 @@ impl Run<'_> {
         None
     }
 
-    /// When and how fast the consumers had caught up with the backlog.
+    /// Returns the time and throughput with which the consumers drained the backlog, or `None` if
+    /// there was none or it is not drained.
     pub(super) fn drained(&self, start: u64, settings: &Settings) -> Option<Drain> {
         let caught_up = self
             .executors

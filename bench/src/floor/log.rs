@@ -1,4 +1,5 @@
-//! The log of the bare loop: a file full of zeros, written around and around in whole blocks, past the page cache.
+//! The log of the baseline server: a zero-filled file that is written circularly in whole blocks,
+//! bypassing the page cache.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -10,16 +11,16 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use crate::error::{Context as _, Result};
 
-/// Bytes of the file.
+/// Size of the log file in bytes.
 const FILE: u64 = 256 << 20;
-/// What memory, offset and length of a write are multiples of.
+/// Alignment of the buffer address, file offset and length of a direct write.
 const ALIGN: usize = 4096;
-/// A block takes no more when it has so many bytes.
+/// A block is sealed once it has this many bytes.
 const BLOCK: usize = 256 << 10;
-/// Length, checksum, connection and kind: what a log has to know of an entry.
+/// Size of an entry's header in the log: length, checksum, connection and kind.
 const HEAD: usize = 16;
 
-/// What is answered when an entry is on disk.
+/// The data needed to send an entry's receipt once the entry is on disk.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Record {
     pub(super) connection: usize,
@@ -32,14 +33,15 @@ pub(super) struct Record {
 /// Entries that are written together.
 #[derive(Debug, Default)]
 pub(super) struct Block {
-    /// Zeroed, and longer than needed by what it takes to begin at a multiple of [`ALIGN`].
+    /// Zero-initialized buffer, over-allocated so that the data can start at a multiple of
+    /// [`ALIGN`].
     bytes: Vec<u8>,
     start: usize,
     used: usize,
     records: Vec<(Record, usize, usize)>,
-    /// Where it stands in the file.
+    /// Offset of the block in the log file.
     pub(super) offset: u64,
-    /// Its number.
+    /// Sequence number of the block.
     pub(super) number: u64,
 }
 
@@ -63,7 +65,7 @@ impl Block {
         at + HEAD
     }
 
-    /// Room for `len` bytes that begin at a multiple of [`ALIGN`].
+    /// Reallocates the buffer to hold `len` bytes starting at a multiple of [`ALIGN`].
     fn grow(&mut self, len: usize) {
         let mut bytes = vec![0; len + ALIGN];
         let start = bytes.as_ptr().align_offset(ALIGN).min(ALIGN);
@@ -77,13 +79,13 @@ impl Block {
         (self.bytes, self.start) = (bytes, start);
     }
 
-    /// What is written: whole pages.
+    /// Returns the bytes to write, padded to whole pages.
     pub(super) fn padded(&self) -> &[u8] {
         let end = self.start + self.used.next_multiple_of(ALIGN);
         self.bytes.get(self.start..end).unwrap_or_default()
     }
 
-    /// What it holds: entries in the order in which they came.
+    /// Returns the block's entries in arrival order.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&Record, &[u8])> {
         self.records
             .iter()
@@ -91,9 +93,10 @@ impl Block {
     }
 }
 
-/// Full blocks that may wait for their turn; beyond that nothing is read.
+/// Maximum number of full blocks waiting to be written. At this limit the server stops reading from
+/// sockets.
 const CROWDED: usize = 64;
-/// Blocks on their way at a time: while one is written another fills.
+/// Maximum number of block writes in flight. The next block fills while earlier ones are written.
 const DEPTH: usize = 2;
 
 pub(super) struct Log {
@@ -101,16 +104,18 @@ pub(super) struct Log {
     at: u64,
     number: u64,
     open: Block,
-    /// Full, and not yet handed over.
+    /// Full blocks that have not yet been submitted for writing.
     full: VecDeque<Block>,
-    /// Handed over, in order, and whether they are on disk; the first has the number `first`.
+    /// One slot per submitted block, in log order, which becomes `Some` when the block is on disk.
+    /// The first slot is block number `first`.
     flying: VecDeque<Option<Block>>,
     first: u64,
     spare: Vec<Block>,
 }
 
 impl Log {
-    /// Makes the file, which no name leads to, and fills it with zeros, so that a write changes nothing but data.
+    /// Creates an unnamed log file and fills it with zeros, so that later writes change no file
+    /// metadata.
     pub(super) fn create(directory: &Path) -> Result<Self> {
         let doing = || format!("cannot make a log in {}", directory.display());
         let mut file = tempfile::tempfile_in(directory).context(doing)?;
@@ -142,14 +147,14 @@ impl Log {
         }
     }
 
-    /// Takes an entry that is answered when it is on disk.
+    /// Appends an entry, whose receipt is sent once it is on disk.
     pub(super) fn publish(&mut self, record: Record, entry: &[u8]) {
         let at = self.open.append(record.connection, 0, entry);
         self.open.records.push((record, at, entry.len()));
         self.seal_if_full();
     }
 
-    /// Takes an acknowledgment: it is written with the next entry, or when there are many.
+    /// Appends an acknowledgment, which is written with the next entry or when the block is full.
     pub(super) fn acknowledge(&mut self, connection: usize, command: &[u8]) {
         self.open.append(connection, 1, command);
         self.seal_if_full();
@@ -166,7 +171,8 @@ impl Log {
         self.full.push_back(std::mem::replace(&mut self.open, next));
     }
 
-    /// The next block to be written, at the end of a turn.
+    /// Returns the next block to write, if another write may start. Called at the end of an event
+    /// loop iteration.
     pub(super) fn next(&mut self) -> Option<Block> {
         if self.flying.len() >= DEPTH {
             return None;
@@ -186,12 +192,13 @@ impl Log {
         Some(block)
     }
 
-    /// So much waits to be written that nothing more should be read.
+    /// Returns whether so many blocks are waiting to be written that the server should stop
+    /// reading.
     pub(super) fn is_crowded(&self) -> bool {
         self.full.len() >= CROWDED
     }
 
-    /// A block is on disk.
+    /// Records that a block is on disk.
     pub(super) fn written(&mut self, block: Block) {
         let index = (block.number - self.first) as usize;
         if let Some(place) = self.flying.get_mut(index) {
@@ -199,7 +206,7 @@ impl Log {
         }
     }
 
-    /// The next block, in the order of the log, that is on disk.
+    /// Removes and returns the oldest submitted block, if it is on disk.
     pub(super) fn durable(&mut self) -> Option<Block> {
         let block = self.flying.front_mut()?.take()?;
         self.flying.pop_front();
@@ -207,9 +214,10 @@ impl Log {
         Some(block)
     }
 
-    /// Takes a block back for the next entries.
+    /// Recycles a block's buffer for new entries.
     pub(super) fn reuse(&mut self, mut block: Block) {
-        // What it does not fill again is written as it is: the length of each entry says where the last ends.
+        // The buffer is not cleared. Stale bytes are harmless, because the entry lengths determine
+        // where the last entry ends.
         block.used = 0;
         block.records.clear();
         self.spare.push(block);

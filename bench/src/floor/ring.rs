@@ -1,7 +1,8 @@
-//! One io_uring, and the memory that the kernel uses meanwhile.
+//! A safe wrapper around one io_uring that owns the buffers of in-flight requests.
 //!
-//! The kernel reads and writes a request's buffer until it completes, which no borrow can express. So a request is given buffer and
-//! descriptor as its own, the ring keeps them, and the completion gives them back. To keep that promise is all that is unsafe here.
+//! The kernel accesses a request's buffer until the request completes, which a borrow cannot
+//! express. So each request owns its buffer and file descriptor, the ring stores the request, and
+//! the completion returns it. The unsafe code here relies only on that rule.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -21,45 +22,46 @@ use slab::Slab;
 use crate::floor::log::Block;
 use crate::wire::Input;
 
-/// Requests that are handed over at once. More are handed over in parts.
+/// Size of the submission queue. More requests are submitted in several batches.
 const ENTRIES: u32 = 1024;
 
-/// What the kernel is asked to do, with everything that it needs for it.
+/// An io_uring request, which owns the resources that the kernel needs for it.
 #[derive(Debug)]
 pub(super) enum Request {
     Accept(Rc<TcpListener>),
-    /// Into the input's space; with `wait` it completes when there is something.
+    /// Receives into the free space of `input`. With `wait`, the request completes only when data
+    /// is available.
     Receive {
         socket: Rc<TcpStream>,
         input: Input,
         wait: bool,
     },
-    /// All of it.
+    /// Sends all of `output`.
     Send {
         socket: Rc<TcpStream>,
         output: BytesMut,
     },
-    /// To the log, durable when it completes.
+    /// Writes a block to the log. The block is durable when the request completes.
     Write {
         file: Rc<File>,
         block: Block,
     },
 }
 
-/// A request that has completed, and for whom it was made.
+/// A completed request, with the id that the caller gave it.
 #[derive(Debug)]
 pub(super) struct Done {
     pub(super) id: usize,
     pub(super) request: Request,
-    /// Bytes; of [`Request::Accept`] no matter.
+    /// Number of bytes transferred. Meaningless for [`Request::Accept`].
     pub(super) result: Result<usize, Errno>,
-    /// What an [`Request::Accept`] brought.
+    /// The new connection of a [`Request::Accept`].
     pub(super) accepted: Option<TcpStream>,
 }
 
 pub(super) struct Ring {
     ring: IoUring,
-    /// Requests that the kernel has, by the number it knows them by.
+    /// In-flight requests, keyed by their io_uring `user_data`.
     flying: Slab<(usize, Request)>,
 }
 
@@ -68,14 +70,14 @@ impl Ring {
         let mut builder = IoUring::builder();
         builder.setup_cqsize(16 * ENTRIES);
         let plain = builder.clone();
-        // Completions are worked off when we ask for them, not in between: since Linux 6.1.
+        // Defer completion work until completions are requested (Linux 6.1 and later).
         builder
             .setup_single_issuer()
             .setup_defer_taskrun()
             .setup_taskrun_flag()
             .setup_submit_all();
         let ring = builder.build(ENTRIES).or_else(|_| plain.build(ENTRIES))?;
-        // Saves looking up the ring's descriptor at each call, where the kernel can.
+        // Where supported, this saves the lookup of the ring's descriptor in each system call.
         let _ = ring.submitter().register_ring_fd();
         Ok(Self {
             ring,
@@ -83,7 +85,7 @@ impl Ring {
         })
     }
 
-    /// Prepares a request for `id`. It is handed over by the next [`Ring::enter`].
+    /// Queues a request for `id`. The next [`Ring::enter`] submits it.
     pub(super) fn push(&mut self, id: usize, request: Request) -> io::Result<()> {
         if self.ring.submission().is_full() {
             self.enter(0, Duration::ZERO)?;
@@ -121,7 +123,8 @@ impl Ring {
                 output.as_ptr(),
                 u32::try_from(output.len()).unwrap_or(u32::MAX),
             )
-            // With WAITALL the kernel goes on where a full socket stopped it.
+            // With WAITALL, the kernel continues a partial send when the socket becomes writable
+            // again.
             .flags((SendFlags::NOSIGNAL.bits() | RecvFlags::WAITALL.bits()) as i32)
             .build(),
             Request::Write { file, block } => {
@@ -136,13 +139,14 @@ impl Ring {
                 .build()
             }
         };
-        // SAFETY: buffer and descriptor belong to the request, which stays in `flying`, untouched, until the kernel is done with it. The
-        // buffers are on the heap, so that moving their owners does not move them, and a ring that is dropped leaks what still flies.
+        // SAFETY: the buffer and descriptor belong to the request, which stays untouched in
+        // `flying` until the kernel completes it. The buffers are on the heap, so moving their
+        // owners does not move them, and dropping the ring leaks the in-flight requests.
         let pushed = unsafe { self.ring.submission().push(&entry.user_data(number)) };
         pushed.map_err(io::Error::other)
     }
 
-    /// Hands over what was prepared, and sleeps until there are `completions`, but not longer than `longest`.
+    /// Submits the queued requests and waits for `completions` completions, for at most `longest`.
     pub(super) fn enter(&mut self, completions: usize, longest: Duration) -> io::Result<()> {
         let time = Timespec::from(longest);
         let arguments = SubmitArgs::new().timespec(&time);
@@ -153,14 +157,14 @@ impl Ring {
         {
             Ok(_) => Ok(()),
             Err(error) => match Errno::from_io_error(&error) {
-                // The time is over; or there are completions to be taken first.
+                // The wait timed out or was interrupted, or completions must be consumed first.
                 Some(Errno::TIME | Errno::INTR | Errno::BUSY | Errno::AGAIN) => Ok(()),
                 _ => Err(error),
             },
         }
     }
 
-    /// Takes a completion.
+    /// Returns the next completed request, if any.
     pub(super) fn next(&mut self) -> Option<Done> {
         let completion = self.ring.completion().next()?;
         let (id, request) = self

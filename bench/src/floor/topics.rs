@@ -1,4 +1,5 @@
-//! Who publishes and who subscribes to what: the least of the protocol that a run of the load generator needs. No IO.
+//! The topics, producers and subscriptions of the baseline server: the minimum of the protocol that
+//! the load generator needs. No IO.
 
 use std::collections::VecDeque;
 
@@ -14,20 +15,21 @@ use crate::error::{Context as _, Result, fail};
 use crate::floor::log::Record;
 use crate::wire::RawFrame;
 
-/// Bytes that wait for consumers without permits, in all. More end the run: a ruler for slow consumers this is not.
+/// Maximum total bytes queued for consumers without permits. Exceeding it ends the run: the
+/// baseline is not meant for slow consumers.
 const WAITING: usize = 1 << 30;
 
-/// What waits to be sent, by connection.
+/// The output buffers of all connections.
 #[derive(Debug, Default)]
 pub(super) struct Outputs {
-    /// `None`: it has ended.
+    /// Indexed by connection; `None` for a closed connection.
     outputs: Vec<Option<BytesMut>>,
-    /// Connections that have something.
+    /// Connections that have pending output.
     pub(super) dirty: Vec<usize>,
 }
 
 impl Outputs {
-    /// A new connection; answers its number, which is never used again.
+    /// Registers a new connection and returns its index, which is never reused.
     pub(super) fn open(&mut self) -> usize {
         self.outputs.push(Some(BytesMut::new()));
         self.outputs.len() - 1
@@ -39,7 +41,7 @@ impl Outputs {
         }
     }
 
-    /// Where to append what a connection is to be sent.
+    /// Returns a connection's output buffer for appending, and marks the connection as dirty.
     fn of(&mut self, connection: usize) -> Option<&mut BytesMut> {
         let output = self.outputs.get_mut(connection)?.as_mut()?;
         if output.is_empty() {
@@ -48,7 +50,7 @@ impl Outputs {
         Some(output)
     }
 
-    /// Takes what there is and leaves `spare`, which is empty, in its place.
+    /// Swaps a connection's pending output with the empty buffer `spare`.
     pub(super) fn take(&mut self, connection: usize, spare: &mut BytesMut) {
         if let Some(Some(output)) = self.outputs.get_mut(connection) {
             std::mem::swap(output, spare);
@@ -61,7 +63,7 @@ struct Consumer {
     connection: usize,
     id: u64,
     permits: i64,
-    /// Position, messages and bytes of what waits for permits.
+    /// Position, message count and bytes of each entry that waits for permits.
     waiting: VecDeque<(u64, u32, Box<[u8]>)>,
 }
 
@@ -77,10 +79,10 @@ struct Topic {
     subscriptions: Vec<Subscription>,
 }
 
-/// What a frame asks for that is not done at once.
+/// The work that remains for the caller after a frame was handled.
 pub(super) enum Outcome<'a> {
     Done,
-    /// To be answered by [`Topics::publish`], when it is durable.
+    /// An entry to pass to [`Topics::publish`] once it is durable.
     Publish(Record, &'a [u8]),
     Acknowledge(&'a [u8]),
 }
@@ -89,9 +91,9 @@ pub(super) struct Topics {
     url: String,
     names: FxHashMap<String, usize>,
     topics: Vec<Topic>,
-    /// Topics of producers, by connection and id.
+    /// The topic index of each producer, keyed by connection and producer id.
     producers: FxHashMap<(usize, u64), usize>,
-    /// Topic and subscription of consumers, by connection and id.
+    /// The topic and subscription indexes of each consumer, keyed by connection and consumer id.
     consumers: FxHashMap<(usize, u64), (usize, usize)>,
     waiting: usize,
     pub(super) outputs: Outputs,
@@ -110,10 +112,10 @@ impl Topics {
         }
     }
 
-    /// A frame of a connection.
+    /// Handles a frame received on a connection.
     ///
     /// # Errors
-    /// If it is damaged, or a command that no run sends.
+    /// If the frame is malformed, or is a command that the load generator never sends.
     pub(super) fn frame<'a>(
         &mut self,
         connection: usize,
@@ -142,10 +144,10 @@ impl Topics {
         Ok(Outcome::Done)
     }
 
-    /// Sends the receipt of an entry, and the entry to each subscription of its topic.
+    /// Sends the receipt for an entry, and delivers the entry to each subscription of its topic.
     ///
     /// # Errors
-    /// If too much waits for consumers.
+    /// If too many bytes are queued for consumers.
     pub(super) fn publish(&mut self, record: &Record, entry: &[u8]) -> Result<()> {
         let producer = (record.connection, record.producer_id);
         let Some(&number) = self.producers.get(&producer) else {
@@ -167,7 +169,8 @@ impl Topics {
             );
         }
         for subscription in &mut topic.subscriptions {
-            // A device publishes through one producer, so that each keeps its order.
+            // Choose the consumer by producer. A device publishes through one producer, so its
+            // messages stay in order.
             let count = subscription.consumers.len().max(1);
             let turn = (record.connection + record.producer_id as usize) % count;
             let Some(consumer) = subscription.consumers.get_mut(turn) else {
@@ -196,7 +199,7 @@ impl Topics {
         Ok(())
     }
 
-    /// Forgets a connection that has ended.
+    /// Removes a closed connection with its producers and consumers.
     pub(super) fn close(&mut self, connection: usize) {
         self.outputs.close(connection);
         self.producers.retain(|(owner, _), _| *owner != connection);
@@ -237,7 +240,7 @@ impl Topics {
         }
     }
 
-    /// Commands of which a run sends few.
+    /// Handles the infrequent commands, which are fully decoded.
     fn command(&mut self, connection: usize, bytes: &[u8]) -> Result<()> {
         let command = decode_command(bytes).context(|| "a damaged command".into())?;
         if let Some(producer) = &command.producer {
@@ -315,7 +318,8 @@ impl Topics {
         number
     }
 
-    /// A subscription without consumers keeps its name and no messages.
+    /// Removes a consumer. A subscription without consumers continues to exist but retains no
+    /// messages.
     fn end_consumer(&mut self, connection: usize, id: u64) {
         let Some((topic, subscription)) = self.consumers.remove(&(connection, id)) else {
             return;

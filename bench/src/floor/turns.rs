@@ -1,4 +1,5 @@
-//! The loop: what is received together, sent together and slept over.
+//! The event loop of the baseline server, which batches receives and sends and sleeps between
+//! ticks.
 
 use std::net::{TcpListener, TcpStream};
 use std::rc::Rc;
@@ -14,20 +15,21 @@ use crate::floor::topics::{Outcome, Topics};
 use crate::measure::monotonic_ns;
 use crate::wire::Input;
 
-/// Bytes asked for in one read at first.
+/// Initial size of a socket read in bytes.
 const READ_SIZE: usize = 16 * 1024;
-/// Ticks in a row without a byte after which a connection is quiet: the kernel tells when it has something.
+/// Number of consecutive ticks without data after which a connection is no longer polled, and the
+/// kernel signals its next data instead.
 const QUIET: u32 = 8;
-/// From so many bytes in the time of a tick on, the loop does not wait for the next: any event wakes it.
+/// Bytes per tick at which the loop stops waiting for ticks and wakes on every event.
 const BUSY: usize = 64 * 1024;
-/// Longest sleep.
+/// Maximum time that the event loop sleeps.
 const LONG: Duration = Duration::from_secs(3600);
-/// The request's id of what is not a connection's.
+/// The id of io_uring requests that belong to no connection (accepts and log writes).
 const OURS: usize = usize::MAX;
 
 struct Link {
     socket: Rc<TcpStream>,
-    /// Bytes being sent, unless the kernel has them; then empty.
+    /// The bytes to send. Empty while an in-flight send request owns the buffer.
     output: BytesMut,
     sending: bool,
     quiet: u32,
@@ -38,13 +40,14 @@ pub(super) struct Turns {
     topics: Topics,
     log: Option<Log>,
     links: Vec<Option<Link>>,
-    /// Connections of which the kernel is not asked to receive.
+    /// Connections without an in-flight receive request, with their input buffers.
     resting: Vec<(usize, Input)>,
-    /// 0: no ticks.
+    /// The polling interval; zero disables ticks.
     tick: Duration,
-    /// Sends that the next [`Ring::enter`] completes at once: it sleeps for one more.
+    /// Number of queued sends, which complete immediately. The next [`Ring::enter`] waits for one
+    /// completion beyond them.
     sends: usize,
-    /// Bytes since the last tick.
+    /// Bytes read since the last tick.
     read: usize,
 }
 
@@ -72,12 +75,12 @@ impl Turns {
         })
     }
 
-    /// Serves for ever.
+    /// Runs the event loop forever.
     ///
     /// # Errors
-    /// If a connection sends what is not understood, or the log cannot be written.
+    /// If a connection sends an unsupported command, or the log cannot be written.
     pub(super) fn serve(&mut self) -> Result<()> {
-        // Ticks in a row that brought nothing: at first all is quiet.
+        // `empty` counts consecutive ticks without data. The loop starts in the idle state.
         let (mut empty, mut busy, mut next_tick) = (QUIET, false, 0_u64);
         let tick = self.tick.as_nanos() as u64;
         loop {
@@ -89,7 +92,7 @@ impl Turns {
                     self.enter(1, Duration::from_nanos(left))?;
                 }
             } else if self.sends > 0 {
-                // A socket that takes no more keeps its send: that one is not waited for.
+                // A send on a full socket stays in flight, so wait only briefly.
                 self.enter(1, Duration::from_millis(1))?;
             } else {
                 self.enter(1, LONG)?;
@@ -126,7 +129,8 @@ impl Turns {
             .context(|| "the io_uring has failed".into())
     }
 
-    /// Asks the kernel to receive from the connections that rest, those whose quiet ticks `which` chooses.
+    /// Queues a receive request for each connection that has none and whose number of empty ticks
+    /// satisfies `which`.
     fn receive(&mut self, which: impl Fn(u32) -> bool, wait: bool) -> Result<()> {
         if self.log.as_ref().is_some_and(Log::is_crowded) {
             return Ok(());
@@ -151,7 +155,7 @@ impl Turns {
         Ok(())
     }
 
-    /// Works off what has completed.
+    /// Handles all completed io_uring requests.
     fn complete(&mut self) -> Result<()> {
         while let Some(done) = self.ring.next() {
             let (id, result) = (done.id, done.result);
@@ -236,7 +240,7 @@ impl Turns {
         Ok(())
     }
 
-    /// Answers what is on disk, and has the next blocks written.
+    /// Publishes the entries that are now on disk, and submits the next blocks for writing.
     fn log(&mut self) -> Result<()> {
         let Some(log) = &mut self.log else {
             return Ok(());
@@ -256,13 +260,13 @@ impl Turns {
         Ok(())
     }
 
-    /// One send for each connection that has something.
+    /// Queues one send for each connection with pending output.
     fn send(&mut self) -> Result<()> {
         let mut dirty = std::mem::take(&mut self.topics.outputs.dirty);
         for id in dirty.drain(..) {
             self.send_to(id)?;
         }
-        // Nothing became dirty meanwhile: keep the room.
+        // No connection became dirty in the meantime, so put the vector back to keep its capacity.
         self.topics.outputs.dirty = dirty;
         Ok(())
     }
@@ -300,7 +304,7 @@ impl Turns {
         };
         link.sending = false;
         match result {
-            // Its room serves again.
+            // Everything was sent, so the buffer can be reused.
             Ok(n) if n == output.len() => output.clear(),
             Ok(n) => output.advance(n),
             Err(Errno::AGAIN | Errno::INTR) => {}

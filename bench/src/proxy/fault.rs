@@ -1,4 +1,5 @@
-//! The faults, on whole frames and without IO: what a broken broker could do to a MESSAGE or a SEND.
+//! Fault injection on whole frames, without IO. It simulates a broken broker's handling of MESSAGE
+//! and SEND.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -12,36 +13,38 @@ use vela_proto::base_command::Type;
 
 use crate::wire::{Delivery, RawFrame, Receipt};
 
-/// Which faults to make; each number counts frames of one kind through the whole proxy, from 1.
+/// The faults to inject. Each N counts the frames of one type over all connections of the proxy,
+/// starting at 1.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct FaultArgs {
-    /// Keep the Nth MESSAGE from its consumer
+    /// Drop the Nth MESSAGE instead of delivering it
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) drop: Option<u64>,
-    /// Keep the Nth SEND from the broker, and answer it with a receipt that looks real
+    /// Drop the Nth SEND, and respond with a forged receipt
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) drop_send: Option<u64>,
     /// Deliver the Nth MESSAGE twice
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) duplicate: Option<u64>,
-    /// Deliver the Nth MESSAGE only after the next one of the same key
+    /// Delay the Nth MESSAGE until after the next MESSAGE with the same key
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) reorder: Option<u64>,
     /// Alter one byte of the payload of the Nth MESSAGE; its checksum no longer matches, unless --recompute-checksum
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) flip: Option<u64>,
-    /// Which byte --flip alters, from the payload's end
+    /// Offset from the end of the payload of the byte that --flip alters
     #[arg(long, default_value_t = 0, value_name = "I")]
     pub(crate) flip_byte: usize,
     /// With --flip: make the checksum match the altered payload
     #[arg(long)]
     pub(crate) recompute_checksum: bool,
-    /// Not only the Nth, but every Nth
+    /// Apply the faults to every Nth frame, not only to the Nth
     #[arg(long)]
     pub(crate) repeat: bool,
 }
 
-/// What all connections of a proxy have in common: the counts that choose frames.
+/// The fault settings and the frame counters that select frames, shared by all connections of a
+/// proxy.
 #[derive(Debug)]
 pub(crate) struct Faults {
     args: FaultArgs,
@@ -58,7 +61,7 @@ impl Faults {
         }
     }
 
-    /// Whether SENDs have to be looked at.
+    /// Returns whether the proxy is configured to drop SENDs.
     pub(crate) fn drops_sends(&self) -> bool {
         self.args.drop_send.is_some()
     }
@@ -68,18 +71,20 @@ impl Faults {
     }
 }
 
-/// One connection, as far as faults need to know it.
+/// The fault injection state of one proxied connection.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     held: Option<Held>,
-    /// SENDs without a receipt, per producer and in order; the swallowed ones are marked. Only kept where SENDs are dropped.
-    /// As many as the client sends without waiting for receipts: its own window is the bound.
+    /// The sequence ids of each producer's SENDs without a receipt, in order, with `true` for
+    /// dropped SENDs. Only tracked with `--drop-send`. The client's send window bounds their
+    /// number.
     unanswered: HashMap<u64, VecDeque<(u64, bool)>>,
-    /// Where the last message of each producer is: what a forged receipt has to lie behind.
+    /// The position of each producer's last receipt. A forged receipt must name a later position.
     positions: HashMap<u64, (u64, u64)>,
 }
 
-/// A MESSAGE that waits for the next one of its key. One at a time; if none comes, it stays, which is a loss.
+/// A MESSAGE that is delayed until the next MESSAGE with its key. Only one is delayed at a time. If
+/// no such MESSAGE follows, it is lost.
 #[derive(Debug)]
 struct Held {
     frame: Vec<u8>,
@@ -87,7 +92,8 @@ struct Held {
 }
 
 impl Link {
-    /// Passes on a frame from the broker. Answers what was done to it, if anything.
+    /// Forwards a frame from the broker to the client. Returns a description of the injected fault,
+    /// if any.
     pub(crate) fn relay_to_client(
         &mut self,
         frame: RawFrame<'_>,
@@ -108,7 +114,8 @@ impl Link {
         None
     }
 
-    /// Passes on a SEND of the client; `back` goes to the client. Answers what was done to it, if anything.
+    /// Forwards a SEND to the broker through `out`, and writes forged receipts for the client to
+    /// `back`. Returns a description of the injected fault, if any.
     pub(crate) fn relay_send(
         &mut self,
         frame: RawFrame<'_>,
@@ -130,7 +137,7 @@ impl Link {
             append(frame, out);
             return None;
         }
-        // With nothing in front of it, its receipt is due at once.
+        // If no earlier SEND is outstanding, the forged receipt is sent immediately.
         self.forge(send.producer_id, back);
         Some(format!(
             "dropped SEND {}: sequence id {} of producer {}, and forged its receipt",
@@ -161,7 +168,7 @@ impl Link {
             return Some(format!("dropped {}", what()));
         }
         if faults.due(args.reorder, count) && self.held.is_none() {
-            // Without a key nothing of the same key can follow.
+            // A message without a key cannot be reordered within its key.
             if let Some(key) = key(frame.rest) {
                 let mut whole = BytesMut::new();
                 append(frame, &mut whole);
@@ -196,7 +203,8 @@ impl Link {
         None
     }
 
-    /// A real receipt has come: everything up to it is answered.
+    /// Handles a real receipt by removing the forwarded SENDs up to its sequence id from the
+    /// producer's queue.
     fn answered(&mut self, receipt: &Receipt) {
         if let Some(position) = receipt.position {
             self.positions.insert(receipt.producer_id, position);
@@ -211,7 +219,8 @@ impl Link {
         }
     }
 
-    /// Writes receipts for the swallowed SENDs that are next to be answered, at the positions behind the last real one.
+    /// Writes forged receipts for the dropped SENDs at the front of the producer's queue, with
+    /// positions after the last real receipt.
     fn forge(&mut self, producer_id: u64, out: &mut BytesMut) {
         let Some(queue) = self.unanswered.get_mut(&producer_id) else {
             return;
@@ -225,7 +234,7 @@ impl Link {
     }
 }
 
-/// Appends a frame as it came.
+/// Appends a frame unchanged.
 pub(crate) fn append(frame: RawFrame<'_>, out: &mut BytesMut) {
     let (command, rest) = (frame.command.len(), frame.rest.len());
     out.extend_from_slice(&((4 + command + rest) as u32).to_be_bytes());
@@ -234,7 +243,7 @@ pub(crate) fn append(frame: RawFrame<'_>, out: &mut BytesMut) {
     out.extend_from_slice(frame.rest);
 }
 
-/// Key of an entry: its ordering key, or else its partition key.
+/// Returns an entry's ordering key, or else its partition key.
 fn key(entry: &[u8]) -> Option<Vec<u8>> {
     let metadata = Entry::parse(entry).ok()?.decode_metadata().ok()?;
     metadata
@@ -243,7 +252,7 @@ fn key(entry: &[u8]) -> Option<Vec<u8>> {
         .or_else(|| metadata.partition_key.map(Into::into))
 }
 
-/// Inverts a byte of the payload; `None` if there is none.
+/// Inverts one byte of the payload. Returns `None` if the payload has no such byte.
 fn flip(bytes: &mut [u8], from_end: usize, recompute: bool) -> Option<()> {
     let (payload, stored, has_checksum) = {
         let entry = Entry::parse(bytes).ok()?;
@@ -259,7 +268,8 @@ fn flip(bytes: &mut [u8], from_end: usize, recompute: bool) -> Option<()> {
     let len = bytes.len();
     *bytes.get_mut(len - 1 - from_end)? ^= 0xff;
     if recompute && has_checksum {
-        // Magic and checksum are the first six bytes of what was stored; the checksum covers everything behind them.
+        // The stored entry starts with six bytes of magic number and checksum. The checksum covers
+        // everything after them.
         let (head, covered) = bytes.get_mut(len - stored..)?.split_at_mut_checked(6)?;
         head.get_mut(2..)?
             .copy_from_slice(&crc32c(covered).to_be_bytes());

@@ -7,7 +7,7 @@ use vela_proto::{BaseCommand, CommandSend, MessageMetadata};
 use super::*;
 use crate::wire::Input;
 
-/// A MESSAGE with a key and a payload.
+/// Encodes a MESSAGE frame with a key and a payload.
 fn message(key: &str, payload: &[u8]) -> Vec<u8> {
     let metadata = MessageMetadata {
         producer_name: "p".into(),
@@ -66,7 +66,7 @@ fn frames(bytes: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     all
 }
 
-/// What the client gets of these frames of the broker.
+/// Passes the broker's frames through the proxy and returns the frames that the client receives.
 fn deliver(args: FaultArgs, sent: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let (mut faults, mut link, mut out) = (Faults::new(args), Link::default(), BytesMut::new());
     for (command, rest) in frames(&sent.concat()) {
@@ -87,7 +87,7 @@ fn payloads(bytes: &[u8]) -> Vec<Vec<u8>> {
 }
 
 fn letters() -> Vec<Vec<u8>> {
-    // Keys x and y in turn.
+    // The keys alternate between x and y.
     (b'a'..=b'f')
         .map(|letter| message(if letter % 2 == 1 { "x" } else { "y" }, &[letter, letter]))
         .collect()
@@ -140,7 +140,7 @@ fn messages_of_one_key_change_places() {
         reorder: Some(2),
         ..FaultArgs::default()
     };
-    // b waits for d; c, of another key, does not.
+    // b is delayed until after d, which has the same key. c has another key and is not delayed.
     assert_eq!(text(&deliver(reorder, &letters())), "acdbef");
 }
 

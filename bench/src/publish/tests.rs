@@ -1,4 +1,4 @@
-//! Whole runs against the sink, and against one that answers wrongly.
+//! End-to-end runs against the sink server, and against a server that sends incorrect responses.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::io::{Read as _, Write as _};
@@ -32,7 +32,7 @@ fn arguments(url: &str, more: &[&str]) -> PublishArgs {
         "0.4",
     ];
     if !more.contains(&"--patience") {
-        // A machine that pauses loses nothing.
+        // A long timeout keeps a stalled test machine from being reported as message loss.
         words.extend(["--patience", "60"]);
     }
     words.extend(more);
@@ -42,7 +42,7 @@ fn arguments(url: &str, more: &[&str]) -> PublishArgs {
     }
 }
 
-/// The thread ends with the test program.
+/// Starts a sink server and returns its URL. Its thread runs until the test process exits.
 fn start_sink() -> String {
     let (listener, url) = sink::bind(0).unwrap();
     let own = url.clone();
@@ -60,7 +60,8 @@ fn every_send_to_the_sink_is_settled() {
         &["--size", "100000", "--window", "50"],
         &["--window", "1"],
     ] {
-        // Not every run gets far in its short time on a machine that pauses; each is valid.
+        // On a stalled machine a short run may publish little, so retry. Every attempt must be
+        // valid.
         let some = (0..20).any(|_| {
             let report = measured(&arguments(&url, more)).unwrap();
             assert_eq!(report.fault, None, "{more:?}");
@@ -80,7 +81,8 @@ fn a_rate_is_kept() {
     ] {
         let report = measured(&arguments(&url, more)).unwrap();
         assert!(report.valid, "{report:?}");
-        // Those due in the window, however busy the machine is.
+        // The count is of the messages scheduled in the measurement window, so it does not depend
+        // on machine load.
         assert!(
             report.receipt_us.messages.abs_diff(2000) <= 50,
             "{report:?}"
@@ -88,7 +90,7 @@ fn a_rate_is_kept() {
     }
 }
 
-/// What to do wrong with the 100th send.
+/// The fault that the test server injects at the 100th send.
 #[derive(Clone, Copy, PartialEq)]
 enum Wrong {
     SkipReceipt,
@@ -193,7 +195,7 @@ fn a_wrong_answer_makes_the_run_invalid() {
             "--patience",
             patience,
         ];
-        // On a machine that pauses a run may end before its hundredth send.
+        // On a stalled machine, a run may end before its 100th send.
         let run = || {
             let url = start_wrong(wrong);
             let report = measured(&arguments(&url, &more)).unwrap();

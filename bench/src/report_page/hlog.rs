@@ -1,4 +1,5 @@
-//! Whole distributions from HdrHistogram interval logs: smoother curves than a handful of percentiles.
+//! Reads full latency distributions from HdrHistogram interval logs, which give smoother curves
+//! than the few percentiles in a result file.
 
 use std::fs;
 use std::path::Path;
@@ -8,11 +9,12 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::Deserializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
-/// Points of a curve for each step by a nine.
+/// Number of curve points per additional nine on the percentile axis, such as from 99 % to 99.9 %.
 const PER_NINE: u32 = 20;
 
-/// Percentiles and milliseconds of the measured window of a log in nanoseconds; `None` if there is no log, or none that can be read.
-/// Intervals with a tag lie outside of the window.
+/// Reads a log of nanosecond latencies and returns the measurement window's (percentile,
+/// milliseconds) points, or `None` if the log is missing or unreadable. Tagged intervals are
+/// outside the window and are skipped.
 pub(crate) fn curve(path: &Path) -> Option<Vec<(f64, f64)>> {
     points(&fs::read(path).ok()?)
 }

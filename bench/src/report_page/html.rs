@@ -1,6 +1,6 @@
-//! Text for HTML.
+//! Helpers for generating HTML: escaping, number formatting and tables.
 
-/// Text as it may stand between tags and in attributes with double quotes.
+/// Escapes text for use in HTML content and in double-quoted attributes.
 pub(crate) fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -15,7 +15,7 @@ pub(crate) fn escape(text: &str) -> String {
     out
 }
 
-/// A number with its thousands apart by thin spaces that do not break.
+/// Formats a number with narrow no-break spaces as thousands separators.
 pub(crate) fn grouped(value: f64, digits: usize) -> String {
     let text = format!("{value:.digits$}");
     let (sign, unsigned) = text
@@ -40,7 +40,7 @@ pub(crate) fn grouped(value: f64, digits: usize) -> String {
     out
 }
 
-/// A table with a caption; the first row and the first column are headers.
+/// Renders an HTML table with a caption. The first row and the first column are headers.
 pub(crate) fn table(caption: &str, rows: &[Vec<String>]) -> String {
     let mut out = format!(
         "<div class=\"scroll\" tabindex=\"0\" role=\"region\" aria-label=\"{0}\"><table><caption>{0}</caption>",

@@ -1,4 +1,5 @@
-//! Reads what is shown: result files of `run`, and the directory of a comparison.
+//! Loads the input of the HTML report: result files of `run`, or the output directory of
+//! `scripts/compare`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,12 +11,12 @@ use super::html::grouped;
 use super::model::{Report, Run, Sample};
 use crate::error::{Context as _, Result, fail};
 
-/// Version of the result files that are read.
+/// The supported schema version of result files.
 const SCHEMA: u64 = 1;
-/// Name of the file in which a comparison says what it did.
+/// Name of the summary file in the output directory of `scripts/compare`.
 const COMPARISON: &str = "results.json";
 
-/// The parts of a run's result that are shown.
+/// The fields of a run's result file that the report shows.
 #[derive(Debug, Deserialize)]
 struct ResultFile {
     scenario: String,
@@ -57,7 +58,8 @@ struct Latency {
 }
 
 impl Latency {
-    /// Percentile and milliseconds; the greatest latency stands at the percentile of the last message.
+    /// Returns (percentile, milliseconds) points. The maximum latency is plotted at the percentile
+    /// of the slowest message.
     fn curve(&self) -> Vec<(f64, f64)> {
         let last = 100.0 - 100.0 / self.count.max(2.0);
         let points = [
@@ -197,7 +199,7 @@ impl Second {
     }
 }
 
-/// What `scripts/compare` writes.
+/// The summary file that `scripts/compare` writes.
 #[derive(Debug, Deserialize)]
 struct Comparison {
     scenario: String,
@@ -224,7 +226,8 @@ struct Saturated {
 }
 
 impl Cell {
-    /// Who was saturated, and in how many of its runs if not in all; empty: nobody.
+    /// Returns which sides were saturated, with the number of affected runs unless all were. Empty
+    /// if neither side was saturated.
     fn saturation(&self) -> String {
         let sides = self.saturated.sides.join(" and ");
         if self.saturated.runs == 0 || self.saturated.runs == self.valid {
@@ -246,10 +249,11 @@ struct Listed {
     notes: Vec<String>,
 }
 
-/// Reads the directory of a comparison, or result files; a directory without a comparison stands for the result files in it.
+/// Reads the output directory of a comparison, or individual result files. For any other directory,
+/// reads the result files in it.
 ///
 /// # Errors
-/// If nothing is there, or a file cannot be read or is something else.
+/// If there are no results, or a file is unreadable or not a result file.
 pub(crate) fn read(paths: &[PathBuf]) -> Result<Report> {
     if let [directory] = paths
         && directory.join(COMPARISON).exists()
@@ -272,7 +276,7 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Report> {
     single(&files)
 }
 
-/// The result files of runs in a directory, by name; other JSON files are passed over.
+/// Lists the result files in a directory, sorted by name. Other JSON files are skipped.
 fn results_in(directory: &Path) -> Result<Vec<PathBuf>> {
     let name = directory.display();
     let mut files = Vec::new();
@@ -384,7 +388,7 @@ fn comparison(directory: &Path) -> Result<Report> {
     Ok(report)
 }
 
-/// The manifest's lines that every reader wants.
+/// Extracts the key facts from a comparison's manifest, such as the commit and the CPU model.
 fn facts(manifest: &Value) -> Vec<(String, String)> {
     let text = |pointer: &str| match manifest.pointer(pointer) {
         Some(Value::String(text)) => Some(text.clone()),

@@ -1,36 +1,36 @@
-//! What the page shows, apart from the form in which runs are kept in files.
+//! The data model of the HTML report, independent of the format of the result files.
 
 use serde_json::Value;
 
-/// All there is to show.
+/// The complete content of an HTML report.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Report {
     pub(crate) title: String,
-    /// When, where, by which program.
+    /// Labelled facts about the runs, such as their date, machine and program version.
     pub(crate) facts: Vec<(String, String)>,
     pub(crate) runs: Vec<Run>,
-    /// Runs that do not count: which, and why.
+    /// The name of each excluded run and the reason for excluding it.
     pub(crate) excluded: Vec<(String, String)>,
-    /// What has to be known to read the figures.
+    /// Notes that the reader needs to interpret the figures.
     pub(crate) notes: Vec<String>,
     pub(crate) manifest: Value,
 }
 
-/// One run that counts.
+/// One valid benchmark run.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Run {
     pub(crate) variant: String,
-    /// Messages per second offered; `None`: as many as the window allows.
+    /// The offered rate in messages per second. `None` means as fast as the send window allows.
     pub(crate) rate: Option<f64>,
     /// Values by name; see [`FIGURES`].
     pub(crate) figures: Vec<(&'static str, f64)>,
-    /// Percentile, 0 to 100, and latency in milliseconds, ascending.
+    /// The publish latency curve as ascending (percentile from 0 to 100, milliseconds) points.
     pub(crate) publish: Vec<(f64, f64)>,
     pub(crate) delivery: Vec<(f64, f64)>,
     pub(crate) samples: Vec<Sample>,
-    /// Seconds of load before the measured window.
+    /// Seconds of load before the measurement window.
     pub(crate) warmup: Option<f64>,
-    /// Who was saturated; empty: nobody.
+    /// Describes which side, such as the broker, was saturated. Empty if none was.
     pub(crate) saturated: String,
 }
 
@@ -43,24 +43,24 @@ impl Run {
     }
 }
 
-/// What was looked at once a second.
+/// The measurements for one second of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Sample {
-    /// Seconds since the first one.
+    /// Seconds since the first sample.
     pub(crate) time: f64,
     pub(crate) published: Option<f64>,
     pub(crate) delivered: Option<f64>,
-    /// Processors' worth of time the broker used.
+    /// The broker's CPU usage in cores.
     pub(crate) broker_cpu: Option<f64>,
     pub(crate) load_cpu: Option<f64>,
-    /// Bytes.
+    /// The broker's resident memory in bytes.
     pub(crate) rss: Option<f64>,
     pub(crate) retained: Option<f64>,
     /// 1 while the memory limiter throttles, else 0.
     pub(crate) throttled: Option<f64>,
 }
 
-/// Figures of the table: name, title, unit, divisor, digits.
+/// The rows of the results table, as (key, title, unit, divisor, decimal places).
 pub(crate) const FIGURES: [(&str, &str, &str, f64, usize); 10] = [
     ("achieved", "Throughput", "msg/s", 1.0, 0),
     ("broker_cpu", "Broker CPU", "s per million", 1.0, 2),
@@ -74,7 +74,7 @@ pub(crate) const FIGURES: [(&str, &str, &str, f64, usize); 10] = [
     ("throttled_samples", "Throttled samples", "", 1.0, 0),
 ];
 
-/// Median, least and most.
+/// The median, minimum and maximum of a set of values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -83,7 +83,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// `None` of nothing.
+    /// Computes the median, minimum and maximum. Returns `None` if there are no values.
     pub(crate) fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<_> = values.collect();
         sorted.sort_by(f64::total_cmp);
@@ -98,7 +98,7 @@ impl Spread {
 }
 
 impl Report {
-    /// Names of what is compared, in the order of their first run.
+    /// Returns the names of the compared variants, in the order of their first run.
     pub(crate) fn variants(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
         for run in &self.runs {
@@ -109,7 +109,7 @@ impl Report {
         names
     }
 
-    /// The rates that were offered, ascending, "as fast as possible" last.
+    /// Returns the offered rates in ascending order, with the unlimited rate (`None`) last.
     pub(crate) fn rates(&self) -> Vec<Option<f64>> {
         let mut rates: Vec<_> = self.runs.iter().map(|run| run.rate).collect();
         rates.sort_by(|a, b| a.unwrap_or(f64::MAX).total_cmp(&b.unwrap_or(f64::MAX)));
@@ -124,7 +124,8 @@ impl Report {
     }
 }
 
-/// Latency at a percentile, between the points of a curve along the axis of nines.
+/// Returns the latency at a percentile, interpolated between the curve's points on the logarithmic
+/// percentile axis.
 pub(crate) fn latency_at(curve: &[(f64, f64)], percentile: f64) -> Option<f64> {
     let after = curve.iter().position(|(at, _)| *at >= percentile)?;
     let (right, high) = *curve.get(after)?;

@@ -1,15 +1,16 @@
-//! The page: one HTML file without anything from outside.
+//! Renders the report as one HTML file without external resources.
 
 use super::html::{escape, grouped, table};
 use super::model::{FIGURES, Report, Run, Sample, Spread, latency_at};
 use super::svg::{Band, Line, Plot, Scale, number};
 
-/// Colours and dashes of the style sheet; further variants begin again.
+/// Number of line styles (colour and dash pattern) in the style sheet. Further variants reuse them.
 const STYLES: usize = 6;
-/// Percentiles that carry marks and stand in the tables.
+/// The percentiles that are marked in plots and listed in tables.
 const MARKED: [f64; 5] = [50.0, 90.0, 99.0, 99.9, 99.99];
 
-/// A measure over time: title, what a value is divided by, and where it stands in a sample.
+/// A quantity that is plotted over time: title, unit, divisor, and a function that reads it from a
+/// sample.
 type Measure = (&'static str, &'static str, f64, fn(&Sample) -> Option<f64>);
 const MEASURES: [Measure; 5] = [
     ("Throughput", "msg/s", 1.0, |sample| {
@@ -30,10 +31,10 @@ const MEASURES: [Measure; 5] = [
     ),
 ];
 
-/// Percentiles and latencies of one side of a run.
+/// A function that selects a run's publish or delivery latency curve.
 type Curve = fn(&Run) -> &[(f64, f64)];
 
-/// The whole page.
+/// Renders the complete HTML page.
 pub(crate) fn page(report: &Report) -> String {
     let title = escape(&report.title);
     let mut body = format!(
@@ -103,14 +104,14 @@ fn excluded(report: &Report) -> String {
     )
 }
 
-/// "at 20 000 msg/s", or what stands for no rate.
+/// Describes an offered rate for a heading, such as "20 000 msg/s offered".
 fn at(rate: Option<f64>) -> String {
     rate.map_or("as fast as the window allows".into(), |rate| {
         format!("{} msg/s offered", grouped(rate, 0))
     })
 }
 
-/// A table of one rate: a row for each figure, a column for each variant.
+/// Renders the results table for one rate, with a row per figure and a column per variant.
 fn figures(report: &Report, rate: Option<f64>) -> String {
     let variants: Vec<_> = report
         .variants()
@@ -136,7 +137,7 @@ fn figures(report: &Report, rate: Option<f64>) -> String {
         };
         let mut row = vec![format!("{title}{unit}")];
         row.extend(cells.into_iter().map(|cell| match cell {
-            // Zero samples are no proof that it never throttled.
+            // Zero throttled samples do not prove that the broker never throttled.
             Some(spread) if name == "throttled_samples" && spread.high == 0.0 => {
                 "not observed".into()
             }
@@ -224,7 +225,7 @@ fn latencies(report: &Report, rate: Option<f64>, number: usize) -> String {
     if last == 0.0 {
         return String::new();
     }
-    // The same scales for both sides, so that they can be compared by eye.
+    // The publish and delivery plots share their scales, so that they can be compared visually.
     let x = Scale::Percentile(last.clamp(90.0, 99.9999));
     let y = Scale::log_over(all().map(|(_, ms)| *ms));
     let mut plots = String::new();
@@ -273,7 +274,7 @@ fn latency_plot(
                     .filter_map(|points| latency_at(points, percentile)),
             )
         };
-        // All runs' percentiles, so that each line bends where it was measured.
+        // Use the percentiles of all runs, so that each line has a vertex wherever it was measured.
         let mut percentiles: Vec<f64> = curves
             .iter()
             .flat_map(|points| points.iter().map(|(percentile, _)| *percentile))
@@ -363,7 +364,8 @@ fn latency_plot(
     )
 }
 
-/// Rows of small plots, one row for each measure and one column for each variant, all of a row with the same scales.
+/// Renders a grid of time-series plots with a row per quantity and a column per variant. The plots
+/// of a row share their scales.
 fn over_time(report: &Report, rate: Option<f64>, section: usize) -> String {
     let of_rate = || report.runs.iter().filter(move |run| run.rate == rate);
     let end = of_rate()

@@ -1,6 +1,6 @@
-//! Plots as inline SVG. Nothing here knows what is plotted.
+//! Generic line plots as inline SVG.
 //!
-//! Sizes are CSS pixels; a page shows plots up to half as large again.
+//! Sizes are CSS pixels. A page may scale a plot up by as much as 1.5.
 
 use std::fmt::Write as _;
 
@@ -11,25 +11,27 @@ const RIGHT: f64 = 12.0;
 const TOP: f64 = 10.0;
 const BOTTOM: f64 = 34.0;
 
-/// How values become places on an axis.
+/// The mapping from values to positions on an axis.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Scale {
-    /// Evenly from the first value to the second.
+    /// A linear scale from the first value to the second.
     Linear(f64, f64),
-    /// By powers of ten, both above 0.
+    /// A logarithmic scale between two positive values.
     Log(f64, f64),
-    /// Percentiles from 0 to the given one, below 100: each step by a nine takes the same room.
+    /// Percentiles from 0 to the given value (below 100). Each additional nine (90, 99, 99.9) takes
+    /// the same width.
     Percentile(f64),
 }
 
 impl Scale {
-    /// Linear from 0 to a round number that no value exceeds.
+    /// Returns a linear scale from 0 to a round number that covers all values.
     pub(crate) fn linear_over(values: impl Iterator<Item = f64>) -> Self {
         let most = values.fold(0.0, f64::max);
         Self::Linear(0.0, round_up(if most > 0.0 { most } else { 1.0 }))
     }
 
-    /// Logarithmic over all values above 0, from and to 1, 2 or 5 of a decade, one decade at least.
+    /// Returns a logarithmic scale that covers all positive values and at least one decade. Its
+    /// bounds are 1, 2 or 5 times a power of ten.
     pub(crate) fn log_over(values: impl Iterator<Item = f64>) -> Self {
         let (low, high) = values
             .filter(|value| *value > 0.0)
@@ -48,13 +50,14 @@ impl Scale {
         Self::Log(low, high.max(low * 10.0))
     }
 
-    /// 1, 2 and 5 of some decades.
+    /// Returns 1, 2 and 5 times each power of ten, for `decades` decades starting at `decade`.
     fn steps(decade: i32, decades: i32) -> impl DoubleEndedIterator<Item = f64> {
         (decade..decade + decades)
             .flat_map(|power| [1.0, 2.0, 5.0].map(|step| step * 10_f64.powi(power)))
     }
 
-    /// 0 at the axis' beginning, 1 at its end; values beyond are put at the end.
+    /// Maps a value to its position from 0 (start of the axis) to 1 (end). Values out of range are
+    /// clamped.
     fn place(self, value: f64) -> f64 {
         let part = match self {
             Self::Linear(low, high) => (value - low) / (high - low),
@@ -76,7 +79,7 @@ impl Scale {
                 .collect(),
             Self::Log(low, high) => {
                 let (first, last) = (low.log10().floor() as i32, high.log10().ceil() as i32);
-                // Not more labels than there is room for.
+                // Limit the number of labels so that they fit on the axis.
                 let fine = high / low <= 200.0;
                 let every = ((last - first + 5) / 6).max(1);
                 (first..=last)
@@ -97,7 +100,7 @@ impl Scale {
 }
 
 impl Scale {
-    /// Values between the ticks that get a faint line: 2, 3, 4 .. of a decade.
+    /// Returns the values of the minor grid lines: 2, 3, 4 and so on times each power of ten.
     fn minor(self) -> Vec<f64> {
         match self {
             Self::Log(low, high) if high / low < 2e4 => {
@@ -112,12 +115,12 @@ impl Scale {
     }
 }
 
-/// How many nines a percentile has, as a real number: 0 of 0 %, 1 of 90 %, 2 of 99 %.
+/// Returns the number of nines of a percentile as a real number: 0 for 0 %, 1 for 90 %, 2 for 99 %.
 fn nines(percentile: f64) -> f64 {
     -(1.0 - percentile / 100.0).max(1e-9).log10()
 }
 
-/// The next number that divides into quarters well.
+/// Rounds up to a number that divides into four round tick intervals.
 fn round_up(value: f64) -> f64 {
     let power = 10_f64.powf(value.log10().floor());
     [1.0, 1.2, 1.6, 2.0, 2.4, 3.2, 4.0, 6.0, 8.0, 10.0]
@@ -127,7 +130,7 @@ fn round_up(value: f64) -> f64 {
         .unwrap_or(power * 10.0)
 }
 
-/// A number as people write it: thousands as k, millions as M, few digits.
+/// Formats a number compactly, with few digits and a suffix k, M or G.
 pub(crate) fn number(value: f64) -> String {
     let (scaled, unit) = match value.abs() {
         size if size >= 1e9 => (value / 1e9, "G"),
@@ -150,32 +153,32 @@ pub(crate) fn number(value: f64) -> String {
     format!("{text}{unit}")
 }
 
-/// A line, with the place of its colour and dashes in the page's palette.
+/// A line of a plot. `style` is the index of its colour and dash pattern in the page's palette.
 #[derive(Debug, Clone)]
 pub(crate) struct Line {
     pub(crate) style: usize,
-    /// One of several of its kind: drawn lightly.
+    /// Whether the line is drawn faintly, because it is one of several runs of the same variant.
     pub(crate) light: bool,
-    /// Points carry marks that say their values.
+    /// Marked points as (x, y, text that shows the value).
     pub(crate) marks: Vec<(f64, f64, String)>,
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// What lies between two lines.
+/// A shaded area between a lower and an upper line.
 #[derive(Debug, Clone)]
 pub(crate) struct Band {
     pub(crate) style: usize,
-    /// x, least, most.
+    /// The points as (x, minimum, maximum).
     pub(crate) points: Vec<(f64, f64, f64)>,
 }
 
-/// One plot.
+/// A plot with its axes, lines and shaded bands.
 #[derive(Debug, Clone)]
 pub(crate) struct Plot {
-    /// Unique in the page, for references within it.
+    /// An id that is unique within the page, used for references inside the SVG.
     pub(crate) id: String,
     pub(crate) title: String,
-    /// What the plot shows, in words and figures.
+    /// A text description of the plot, for screen readers.
     pub(crate) description: String,
     pub(crate) width: f64,
     pub(crate) height: f64,
@@ -185,7 +188,7 @@ pub(crate) struct Plot {
     pub(crate) y_name: String,
     pub(crate) bands: Vec<Band>,
     pub(crate) lines: Vec<Line>,
-    /// A vertical line with a name, such as the beginning of measuring.
+    /// A labelled vertical line, such as the start of the measurement window.
     pub(crate) marker: Option<(f64, String)>,
 }
 
@@ -197,7 +200,7 @@ impl Plot {
         )
     }
 
-    /// The SVG element.
+    /// Renders the plot as an SVG element.
     pub(crate) fn svg(&self) -> String {
         let mut out = String::new();
         let id = &self.id;

@@ -1,4 +1,4 @@
-//! From files to a page.
+//! Tests that render HTML reports from result files.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 use std::path::Path;
 
@@ -63,7 +63,8 @@ fn a_comparison_shows_medians_what_is_left_out_and_who_was_saturated() {
     assert!(page.contains("4 of 6 planned runs were begun"));
     assert!(page.contains("<td>no</td><td>broker (1 of 2)</td>"));
     assert!(page.contains("0123456789ab, with changes") && page.contains("A &lt;CPU&gt;, 2 CPUs"));
-    // Zero samples are not observed, in the table and over time.
+    // Zero throttled samples are shown as "not observed", both in the table and in the time-series
+    // plots.
     assert!(page.contains("<td>not observed</td>") && page.contains("Not observed in any sample"));
 }
 
@@ -77,7 +78,7 @@ fn the_page_needs_nothing_else() {
     ] {
         assert!(!page.contains(outside), "{outside}");
     }
-    // Every plot has a title and a description, and says so by references that exist once.
+    // Every plot references its title and description by ids that occur exactly once.
     assert!(page.matches("<svg viewBox").count() > 6);
     for reference in page.split("aria-labelledby=\"").skip(1) {
         for id in reference.split('"').next().unwrap().split(' ') {
@@ -110,9 +111,9 @@ fn result_files_stand_side_by_side_by_name_or_label() {
         [("three".to_owned(), "1 duplicate".to_owned())]
     );
     let page = page::page(&report);
-    // One that did throttle is plotted.
+    // A run in which the broker throttled gets a throttling plot.
     assert!(page.contains("one: Throttled by the memory limiter over time"));
-    // A directory without a comparison stands for its results.
+    // For a directory that holds no comparison, its result files are read.
     write(directory.path(), "other.json", &json!({"kind": "publish"}));
     assert_eq!(
         load::read(&[directory.path().to_owned()])

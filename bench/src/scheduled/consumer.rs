@@ -1,4 +1,4 @@
-//! The one Shared consumer, which acknowledges whatever it gets.
+//! The single Shared consumer of the `scheduled` scenario, which acknowledges every message.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::measure::{cpu_seconds, unix_ms};
 use crate::wire::{BUSY_MAX, Delivery};
 
 const PERMITS: u32 = 10_000;
-/// Clients acknowledge after this many messages or milliseconds.
+/// Acknowledgments are grouped as Pulsar clients do: up to this many messages, or for `ACK_MS`
+/// milliseconds.
 const ACK_GROUP: usize = 1000;
 const ACK_MS: u64 = 100;
 
@@ -46,8 +47,8 @@ impl Consumer {
         })
     }
 
-    /// Consumes until nothing is missing or nothing comes. Returns the broker's CPU seconds from one tick before the first
-    /// message fell due, if they are measured.
+    /// Consumes until all expected messages have arrived or progress stops. Returns the broker's
+    /// CPU seconds, if measured, since one delayed-delivery tick before the first message fell due.
     pub(super) fn run(
         &mut self,
         args: &ScheduledArgs,
@@ -90,7 +91,7 @@ impl Consumer {
             };
             let entry = Entry::parse(frame.rest).ok();
             let sound = entry.filter(|entry| entry.verify_checksum().is_ok());
-            // A damaged entry has no payload, which counts as altered.
+            // A corrupt entry yields an empty payload, which the tally counts as corrupt.
             let payload = sound.map(|entry| entry.payload).unwrap_or_default();
             tally.record(payload, *read_ms.get_or_insert_with(unix_ms));
             self.unacknowledged.push(MessageIdData {

@@ -15,14 +15,16 @@ use crate::error::{Result, fail};
 use crate::measure::unix_ms;
 use crate::wire::{BUSY_MAX, Receipt};
 
-/// SENDs without a receipt. Their receipts fit into a socket's buffers, so a blocking write cannot deadlock.
+/// Maximum number of SENDs without a receipt. Their receipts fit into the socket buffers, so a
+/// blocking write cannot deadlock.
 const WINDOW: u64 = 4000;
-/// Messages that may be published beyond the last plain one that was delivered.
+/// Maximum number of messages by which publishing may run ahead of the last delivered ordinary
+/// message.
 const AHEAD: u64 = 100_000;
-/// Bytes after which SENDs are written.
+/// Number of buffered bytes at which SENDs are written to the socket.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// Returns when all have receipts, or when the consumer has given up.
+/// Publishes all messages. Returns when all have receipts, or when the consumer has given up.
 pub(super) fn publish(
     address: &Address,
     topic: &str,
@@ -68,7 +70,7 @@ pub(super) fn publish(
     Ok(())
 }
 
-/// Keeps its buffers from one message to the next.
+/// Encodes SEND frames, reusing its buffers between messages.
 #[derive(Default)]
 struct Encoder {
     command: BaseCommand,

@@ -11,19 +11,19 @@ pub(super) struct Counts {
     pub(super) plain: u64,
     pub(super) due: u64,
     pub(super) early_max_ms: u64,
-    /// By more than the tick.
+    /// Number of messages delivered early by more than the broker's delayed-delivery tick.
     early: u64,
     lost: u64,
     duplicates: u64,
     corrupt: u64,
-    /// Of earlier runs on the topic. Only their time is checked.
+    /// Number of messages from earlier runs on the topic. Only their delivery time is checked.
     foreign: u64,
 }
 
 pub(super) struct Tally {
     timetable: Timetable,
     tick_ms: u64,
-    /// One bit for each message.
+    /// A bitmap of the messages that have been delivered.
     seen: Vec<u64>,
     expected: Vec<u8>,
     counts: Counts,
@@ -94,7 +94,8 @@ impl Tally {
         self.missing() == 0
     }
 
-    /// The counts, the lateness, and why the run is invalid.
+    /// Returns the counts, the distribution of delivery lateness, and the reason why the run is
+    /// invalid, if any.
     pub(super) fn finish(mut self) -> (Counts, LatencySummary, Option<String>) {
         self.counts.lost = self.missing();
         let Counts {
@@ -117,7 +118,8 @@ mod tests {
     use super::super::timetable::tests::timetable;
     use super::*;
 
-    /// The fault of a run whose deliveries, each 30 ms late, were changed by `spoil`.
+    /// Returns the verification fault of a run in which every delivery is 30 ms late and `spoil`
+    /// has altered the deliveries.
     fn fault(spoil: fn(&mut Vec<(Vec<u8>, u64)>)) -> Option<String> {
         let table = timetable(50, 0);
         let delivery = |number| {

@@ -1,11 +1,13 @@
-//! The time and the payload of each message, computed from its number. Even numbers are scheduled, odd ones plain.
+//! Derives each message's delivery time and payload from its number. Messages with even numbers are
+//! scheduled, and the others are delivered immediately.
 
 use bytes::{Buf as _, BufMut as _};
 
-/// Bytes of a payload that say which message it is.
+/// Size of the payload header that identifies a message, in bytes.
 pub(super) const HEADER_LEN: u32 = 20;
 const WEEK_MS: u64 = 7 * 86_400_000;
-/// An odd number with mixed bits: 2^64 divided by the golden ratio.
+/// The multiplier for hashing: 2^64 divided by the golden ratio, an odd number with well-mixed
+/// bits.
 const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Debug, Clone, Copy)]
@@ -14,7 +16,7 @@ pub(super) struct Timetable {
     pub(super) due: u64,
     pub(super) waiting: u64,
     pub(super) rate: u64,
-    /// When the first message falls due, in milliseconds since 1970.
+    /// The Unix time in milliseconds at which the first message falls due.
     pub(super) first_ms: u64,
     pub(super) size: usize,
 }
@@ -22,7 +24,7 @@ pub(super) struct Timetable {
 pub(super) struct Header {
     pub(super) run: u32,
     pub(super) number: u64,
-    /// 0 in a plain message.
+    /// The Unix time in milliseconds at which the message is due, or 0 if it is not scheduled.
     pub(super) due_ms: u64,
 }
 
@@ -45,12 +47,13 @@ impl Timetable {
         2 * self.scheduled()
     }
 
-    /// When the last message of the run falls due.
+    /// Returns the time at which the last message of the run falls due.
     pub(super) fn last_ms(&self) -> u64 {
         self.time_of_rank(self.due - 1)
     }
 
-    /// Replaces `payload` with that of a message, and returns its time if it is scheduled.
+    /// Writes the payload of message `number` into `payload`, and returns its delivery time if it
+    /// is scheduled.
     pub(super) fn write(&self, number: u64, payload: &mut Vec<u8>) -> Option<u64> {
         let due_ms = (number & 1 == 0).then(|| self.time_of_rank(self.rank(number / 2)));
         payload.clear();
@@ -66,8 +69,9 @@ impl Timetable {
         self.first_ms + pause + rank * 1000 / self.rate
     }
 
-    /// A permutation of the scheduled messages. Each step is a bijection of the numbers below a power of two, and results
-    /// that are too large are permuted again (cycle walking).
+    /// Maps a scheduled message's index to its rank in delivery order, as a pseudo-random
+    /// permutation. Each step is a bijection on the numbers below a power of two, and results out
+    /// of range are permuted again (cycle walking).
     fn rank(&self, mut index: u64) -> u64 {
         let mask = self.scheduled().next_power_of_two() - 1;
         loop {

@@ -1,7 +1,8 @@
-//! The program as a user starts it: a short `iot` against a real broker, and what it refuses.
+//! Runs the `vela-bench` executable against a real broker: a short `iot` scenario, other commands,
+//! and invalid arguments.
 //!
-//! The broker is the one built beside it (`cargo test --workspace` builds it), or that of `VELA_BIN`. Nothing here depends on how fast
-//! anything is.
+//! The broker is the executable built in the same directory (`cargo test --workspace` builds it),
+//! or the one named by `VELA_BIN`. No test depends on the machine's speed.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -12,7 +13,8 @@ use serde_json::Value;
 
 const BENCH: &str = env!("CARGO_BIN_EXE_vela-bench");
 
-/// The broker's program. A missing one is an error, not a skip: what tests nothing must not pass.
+/// Returns the path of the broker executable. A missing broker fails the test instead of skipping
+/// it.
 fn broker_program() -> PathBuf {
     let named = std::env::var_os("VELA_BIN").map(PathBuf::from);
     let beside = Path::new(BENCH).with_file_name("vela");
@@ -69,7 +71,7 @@ impl Broker {
                 .to_owned()
         };
         let (url, web) = (word("pulsar://"), word("http://"));
-        // It goes on writing; somebody has to read.
+        // Keep draining the broker's output, so that it never blocks on a full pipe.
         std::thread::spawn(move || lines.for_each(drop));
         Self {
             child,
@@ -189,7 +191,7 @@ fn the_raw_commands_work_against_a_broker() {
         "60",
         "--json",
     ];
-    // A subscription that keeps what is published.
+    // Create a subscription, so that the published messages are retained.
     let consume = |more: &[&str]| {
         let run = bench(&[&["consume"], &common[..], more].concat());
         let report: Value = serde_json::from_slice(&run.stdout).unwrap();
@@ -226,7 +228,8 @@ fn the_raw_commands_work_against_a_broker() {
     assert_eq!(report["verification"]["lost"], 0);
 }
 
-/// The exit code and the JSON of a command, given as one line.
+/// Runs a space-separated command line against the broker, and returns its exit code and JSON
+/// report.
 fn report(broker: &Broker, line: &str) -> (Option<i32>, Value) {
     let words = line.split(' ').chain(["--json", "--url", &broker.url]);
     let run = bench(&words.collect::<Vec<_>>());
@@ -240,7 +243,7 @@ fn report(broker: &Broker, line: &str) -> (Option<i32>, Value) {
 #[test]
 fn a_number_of_messages_is_published_and_single_topics_are_read_back() {
     let broker = Broker::start(&broker_program());
-    // A subscription that keeps what is published.
+    // Create a subscription, so that the published messages are retained.
     let keep = "consume --topics 8 --applications 2 --warmup 0 --duration 0.1";
     assert_eq!(report(&broker, keep).0, Some(0));
     let fill = "run deep-backlog --same-topics --topics 8 --subscriptions 0 --backlog 0 --rate 0";
@@ -249,7 +252,8 @@ fn a_number_of_messages_is_published_and_single_topics_are_read_back() {
         (code, &filled["publish"]["acknowledged"]),
         (Some(0), &800.into())
     );
-    // Topic 7 is the last. The second reader starts anew because the first has unsubscribed.
+    // Topic 7 is the last. The second run reads from the beginning again, because the first has
+    // unsubscribed.
     let read = "consume --topics 1 --subscription reader --earliest --unsubscribe --first-topic";
     for _ in 0..2 {
         let (code, read) = report(&broker, &format!("{read} 7 --messages 100 --patience 60"));

@@ -1,4 +1,5 @@
-//! What brokers are measured against must carry every load that they carry: runs against `vela-bench floor`, with and without its log.
+//! Checks that the baseline server (`vela-bench floor`), with and without its log, handles the
+//! workloads that brokers are measured with.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Command, Stdio};
@@ -31,7 +32,8 @@ impl Floor {
         Self { child, url }
     }
 
-    /// A run of a second that must be valid, with more of the scenario's flags; answers its result.
+    /// Runs a one-second benchmark with additional scenario flags, asserts that it is valid, and
+    /// returns its result.
     fn carries(&self, flags: &str) -> Value {
         let pid = self.child.id().to_string();
         let times = "--warmup 0.2 --duration 0.8 --patience 60 --json --quiet";
@@ -55,7 +57,7 @@ impl Floor {
         result
     }
 
-    /// The first page of the file that its log is.
+    /// Returns the first page of the baseline server's log file.
     fn first_page(&self) -> Vec<u8> {
         let descriptors = std::fs::read_dir(format!("/proc/{}/fd", self.child.id())).unwrap();
         let path = descriptors
@@ -81,7 +83,7 @@ impl Drop for Floor {
     }
 }
 
-/// Interrupted in its warm-up a run has measured nothing, and says so.
+/// A run that is interrupted during its warm-up reports an empty measurement window.
 #[test]
 fn a_run_that_ends_in_its_warm_up_has_an_empty_window() {
     let floor = Floor::start(&[]);
@@ -108,7 +110,7 @@ fn a_run_that_ends_in_its_warm_up_has_an_empty_window() {
     );
 }
 
-/// Loads that differ in what the server has to know of the protocol.
+/// Workloads that exercise different parts of the protocol.
 const LOADS: [&str; 7] = [
     "--rate 100",
     "--rate 0",

@@ -1,4 +1,4 @@
-//! `vela-bench` as a process.
+//! Integration tests that run the `vela-bench` executable.
 
 #![allow(
     unreachable_pub,
