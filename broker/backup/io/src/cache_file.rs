@@ -1,7 +1,8 @@
-//! The chunks of offloaded files that are kept on the disk.
+//! On-disk cache for chunks of offloaded files.
 //!
-//! The cache is one file without a name, so a start begins with an empty one. It holds the frames of objects as they
-//! are, and every read verifies them. So nothing has to keep a slot from being replaced while it is read.
+//! The cache is a single unnamed temporary file, so it is empty after a restart. It stores the
+//! checksummed frames of objects unchanged, and every read verifies them. A slot therefore needs no
+//! protection against being replaced during a read.
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
@@ -17,14 +18,15 @@ use vela_object_store_io::{Report, blocking};
 
 const SLOT_BYTES: u64 = stored_len(CHUNK_BYTES);
 
-/// See the module.
+/// On-disk cache for chunks of offloaded files: one file divided into fixed-size slots.
 pub(crate) struct CacheFile {
     file: Arc<File>,
-    /// Bytes of the volume that the file leaves free, since offloading needs them on a full disk.
+    /// Disk space in bytes that the cache leaves free, because offloading needs it when the disk is
+    /// full.
     headroom: u64,
     is_cramped: Cell<bool>,
     slots: RefCell<Slots>,
-    /// A write has failed, and that was logged.
+    /// Whether a failed cache write has already been logged.
     cannot_cache: Cell<bool>,
     report: Report,
 }
@@ -41,12 +43,13 @@ impl CacheFile {
         }
     }
 
-    /// Whether the file has no room to grow.
+    /// Returns whether the cache file cannot grow because the disk is low on space.
     pub(crate) fn is_cramped(&self) -> bool {
         self.is_cramped.get()
     }
 
-    /// Bytes of the slot that had a chunk when the call began.
+    /// Reads `range` from the slot that held `chunk` when the call began. Returns `None` on a cache
+    /// miss or a read error.
     pub(crate) async fn read(&self, chunk: Chunk, range: Range<u64>) -> Option<Vec<u8>> {
         let (slot, file) = (self.slots.borrow().find(&chunk)?, Arc::clone(&self.file));
         let read = blocking(move || {
@@ -59,10 +62,11 @@ impl CacheFile {
         read.await.inspect_err(warn).ok()
     }
 
-    /// The slot for the next chunk, if there is room for one.
+    /// Allocates a slot for a new chunk. When the disk is low on space, only an existing slot is
+    /// reused, if there is one.
     fn take_slot(&self) -> Option<usize> {
         let mut slots = self.slots.borrow_mut();
-        // The watch of the disk reports it if the free space is unknown.
+        // If the free space is unknown, the disk monitor in `offload.rs` reports that.
         let found = rustix::fs::fstatvfs(&*self.file)
             .ok()
             .filter(|it| it.f_blocks > 0);

@@ -9,23 +9,24 @@ use vela_object_store_io::local;
 
 use crate::{Progress, StoredPoint};
 
-/// The outcome of a check.
+/// The result of checking a restore point.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// The time of the restore point, milliseconds since 1970; 0 if it cannot be read.
+    /// The time of the restore point in milliseconds since the Unix epoch, or 0 if the point cannot
+    /// be read.
     pub wall_ms: u64,
-    /// What is damaged or missing, a line each.
+    /// One line of text for each damaged or missing item.
     pub damage: Vec<String>,
-    /// Bytes of the files that were verified.
+    /// Total size of the verified files, in bytes.
     pub bytes: u64,
-    /// Entries that the logs have.
+    /// Number of entries in the shards' logs.
     pub entries: u64,
 }
 
-/// Checks the newest restore point, or the last one up to `at`.
+/// Checks the newest restore point, or the newest one at or before time `at`.
 ///
 /// # Errors
-/// If there is none, or if it cannot be read for another reason than damage.
+/// Fails if there is no such restore point, or if it cannot be read for a reason other than damage.
 pub fn check(
     settings: &Settings,
     at: Option<u64>,
@@ -34,11 +35,11 @@ pub fn check(
     check_with(settings, at, progress, &mut |_, _| {})
 }
 
-/// As [`check`]. `damaged` also gets the number of each damaged shard, and the rest of its report: the lost
-/// entries and what else a repair would change.
+/// Like [`check`], but also calls `damaged` with the number of each damaged shard and the rest of
+/// its report: the lost entries and any other changes that a repair would make.
 ///
 /// # Errors
-/// As `check`.
+/// Same as `check`.
 pub fn check_with(
     settings: &Settings,
     at: Option<u64>,
@@ -74,7 +75,8 @@ pub fn check_with(
 }
 
 impl Checked {
-    /// `None` if the outcome is damage, which is noted.
+    /// Records a missing or damaged object in `damage` and returns `None` for it. Other results
+    /// pass through.
     fn note<T>(&mut self, outcome: Result<T, Error>) -> Result<Option<T>, Error> {
         if let Err(error @ (Error::Absent(_) | Error::Damaged(_))) = &outcome {
             self.damage.push(error.to_string());
@@ -86,7 +88,7 @@ impl Checked {
 
 async fn check_shard(stored: &impl StoredShard, cx: &Context<'_>) -> Result<Report, Error> {
     let mut report = repair::check(stored, cx).await.map_err(local)?.report;
-    // A restore also fetches the files that no table names.
+    // A restore also downloads files that no table references, so verify every table file.
     for file in stored.table_files().await.map_err(local)? {
         for what in stored.verify(file).await.map_err(local)? {
             let line = format!("{}: {what}", stored.name(file));

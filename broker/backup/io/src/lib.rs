@@ -1,5 +1,6 @@
-//! Carries out what `vela-bucket` decides: one thread makes all requests of a broker to its bucket, and the commands
-//! `vela restore` and `vela check --storage-url` make theirs.
+//! The IO side of backup and offload; the decisions are made in `vela-backup`. One thread sends all
+//! of a broker's requests to its bucket. The commands `vela restore` and `vela check --storage-url`
+//! are implemented here too.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -26,10 +27,11 @@ pub use self::service::{Limits, Service};
 pub use self::source::MetaHandle;
 pub use self::stored::{StoredPoint, offloaded, offloaded_or_lost};
 
-/// Receives a description of the work, the bytes done and the total bytes.
+/// Progress callback. Receives a description of the work, the bytes done and the total bytes.
 pub type Progress<'a> = &'a dyn Fn(&str, u64, u64);
 
-/// The bytes of memory that a command may take: `memoryLimit`, or else what the machine has, if that is known.
+/// Returns the memory budget of an offline command in bytes: `memoryLimit` if set, otherwise the
+/// machine's memory, or `u64::MAX` if that is unknown.
 pub fn command_memory(settings: &vela_config::Settings) -> u64 {
     let limits = [
         settings.memory_limit.saturating_mul(1 << 20),

@@ -1,4 +1,4 @@
-//! Watches the disk, and has the logs offload what they should.
+//! Monitors free disk space and drives the offloading of log files to the bucket.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -15,13 +15,15 @@ use vela_object_store_io::{Objects, local};
 
 use crate::source::Broker;
 
-/// Time between two looks at the disk, with and without pressure.
+/// Interval between checks of the free disk space, with (`BUSY_STEP`) and without (`CALM_STEP`)
+/// disk pressure.
 const BUSY_STEP: Duration = Duration::from_millis(25);
 const CALM_STEP: Duration = Duration::from_millis(100);
-/// Until files are chosen again whose objects could not be read.
+/// Delay before a file is considered for offloading again after its objects could not be verified.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// The size and the free bytes of a volume. One that does not report them is never full.
+/// Returns the total and free bytes of the volume that holds `dir`. A volume that reports no size
+/// is treated as unlimited.
 pub(crate) fn room(dir: &Path) -> Result<(u64, u64), Error> {
     let found = rustix::fs::statvfs(dir).map_err(|e| local(format!("{}: {e}", dir.display())))?;
     Ok(match found.f_blocks.saturating_mul(found.f_frsize) {
@@ -30,7 +32,8 @@ pub(crate) fn room(dir: &Path) -> Result<(u64, u64), Error> {
     })
 }
 
-/// Runs for ever. Files leave once the broker has its `fence`.
+/// Runs the disk monitor loop forever. Files are offloaded only after the broker has claimed the
+/// bucket and set `fence`.
 pub(crate) async fn watch<T>(
     client: &Rc<Client<Objects>>,
     broker: &Rc<Broker>,
@@ -48,7 +51,7 @@ pub(crate) async fn watch<T>(
                 }
                 volume.size
             },
-            // The cache may take the rest of its room at any time.
+            // Count the read cache at its full size, because it may grow to that at any time.
             |(_, free)| free.saturating_sub(cache_bytes.saturating_sub(status.cache_bytes)),
         );
         let fence = (fence.get()).filter(|_| !(status.has_ended || status.is_distrusted));
@@ -82,7 +85,8 @@ pub(crate) async fn watch<T>(
     }
 }
 
-/// Has a file removed from the disk if the bucket still has it.
+/// Removes the local copy of an uploaded file after verifying that its objects are still in the
+/// bucket.
 async fn leave(
     client: &Client<Objects>,
     broker: &Broker,
@@ -100,7 +104,7 @@ async fn leave(
     match fence.verify(client, &file).await {
         Ok(true) => mirror.remove(&file),
         Ok(false) => broker.unverified.borrow_mut().push((shard, file.id)),
-        // The next round reports such an error.
+        // The next backup round reports this error to the operator.
         Err(error) => {
             tracing::debug!(shard, "a file stays on the disk for now: {error}");
             tokio::time::sleep(RETRY).await;

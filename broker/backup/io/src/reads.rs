@@ -21,16 +21,18 @@ use vela_system::RateLimitedWarning;
 
 use crate::cache_file::CacheFile;
 
-/// A read waits no longer, since it keeps a place from the reads of files on the disk. Its requests go on.
+/// Timeout for reading an offloaded file. It is short because the read occupies a slot that reads
+/// of local files also need. The requests to the bucket continue after the timeout.
 const READ_WAIT: Duration = Duration::from_secs(5);
-/// After a read has failed, others that need the bucket fail at once for this time.
+/// After a read fails, other reads that need the bucket fail immediately for this long.
 const FAIL_FOR: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Serves reads of offloaded files from the on-disk cache or the bucket.
 pub(crate) struct Reads {
     client: Rc<Client<Objects>>,
     cache: Rc<ReadCache<Chunk, CacheFile>>,
-    /// While reads fail: when the next one may ask the bucket, and the last error.
+    /// Set while reads are failing: the earliest time for the next request to the bucket, and the
+    /// last error.
     failure: RefCell<Option<(Instant, Error)>>,
     complaint: RefCell<RateLimitedWarning>,
     losses: Losses,
@@ -54,7 +56,7 @@ impl Reads {
         })
     }
 
-    /// Answers a read.
+    /// Serves one read of an offloaded file and sends the result to `read.done`.
     pub(crate) async fn serve(self: Rc<Self>, read: RemoteRead) {
         let parts = read.file.chunks(read.range.clone()).into_iter();
         let parts = parts.map(|(at, chunk)| {
@@ -65,14 +67,14 @@ impl Reads {
                 read.range.start.saturating_sub(at)..end,
             )
         });
-        // The wanted chunks are requested first.
+        // `biased` ensures that the requested chunks are fetched before the read-ahead.
         let (parts, ()) =
             tokio::join!(biased; try_join_all(parts), async { self.read_ahead(&read) });
         let bytes = parts.map(|parts| match &parts[..] {
             [one] => one.clone(),
             several => several.concat().into(),
         });
-        // The log may have been closed meanwhile.
+        // Ignore a send error: the log may have been closed in the meantime.
         drop(read.done.send(bytes.map_err(|error| error.to_string())));
     }
 
@@ -89,7 +91,8 @@ impl Reads {
         }
     }
 
-    /// What is left of a range of a chunk's content. The checksums of the records tell which of them are intact.
+    /// Reads a range of a chunk, salvaging whatever remains if the object is missing or damaged.
+    /// The caller uses the record checksums to find the intact records.
     async fn remains(
         self: &Rc<Self>,
         file: FileId,
@@ -112,14 +115,16 @@ impl Reads {
         let (content, loss) = read.inspect_err(|error| self.note(Some(error)))?;
         self.note(loss.as_ref());
         let content = content.slice(range.start as usize..range.end as usize);
-        // The page of another shard's index would match its own checksum.
+        // Return zeros for a damaged index: a misplaced page from another shard's index would pass
+        // its own checksum.
         Ok(match loss.is_some() && file.is_index() {
             true => vec![0; content.len()].into(),
             false => content,
         })
     }
 
-    /// A range of a chunk's content.
+    /// Reads and verifies a range of a chunk's content, from the cache if possible and otherwise
+    /// from the bucket.
     async fn part(self: &Rc<Self>, chunk: Chunk, range: Range<u64>) -> Result<Bytes, Error> {
         let frames = chunk.around(&range);
         let wanted = range.end - range.start;
@@ -127,7 +132,8 @@ impl Reads {
         let (whole, stored) = (source.stored(), frames.stored());
         let stored = stored.start - whole.start..stored.end - whole.start;
         let cached = self.cache.medium().read(source, stored.clone());
-        // Requests to a network file system that hangs may have taken all threads.
+        // Use a timeout, because requests to a hung network file system may occupy all blocking
+        // threads.
         let cached = timeout(READ_WAIT, cached).await.unwrap_or_default();
         let content = match cached.and_then(|bytes| frames.decode(&bytes).ok()) {
             Some(content) => content,
@@ -141,7 +147,8 @@ impl Reads {
         Ok(content.slice(skip..skip + wanted as usize))
     }
 
-    /// The frames of a chunk, from the bucket.
+    /// Fetches the checksummed frames of a chunk from the bucket. Fails fast after a recent
+    /// failure.
     async fn fetch(self: &Rc<Self>, chunk: Chunk) -> Result<Bytes, Error> {
         if let Some((until, error)) = &mut *self.failure.borrow_mut()
             && !self.cache.is_loading(&chunk)
@@ -160,7 +167,8 @@ impl Reads {
         outcome
     }
 
-    /// Notes how the bucket has last answered. An object that is damaged or missing says nothing about the others.
+    /// Records the outcome of the latest bucket read. A damaged or missing object does not make
+    /// reads of other objects fail fast.
     fn note(&self, error: Option<&Error>) {
         let failure = error.filter(|it| matches!(it, Error::Failed(_)));
         (self.failure).replace(failure.map(|it| (Instant::now() + FAIL_FOR, it.clone())));

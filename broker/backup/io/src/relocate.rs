@@ -1,4 +1,4 @@
-//! `vela relocate`: moves the data directory of a stopped broker to another prefix.
+//! `vela relocate`: moves a stopped broker's backup and offloaded files to another bucket prefix.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -44,17 +44,19 @@ impl Directory for Stopped {
         runs.copied().collect()
     }
 
-    /// The logs are not open. The next start compares them with the backup.
+    /// Always false, because the logs are not open here. The next broker start compares them with
+    /// the backup.
     fn lacks(&self, _: u32, _: u64, _: u64) -> bool {
         false
     }
 }
 
-/// Moves the data directory of the settings to their prefix. Its offloaded files are copied `from` a copy of its old
-/// prefix, or else from that prefix itself. If it `salvages`, lost objects are left out.
+/// Binds the configured data directory to the configured bucket prefix. Offloaded files are copied
+/// from `from` (a copy of the old prefix) if given, and otherwise from the old prefix. If
+/// `salvages` is set, lost objects are skipped.
 ///
 /// # Errors
-/// As [`Relocation::run`], and if the directory is in use or damaged.
+/// Same as [`Relocation::run`]. Also fails if the directory is in use or damaged.
 pub fn relocate(
     settings: &Settings,
     from: Option<&str>,
@@ -64,10 +66,11 @@ pub fn relocate(
     move_directory(settings, from, salvages, false, progress)
 }
 
-/// What [`relocate`] would do. The caller has checked that no `vela reshard` waits to be completed.
+/// Performs a dry run of [`relocate`]. The caller must have checked that no `vela reshard` is
+/// unfinished.
 ///
 /// # Errors
-/// As `relocate`.
+/// Same as `relocate`.
 pub fn check_relocation(
     settings: &Settings,
     from: Option<&str>,

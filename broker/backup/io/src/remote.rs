@@ -1,5 +1,5 @@
-//! The files of a bucket for commands that block. A thread makes the requests, so a caller needs no runtime, and may be
-//! inside one.
+//! Blocking access to the files in a bucket, for offline commands. A dedicated thread sends the
+//! requests, so callers work both with and without an async runtime.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,33 +16,35 @@ use vela_log_io::file::Offloaded;
 use vela_object_store::salvage::{Part, Reader};
 use vela_object_store_io::{Objects, local, run};
 
-/// Bytes of memory for what a command has read of the bucket, at most.
+/// Maximum memory in bytes for caching data that a command has read from the bucket.
 const CACHE_BYTES: u64 = 64 << 20;
 
 type Call = Box<dyn for<'a> FnOnce(&'a mut Session) -> LocalBoxFuture<'a, ()> + Send>;
 
-/// When a loss is believed.
+/// The condition under which a missing or damaged object is accepted as really lost.
 #[derive(Debug)]
 pub(crate) enum Trust {
-    /// While the bucket has this object. Otherwise the text says what has happened.
+    /// Losses are accepted while the witness object exists in the bucket. The string is the
+    /// explanation to report if it does not.
     While(Witness, String),
-    /// Never, for this reason.
+    /// Losses are never accepted. The string gives the reason.
     Never(String),
 }
 
-/// What the thread keeps.
+/// State of the thread that sends an offline command's bucket requests.
 pub(crate) struct Session {
     pub(crate) client: Client<Objects>,
     pub(crate) trust: Trust,
     reader: Reader,
-    /// The file that was read last, and its objects.
+    /// The most recently read file and the objects that store it.
     open: (File, Vec<Part>),
-    /// The losses that were believed.
+    /// Descriptions of the object losses that have been confirmed as real.
     confirmed: BTreeSet<String>,
 }
 
 impl Session {
-    /// The metadata in a run. Its loss is confirmed as that of a file is.
+    /// Loads the metadata snapshot stored in the objects of `run`. A lost object is confirmed in
+    /// the same way as for a file.
     pub(crate) async fn metadata(&mut self, run: Run) -> Result<Metadata, Error> {
         let loaded = self.client.load(run).await;
         if loaded.is_err()
@@ -58,7 +60,8 @@ impl Session {
         loaded
     }
 
-    /// The text of a loss. A file system that was unmounted, or a restore point that has expired, only looks like one.
+    /// Confirms that an object is really lost and returns the description of the loss. Fails if the
+    /// cause may be an unmounted file system or an expired restore point.
     async fn confirm(&mut self, loss: Error) -> Result<String, Error> {
         let loss = loss.to_string();
         match &self.trust {
@@ -74,12 +77,14 @@ impl Session {
     }
 }
 
-/// See the module. The thread ends when this is dropped.
+/// Blocking handle to the thread that reads files from a bucket. Dropping the handle stops the
+/// thread.
 #[derive(Debug)]
 pub(crate) struct Remote {
-    /// Each caller waits for its answer, which bounds the queue.
+    /// Queue of calls to the thread. It is bounded in practice because each caller blocks until its
+    /// call returns.
     calls: mpsc::UnboundedSender<Call>,
-    /// That of the directory whose files these are.
+    /// The bucket binding of the data directory that owns these files.
     binding: Binding,
 }
 
@@ -113,7 +118,7 @@ impl Remote {
         Ok(Self { calls, binding })
     }
 
-    /// Has `work` done by the thread, and waits for it.
+    /// Runs `work` on the bucket thread and blocks until it returns.
     pub(crate) fn call<T: Send + 'static>(
         &self,
         work: impl AsyncFnOnce(&mut Session) -> Result<T, Error> + Send + 'static,

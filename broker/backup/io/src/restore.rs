@@ -1,4 +1,4 @@
-//! `vela restore`: a data directory from a restore point.
+//! `vela restore`: creates a data directory from a restore point.
 
 use std::cell::Cell;
 use std::fs;
@@ -23,54 +23,60 @@ use vela_object_store_io::local;
 use crate::source::writer;
 use crate::{Progress, StoredPoint, connect, run};
 
-/// Starts of the lost broker whose epochs are not used again. Generated producer names have the epoch in them.
+/// Number of restarts that the lost broker may have had after the restore point. Their epochs are
+/// skipped, because generated producer names contain the epoch.
 const LOST_STARTS: u64 = 16;
-/// Bytes of a file that are fetched together.
+/// Number of bytes of a file that are downloaded in one step.
 const STEP_BYTES: usize = 24 << 20;
 
-/// What a restored directory is for.
+/// The purpose of a restore, which determines the files that are downloaded.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum Mode {
-    /// It takes the place of the broker that has made the backup, and leaves old files in the bucket.
+    /// The restored directory replaces the broker that made the backup. Old files stay in the
+    /// bucket as offloaded files.
     TakeOver {
-        /// Even if that broker is running.
+        /// Take over even if the original broker is still running.
         force: bool,
     },
-    /// It gets all files, and has nothing to do with the bucket afterwards.
+    /// Downloads all files. The restored directory is independent of the bucket afterwards.
     Copy,
-    /// As `Copy`, with zeros for missing objects, and damaged ones as they are. `vela repair` then gives up what is lost.
+    /// Like `Copy`, but fills missing objects with zeros and copies damaged objects unchanged.
+    /// `vela repair` then discards the lost data.
     Salvage,
 }
 
-/// What was restored.
+/// Summary of a completed restore.
 #[derive(Copy, Clone, Debug)]
 pub struct Restored {
-    /// The time of the restore point, milliseconds since 1970.
+    /// The time of the restore point, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// Bytes of files that are on the disk.
+    /// Total size of the files downloaded to disk, in bytes.
     pub fetched: u64,
-    /// Bytes of files that stay in the bucket.
+    /// Total size of the files left in the bucket as offloaded files, in bytes.
     pub offloaded: u64,
-    /// A shard could not be read when the point was made, and is older than the others.
+    /// Whether a shard was unreadable when the restore point was made, so that its data is older
+    /// than that of the other shards.
     pub is_partial: bool,
-    /// The format of the directory.
+    /// The storage format version of the restored directory.
     pub format: Format,
 }
 
-/// The times of all restore points, oldest first, in milliseconds since 1970.
+/// Returns the times of all restore points, oldest first, in milliseconds since the Unix epoch.
 ///
 /// # Errors
-/// If the bucket cannot be reached.
+/// Fails if the bucket is unreachable.
 pub fn list(settings: &Settings) -> Result<Vec<u64>, Error> {
     let client = connect(settings)?;
     let points = run(client.points())?;
     Ok(points.iter().map(|point| point.wall_ms).collect())
 }
 
-/// Makes the data directory of the settings from the newest restore point, or the last one up to `at`.
+/// Creates the configured data directory from the newest restore point, or the newest one at or
+/// before time `at`.
 ///
 /// # Errors
-/// If the directory has data, if the point is not whole, or if a request or a write fails. The call may be repeated.
+/// Fails if the directory already contains data, the restore point is incomplete, or a request or
+/// write fails. The call is safe to retry.
 pub fn restore(
     settings: &Settings,
     at: Option<u64>,
@@ -111,10 +117,10 @@ pub fn restore(
     Ok(restored)
 }
 
-/// The read-only checks of [`restore`]. Returns the point that it would use.
+/// Runs only the read-only checks of [`restore`], and returns the restore point that would be used.
 ///
 /// # Errors
-/// As `restore`.
+/// Same as `restore`.
 pub fn check_restore(settings: &Settings, at: Option<u64>, mode: Mode) -> Result<Restore, Error> {
     Vacancy::check(Path::new(&settings.data_dir)).map_err(local)?;
     let point = StoredPoint::of(settings, async move |client| match mode {
@@ -130,7 +136,8 @@ fn at(path: &Path) -> impl Fn(io::Error) -> Error {
     move |error| local(format!("{}: {error}", path.display()))
 }
 
-/// Writes the metadata and the shards of a point into `dir`: all files, or those that a start needs.
+/// Writes the metadata and shards of a restore point into `dir`. Depending on `mode`, downloads all
+/// files or only those needed to start.
 async fn fetch(
     point: &StoredPoint,
     dir: &Path,
@@ -213,7 +220,8 @@ fn failed(error: WalError) -> Error {
     }
 }
 
-/// The error for the object that the `damage` of a file names.
+/// Converts the text `damage` back into the typed error for the missing or damaged object of `file`
+/// that it names.
 fn loss(file: &File, damage: &str) -> Error {
     let objects = file.runs.iter().flat_map(|run| run.objects());
     let names = objects.map(|it| it.object.to_string());
@@ -221,7 +229,8 @@ fn loss(file: &File, damage: &str) -> Error {
     (losses.find(|it| it.to_string() == damage)).unwrap_or_else(|| local(damage))
 }
 
-/// The metadata store of the restored directory: ledger ids and epochs continue above all that may have been used.
+/// Builds the contents of the restored metadata store. Ledger ids and epochs continue above any
+/// that the lost broker may have used.
 fn contents(metadata: Metadata, restore: &Restore) -> Contents {
     let shards = &restore.catalog.shards;
     let count = shards.len().max(1) as u64;

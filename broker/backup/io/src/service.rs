@@ -1,4 +1,5 @@
-//! The bucket's thread in a running broker: its start and its stop, the claim, and the rounds.
+//! The backup thread of a running broker: startup, claiming the bucket, periodic backup rounds and
+//! shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -24,43 +25,45 @@ use crate::offload::{self, room};
 use crate::reads::Reads;
 use crate::source::{Broker, MetaHandle, Signals, writer};
 
-/// A start goes on without its bucket when that has not answered for this time.
+/// Startup continues without the bucket if the bucket has not responded for this long.
 const START_WAIT: Duration = Duration::from_secs(3);
-/// The first start at a bucket fails after this time without an answer.
+/// The first startup with a new bucket fails if the bucket has not responded for this long.
 const FIRST_START_WAIT: Duration = Duration::from_secs(15);
-/// How long a stop waits for the last restore point, and how long if the backup is failing.
+/// How long shutdown waits for the final restore point. `FAILING_STOP_WAIT` applies if the backup
+/// is already failing.
 const STOP_WAIT: Duration = Duration::from_secs(8);
 const FAILING_STOP_WAIT: Duration = Duration::from_secs(1);
-/// Objects that are uploaded at once, at most.
+/// Maximum number of concurrent object uploads.
 const UPLOADS_MAX: usize = 8;
-/// The memory of one upload: its object, and the buffers of the file's reads and of the connection.
+/// Memory needed per upload, in bytes: the object plus the file read and connection buffers.
 const UPLOAD_BYTES: u64 = OBJECT_BYTES + (1 << 20);
-/// Chunks that are read ahead at once, at most.
+/// Maximum number of concurrent read-ahead requests for chunks.
 const LOADS_MAX: usize = 24;
-/// The cache takes at most this fraction of the volume.
+/// The on-disk read cache uses at most `1 / CACHE_SHARE` of the volume.
 const CACHE_SHARE: u64 = 16;
 
-/// What the bucket's thread may take.
+/// Memory and disk limits of the backup thread.
 #[derive(Copy, Clone, Debug)]
 pub struct Limits {
-    /// Bytes of memory for uploads, and as many for reading ahead.
+    /// Memory budget for uploads, in bytes. Read-ahead gets a separate budget of the same size.
     pub memory: u64,
-    /// Free bytes of the volume below which publishes wait for offloading.
+    /// When free disk space falls below this many bytes, publishes are paused until offloading
+    /// frees space.
     pub margin: u64,
-    /// Free bytes of the volume that the cache does not take.
+    /// Disk space in bytes that the read cache leaves free.
     pub headroom: u64,
 }
 
-/// The handle of the thread.
+/// Handle to the thread that runs backup and offload.
 pub struct Service {
     mirrors: Vec<Arc<Mirror>>,
     report: Report,
     signals: Arc<Signals>,
     is_bound: bool,
     begin: Option<oneshot::Sender<MetaHandle>>,
-    /// The outcome of the first attempt at the claim.
+    /// Receives the result of the first attempt to claim the bucket.
     claimed: Receiver<Result<(), Error>>,
-    /// The outcome of the last round.
+    /// Receives the result of the final backup round at shutdown.
     ended: Receiver<Result<(), Error>>,
 }
 
@@ -70,7 +73,7 @@ impl std::fmt::Debug for Service {
     }
 }
 
-/// What the thread begins with.
+/// Initial state that is moved into the backup thread.
 struct Thread {
     client: Client<Objects>,
     dir: PathBuf,
@@ -89,15 +92,17 @@ struct Thread {
 }
 
 impl Service {
-    /// Starts the thread, which makes no request until [`Self::begin`].
+    /// Starts the backup thread, which sends no requests until [`Self::begin`] is called.
     ///
     /// # Errors
-    /// If the settings name no bucket that can be used, or the directory's memory of its bucket is damaged.
+    /// Fails if the settings name no usable bucket, or if the data directory's record of its bucket
+    /// is damaged.
     pub fn start(settings: &Settings, data: &DataDir, limits: Limits) -> Result<Self, Error> {
         let (client, dir) = (crate::connect(settings)?, data.path().to_path_buf());
         let (report, binding) = (client.0.report(), data.binding().map_err(local)?);
         let (sender, reads) = mpsc::unbounded_channel();
-        // A read that the thread no longer takes is dropped, which its reader notices.
+        // If the backup thread has stopped, the read is dropped and the reader sees a closed
+        // channel.
         let remote: Remote = Arc::new(move |read| drop(sender.send(read)));
         let mirror = |shard| Mirror::new(&dir, shard, Arc::clone(&remote));
         let (begin, begun) = oneshot::channel();
@@ -147,28 +152,29 @@ impl Service {
         let builder = std::thread::Builder::new().name("vela-bucket".into());
         let run = move || {
             give_way_to_cores(Niceness::Background);
-            // Only a broker that is stopping waits for it.
+            // Ignore a send error: the broker waits for this result only during shutdown.
             drop(last.try_send(crate::run(thread.serve())));
         };
         builder.spawn(run).map_err(local)?;
         Ok(service)
     }
 
-    /// What the log of each shard shares with the thread.
+    /// Returns the state that each shard's log shares with the backup thread.
     pub fn mirrors(&self) -> &[Arc<Mirror>] {
         &self.mirrors
     }
 
-    /// The status.
+    /// Returns a handle to the backup status.
     pub fn report(&self) -> Report {
         self.report.clone()
     }
 
-    /// Claims the bucket and begins the rounds. To be called when the logs are open. A directory that has used the bucket
-    /// before does not wait for one that is away.
+    /// Claims the bucket and starts periodic backups. Call this after the logs are open. If the
+    /// data directory has used this bucket before, startup does not wait for an unavailable bucket.
     ///
     /// # Errors
-    /// If the bucket is another broker's, or if it is new to the directory and cannot be reached.
+    /// Fails if the bucket belongs to another broker, or if it is unreachable and the directory has
+    /// never used it.
     pub fn begin(&mut self, meta: MetaHandle) -> Result<(), Error> {
         let ended = || local("the bucket's thread has ended");
         let begin = self.begin.take().ok_or_else(ended)?;
@@ -214,7 +220,7 @@ impl Service {
         }
     }
 
-    /// Makes a last restore point. To be called when the logs are closed.
+    /// Writes a final restore point. Call this after the logs are closed.
     pub fn stop(self) {
         self.signals.has_stopped.store(true, Ordering::Release);
         self.signals.wants_round.notify_one();
@@ -281,7 +287,8 @@ impl Thread {
                     broker.report.change(|status| {
                         (status.failure, status.has_ended) = (Some(error.to_string()), true);
                     });
-                    // Offloaded files are still read.
+                    // Backups have ended, but keep the thread alive to serve reads of offloaded
+                    // files.
                     std::future::pending().await
                 }
                 outcome => outcome,
@@ -294,7 +301,8 @@ impl Thread {
     }
 }
 
-/// Claims the bucket, for as long as that takes. The outcome of the first attempt goes to `first`.
+/// Claims the bucket, retrying until the claim succeeds or is rejected, or the broker stops. Sends
+/// the result of the first attempt to `first`.
 async fn become_writer(
     client: &Client<Objects>,
     broker: &Broker,
@@ -316,12 +324,12 @@ async fn become_writer(
         };
         let outcome = attempt.await;
         let verdict = outcome.as_ref().map(drop).map_err(Error::clone);
-        // The start may have gone on without it.
+        // Ignore a send error: startup may already have continued without this result.
         drop(first.take().map(|first| first.try_send(verdict)));
         match outcome {
             Ok(_) | Err(Error::Refused(_)) => return outcome,
             Err(_) if broker.has_stopped() => return outcome,
-            // A start logs the failure itself.
+            // Startup logs this failure itself, so only update the status.
             Err(error) if is_start => broker
                 .report
                 .change(|it| it.failure = Some(error.to_string())),

@@ -1,4 +1,4 @@
-//! The running broker as the [`Source`] of its backup.
+//! Implements the backup [`Source`] trait for a running broker.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,42 +25,44 @@ use vela_log_io::meta::{MetaReply, MetaRequest, MetaService};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_object_store_io::{Report, blocking, local};
 
-/// The least time between two rounds, when the disk asks for them sooner than the interval does.
+/// Minimum time between backup rounds when disk pressure requests them ahead of the regular
+/// interval.
 const ROUND_GAP: Duration = Duration::from_millis(100);
 
 /// The metadata store of the broker.
 pub type MetaHandle = Arc<MetaService>;
 
-/// What other threads and tasks tell the rounds.
+/// Signals from other threads and tasks to the backup loop.
 #[derive(Debug, Default)]
 pub(crate) struct Signals {
     pub(crate) wants_round: Notify,
     pub(crate) has_stopped: AtomicBool,
 }
 
-/// See the module.
+/// The logs and metadata store of a running broker, as the source of its backup.
 pub(crate) struct Broker {
     pub(crate) dir: PathBuf,
     pub(crate) format: Arc<FormatFile>,
     pub(crate) mirrors: Vec<Arc<Mirror>>,
     pub(crate) meta: MetaHandle,
     pub(crate) binding: RefCell<Binding>,
-    /// Those of the current round, by shard.
+    /// The log snapshots of the current backup round, by shard.
     pub(crate) snapshots: RefCell<BTreeMap<u32, Arc<StoredSnapshot>>>,
-    /// Files that were not found whole before they were to leave the disk.
+    /// Files (shard, file id) whose objects failed verification just before offloading.
     pub(crate) unverified: RefCell<Vec<(u32, u64)>>,
     pub(crate) signals: Arc<Signals>,
     pub(crate) report: Report,
 }
 
-/// What a process that has locked `dir` says of itself.
+/// Builds the writer record that identifies this process, which holds the lock on `dir`, in the
+/// bucket.
 pub(crate) fn writer(dir: &Path) -> Result<Writer, Error> {
     let fail = |error| local(format!("{}: {error}", dir.display()));
     let (found, path) = (
         dir.metadata().map_err(fail)?,
         dir.canonicalize().map_err(fail)?,
     );
-    // Without it the place is that of no other process.
+    // If the boot id is unavailable, use a random value so that `place` matches no other process.
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     let boot = boot.unwrap_or_else(|_| random_nonce().to_string());
     let host = rustix::system::uname()
@@ -75,7 +77,7 @@ pub(crate) fn writer(dir: &Path) -> Result<Writer, Error> {
     })
 }
 
-/// The end of all ledger ids that this metadata has reserved.
+/// Returns the exclusive upper bound of all ledger ids reserved in `metadata`.
 fn ledger_end(metadata: &Metadata, shards: u32) -> u64 {
     let number = |key: &str| {
         let index = metadata.entries.binary_search_by_key(&key, |it| &it.key);
@@ -88,13 +90,14 @@ fn ledger_end(metadata: &Metadata, shards: u32) -> u64 {
 }
 
 impl Broker {
-    /// The keys that begin with `prefix`, and the end of the ledger ids among them.
+    /// Returns the metadata entries whose keys start with `prefix`, and the upper bound of the
+    /// ledger ids that those entries reserve.
     pub(crate) async fn metadata(&self, prefix: &str) -> Result<(Metadata, u64), Error> {
         let (done, outcome) = oneshot::channel();
         let request = MetaRequest::List {
             prefix: prefix.to_owned(),
         };
-        // The round may have ended meanwhile.
+        // Ignore a send error: the backup round may have been cancelled in the meantime.
         let answer = move |result| drop(done.send(result));
         (self.meta.request(request, answer)).map_err(local)?;
         let MetaReply::List(found) = outcome.await.map_err(local)?.map_err(local)? else {
@@ -126,7 +129,8 @@ impl Broker {
         blocking(move || mirror.sync()).await.map(|()| shard)
     }
 
-    /// Asks a shard's snapshot about a file on the disk, on a thread that may wait for that.
+    /// Runs the query `ask` about a local file against a shard's snapshot, on a thread that may
+    /// block.
     async fn stored<T: Send + 'static>(
         &self,
         shard: u32,
@@ -151,7 +155,8 @@ impl Broker {
 impl Source for Broker {
     async fn snapshot(&self, known_metadata: Option<u64>) -> Result<Snapshot, Error> {
         let shards = join_all((0..self.mirrors.len() as u32).map(|it| self.shard(it))).await;
-        // Before the keys are read, so that a change in between is read again.
+        // Read the version before the keys, so that a concurrent change causes another read in the
+        // next backup.
         let metadata_version = self.meta.status().changes;
         let metadata = match known_metadata == Some(metadata_version) {
             true => None,

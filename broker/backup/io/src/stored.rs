@@ -1,5 +1,5 @@
-//! Opens what a single broker has in a bucket, for the commands that only read it: the offloaded files of a data
-//! directory, or a restore point.
+//! Read-only access to a single broker's data in a bucket, for offline commands: either the
+//! offloaded files of a data directory, or a restore point.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -22,7 +22,7 @@ use crate::remote::{Remote, Trust};
 const REMEDY: &str =
     "If the bucket is gone for good, `vela repair --bucket-is-lost` gives up what it had";
 
-/// Stands for a bucket that is gone for good.
+/// Placeholder for a permanently lost bucket. Every read reports the file as damaged.
 #[derive(Debug)]
 struct LostBucket;
 
@@ -43,20 +43,22 @@ impl Offloaded for LostBucket {
     }
 }
 
-/// The offloaded files of a data directory; `None` if it has none. They are read at the `storageUrl` of the settings,
-/// which may be left out for a `file://` bucket. Nothing is written there, and another broker may own the prefix by now.
+/// Opens the offloaded files of a data directory, or returns `None` if there are none. The files
+/// are read from the configured `storageUrl`, which may be omitted for a `file://` bucket. Nothing
+/// is written to the bucket, and another broker may own the prefix by now.
 ///
 /// # Errors
-/// If the bucket cannot be reached, is empty, or never was this directory's.
+/// Fails if the bucket is unreachable, is empty, or never belonged to this directory.
 pub fn offloaded(settings: &Settings, data: &DataDir) -> Result<Option<Arc<dyn Offloaded>>, Error> {
     offloaded_or_lost(settings, data, false)
 }
 
-/// As [`offloaded`]. With `is_lost` the operator has said that the bucket is gone for good: its files count as missing
-/// unless they can be read after all.
+/// Like [`offloaded`]. If `is_lost` is set, the operator has declared the bucket permanently lost,
+/// and its files count as missing unless they turn out to be readable.
 ///
 /// # Errors
-/// As `offloaded`. With `is_lost`, only if the settings name another prefix than the directory's.
+/// Same as `offloaded`. With `is_lost`, fails only if the configured prefix differs from the
+/// directory's prefix.
 pub fn offloaded_or_lost(
     settings: &Settings,
     data: &DataDir,
@@ -99,7 +101,8 @@ fn reach(
     let (own, mut settings) = (binding.url.clone(), settings.clone());
     let folder = Url::parse(&own).ok().filter(|it| it.scheme() == "file");
     let folder = folder.and_then(|it| it.to_file_path().ok());
-    // Any other bucket also needs an endpoint and credentials, which a directory does not remember.
+    // A non-local bucket also needs an endpoint and credentials, which the data directory does not
+    // store.
     if settings.storage_url.is_none() && folder.is_none() {
         return Err(local(format!("add `--storage-url {own}`")));
     }
@@ -130,12 +133,14 @@ fn reach(
     Ok(Arc::new(remote))
 }
 
-/// Whether the folder of a bucket was beside the data directory, and is not there. The file system that had it is
-/// mounted then. Anywhere else, a folder that is missing may be on one that is not.
+/// Returns whether a `file://` bucket's folder was definitely deleted: it is missing and was a
+/// sibling of the data directory, so its file system must be mounted. A missing folder elsewhere
+/// may only be on an unmounted file system.
 fn is_deleted(folder: &Path, data: &Path) -> bool {
     let parent = folder.parent().and_then(|it| it.canonicalize().ok());
     let is_beside = |data: PathBuf| {
-        // A data directory that is a mount point, as in a container, says nothing about its neighbours.
+        // If the data directory is itself a mount point, as in a container, it proves nothing about
+        // its sibling folders.
         data.parent() == parent.as_deref() && device(&data) == data.parent().and_then(device)
     };
     data.canonicalize().is_ok_and(is_beside)
@@ -148,27 +153,28 @@ fn device(path: &Path) -> Option<u64> {
     path.metadata().ok().map(|it| it.dev())
 }
 
-/// A restore point of a single broker. That broker deletes it in time, and reads fail from then on.
+/// An open restore point of a single broker. Reads fail once the broker has expired and deleted the
+/// restore point.
 #[derive(Debug)]
 pub struct StoredPoint {
-    /// The point and its files.
+    /// The restore point and its list of files.
     pub restore: Restore,
     remote: Arc<Remote>,
 }
 
 impl StoredPoint {
-    /// The newest point, or the last one up to `at`.
+    /// Opens the newest restore point, or the newest one at or before time `at`.
     ///
     /// # Errors
-    /// As [`choose`].
+    /// Same as [`choose`].
     pub fn open(settings: &Settings, at: Option<u64>) -> Result<Self, Error> {
         Self::of(settings, async move |client| choose(client, at).await)
     }
 
-    /// The point that `find` gives.
+    /// Opens the restore point that `find` selects.
     ///
     /// # Errors
-    /// Those of `find`, or if the settings name no bucket.
+    /// Returns any error of `find`, and fails if no bucket is configured.
     pub fn of(
         settings: &Settings,
         find: impl AsyncFnOnce(&Client<Objects>) -> Result<Restore, Error> + Send + 'static,
@@ -187,19 +193,19 @@ impl StoredPoint {
         Ok(Self { restore, remote })
     }
 
-    /// One of its shards.
+    /// Opens the files of shard `number` in this restore point.
     ///
     /// # Errors
-    /// As [`StoredFiles::of_point`]; `Absent` if it has no such shard.
+    /// Same as [`StoredFiles::of_point`]. Returns `Absent` if the restore point has no such shard.
     pub fn shard(&self, number: u32) -> Result<StoredFiles, WalError> {
         let shard = self.restore.catalog.shards.get(number as usize);
         StoredFiles::of_point(number, shard.ok_or(WalError::Absent)?, self.remote.clone())
     }
 
-    /// Its copy of the metadata store.
+    /// Downloads the restore point's copy of the metadata store.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request to the bucket fails.
     pub fn metadata(&self) -> Result<Metadata, Error> {
         let run = self.restore.point.metadata;
         self.remote.call(async move |it| it.metadata(run).await)

@@ -1,4 +1,4 @@
-//! The rounds of a backup: take a snapshot, upload what is new in it, and write a restore point.
+//! The backup loop. Each round takes a snapshot, uploads the new data in it, and writes a restore point.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,129 +21,138 @@ use crate::object_set::ObjectSet;
 use crate::sweep::{SWEEP_MAX, sweep};
 use crate::{Bucket, Client, Error, Fence, PointId, Status};
 
-/// A file's last run below this size is uploaded again with what follows it, so that a slow log has few objects.
+/// If a file's most recent upload (its last run of objects) is smaller than this many bytes, it is uploaded again
+/// together with the new data, so that a slowly growing log has few objects.
 const SHORT_RUN: u64 = 256 << 10;
-/// The pause after a round has failed, milliseconds. It doubles up to the interval.
+/// Initial backoff after a failed backup round, in milliseconds. It doubles up to the backup interval.
 const PAUSE_MS: u64 = 500;
-/// Milliseconds between two sweeps, at most.
+/// Maximum interval between garbage collections (sweeps) of the bucket, in milliseconds.
 const SWEEP_EVERY_MS: u64 = 3_600_000;
 
 /// The settings of a backup.
 #[derive(Copy, Clone, Debug)]
 pub struct Config {
-    /// Milliseconds from the beginning of one round to that of the next.
+    /// Interval between the starts of consecutive backup rounds, in milliseconds.
     pub interval_ms: u64,
-    /// Milliseconds for which restore points are kept.
+    /// Retention time of restore points, in milliseconds.
     pub retention_ms: u64,
-    /// Objects that are uploaded at the same time.
+    /// Maximum number of concurrent object uploads.
     pub uploads: usize,
 }
 
-/// A data directory at one moment.
+/// A point-in-time snapshot of a data directory.
 #[derive(Debug)]
 pub struct Snapshot {
-    /// Each shard, or why it cannot be read. Offloaded files have their runs, and others none.
+    /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs`
+    /// filled in.
     pub shards: Vec<Result<Shard, Error>>,
-    /// Changes whenever the metadata does.
+    /// A counter that changes whenever the metadata changes.
     pub metadata_version: u64,
-    /// The metadata, read after the shards, and the end of the ledger ids in it. `None` if it has the known version.
+    /// The metadata, read after the shards, and the upper bound of its reserved ledger ids. `None` if the caller
+    /// already has this metadata version.
     pub metadata: Option<(Metadata, u64)>,
-    /// The format of the directory, read last.
+    /// The storage format version of the data directory, read after everything else.
     pub format: Format,
 }
 
-/// Why a writer makes no further round.
+/// The reason why the backup loop has ended.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum End {
-    /// The broker has stopped, and the last point is stored.
+    /// The broker has stopped, and the final restore point is stored.
     Stopped,
-    /// The directory has a later format than the writer has stated. It needs a new claim, with another token.
+    /// The data directory was upgraded to a newer format than the writer declared in its claim. The bucket must be
+    /// claimed again with a new token.
     Upgraded,
 }
 
-/// The running broker, as its backup sees it.
+/// The interface through which the backup reads a running broker's data.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait Source {
-    /// Takes a snapshot of what is synced. Its files stay readable until they are uploaded or released.
+    /// Takes a snapshot of all synced data. The snapshot's files stay readable until they are uploaded or the snapshot
+    /// is released.
     async fn snapshot(&self, known_metadata: Option<u64>) -> Result<Snapshot, Error>;
 
-    /// The size of a file of the snapshot.
+    /// Returns the size in bytes of a file in the snapshot.
     async fn length(&self, shard: u32, file: &File) -> Result<u64, Error>;
 
-    /// Exactly these bytes of a file of the snapshot.
+    /// Reads exactly the bytes in `range` from a file in the snapshot.
     async fn read(&self, shard: u32, file: u64, range: Range<u64>) -> Result<Bytes, Error>;
 
-    /// A file of the snapshot is in the bucket. Its objects stay for as long as it is in every snapshot.
+    /// Notifies the broker that a file has been uploaded. The file's objects stay in the bucket as long as every new
+    /// snapshot includes the file.
     fn uploaded(&self, shard: u32, file: &File);
 
-    /// The files that [`Fence::verify`] has not found whole since the last call, by shard and id.
+    /// Returns the files (shard, file id) that have failed [`Fence::verify`] since the last call.
     fn take_unverified(&self) -> Vec<(u32, u64)>;
 
-    /// The bucket has lost a part of a file. It is uploaded again if it is still on the disk.
+    /// Notifies the broker that the bucket has lost part of a file. The file is uploaded again if it is still on disk.
     fn lost(&self, shard: u32, file: u64);
 
-    /// The snapshot is no longer needed.
+    /// Releases the current snapshot.
     fn release(&self);
 
-    /// Returns after this time, or sooner if a round is wanted or the broker has stopped.
+    /// Sleeps for `ms` milliseconds. Returns early if a backup round is requested or the broker has stopped.
     async fn wait(&self, ms: u64);
 
-    /// Whether the logs are closed, so that the next snapshot is the last.
+    /// Returns whether the logs are closed, in which case the next snapshot is the final one.
     fn has_stopped(&self) -> bool;
 
-    /// Changes what the broker reports of its backup.
+    /// Applies `change` to the backup status that the broker reports.
     fn report(&self, change: impl FnOnce(&mut Status));
 }
 
-/// What is to be uploaded of a file.
+/// The pending upload of one file's new or lost objects.
 #[derive(Debug)]
 struct Upload {
     shard: u32,
-    /// The file as it is afterwards.
+    /// The file's catalog entry as it will be after the upload.
     file: File,
-    /// Its objects that are new or lost, each with its range of the file.
+    /// The new or lost objects to upload, each with the byte range of the file that it stores.
     objects: Vec<(ObjectId, Range<u64>)>,
 }
 
-/// The metadata that is uploaded.
+/// Describes the most recently uploaded copy of the metadata store.
 #[derive(Copy, Clone, Debug)]
 struct StoredMetadata {
     version: u64,
-    /// Of its bytes, which may be newer than the version.
+    /// Hash of the uploaded bytes, which may be newer than `version`.
     hash: u64,
     run: Run,
     ledger_end: u64,
 }
 
-/// The backup of one writer.
+/// State of the backup loop for one claim of the bucket.
 #[derive(Debug)]
 pub struct Backup<'a, B, S> {
     client: &'a Client<B>,
     source: &'a S,
     config: Config,
     fence: Fence,
-    /// Objects that are uploaded at the same time: fewer after a failure, since a slow link may have timed all out.
+    /// Current number of concurrent uploads. It is reduced after a failure, because on a slow link all uploads may have
+    /// timed out.
     uploads: usize,
     buffers: Buffers,
     next_serial: u64,
     next_point: u64,
-    /// The files that are uploaded, by shard and id.
+    /// The files already uploaded, keyed by shard and file id.
     files: BTreeMap<(u32, u64), File>,
-    /// The bucket may lack what was uploaded: at the start, and after it has answered as another.
+    /// Whether uploaded objects may be missing and must be checked. Set at startup, and after the bucket appeared to be
+    /// a different bucket.
     is_in_doubt: bool,
-    /// By shard: the file and the range that could not be read. It is read first, so that the rest is not uploaded again.
+    /// For each shard, the file range that last failed to read. That range is retried first, so that the rest is not
+    /// uploaded again in vain.
     unreadable: BTreeMap<u32, (File, Range<u64>)>,
-    /// The catalog of the last point, and its run if this writer has stored it.
+    /// The catalog (file list) of the last restore point, and the objects that store it if this writer uploaded it.
     catalog: (Catalog, Option<Run>),
     metadata: Option<StoredMetadata>,
-    /// The object of this writer, as it was last read.
+    /// This writer's claim record, as last read from the bucket.
     writer: Option<Writer>,
-    /// The objects that were known to be lost before the snapshot, which therefore keeps their files.
+    /// Objects that were known to be lost before the snapshot was taken. The snapshot keeps their files on disk.
     lost: ObjectSet,
 }
 
 impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
-    /// The backup of the writer that [`claim`](crate::claim) has returned.
+    /// Creates the backup state from the fence and catalog returned by [`claim`](crate::claim).
     pub fn new(
         client: &'a Client<B>,
         source: &'a S,
@@ -172,7 +181,8 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         }
     }
 
-    /// The backup after [`End::Upgraded`]. Files keep their objects, with which they may be leaving the disk.
+    /// Continues the backup under a new fence after [`End::Upgraded`]. Files keep their existing objects, because the
+    /// files may be in the middle of being offloaded.
     #[must_use]
     pub fn continued_as(self, fence: Fence) -> Self {
         let new = Self::new(
@@ -187,10 +197,10 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         }
     }
 
-    /// Makes rounds and sweeps.
+    /// Runs backup rounds and periodic garbage collection (sweeps) until the broker stops or its format is upgraded.
     ///
     /// # Errors
-    /// `Refused` when another process has taken over; any error of the last round.
+    /// Returns `Refused` if another process has taken over the bucket, or any error of the final round.
     pub async fn run(&mut self) -> Result<End, Error> {
         let (has_point, losses) = (Cell::new(false), Losses::default());
         let (client, source, fence) = (self.client, self.source, self.fence);
@@ -276,7 +286,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
     }
 
     async fn round(&mut self, is_last: bool, losses: &Losses) -> Result<Option<End>, Error> {
-        // First, so that a bucket that is away keeps no file on the disk.
+        // Check the fence before taking the snapshot, so that an unavailable bucket does not pin files on disk.
         self.check_fence(losses).await?;
         self.find_lost(losses).await?;
         let first_serial = self.next_serial;
@@ -305,7 +315,8 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             None => self.store(encode(&catalog), None, losses).await?,
         };
         if self.next_serial > first_serial {
-            // A file system that was unmounted meanwhile has let the uploads go to its mount point.
+            // Check again: if the bucket's file system was unmounted meanwhile, the uploads went to the bare mount
+            // point.
             self.check_fence(losses).await?;
         }
         self.catalog = (catalog, Some(run));
@@ -334,7 +345,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         Ok(is_last.then_some(End::Stopped))
     }
 
-    /// Gathers the objects that this round is to upload again, and keeps their files on the disk.
+    /// Collects the lost objects that this backup round must upload again, and keeps their files on disk.
     async fn find_lost(&mut self, losses: &Losses) -> Result<(), Error> {
         if self.is_in_doubt {
             let runs = self.files.values().flat_map(|it| it.runs.iter().copied());
@@ -369,7 +380,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         run
     }
 
-    /// Stores bytes as a new run, or as the `lost` one that has had them.
+    /// Uploads `content` as a new run of objects, or under the old object names if `lost` is given.
     async fn store(
         &mut self,
         content: Bytes,
@@ -405,7 +416,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         (self.metadata).ok_or_else(|| Error::Local("the snapshot has no metadata".to_owned()))
     }
 
-    /// Finds what is new in the snapshot, and forgets the files that are gone.
+    /// Returns the uploads needed for the new data in the snapshot, and stops tracking files that no longer exist.
     async fn plan(&mut self, shards: &mut [Result<Shard, Error>]) -> Vec<Upload> {
         let mut uploads = Vec::new();
         self.files.split_off(&(shards.len() as u32, 0));
@@ -468,7 +479,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         }))
     }
 
-    /// Gives a file a run for its new bytes.
+    /// Appends a new run of objects to `file` for the bytes that are not uploaded yet, and returns the run.
     async fn grow(&mut self, shard: u32, file: &mut File) -> Result<Run, Error> {
         (file.runs).pop_if(|last| last.bytes < SHORT_RUN && !self.lost.meets(*last));
         let length = self.source.length(shard, file).await?;
@@ -484,7 +495,7 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         Ok(run)
     }
 
-    /// Uploads the objects. A file that cannot be read fails its shard only.
+    /// Uploads the planned objects. An unreadable local file fails only its own shard.
     async fn upload(
         &mut self,
         uploads: &[Upload],
@@ -510,7 +521,8 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
             match (outcome, shards.get_mut(upload.shard as usize)) {
                 (Ok(()), _) => source.report(|status| {
                     status.pending_bytes -= range.end - range.start;
-                    // The few blocks that a held log still takes make no room.
+                    // Only full objects count as progress: uploading the few blocks written while publishes are paused
+                    // frees no disk space.
                     if range.end - range.start == OBJECT_BYTES {
                         status.progress_ms = client.0.now_ms();
                     }
@@ -530,8 +542,8 @@ impl<'a, B: Bucket, S: Source> Backup<'a, B, S> {
         Ok(())
     }
 
-    /// The catalog of a snapshot that is uploaded. A shard that could not be read is as in the last point, and its
-    /// error is returned too.
+    /// Builds the catalog (file list) of an uploaded snapshot. An unreadable shard keeps its entry from the previous
+    /// restore point, and its error is returned alongside the catalog.
     fn catalog(
         &self,
         shards: Vec<Result<Shard, Error>>,

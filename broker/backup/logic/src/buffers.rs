@@ -1,7 +1,8 @@
-//! The memory of uploads.
+//! Reusable buffers for uploads.
 //!
-//! An object is put together in one buffer from short reads, and the buffer serves the next object too. Buffers of this
-//! size that come and go leave the allocator with about twice as much memory as is ever in use.
+//! Each object is assembled in one buffer from short reads, and the buffer is reused for the next
+//! object. Allocating and freeing buffers of this size would leave the allocator holding about
+//! twice the memory that is ever in use.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -11,15 +12,15 @@ use bytes::Bytes;
 use crate::object::{FRAME_BYTES, OBJECT_BYTES, ObjectId, append_frames, stored_len};
 use crate::{Bucket, Client, Error};
 
-/// Bytes of a file that are read at a time.
+/// Number of bytes read from a file at a time.
 const READ_BYTES: u64 = 4 * FRAME_BYTES;
 
-/// The idle buffers: no more than there have been uploads at the same time.
+/// Pool of idle upload buffers. Its size never exceeds the peak number of concurrent uploads.
 #[derive(Debug, Default)]
 pub(crate) struct Buffers(RefCell<Vec<Vec<u8>>>);
 
 impl Buffers {
-    /// Stores a range of a file, whose parts `read` returns, as an object.
+    /// Uploads `range` of a file as one object, calling `read` for each part of the range.
     pub(crate) async fn upload<R: Future<Output = Result<Bytes, Error>>>(
         &self,
         client: &Client<impl Bucket>,
@@ -40,7 +41,7 @@ impl Buffers {
         }
         let stored = Bytes::from(stored);
         let outcome = client.put_frames(&name, stored.clone()).await;
-        // A request that has timed out may still have it.
+        // Reuse the buffer only if it is unshared: a request that timed out may still reference it.
         if let Ok(mut idle) = stored.try_into_mut() {
             idle.clear();
             self.0.borrow_mut().push(idle.into());

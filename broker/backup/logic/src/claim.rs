@@ -1,7 +1,8 @@
-//! Who may write to a bucket.
+//! Claiming a bucket prefix, which makes a process its only writer.
 //!
-//! A process becomes the writer by creating the object of the next generation. It names everything that it writes
-//! after that generation, so two writers never write the same name. Only deleting needs the fence, see `sweep.rs`.
+//! A process becomes the writer by creating the `writers/` object with the next generation number.
+//! The name of every object that it writes contains that generation, so two writers never write the
+//! same name. Only deletion needs fencing; see `sweep.rs`.
 
 use futures_util::{StreamExt, stream};
 use vela_base::format::Format;
@@ -12,57 +13,60 @@ use crate::object_set::name_some;
 use crate::records::{Records, writer_name};
 use crate::{Bucket, Client, Error};
 
-/// A writer counts as stopped when it has made no restore point for so many of its intervals.
+/// A writer is considered stopped when it has made no restore point for this many backup intervals.
 const SILENT_INTERVALS: u64 = 3;
-/// Milliseconds between two looks at a writer that may still run.
+/// Interval for polling a writer that may still be running, in milliseconds.
 const WATCH_MS: u64 = 1000;
-/// Tokens that a directory remembers of attempts with an unknown outcome.
+/// Maximum number of tokens that a data directory remembers from claim attempts with an unknown
+/// outcome.
 pub(crate) const TOKENS_MAX: usize = 64;
-/// The end of an error: how a directory gets a prefix of its own.
+/// Suffix for error messages that explains how to move a data directory to its own prefix.
 pub(crate) const RELOCATE: &str =
     "`vela relocate --data-dir DIR --storage-url NEW` moves the data directory to a new prefix";
-/// The same after the loss of a whole prefix.
+/// Suffix for error messages that explains how to recover from the loss of a whole prefix.
 pub(crate) const IF_GONE: &str = "If that is gone for good, give the broker a new prefix. Offloaded files must be given up \
     first, with `vela repair --data-dir DIR --bucket-is-lost`";
 
-/// A process that wants to write.
+/// A process that is trying to claim a bucket prefix as its writer.
 #[derive(Clone, Debug)]
 pub struct Applicant {
-    /// The bucket and the prefix.
+    /// URL of the bucket and prefix to claim.
     pub url: String,
-    /// What the process says of itself. The format and the time are filled in.
+    /// The writer record that identifies the process. The claim fills in the format and start time.
     pub writer: Writer,
 }
 
-/// What a broker's claim needs of its data directory.
+/// The operations on a broker's data directory that claiming a bucket requires.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait Directory {
-    /// What may be written to it.
+    /// Returns the storage format version that may be written to the data directory.
     fn format(&self) -> Format;
 
-    /// What it remembers of a bucket.
+    /// Returns the data directory's stored record of its bucket (the binding).
     fn binding(&self) -> Binding;
 
-    /// Replaces that, durably.
+    /// Durably replaces the data directory's bucket binding.
     async fn bind(&self, binding: Binding) -> Result<(), Error>;
 
-    /// Whether it has files that are only in a bucket.
+    /// Returns whether the data directory has offloaded files, which exist only in a bucket.
     fn has_offloaded(&self) -> bool;
 
-    /// The objects of those files.
+    /// Returns the object runs that store the offloaded files.
     fn offloaded(&self) -> Vec<Run> {
         Vec::new()
     }
 
-    /// Whether the log of a shard has ended in this epoch before it reached this block.
+    /// Returns whether the shard's local log ended in `epoch` before reaching `block`, which means
+    /// that the directory is older than the backup.
     fn lacks(&self, shard: u32, epoch: u64, block: u64) -> bool;
 }
 
-/// Makes a broker the writer. Returns its fence, and the files that are uploaded already.
+/// Claims the bucket prefix for a broker. Returns the broker's fence and the catalog of files that
+/// are already uploaded.
 ///
 /// # Errors
-/// `Refused` if the bucket belongs to another directory, or to another copy of this one. After any other error the call
-/// may be repeated with the same applicant.
+/// Returns `Refused` if the bucket belongs to another data directory, or to another copy of this
+/// one. After any other error the call may be retried with the same applicant.
 pub async fn claim(
     client: &Client<impl Bucket>,
     directory: &impl Directory,
@@ -100,7 +104,8 @@ pub async fn claim(
             }
             None => check_vacant(client, directory, url).await.map(|()| 1)?,
         };
-        // Before the object exists, so that the next start knows it as its own.
+        // Persist the token before creating the writer object, so that after a crash the broker
+        // recognizes the object as its own.
         if !binding.tokens.contains(&token) {
             if binding.tokens.len() >= TOKENS_MAX {
                 binding.tokens.remove(1);
@@ -116,7 +121,8 @@ pub async fn claim(
     directory
         .bind(confirmed(directory.binding(), url, token))
         .await?;
-    // Read after the claim, when no earlier writer deletes what the point needs any more.
+    // Read the newest restore point only after the claim, when no earlier writer can delete its
+    // objects any more.
     let uploaded = match client.points().await?.last() {
         Some(newest) => client.catalog(*newest).await.map(|(_, catalog)| catalog),
         None => Ok(Catalog::default()),
@@ -129,14 +135,14 @@ pub async fn claim(
     Ok((fence, or_nothing(uploaded)?))
 }
 
-/// Whether a directory may begin a backup at a prefix without writers.
+/// Checks that the data directory may start a new backup at a prefix that has no writer objects.
 async fn check_vacant(
     client: &Client<impl Bucket>,
     directory: &impl Directory,
     url: &str,
 ) -> Result<(), Error> {
     let own = directory.binding().url;
-    // It may be a file system that is not mounted.
+    // The directory's own prefix should not be empty. Its file system may be unmounted.
     if own == url {
         return Err(Error::Local(format!(
             "{url} is empty, but had this directory's backup. {IF_GONE}"
@@ -156,7 +162,8 @@ async fn check_vacant(
     check_no_cluster(client, url).await
 }
 
-/// Refuses a copy of the directory's prefix that lacks offloaded files: after the claim there is no way back to them.
+/// Rejects a copy of the directory's prefix that lacks offloaded files, because those files would
+/// be unreachable after the claim.
 async fn check_whole_copy(
     client: &Client<impl Bucket>,
     directory: &impl Directory,
@@ -175,7 +182,8 @@ async fn check_whole_copy(
     }
 }
 
-/// A broker that was meant to join a cluster would else confirm messages which that cluster never has.
+/// Rejects a prefix that belongs to a cluster. Otherwise a broker that was meant to join the
+/// cluster would confirm messages that the cluster never receives.
 pub(crate) async fn check_no_cluster(client: &Client<impl Bucket>, url: &str) -> Result<(), Error> {
     match client.retry(async || client.get(CLUSTER, None).await).await {
         Err(Error::Absent(_)) => Ok(()),
@@ -187,17 +195,18 @@ pub(crate) async fn check_no_cluster(client: &Client<impl Bucket>, url: &str) ->
     }
 }
 
-/// The number of the last writer, whose object is damaged or lost.
+/// Returns the generation of the last writer, whose writer object is damaged or lost.
 ///
 /// # Errors
-/// Those of the requests; `Local` if it does not follow another, so that a claim after it would fence nobody.
+/// Fails if a request fails. Returns `Local` if the previous generation does not exist, because
+/// claiming the next generation would then fence no writer.
 pub(crate) async fn damaged_generation(client: &Client<impl Bucket>) -> Result<u64, Error> {
     let generation = client.last_generation().await?.unwrap_or(0);
     let name = writer_name(generation);
     match client.writer(generation).await {
         Err(Error::Damaged(_)) => {}
         Err(error) => return Err(error),
-        // Only its points name it.
+        // The writer object is missing, so the generation is known only from its restore points.
         Ok(None) => return Ok(generation),
         Ok(_) => return Err(Error::Failed(format!("the answers about {name} differ"))),
     }
@@ -210,8 +219,9 @@ pub(crate) async fn damaged_generation(client: &Client<impl Bucket>) -> Result<u
     }
 }
 
-/// Stands in for the last writer, whose object is damaged or lost, if that was this directory. Writers are never deleted, so the
-/// directory's last claim is in that object if it is in no other.
+/// Returns a substitute for the last writer's damaged or lost record, provided that the writer was
+/// this data directory. Writer objects are never deleted, so if no other one holds the directory's
+/// last token, the damaged one must have held it.
 async fn own_damaged(
     client: &Client<impl Bucket>,
     binding: &Binding,
@@ -228,7 +238,8 @@ async fn own_damaged(
     };
     let token = (binding.tokens.first()).filter(|_| binding.url == applicant.url);
     let token = *token.ok_or_else(unknown)?;
-    // With no earlier writer to show it, a whole point tells the bucket from a mount point that has taken a last upload.
+    // There is no earlier writer to identify the bucket. Require a complete restore point, to rule
+    // out a bare mount point that received a stray upload.
     if generation == 1
         && let Some(newest) = client.points().await?.last()
     {
@@ -245,7 +256,7 @@ async fn own_damaged(
     }
     let writer = Writer {
         token,
-        // It may be a copy of this directory, and still run.
+        // Leave `place` empty: the writer may be a copy of this directory that is still running.
         place: String::new(),
         description: "a copy of this data directory".into(),
         ..applicant.writer.clone()
@@ -253,7 +264,8 @@ async fn own_damaged(
     Ok((generation, writer))
 }
 
-/// The binding after a claim. The prefix before this one is remembered, since the new one may be a mistake.
+/// Returns the bucket binding to store after a successful claim. The tokens of the previous prefix
+/// are kept, in case the new prefix was configured by mistake.
 pub(crate) fn confirmed(mut binding: Binding, url: &str, token: u64) -> Binding {
     let tokens = std::mem::replace(&mut binding.tokens, vec![token]);
     if std::mem::replace(&mut binding.url, url.to_owned()) != url {
@@ -263,7 +275,8 @@ pub(crate) fn confirmed(mut binding: Binding, url: &str, token: u64) -> Binding 
     binding
 }
 
-/// A restore point that cannot be read must not keep the next from being made.
+/// Replaces a missing or damaged catalog with an empty one, so that an unreadable restore point
+/// does not block new backups.
 fn or_nothing(catalog: Result<Catalog, Error>) -> Result<Catalog, Error> {
     match catalog {
         Err(Error::Absent(_) | Error::Damaged(_)) => Ok(Catalog::default()),
@@ -271,7 +284,8 @@ fn or_nothing(catalog: Result<Catalog, Error>) -> Result<Catalog, Error> {
     }
 }
 
-/// Creates the object of a generation, and returns its format. `None` if another process has it.
+/// Creates the writer object for `generation` and returns the format recorded in it. Returns `None`
+/// if another process has claimed that generation.
 pub(crate) async fn create(
     client: &Client<impl Bucket>,
     generation: u64,
@@ -285,7 +299,8 @@ pub(crate) async fn create(
     };
     let name = writer_name(generation);
     match client.put_sealed(&name, &writer, true).await {
-        // An earlier attempt may have succeeded without an answer, even before `vela upgrade`.
+        // The object may be from an earlier attempt whose response was lost, possibly from before
+        // `vela upgrade`.
         Err(Error::Exists(_)) => match client.writer(generation).await? {
             Some(found) => Ok((found.token == writer.token).then(|| found.format())),
             None => Err(Error::Failed(format!("{name} is being created"))),
@@ -294,8 +309,8 @@ pub(crate) async fn create(
     }
 }
 
-/// Returns when a writer has stopped or has been silent for long enough. This protects a running broker from a mistake
-/// of its operator; the data is safe without it.
+/// Waits until the given writer has stopped or has made no restore point for long enough. This
+/// protects a running broker from an operator's mistake; data safety does not depend on it.
 pub(crate) async fn await_silence(
     client: &Client<impl Bucket>,
     generation: u64,
@@ -330,7 +345,8 @@ pub(crate) async fn await_silence(
     Ok(())
 }
 
-/// Refuses a directory that is an older copy of the one that has made the last restore point.
+/// Rejects a data directory that is an outdated copy of the directory that made the newest restore
+/// point.
 async fn check_not_older(
     client: &Client<impl Bucket>,
     directory: &impl Directory,

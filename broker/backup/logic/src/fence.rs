@@ -1,4 +1,5 @@
-//! The right to write to a bucket, and the looks at whether a writer still has it.
+//! The fence that proves a broker's right to write to a bucket, and the checks that no other writer
+//! has taken over.
 
 use futures_util::{StreamExt, stream};
 use vela_base::format::Format;
@@ -8,15 +9,16 @@ use crate::object_set::ObjectSet;
 use crate::records::{Records, writer_name};
 use crate::{Bucket, Client, Error, PointId};
 
-/// Objects of a file, or writers, that are verified at once.
+/// Maximum number of concurrent requests when verifying a file's objects or the writer records.
 pub(crate) const VERIFIED_MAX: usize = 16;
 
-/// The right to write.
+/// Proof that this process has claimed the bucket prefix and may write to it.
 #[derive(Copy, Clone, Debug)]
 pub struct Fence {
     pub(crate) generation: u64,
     pub(crate) token: u64,
-    /// What the writer has stated. It stores no point of a later format.
+    /// The storage format that the writer declared in its claim. It stores no restore point in a
+    /// newer format.
     pub(crate) format: Format,
 }
 
@@ -27,16 +29,16 @@ fn taken_over(by: &str) -> Error {
 }
 
 impl Fence {
-    /// To be called before a file leaves the disk: reads the end of each of its objects. False if one is missing or
-    /// damaged.
+    /// Verifies a file before offloading by reading the last frame of each of its objects. Returns
+    /// false if an object is missing or damaged.
     ///
     /// # Errors
-    /// If a request fails, or the bucket is not this writer's.
+    /// Fails if a request fails, or if this writer no longer owns the bucket.
     pub async fn verify(self, client: &Client<impl Bucket>, file: &File) -> Result<bool, Error> {
         Ok(self.unverified(client, file).await?.is_empty())
     }
 
-    /// The objects for which [`Self::verify`] is false.
+    /// Returns the objects of `file` that fail [`Self::verify`].
     pub(crate) async fn unverified(
         self,
         client: &Client<impl Bucket>,
@@ -56,23 +58,27 @@ impl Fence {
                 read => drop(read?),
             }
         }
-        // Afterwards, since a directory that was unmounted during an upload has been made anew by that.
+        // Check the fence last: if the bucket's folder was unmounted during an upload, that upload
+        // has recreated it on the wrong file system.
         self.check(client).await.map(|()| lost)
     }
 
-    /// Fails if this is not the last writer any more, or if the bucket is not the one that it has claimed.
+    /// Fails if a newer writer has claimed the bucket, or if the bucket is not the one that this
+    /// writer claimed.
     pub(crate) async fn check(self, client: &Client<impl Bucket>) -> Result<(), Error> {
         let next = client.writer(self.generation + 1);
         self.check_with(client, next).await.map(drop)
     }
 
-    /// The same for a round, which deletes nothing, and so may overlook the next writer once. Returns this writer.
+    /// A cheaper fence check for backup rounds, which delete nothing and may therefore miss a newer
+    /// writer once. Returns this writer's record.
     pub(crate) async fn glance(self, client: &Client<impl Bucket>) -> Result<Writer, Error> {
         self.check_with(client, client.glance_at_writer(self.generation + 1))
             .await
     }
 
-    /// All points, if this is still the last writer. They also show a later one whose object is lost.
+    /// Lists all restore points and checks that this is still the newest writer. The list also
+    /// reveals a newer writer whose writer object is lost.
     pub(crate) async fn points(self, client: &Client<impl Bucket>) -> Result<Vec<PointId>, Error> {
         let points = client.points().await?;
         self.check(client).await?;
@@ -88,7 +94,8 @@ impl Fence {
         next: impl Future<Output = Result<Option<Writer>, Error>>,
     ) -> Result<Writer, Error> {
         let (own, next) = futures_util::try_join!(client.writer(self.generation), next)?;
-        // Whatever was uploaded may be gone, too.
+        // If this writer's own object is missing, report it as absent: the uploaded data may be
+        // gone too.
         let last = next
             .or(own)
             .ok_or_else(|| Error::Absent(writer_name(self.generation)))?;
@@ -98,10 +105,11 @@ impl Fence {
         }
     }
 
-    /// Stores this `writer` again if `error` says that its object is absent or damaged, and returns the name.
+    /// Uploads this `writer` record again if `error` reports its object as missing or damaged, and
+    /// returns the object name.
     ///
-    /// An empty mount point lacks the object too. So the bucket must have a catalog that was stored before a look at the
-    /// fence that succeeded.
+    /// An empty mount point also lacks the object. To rule that out, the bucket must contain a
+    /// catalog that was stored before a successful fence check.
     pub(crate) async fn put_back(
         self,
         client: &Client<impl Bucket>,
@@ -124,7 +132,7 @@ impl Fence {
             .put_sealed(&name, writer, matches!(error, Error::Absent(_)))
             .await
         {
-            // The next look says whose it is.
+            // If the object already exists, the next fence check determines which writer owns it.
             Ok(()) | Err(Error::Exists(_)) => Ok(name),
             Err(error) => Err(error),
         }

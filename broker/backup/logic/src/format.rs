@@ -1,4 +1,4 @@
-//! What the objects of a bucket say, as protobuf messages.
+//! Protobuf messages that define the contents of the backup objects in a bucket.
 
 use std::ops::Range;
 
@@ -9,33 +9,35 @@ pub use vela_object_store::format::{CLUSTER, Run, seal, unseal};
 
 use crate::object::{CHUNK_BYTES, Chunk, OBJECT_BYTES, ObjectId};
 
-/// The id of a shard's checkpoint among its files. No segment or table has it.
+/// The file id reserved for a shard's checkpoint. No segment or table file uses this id.
 pub const CHECKPOINT: u64 = 0;
 
-/// A file of a shard, as far as it is written.
+/// The catalog entry for one file of a shard, covering the bytes written so far.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct File {
-    /// Its id in the shard.
+    /// The file's id within its shard.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Tells it from other files that had this id. Of two files with the same identity, one begins with the other.
+    /// Distinguishes this file from other files that had the same id. If two files have the same
+    /// identity, one is a prefix of the other.
     #[prost(uint64, repeated, tag = "2")]
     pub identity: Vec<u64>,
-    /// Rises whenever the file grows: the last block of a segment.
+    /// Increases whenever the file grows. For a log segment this is the number of its last block.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// Its bytes, in order. Empty while it is not uploaded.
+    /// The runs of consecutive objects that store the file's bytes, in order. Empty until the file
+    /// is uploaded.
     #[prost(message, repeated, tag = "4")]
     pub runs: Vec<Run>,
 }
 
 impl File {
-    /// Bytes that are uploaded.
+    /// Returns the number of bytes uploaded.
     pub fn bytes(&self) -> u64 {
         self.runs.iter().map(|run| run.bytes).sum()
     }
 
-    /// The chunks that have bytes of `range`, each with its offset in the file.
+    /// Returns the chunks that overlap `range`, each with its offset in the file.
     pub fn chunks(&self, range: Range<u64>) -> Vec<(u64, Chunk)> {
         let (mut chunks, mut run_start) = (Vec::new(), 0);
         for run in &self.runs {
@@ -56,54 +58,55 @@ impl File {
     }
 }
 
-/// The files of a shard at one moment: what a loss of power could have left.
+/// A crash-consistent snapshot of a shard's files: a state that a power loss could have left on
+/// disk.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Shard {
-    /// The epoch of its log.
+    /// The epoch of the shard's log.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// The last block of its log.
+    /// The number of the last block in the shard's log.
     #[prost(uint64, tag = "2")]
     pub last_block: u64,
-    /// The bytes of a manifest for exactly these files.
+    /// The encoded shard manifest that lists exactly these files.
     #[prost(bytes = "bytes", tag = "3")]
     pub manifest: Bytes,
-    /// In the order of their ids.
+    /// The shard's files, sorted by id.
     #[prost(message, repeated, tag = "4")]
     pub files: Vec<File>,
 }
 
-/// The files of all shards.
+/// The list of all files of all shards in a restore point.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Catalog {
-    /// By number.
+    /// The shards, indexed by shard number.
     #[prost(message, repeated, tag = "1")]
     pub shards: Vec<Shard>,
 }
 
 impl Catalog {
-    /// The runs of all files.
+    /// Returns the object runs of all files.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
         let files = self.shards.iter().flat_map(|shard| &shard.files);
         files.flat_map(|file| file.runs.iter().copied())
     }
 }
 
-/// All keys of the metadata store.
+/// A copy of all entries of the metadata store.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Metadata {
-    /// In the order of their keys.
+    /// The metadata entries, sorted by key.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<Entry>,
 }
 
-/// A key of the metadata store.
+/// A versioned key-value entry of the metadata store.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Entry {
-    /// The key.
+    /// The metadata key.
     #[prost(string, tag = "1")]
     pub key: String,
-    /// Its value.
+    /// The value stored under the key.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: Bytes,
     /// The version of the value.
@@ -114,80 +117,87 @@ pub struct Entry {
 /// A restore point.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Point {
-    /// A [`Catalog`].
+    /// The objects that store the [`Catalog`] (the list of files).
     #[prost(message, required, tag = "1")]
     pub catalog: Run,
-    /// A [`Metadata`], which is no older than the files.
+    /// The objects that store the [`Metadata`], which is at least as new as the files.
     #[prost(message, required, tag = "2")]
     pub metadata: Run,
-    /// Later points of the same writer need only the objects of this one, and the writer's from this number on.
+    /// The writer's next object serial number. Its later restore points need only this point's
+    /// objects and objects with at least this serial.
     #[prost(uint64, tag = "3")]
     pub next_serial: u64,
-    /// A shard could not be read and is as in an earlier point. [`Self::next_serial`] promises nothing then.
+    /// Whether a shard was unreadable and was carried over from an earlier restore point. If so,
+    /// the guarantee of [`Self::next_serial`] does not hold.
     #[prost(bool, tag = "4")]
     pub is_partial: bool,
-    /// The writer has stopped after this point.
+    /// Whether the writer shut down after storing this restore point.
     #[prost(bool, tag = "5")]
     pub is_last: bool,
-    /// All ledger ids that were reserved are below this one.
+    /// Exclusive upper bound of all reserved ledger ids.
     #[prost(uint64, tag = "6")]
     pub ledger_end: u64,
-    /// The format of its files and its metadata; absent up to [`Format::AUTOMATIC`].
+    /// The storage format version of the files and metadata. Omitted for versions up to
+    /// [`Format::AUTOMATIC`].
     #[prost(uint32, tag = "7")]
     pub format: u32,
 }
 
 impl Point {
-    /// The format of a directory that is restored from it.
+    /// Returns the storage format of a data directory restored from this point.
     pub fn format(&self) -> Format {
         Format::of_single_broker(self.format)
     }
 }
 
-/// A process that has taken the right to write.
+/// The record of a process that has claimed the right to write to the bucket prefix.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Writer {
-    /// The [highest format](Format::in_backup) of its points and of all earlier ones. It keeps earlier versions from taking
-    /// the prefix over, and from restoring files that they would take for damaged.
+    /// The [highest format](Format::in_backup) of this writer's restore points and all earlier
+    /// ones. It prevents older broker versions from taking over the prefix, and from restoring
+    /// files that they would treat as damaged.
     #[prost(uint32, tag = "1")]
     pub format: u32,
-    /// A random number, which the writer's data directory remembers.
+    /// A random number that identifies the claim. The writer's data directory stores it too.
     #[prost(fixed64, tag = "2")]
     pub token: u64,
-    /// Equal for two processes only if they lock the same directory, so that they cannot run at the same time.
+    /// Identifies the locked data directory. Two processes have the same value only if they lock
+    /// the same directory, so they cannot run concurrently.
     #[prost(string, tag = "3")]
     pub place: String,
-    /// The host and the directory, for people.
+    /// Human-readable host name and directory path.
     #[prost(string, tag = "4")]
     pub description: String,
-    /// When it began, milliseconds since 1970.
+    /// The writer's start time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "5")]
     pub started_ms: u64,
-    /// Milliseconds between its restore points.
+    /// Interval between the writer's restore points, in milliseconds.
     #[prost(uint64, tag = "6")]
     pub interval_ms: u64,
-    /// All ledger ids that were reserved when it began are below this one.
+    /// Exclusive upper bound of the ledger ids that were reserved when the writer started.
     #[prost(uint64, tag = "7")]
     pub ledger_end: u64,
 }
 
 impl Writer {
-    /// The format in which the backup is continued.
+    /// Returns the storage format in which the backup continues.
     pub fn format(&self) -> Format {
         Format::of_single_broker(self.format)
     }
 }
 
-/// What a data directory remembers of its bucket.
+/// A data directory's persistent record of the bucket prefix that it has claimed.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct Binding {
-    /// The bucket and prefix at which it last became the writer.
+    /// URL of the bucket and prefix that the directory last claimed.
     #[prost(string, tag = "1")]
     pub url: String,
-    /// The token that it had there, and those of later attempts whose outcome is unknown.
+    /// The token of the last successful claim, followed by the tokens of later attempts whose
+    /// outcome is unknown.
     #[prost(fixed64, repeated, tag = "2")]
     pub tokens: Vec<u64>,
-    /// Those that it had at other prefixes. It may return to one while nothing is offloaded.
+    /// Tokens of claims at previous prefixes. The directory may return to such a prefix as long as
+    /// nothing is offloaded.
     #[prost(fixed64, repeated, tag = "3")]
     pub earlier: Vec<u64>,
 }

@@ -1,13 +1,14 @@
-//! Backup and offload: what is in a bucket, and who may write and delete it.
+//! Backup and offload logic: the layout of a bucket, and the rules for writing and deleting its
+//! objects.
 //!
 //! ```text
-//! writers/G        one for each start and each upgrade, created only if it is absent and never deleted: the fence
-//! points/G-N-TIME  a restore point, which names a catalog and a copy of the metadata
-//! data/G-SERIAL    up to 4 MiB of a file, a catalog or the metadata. No name gets a second content
+//! writers/G        the fence: one per start and upgrade, created only if absent, never deleted
+//! points/G-N-TIME  a restore point, which references a catalog and a copy of the metadata
+//! data/G-SERIAL    up to 4 MiB of a file, a catalog or the metadata; a name's content never changes
 //! ```
 //!
-//! This crate has no IO and no clock. Each procedure is an `async` function over a [`Bucket`] and a [`Source`], so the
-//! broker, the offline commands and the simulator run the same code.
+//! This crate has no IO and no clock. Each procedure is an `async` function over a [`Bucket`] and a
+//! [`Source`], so the broker, the offline commands and the simulator run the same code.
 //!
 //! This crate is internal: any release may change its API.
 

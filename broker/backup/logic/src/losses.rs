@@ -1,7 +1,9 @@
-//! What a bucket should have, and what it has lost of that.
+//! Tracks the objects that a bucket should contain, and detects lost ones.
 //!
-//! The rounds say what they have stored. A sweep compares that with the lists that it needs anyway, and the next round
-//! uploads again what it can. An object gets its old name and content, which makes earlier points whole too.
+//! Each backup round records the objects that it stored. Garbage collection (the sweep) compares
+//! them with the bucket listings that it needs anyway, and the next round uploads lost objects
+//! again where possible. An object is restored under its old name with its old content, which also
+//! repairs earlier restore points.
 
 use std::cell::{Cell, RefCell};
 
@@ -10,23 +12,26 @@ use crate::object::ObjectId;
 use crate::object_set::{ObjectSet, name_some};
 use crate::{Error, PointId, Status};
 
-/// Shared by the rounds and the sweeps of one writer.
+/// Tracks expected and lost objects. Shared by the backup rounds and the garbage collection of one
+/// writer.
 #[derive(Debug, Default)]
 pub(crate) struct Losses {
-    /// The objects that its points have named, until they are garbage.
+    /// The objects referenced by this writer's restore points, until they become garbage.
     named: RefCell<ObjectSet>,
-    /// The numbers of its points, until they expire.
+    /// The numbers of this writer's restore points, until they expire.
     points: RefCell<ObjectSet>,
-    /// The catalog and the metadata of its newest point.
+    /// The object runs of the newest restore point's catalog and metadata.
     heads: Cell<[Run; 2]>,
     lost: RefCell<ObjectSet>,
-    /// Those of them that a read has found. They may be damaged, so a list does not show that they are back.
+    /// The subset of `lost` that was detected by a failed read. These objects may exist but be
+    /// damaged, so a listing does not prove that they are restored.
     unverified: RefCell<ObjectSet>,
-    /// Losses that the status does not have yet.
+    /// Number of lost objects not yet added to the backup status.
     uncounted: Cell<u64>,
 }
 
-/// A comparison with a list. It begins before the list does, so that what is uploaded meanwhile is not missed in it.
+/// A comparison of the expected objects with a bucket listing. It starts before the listing, so
+/// that objects uploaded meanwhile are not reported as lost.
 #[derive(Debug)]
 pub(crate) struct Audit {
     unseen: ObjectSet,
@@ -39,7 +44,8 @@ impl Audit {
         self.unseen.add_all(objects);
     }
 
-    /// Takes the error of a read if it says that a data object is absent or damaged.
+    /// Records the object as lost if `error` reports a missing or damaged data object. Returns any
+    /// other error.
     pub(crate) fn absorb(&mut self, error: Error) -> Result<(), Error> {
         let (Error::Absent(name) | Error::Damaged(name)) = &error else {
             return Err(error);
@@ -78,7 +84,8 @@ impl Losses {
         self.heads.get()
     }
 
-    /// Awaits a list of the points, and counts those of this writer that it lacks.
+    /// Awaits a listing of the restore points, and counts this writer's points that are missing
+    /// from it as lost.
     pub(crate) async fn audit_points(
         &self,
         list: impl Future<Output = Result<Vec<PointId>, Error>>,
@@ -95,12 +102,12 @@ impl Losses {
         Ok(listed)
     }
 
-    /// To be called before points are deleted.
+    /// Stops expecting the given restore points. Call this before deleting them.
     pub(crate) fn expire(&self, points: &[PointId]) {
         (points.iter()).for_each(|it| self.points.borrow_mut().remove(number(it)));
     }
 
-    /// To be called before an object is deleted.
+    /// Stops expecting an object. Call this before deleting it.
     pub(crate) fn discard(&self, id: ObjectId) {
         self.named.borrow_mut().remove(id);
         self.replaced(id);
@@ -116,7 +123,8 @@ impl Losses {
         }
     }
 
-    /// To be called when the list has ended, and is known to be that of this writer's bucket.
+    /// Applies the result of an audit. Call this once the listing is complete and is known to come
+    /// from this writer's bucket.
     pub(crate) fn end_audit(&self, audit: &Audit, is_garbage: impl Fn(&ObjectId) -> bool) {
         let back = audit.was_lost.iter().filter(|id| !audit.unseen.has(*id));
         back.for_each(|id| self.replaced(id));
@@ -124,7 +132,7 @@ impl Losses {
         self.found((audit.unseen.iter()).filter(|id| !is_garbage(id) && !audit.was_lost.has(*id)));
     }
 
-    /// These data objects are absent or damaged.
+    /// Records data objects as lost (missing or damaged).
     pub(crate) fn found(&self, objects: impl IntoIterator<Item = ObjectId>) {
         let mut lost = self.lost.borrow_mut();
         let new: ObjectSet = objects.into_iter().filter(|id| !lost.has(*id)).collect();
@@ -132,7 +140,7 @@ impl Losses {
         self.count(new.iter(), "what the disk still has is uploaded again");
     }
 
-    /// These objects of a file on the disk could not be read.
+    /// Records objects as lost because they failed verification while their file is still on disk.
     pub(crate) fn found_unverified(&self, objects: &ObjectSet) {
         self.unverified.borrow_mut().add_all(objects);
         self.found(objects.iter());
@@ -150,7 +158,7 @@ impl Losses {
         self.uncounted.take()
     }
 
-    /// The bucket has an object again.
+    /// Records that a lost object is present in the bucket again.
     pub(crate) fn replaced(&self, id: ObjectId) {
         self.lost.borrow_mut().remove(id);
         self.unverified.borrow_mut().remove(id);
@@ -161,7 +169,8 @@ impl Losses {
     }
 }
 
-/// Reports the objects that are still `lost` after the uploads of a round with this snapshot.
+/// Updates `status` with the objects that are still `lost` after a backup round has uploaded
+/// `shards`.
 pub(crate) fn describe(lost: &ObjectSet, shards: &[Result<Shard, Error>], status: &mut Status) {
     let files = shards.iter().flatten().flat_map(|it| &it.files);
     let missing = lost.within(files.flat_map(|it| &it.runs));

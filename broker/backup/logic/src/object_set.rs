@@ -1,4 +1,4 @@
-//! A set of objects that takes memory only for its gaps.
+//! A set of object ids stored as ranges, so that its memory use depends only on the number of gaps.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,12 +6,13 @@ use std::ops::Range;
 use crate::format::Run;
 use crate::object::ObjectId;
 
-/// Ranges of serial numbers that do not touch, by their first object.
+/// A set of object ids, stored as non-adjacent ranges of serial numbers. Maps each range's first id
+/// to its exclusive end.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ObjectSet(BTreeMap<ObjectId, u64>);
 
 impl ObjectSet {
-    /// The last range of its generation that begins no later than an object.
+    /// Returns the last range of the same generation that starts at or before `id`.
     fn before(&self, id: ObjectId) -> Option<(ObjectId, u64)> {
         let (first, end) = self.0.range(..=id).next_back()?;
         (first.generation == id.generation).then_some((*first, *end))
@@ -56,7 +57,7 @@ impl ObjectSet {
         self.before(id).is_some_and(|(_, end)| id.serial < end)
     }
 
-    /// Whether it has any object of a run.
+    /// Returns whether the set contains any object of `run`.
     pub(crate) fn meets(&self, run: Run) -> bool {
         let generation = run.generation;
         let last = run.serials().next_back();
@@ -64,7 +65,7 @@ impl ObjectSet {
         before.is_some_and(|(_, end)| end > run.first)
     }
 
-    /// Those of its objects that are in these runs.
+    /// Returns the intersection of this set with the objects of `runs`.
     pub(crate) fn within<'a>(&self, runs: impl IntoIterator<Item = &'a Run>) -> Self {
         let runs = runs.into_iter().filter(|run| self.meets(**run));
         let objects = runs.flat_map(|run| run.objects()).map(|it| it.object);
@@ -90,7 +91,7 @@ impl FromIterator<ObjectId> for ObjectSet {
     }
 }
 
-/// Names the first of some objects, and counts the others. `None` if there is none.
+/// Formats a list of objects as "FIRST and N more". Returns `None` if the list is empty.
 pub(crate) fn name_some(objects: impl IntoIterator<Item = impl ToString>) -> Option<String> {
     let mut objects = objects.into_iter();
     let first = objects.next()?.to_string();

@@ -1,37 +1,41 @@
-//! When files leave the disk by themselves.
+//! Decides when low disk space triggers automatic offloading.
 
 use crate::Status;
 
-/// Publishes are held only if an upload has ended, or a file has left the disk, within so many milliseconds.
+/// Publishes are paused for offloading only if an upload has finished or a file was offloaded
+/// within this many milliseconds.
 const PROGRESS_MS: u64 = 10_000;
 
-/// The volume of the data directory.
+/// Size and offload thresholds of the volume that holds the data directory.
 #[derive(Copy, Clone, Debug)]
 pub struct Volume {
-    /// Its size, bytes.
+    /// Size of the volume in bytes.
     pub size: u64,
-    /// The percentage of it above which files are offloaded.
+    /// Disk usage in percent above which files are offloaded.
     pub percent: u64,
-    /// Free bytes that the logs and their sorts need to go on for a moment without refusing anything.
+    /// Free bytes that the logs and their sort jobs need to keep running briefly without rejecting
+    /// writes.
     pub margin: u64,
 }
 
-/// What the disk asks for. Each level includes those before it.
+/// The level of disk pressure. Each level includes the measures of the lower levels.
 #[derive(Copy, Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Pressure {
-    /// Only policies offload.
+    /// No disk pressure: files are offloaded only by offload policies.
     #[default]
     None,
-    /// Files that are sorted and uploaded leave the disk.
+    /// Files that are sorted and uploaded are removed from the disk.
     Offload,
-    /// Sorts and rounds do not wait for their time, and indexes leave the disk too.
+    /// Sort jobs and backup rounds run immediately instead of on schedule, and index files are
+    /// offloaded too.
     Hurry,
-    /// Publishes wait, so that they need not be refused.
+    /// Publishes are paused until space is freed, to avoid rejecting them.
     Hold,
 }
 
 impl Volume {
-    /// The pressure with so many bytes `free`, if some file `can_move` off the disk sooner or later.
+    /// Returns the pressure level for `free` bytes of free space. `can_move` says whether any file
+    /// can eventually be offloaded.
     pub fn pressure(&self, free: u64, can_move: bool, status: &Status) -> Pressure {
         let is_working = status.failure.is_none()
             && status.now_ms.saturating_sub(status.progress_ms) < PROGRESS_MS;

@@ -1,4 +1,4 @@
-//! Reads the restore points and the writers of a backup.
+//! Reads the restore points and writer records of a backup.
 
 use vela_base::format::Format;
 
@@ -25,16 +25,18 @@ pub(crate) trait Records {
 
     async fn catalog(&self, id: PointId) -> Result<(Point, Catalog), Error>;
 
-    /// The writer with this number, if there is one.
+    /// Returns the writer record of `generation`, if it exists.
     async fn writer(&self, generation: u64) -> Result<Option<Writer>, Error>;
 
-    /// The same without the price of a list, for a writer that is expected to be absent. It may overlook one.
+    /// Like `writer`, but avoids the cost of a list request and may therefore miss an existing
+    /// record. Use it for a writer that is expected to be absent.
     async fn glance_at_writer(&self, generation: u64) -> Result<Option<Writer>, Error>;
 
-    /// The number of the last writer, if there ever was one. Its points tell that too, in case its object is lost.
+    /// Returns the generation of the newest writer, if any. Restore points are consulted too, in
+    /// case the writer record is lost.
     async fn last_generation(&self) -> Result<Option<u64>, Error>;
 
-    /// The last writer and its number, if there ever was one.
+    /// Returns the newest writer's generation and record, if there has ever been a writer.
     async fn last_writer(&self) -> Result<Option<(u64, Writer)>, Error>;
 }
 
@@ -75,7 +77,8 @@ impl<B: Bucket> Records for Client<B> {
         };
         self.retry(async || self.0.list(WRITERS, &mut found).await)
             .await?;
-        // A generation that was used a second time would give its names other contents.
+        // Also consider restore points: reusing a generation would write different content under
+        // existing object names.
         Ok(last.max(self.points().await?.last().map(|it| it.generation)))
     }
 

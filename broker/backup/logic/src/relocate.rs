@@ -1,8 +1,9 @@
-//! Moves a data directory to another prefix.
+//! Moves a data directory's offloaded files and bucket binding to another prefix.
 //!
-//! The objects of its offloaded files are copied under their own names, so no stub changes. The new prefix first gets a
-//! writer for each generation in those names, which keeps other brokers out and the names from being used again. The
-//! directory stays with the old prefix, which is only read, until one write of its binding at the end.
+//! The objects of offloaded files are copied under their existing names, so no stub file changes.
+//! First, a writer record is created at the new prefix for each generation in those names, which
+//! keeps other brokers out and prevents reuse of the names. The old prefix is only read, and the
+//! directory stays bound to it until a single final write of the binding.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +17,15 @@ use crate::object_set::name_some;
 use crate::records::Records;
 use crate::{Applicant, Bucket, Client, Directory, Error};
 
-/// Objects that are copied at once; the rest waits.
+/// Maximum number of objects copied concurrently.
 const COPIES_MAX: usize = 8;
 
-/// Makes sure that the objects at `url` are those that a directory's stubs name. Each prefix has the same names, and
-/// another's objects would pass their checksums.
+/// Verifies that the objects at `url` belong to this data directory. All prefixes use the same
+/// object names, so another broker's objects would pass their checksums.
 ///
 /// # Errors
-/// Those of the requests; `Refused` unless the directory was a writer there. The prefix that it remembers also passes if
-/// that writer may be lost.
+/// Fails if a request fails. Returns `Refused` unless the directory has been a writer at `url`. The
+/// directory's own bound prefix is also accepted if its writer record may be lost.
 pub async fn check_origin(
     client: &Client<impl Bucket>,
     url: &str,
@@ -56,41 +57,43 @@ pub async fn check_origin(
 /// The outcome of a [`Relocation`].
 #[derive(Debug, Default)]
 pub struct Relocated {
-    /// Bytes that this run has copied.
+    /// Number of bytes copied by this invocation.
     pub copied: u64,
-    /// The objects that the old prefix has lost, and that were left out.
+    /// Objects that were skipped because the old prefix has lost them.
     pub lost: BTreeSet<ObjectId>,
 }
 
-/// See the module.
+/// A move of a data directory's offloaded files and bucket binding to another prefix.
 #[derive(Debug)]
 pub struct Relocation<'a, B, D> {
-    /// The directory, which no broker uses meanwhile.
+    /// The data directory. No broker may use it during the move.
     pub directory: &'a D,
-    /// Its prefix or a copy of that, and the URL.
+    /// Client and URL of the source: the directory's current prefix or a copy of it.
     pub from: (&'a Client<B>, &'a str),
-    /// An empty prefix, or a copy of the directory's.
+    /// Client of the destination: an empty prefix, or a copy of the directory's prefix.
     pub to: &'a Client<B>,
-    /// This process at that prefix.
+    /// The identity with which this process claims the destination prefix.
     pub applicant: &'a Applicant,
-    /// Objects that are absent or damaged are left out.
+    /// Whether to skip missing or damaged objects instead of failing.
     pub salvages: bool,
 }
 
-/// What the new prefix has.
+/// The existing contents of the destination prefix.
 enum Target {
-    /// Nothing but so many writers with this token, and objects that an earlier run has copied.
+    /// The prefix is empty, except for `writers` writer records with `token` and any objects copied
+    /// by an interrupted relocation.
     New { writers: u64, token: u64 },
-    /// The directory's own writers.
+    /// The prefix is a copy of the directory's prefix and contains its writer records.
     Copy,
 }
 
 impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
-    /// Moves the directory. `progress` gets the bytes that are copied, and all that are to be.
+    /// Performs the move. `progress` receives the bytes copied so far and the total bytes to copy.
     ///
     /// # Errors
-    /// `Refused` if a prefix is another's, or an object is lost; those of the requests. The directory then belongs to
-    /// the old prefix as before, and another call continues.
+    /// Returns `Refused` if a prefix belongs to another broker or an object is lost, and fails if a
+    /// request fails. The directory then remains bound to the old prefix, and calling again resumes
+    /// the move.
     pub async fn run(&self, progress: impl Fn(u64, u64)) -> Result<Relocated, Error> {
         let (runs, url) = (self.directory.offloaded(), &self.applicant.url);
         let (target, lacking) = self.check(&runs).await?;
@@ -127,10 +130,10 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         self.directory.bind(binding).await.map(|()| relocated)
     }
 
-    /// What [`Self::run`] would do if no object is damaged. Nothing is written.
+    /// Returns the result that [`Self::run`] would have if no object is damaged. Writes nothing.
     ///
     /// # Errors
-    /// As `run`.
+    /// Same as `run`.
     pub async fn dry_run(&self) -> Result<Relocated, Error> {
         let runs = self.directory.offloaded();
         let (_, lacking) = self.check(&runs).await?;
@@ -145,7 +148,8 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         Ok(Relocated { copied, lost })
     }
 
-    /// Checks both prefixes. Returns what the new one has, and the objects that it lacks.
+    /// Validates both prefixes. Returns the state of the destination and the objects that are
+    /// missing there.
     async fn check(&self, runs: &[Run]) -> Result<(Target, BTreeSet<ObjectId>), Error> {
         let target = self.target().await?;
         let lacking = self.to.missing(runs.iter().copied()).await?;
@@ -155,7 +159,8 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         Ok((target, lacking))
     }
 
-    /// Marks the writers of this move. A name has one content only among the objects of one prefix.
+    /// Returns the `place` string that marks this move's writer records. It names the source,
+    /// because object names are unique only within one prefix.
     fn place(&self) -> String {
         format!("relocation from {}", self.directory.binding().url)
     }
@@ -185,7 +190,8 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         }
     }
 
-    /// A move that cannot succeed ends before it has written anything.
+    /// Checks that the source prefix has the needed objects, so that a move that cannot succeed
+    /// fails before writing anything.
     async fn check_source(
         &self,
         target: &Target,
@@ -198,7 +204,8 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         let Some(names) = name_some(absent.intersection(lacking)) else {
             return Ok(());
         };
-        // It may be a file system that is not mounted.
+        // An empty source prefix may be an unmounted file system, so do not treat its objects as
+        // lost.
         if matches!(target, Target::New { .. }) && from.last_generation().await?.is_none() {
             return Err(Error::Refused(format!(
                 "{url} is empty, but had this directory's backup; --from names a copy of it. {IF_GONE}"
@@ -223,7 +230,8 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         generations: impl Iterator<Item = u64>,
         token: u64,
     ) -> Result<(), Error> {
-        // Among the earlier tokens it outlasts a start at the old prefix, and allows none at the new one.
+        // Store the token in `earlier`, where it survives a broker start at the old prefix and does
+        // not permit a start at the new prefix.
         let mut binding = self.directory.binding();
         if !binding.earlier.contains(&token) {
             binding.earlier.push(token);
@@ -248,7 +256,7 @@ impl<B: Bucket, D: Directory> Relocation<'_, B, D> {
         Ok(())
     }
 
-    /// False if the object is left out.
+    /// Copies one object to the destination. Returns false if the object is lost and was skipped.
     async fn copy(&self, chunk: Chunk) -> Result<bool, Error> {
         let name = chunk.object.to_string();
         match self.from.0.chunk(chunk).await.map(|(stored, _)| stored) {

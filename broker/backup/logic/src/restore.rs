@@ -1,4 +1,4 @@
-//! Chooses a restore point, and takes the bucket over from the broker that has made it.
+//! Chooses a restore point, and takes over the bucket from the broker that made it.
 
 use std::collections::BTreeSet;
 
@@ -10,30 +10,32 @@ use crate::object::ObjectId;
 use crate::records::Records;
 use crate::{Bucket, Client, Error, LEDGER_MARGIN, PointId};
 
-/// Milliseconds between the points of a writer whose object is lost: the default of the setting.
+/// Backup interval in milliseconds to assume for a writer whose record is lost. This is the
+/// setting's default.
 const USUAL_INTERVAL_MS: u64 = 10_000;
 
 /// A restore point, and what a broker needs to continue from it.
 #[derive(Clone, Debug)]
 pub struct Restore {
-    /// Its name.
+    /// The restore point's id, which is also its object name.
     pub id: PointId,
-    /// The point.
+    /// The stored record of the restore point.
     pub point: Point,
-    /// Its files.
+    /// The list of files in the restore point.
     pub catalog: Catalog,
-    /// No ledger id from this one on was given out.
+    /// The first ledger id that is safe to use: neither it nor any higher id has been assigned.
     pub first_ledger: u64,
-    /// The format of the whole backup, which is later than that of a point from before `vela upgrade`.
+    /// The storage format of the backup as a whole. It is newer than the point's own format if the
+    /// point predates `vela upgrade`.
     pub backup_format: Format,
 }
 
-/// The newest point, or the last one whose time is not after `at`.
+/// Returns the newest restore point, or the newest one at or before time `at`.
 ///
 /// # Errors
-/// `Refused` if there is none; those of the requests.
+/// Returns `Refused` if there is no such point, and fails if a request fails.
 pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Restore, Error> {
-    // Damage to it is no reason to give up the points.
+    // A missing or damaged writer record must not prevent restoring from an intact restore point.
     let writer = match client.last_writer().await {
         Err(Error::Absent(_) | Error::Damaged(_)) => None,
         writer => writer?,
@@ -47,7 +49,7 @@ pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Res
     let (_, writer) = writer.unwrap_or_default();
     let mut ledger_end = writer.ledger_end.max(point.ledger_end);
     let mut backup_format = writer.format().max(point.format());
-    // Damage to the newest points is a reason to restore an older one.
+    // Skip damaged newer restore points: that damage may be the reason for restoring an older one.
     for later in points.iter().rev().take_while(|it| **it > id) {
         match client.point(*later).await {
             Ok(later) => {
@@ -69,19 +71,20 @@ pub async fn choose(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Res
 }
 
 impl Restore {
-    /// The objects that the point needs and the bucket does not list.
+    /// Returns the objects that the restore point needs but that are missing from the bucket's
+    /// listing.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request fails.
     pub async fn missing(&self, client: &Client<impl Bucket>) -> Result<BTreeSet<ObjectId>, Error> {
         let runs = self.catalog.runs().chain([self.point.metadata]);
         client.missing(runs).await
     }
 
-    /// [`choose`], and an error if the point is not whole.
+    /// Like [`choose`], but also verifies that all objects of the restore point exist.
     ///
     /// # Errors
-    /// As `choose`; `Absent` if an object is missing.
+    /// Same as `choose`. Returns `Absent` if an object is missing.
     pub async fn whole(client: &Client<impl Bucket>, at: Option<u64>) -> Result<Self, Error> {
         let restore = choose(client, at).await?;
         match restore.missing(client).await?.first() {
@@ -91,10 +94,11 @@ impl Restore {
     }
 }
 
-/// The read-only checks of [`take_over`]. Returns the chosen point, and the last writer with its generation.
+/// Runs the read-only checks of [`take_over`]. Returns the chosen restore point, and the last
+/// writer's generation and record.
 ///
 /// # Errors
-/// As `take_over`.
+/// Same as `take_over`.
 pub async fn check_take_over(
     client: &Client<impl Bucket>,
     at: Option<u64>,
@@ -126,21 +130,24 @@ pub async fn check_take_over(
     Ok((planned, last))
 }
 
-/// Makes `writer` the bucket's writer, and the chosen point the newest. Without `force` the last writer must have stopped.
+/// Claims the bucket for `writer` and stores the chosen restore point again as the newest one.
+/// Unless `force` is set, the previous writer must have stopped.
 ///
 /// # Errors
-/// As [`Restore::whole`]; `Refused` if another process is writing. The call may be repeated with another token.
+/// Same as [`Restore::whole`]. Returns `Refused` if another process is writing. The call may be
+/// retried with a new token.
 pub async fn take_over(
     client: &Client<impl Bucket>,
     writer: &Writer,
     at: Option<u64>,
     force: bool,
 ) -> Result<Restore, Error> {
-    // A restore that cannot succeed must not fence a broker.
+    // Run all checks first, so that a restore that cannot succeed does not fence a running broker.
     let (planned, last) = check_take_over(client, at, force).await?;
     let (generation, last) = last.unwrap_or_default();
     let writer = Writer {
-        // If this process is cut short, the next must know what the last writer has said.
+        // Carry over the previous writer's ledger id bound, which the next attempt needs if this
+        // process is interrupted.
         ledger_end: last.ledger_end.max(planned.first_ledger - LEDGER_MARGIN),
         interval_ms: 0,
         ..writer.clone()
@@ -151,13 +158,15 @@ pub async fn take_over(
         let text = "another process has just begun to write to this prefix. Stop it first";
         return Err(Error::Refused(text.into()));
     }
-    // The last writer may have made or deleted points meanwhile.
+    // Choose again, because the previous writer may have created or deleted restore points before
+    // the claim.
     let restore = Restore::whole(client, at).await?;
     let point = Point {
         next_serial: 0,
         is_partial: false,
         is_last: true,
-        // The restored broker may start, and give out ids, while the bucket is away.
+        // Record the new ledger id bound now: the restored broker may start and assign ids while
+        // the bucket is unavailable.
         ledger_end: restore.first_ledger,
         ..restore.point
     };

@@ -1,8 +1,11 @@
-//! Deletes expired restore points, and the objects that no other point needs. Its lists also show what is lost.
+//! Garbage collection (sweep): deletes expired restore points and the objects that no remaining
+//! point needs. The bucket listings also reveal lost objects.
 //!
-//! The order makes this safe against a process that takes over, however long either is paused. The sweep deletes points,
-//! then checks the fence, and then deletes objects. A new writer first claims, and then chooses a point. So a point that
-//! it can choose was deleted after its claim at the earliest, and that sweep ends at the fence.
+//! The order of steps makes this safe against a concurrent takeover, however long either process is
+//! paused. The sweep deletes restore points, then checks the fence, and then deletes objects. A new
+//! writer first claims the bucket and then chooses a restore point. Any point that it can choose is
+//! therefore deleted only after its claim, and the sweep that deletes that point stops at the fence
+//! check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,21 +18,24 @@ use crate::object_set::ObjectSet;
 use crate::records::Records;
 use crate::{Bucket, Client, Error, Fence, PointId};
 
-/// Objects that one sweep deletes. If there are more, the next one follows at once.
+/// Maximum number of objects deleted by one garbage collection. If more remain, the next one starts
+/// immediately.
 pub(crate) const SWEEP_MAX: usize = 100_000;
-/// Objects in one request to delete.
+/// Maximum number of objects in one delete request.
 const DELETE_BATCH: usize = 1000;
 
-/// What the kept points need.
+/// The objects that the retained restore points need.
 #[derive(Debug, Default)]
 struct Needed {
-    /// The objects of each writer's oldest point.
+    /// The objects of each writer's oldest retained restore point.
     objects: ObjectSet,
-    /// By generation: the serial number from which on later points may need all.
+    /// For each generation, the serial number from which all objects are kept, because later
+    /// restore points may need them.
     from: BTreeMap<u64, u64>,
-    /// Such a point is partial or cannot be read, so anything may be needed until it expires.
+    /// Whether a writer's oldest restore point is partial or unreadable. Any object may then be
+    /// needed until that point expires.
     is_unknown: bool,
-    /// The error of a point that is damaged itself.
+    /// The error from a restore point whose own object is damaged.
     damage: Option<Error>,
 }
 
@@ -66,7 +72,8 @@ impl Needed {
     }
 }
 
-/// One sweep by a writer that has made a point. Returns the number of data objects deleted.
+/// Runs one garbage collection for a writer that has made a restore point. Returns the number of
+/// data objects deleted.
 pub(crate) async fn sweep(
     client: &Client<impl Bucket>,
     fence: Fence,
@@ -91,7 +98,8 @@ pub(crate) async fn sweep(
     fence.check(client).await?;
 
     let mut audit = losses.begin_audit();
-    // Many points share them, and nothing else reads them before a restore does.
+    // Verify the newest catalog and metadata: many restore points share them, and nothing else
+    // reads them before a restore.
     if let Err(error) = client.download(&losses.heads(), |_| Ok(())).await {
         audit.absorb(error)?;
     }
@@ -109,7 +117,8 @@ pub(crate) async fn sweep(
     };
     (client.retry(async || client.0.list(DATA, &mut found).await)).await?;
     if !audit.has_seen_all() {
-        // A file system may have been unmounted, or the next writer may have swept.
+        // Before reporting losses, rule out an unmounted file system or a garbage collection by a
+        // newer writer.
         fence.check(client).await?;
     }
     losses.end_audit(&audit, is_garbage);
@@ -126,7 +135,8 @@ fn refuse() -> Error {
     Error::Local("the sweep would delete what is needed, which is a fault of Vela".into())
 }
 
-/// The garbage follows from the oldest points, so the newest one is an independent witness.
+/// Checks that `garbage` contains no object of the newest restore point. This is an independent
+/// check, because the garbage was computed from the oldest points.
 async fn check_spared(
     client: &Client<impl Bucket>,
     newest: PointId,
@@ -144,7 +154,8 @@ async fn check_spared(
     holds.then_some(()).ok_or_else(refuse)
 }
 
-/// A deletion takes a 404 for success. But the objects of a point must stay for as long as a restore can choose it.
+/// Deletes restore points and verifies that they are no longer listed. A delete request treats 404
+/// as success, but a point's objects must stay as long as a restore can choose that point.
 async fn delete_points(client: &Client<impl Bucket>, points: &[PointId]) -> Result<(), Error> {
     if points.is_empty() {
         return Ok(());

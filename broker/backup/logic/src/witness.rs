@@ -1,24 +1,27 @@
-//! What a command needs to know of a prefix before it gives up objects of it as lost.
+//! Checks that an offline command makes on a bucket prefix before it treats missing objects as
+//! lost.
 
 use crate::format::{Binding, Catalog};
 use crate::records::{Records, writer_name};
 use crate::{Bucket, Client, Error, PointId};
 
-/// An object that shows that a prefix is within reach. A file system that is not mounted denies every object, and so
-/// does the wrong endpoint.
+/// The name of an object whose presence proves that a prefix is reachable. With an unmounted file
+/// system or a wrong endpoint, every object appears to be missing.
 #[derive(Clone, Debug)]
 pub struct Witness(String);
 
 impl Witness {
-    /// The object of a restore point, which is deleted before anything that the point needs.
+    /// Uses a restore point's own object as the witness. That object is deleted before any object
+    /// that the point needs.
     pub fn of_point(id: PointId) -> Self {
         Self(id.to_string())
     }
 
-    /// An intact writer, since those are never deleted, or else a restore point. `None` if the prefix has neither.
+    /// Finds a witness: an intact writer record (those are never deleted), or else a restore point.
+    /// Returns `None` if the prefix has neither.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request fails.
     pub async fn find(client: &Client<impl Bucket>) -> Result<Option<Self>, Error> {
         let writers = client.last_generation().await?.into_iter().chain([1]);
         let points = client.points().await?.into_iter().rev().map(Self::of_point);
@@ -30,10 +33,10 @@ impl Witness {
         Ok(None)
     }
 
-    /// Whether the object can be read.
+    /// Returns whether the witness object can be read.
     ///
     /// # Errors
-    /// If a request fails.
+    /// Fails if a request fails.
     pub async fn is_there(&self, client: &Client<impl Bucket>) -> Result<bool, Error> {
         Ok(unless_lost(client.get_sealed::<()>(&self.0).await)?.is_some())
     }
@@ -46,10 +49,11 @@ fn unless_lost<T>(outcome: Result<T, Error>) -> Result<Option<T>, Error> {
     }
 }
 
-/// The files of the newest restore point that a directory's last start has made; none if that cannot be read.
+/// Returns the catalog of the newest restore point made since the data directory's last start, or
+/// an empty catalog if it cannot be read.
 ///
 /// # Errors
-/// If a request fails.
+/// Fails if a request fails.
 pub async fn own_catalog(
     client: &Client<impl Bucket>,
     binding: &Binding,
