@@ -1,13 +1,17 @@
-//! The embedded log of one shard: segment files that are written with group commit, and with direct IO if synced.
+//! The local write-ahead log of one shard: segment files written with group commit, using direct IO
+//! when writes are synced.
 //!
-//! `DATA/lane-N/` holds `00000001.seg` (blocks), `*.spare` (files that wait to become segments), `*.removing` (files
-//! that are being removed), `reserve`, `*.checkpoint`, `manifest` (ends of earlier epochs, dropped segments), and the
-//! `*.index` and `*.sorted` files of the [tables](vela_log::sorted). A file that is only in the bucket has a stub,
-//! `*.offloaded`. Writes may overlap, but the committed blocks are always a contiguous prefix.
+//! `DATA/lane-N/` contains `00000001.seg` (blocks), `*.spare` (preallocated future segments),
+//! `*.removing` (files being deleted), `reserve`, `*.checkpoint`, `manifest` (the ends of earlier
+//! epochs and the dropped segments), and the `*.index` and `*.sorted` files of the
+//! [tables](vela_log::sorted). A file that exists only in the bucket is represented by an
+//! `*.offloaded` stub. Writes may overlap, but the committed blocks always form a contiguous
+//! prefix.
 //!
-//! A segment is a 4096-byte header and then blocks back to back. A recycled file is not cleared: a block belongs to a
-//! segment only if it has the segment's epoch and nonce, and a number from the segment's first on. An epoch never uses
-//! a block number twice.
+//! A segment consists of a 4096-byte header followed by contiguous blocks. A recycled file is not
+//! cleared: a block belongs to a segment only if it has the segment's epoch and nonce, and its
+//! number is at least the segment's first block number. A block number is never reused within an
+//! epoch.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -83,15 +87,17 @@ use vela_base::invariant::{broken, invariant};
 use vela_log::block::PAGE;
 use vela_log::wal::{FileWrite, Recovery, Segment, Space, Wake, WalError, WalEvent};
 
-/// The newest blocks, whose offsets are kept from writing. The reader scans the segments of older ones.
+/// Number of most recent blocks whose file offsets are remembered when they are written. Older
+/// blocks are located by scanning their segment.
 const OFFSETS_MAX: u64 = 65_536;
 
-/// A segment that was not dropped.
+/// A live log segment, meaning one that has not been dropped.
 #[derive(Debug)]
 struct KnownSegment {
     segment: Segment,
     header: SegmentHeader,
-    /// Page numbers of its blocks; empty if the reader has to find them.
+    /// The page number at which each block starts. Empty if the reader must scan the file to locate
+    /// blocks.
     pages: Vec<u32>,
 }
 
@@ -111,7 +117,7 @@ impl From<recover::LiveSegment> for KnownSegment {
     }
 }
 
-/// The segment that takes blocks now.
+/// The log segment that new blocks are currently appended to.
 struct ActiveSegment {
     file: Arc<SegmentFile>,
     /// Offset of the next block.
@@ -119,35 +125,38 @@ struct ActiveSegment {
     len: u64,
 }
 
-/// The log of one shard in files.
+/// The file-based write-ahead log of one shard.
 pub struct FileWal {
     shared: Arc<Shared>,
-    /// `None` after the log has stopped.
+    /// Scheduler of the log's file maintenance. `None` after the log has stopped.
     chores: Option<Arc<Chores>>,
     done: Receiver<Completion>,
-    /// The ends of earlier epochs.
+    /// The last block of each earlier epoch.
     seals: Vec<Seal>,
 
     pending: Pending,
     /// The last block whose commit was reported as an event.
     reported: u64,
-    /// Whether the log's caller carries out writes.
+    /// Whether the log's caller performs the writes itself, through its io_uring, instead of the
+    /// disk threads.
     caller_writes: bool,
-    /// Writes that the caller has not taken yet.
+    /// Writes that are ready for the caller to perform and have not been fetched yet.
     handed: Vec<FileWrite>,
-    /// Blocks to write again once there is room.
+    /// Blocks whose writes failed temporarily, to retry when disk space or other resources are
+    /// available.
     refused: BTreeSet<u64>,
     segments: Vec<KnownSegment>,
     active: Option<ActiveSegment>,
     next_id: u64,
-    /// The id of the newest table, whether its job has ended or not.
+    /// The id of the newest sorted table, including one whose job is still running.
     last_table: u64,
     opening: bool,
     reads: usize,
-    /// A second checkpoint is refused while one is being written.
+    /// Whether a checkpoint is being written. A second checkpoint is rejected meanwhile.
     checkpointing: bool,
     space: Space,
-    /// The housekeeper's last report. It applies whenever no block waits for room.
+    /// The disk space state last reported by the housekeeper. It applies whenever no block is
+    /// waiting for space.
     outlook: Space,
     sealed: bool,
     failed: Option<WalError>,
@@ -166,35 +175,40 @@ impl std::fmt::Debug for FileWal {
     }
 }
 
-/// The directory of a shard.
+/// Returns the path of a shard's directory within the data directory.
 pub fn shard_dir(data: &Path, shard: u32) -> PathBuf {
     data.join(format!("lane-{shard}"))
 }
 
 impl FileWal {
-    /// Whether the shard was ever opened in this data directory.
+    /// Returns whether the shard has ever been opened in this data directory.
     pub fn exists(data: &Path, shard: u32) -> bool {
-        // Not `Path::exists`, which is false for a dangling link: opening reports that.
+        // Avoid `Path::exists`, which returns false for a dangling symlink. Opening the log should
+        // report that error.
         manifest::Manifest::path(&shard_dir(data, shard))
             .symlink_metadata()
             .is_ok()
     }
 
-    /// The last epoch that opened the shard; `None` if its manifest cannot be read.
+    /// Returns the last epoch in which the shard was opened, or `None` if its manifest cannot be
+    /// read.
     pub fn last_epoch(data: &Path, shard: u32) -> Option<u64> {
         let manifest = manifest::Manifest::load(&shard_dir(data, shard)).ok()??;
         Some(manifest.epoch)
     }
 
-    /// The nonce that the log's blocks must carry, see [`ShardLog::with_nonce`](vela_log::ShardLog::with_nonce).
+    /// Returns the nonce that the log's blocks must carry; see
+    /// [`ShardLog::with_nonce`](vela_log::ShardLog::with_nonce).
     pub fn nonce(&self) -> u64 {
         self.shared.options.nonce
     }
 
-    /// Opens the log of `shard` in `epoch`, which must be above all earlier ones (`Fenced` otherwise). Waits for the disk.
+    /// Opens the log of `shard` in `epoch`, which must exceed all earlier epochs (otherwise the
+    /// error is `Fenced`). Blocks on disk IO.
     ///
-    /// A torn tail is cut off for good and reported in the [`Recovery`]. Damage at the end of the log is `Corrupt` here;
-    /// earlier damage shows when [`Recovery::blocks`] reaches it.
+    /// A torn tail is truncated permanently and reported in the [`Recovery`]. Damage at the end of
+    /// the log returns `Corrupt` here; earlier damage is detected when [`Recovery::blocks`] reaches
+    /// it.
     pub fn open(
         data: &Path,
         shard: u32,
@@ -276,8 +290,9 @@ impl FileWal {
         }
     }
 
-    /// Moves the log to another core: further work goes to `threads`, and `wake` is called from now on, once at once.
-    /// To be called while no write or read of the log is in flight. Housekeeping may be in progress.
+    /// Moves the log to another core. Further disk work runs on `threads`, and `wake` replaces the
+    /// old waker and is called once immediately. No read or write may be in flight, but
+    /// housekeeping may be in progress.
     pub fn move_to(&mut self, threads: Arc<DiskThreads>, wake: Wake) {
         self.shared.send(Job::Forget(self.shared.dir.clone()));
         let wake = Some(wake);
@@ -299,7 +314,8 @@ impl FileWal {
         }
     }
 
-    /// Gives blocks their locations and starts their writes, as far as the active segment has room.
+    /// Assigns file offsets to pending blocks and starts their writes, as long as the active
+    /// segment has space.
     fn pump(&mut self) {
         while self.failed.is_none()
             && self.can_write()
@@ -336,7 +352,8 @@ impl FileWal {
         }
     }
 
-    /// The log's caller gets the writes that are one call.
+    /// Chooses who performs a write. The log's caller gets only writes that need a single system
+    /// call; disk threads perform the rest.
     fn writer_for(&self, job: &WriteJob) -> Writer {
         let is_one_call = !self.shared.writes_in_pieces(&job.bytes);
         match self.caller_writes && job.file.takes_concurrent_writes() && is_one_call {
@@ -345,7 +362,8 @@ impl FileWal {
         }
     }
 
-    /// Has threads repeat the writes whose outcomes the log's caller will not report any more.
+    /// Stops handing writes to the log's caller, and repeats on disk threads all writes whose
+    /// results the caller will no longer report.
     fn take_back(&mut self) {
         self.caller_writes = false;
         self.handed.clear();
@@ -357,7 +375,7 @@ impl FileWal {
         }
     }
 
-    /// Starts a write of a block that has its location.
+    /// Starts writing a block whose file offset has been assigned.
     fn write(&mut self, seq: u64, writer: Writer) {
         let Some(job) = self.pending.begin_write(seq, writer) else {
             broken!("block {seq} is to be written, and is not pending");
@@ -375,7 +393,8 @@ impl FileWal {
         }
     }
 
-    /// Closes the active segment and requests the next one, whose first block is `first_seq` and has `block_len` bytes.
+    /// Closes the active segment and requests the next one, whose first block has number
+    /// `first_seq` and size `block_len` bytes.
     fn roll(&mut self, first_seq: u64, block_len: u64) {
         if self.active.take().is_some() {
             self.chore(Chore::KeepSpare);
@@ -415,7 +434,7 @@ impl FileWal {
         }
     }
 
-    /// Nothing can be written for now.
+    /// Marks the log as temporarily unable to write, and reports `error` once.
     fn stall(&mut self, error: WalError) {
         if self.space != Space::Full {
             self.set_space(Space::Full);
@@ -430,7 +449,7 @@ impl FileWal {
         }
     }
 
-    /// A block is written, as far as the sync mode promises.
+    /// Handles a completed block write, which is as durable as the sync mode guarantees.
     fn on_written(&mut self, seq: u64) {
         if self.shared.options.sync != SyncMode::Always
             && let Some(job) = self.pending.job(seq)
@@ -449,15 +468,15 @@ impl FileWal {
         }
     }
 
-    /// Commits what can be committed. To be called whenever a write or a flush has ended.
+    /// Commits all blocks that are eligible. Call this whenever a write or flush has completed.
     fn commit(&mut self) {
         if self.failed.is_none() && self.pending.commit(&self.shared.flushes) {
             self.shared.set_committed(self.pending.committed());
         }
     }
 
-    /// Closes the log, and waits until the disk threads have finished its jobs. A job that hangs on the disk beyond the
-    /// deadline is left behind.
+    /// Closes the log and waits for the disk threads to finish its jobs. A job that is still
+    /// blocked on the disk at the deadline is abandoned.
     fn stop(&mut self, deadline: Instant) {
         self.closed = true;
         self.shared.stop.store(true, Ordering::Relaxed);
@@ -466,7 +485,8 @@ impl FileWal {
         }
         self.chores = None;
         self.shared.send(Job::Forget(self.shared.dir.clone()));
-        // Each job and the housekeeper hold the shared state.
+        // Each job and the housekeeper hold a reference to the shared state, so wait until only
+        // this one remains.
         while Arc::strong_count(&self.shared) > 1 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_micros(200));
         }

@@ -1,4 +1,5 @@
-//! Stored state: the write-ahead log of each shard, the metadata store and the lock of the data directory.
+//! Local storage of a broker: the write-ahead log of each shard, the metadata store and the lock on
+//! the data directory.
 //!
 //! This crate is internal: any release may change its API.
 

@@ -19,27 +19,28 @@ use self::format::FORMAT;
 pub use self::format::FormatFile;
 use super::{REMEDY, regular};
 
-/// From this format on a directory may have offloaded files.
+/// The first format version in which a data directory may have offloaded files.
 const OFFLOAD_SINCE: u32 = 5;
 const LOCK: &str = "LOCK";
-/// The folder of keys and tokens, which a first start fills before it opens the directory.
+/// The folder for authentication keys and tokens. The first start fills it before opening the data
+/// directory.
 pub const AUTH_FOLDER: &str = "auth";
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process uses it.
+    /// Another process holds the lock on the data directory.
     #[error(
         "the data directory {} is in use by process {pid}: stop that process or give this one another directory",
         dir.display()
     )]
     InUse {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// The other process, as far as it is known.
+        /// The id of the other process, or a placeholder if it is unknown.
         pid: String,
     },
-    /// The directory was made by another version.
+    /// The data directory has a format version that this build cannot read.
     #[error(
         "the data directory {} has format version {found}, this build reads versions 1 to {}: \
          use the build that made it, or another directory",
@@ -47,31 +48,31 @@ pub enum DataDirError {
         Format::NEWEST
     )]
     Version {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// The directory's version.
+        /// The format version found in the directory.
         found: u32,
     },
-    /// The directory was made for another number of shards.
+    /// The data directory was created with a different number of shards.
     #[error(
         "the data directory {0} was made with {found} shards, {wanted} are asked for: leave the setting out, \
          set it to {found}, or run `vela reshard --data-dir {0} --shards {wanted}` first",
         .dir.display()
     )]
     Shards {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
         /// The directory's number of shards.
         found: u32,
-        /// The requested number.
+        /// The requested number of shards.
         wanted: u32,
     },
-    /// The file `format` is missing or cannot be understood.
+    /// The `format` file is missing or cannot be parsed.
     #[error("{} is damaged or missing ({what}). {REMEDY}", file.display())]
     Format {
-        /// The file.
+        /// The path of the `format` file.
         file: PathBuf,
-        /// What is wrong.
+        /// A description of the problem.
         what: String,
     },
     /// The path is not a directory.
@@ -80,62 +81,62 @@ pub enum DataDirError {
         dir.display()
     )]
     NotADirectory {
-        /// The path.
+        /// The path that was given as the data directory.
         dir: PathBuf,
     },
-    /// No broker has used the directory.
+    /// The directory contains no broker data.
     #[error("{} is no data directory of a broker: check --data-dir", dir.display())]
     NoData {
-        /// The path.
+        /// The path that was given as the data directory.
         dir: PathBuf,
     },
-    /// Some of its files are only in a bucket.
+    /// The directory has offloaded files, which cannot be read without their bucket.
     #[error(
         "the data directory {} has files that are only in a bucket. A broker needs `--storage-url {url}` for them. If \
          the bucket is gone for good, `vela repair --bucket-is-lost` gives them up",
         dir.display()
     )]
     Offloaded {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// The bucket and the prefix.
+        /// The URL of the bucket and prefix that hold the offloaded files.
         url: String,
     },
-    /// The file `bucket` is damaged.
+    /// The `bucket` file, which binds the directory to its bucket prefix, is damaged.
     #[error(
         "{} is damaged. Use `vela restore`, or remove the file and give the broker a new prefix if nothing is offloaded",
         file.display()
     )]
     Binding {
-        /// The file.
+        /// The path of the `bucket` file.
         file: PathBuf,
     },
-    /// A restore is running, or has failed.
+    /// A restore into the directory is in progress or has failed.
     #[error(
         "`vela restore` has not finished in {0}. Run it again, or remove {0}/restoring to begin without data",
         .dir.display()
     )]
     Restoring {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// A restore would overwrite something.
+    /// The directory is not empty, so a restore would overwrite data.
     #[error("{} is not empty: it has {}. Restore into a new directory", dir.display(), found.display())]
     NotEmpty {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// The name of something in it.
+        /// The name of one existing file or folder in the directory.
         found: PathBuf,
     },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error(
         "the data directory cannot be used: {}: {error}. The broker needs to read and write it and all that is in it",
         path.display()
     )]
     Io {
-        /// The directory, or the file in it.
+        /// The directory or file on which the operation failed.
         path: PathBuf,
-        /// The error.
+        /// The underlying IO error.
         error: io::Error,
     },
 }
@@ -147,21 +148,23 @@ fn io_at(path: &Path) -> impl Fn(io::Error) -> DataDirError + Copy {
     }
 }
 
-/// A data directory in use by this process alone, until this is dropped.
+/// A data directory that this process holds an exclusive lock on. Dropping the value releases the
+/// lock.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     shards: u32,
-    /// The format that it had when it was opened.
+    /// The format version that the directory had when it was opened.
     version: u32,
     format: Arc<FormatFile>,
-    // The lock lives as long as the open file.
+    // The lock is held as long as this file stays open.
     _lock: Option<File>,
 }
 
 impl DataDir {
-    /// Locks the directory, making it if need be. A new one gets `shards`, or `shards_default` when none are requested
-    /// (at least 1); an existing one keeps its own and must match `shards` if given.
+    /// Locks the data directory, creating it if necessary. A new directory gets `shards` shards, or
+    /// `shards_default` if `shards` is `None` (at least 1). An existing directory keeps its shard
+    /// count, which must match `shards` if given.
     pub fn open(
         path: &Path,
         shards: Option<u32>,
@@ -203,9 +206,10 @@ impl DataDir {
         })
     }
 
-    /// Locks an existing directory without writing to it, unless `to_write` or a `vela reshard` has to be completed. If
-    /// its file `format` is damaged, the second value says how, the shards are counted by their folders, and
-    /// [`Self::store_format`] writes the file anew.
+    /// Locks an existing directory without writing to it, unless `to_write` is set or a
+    /// `vela reshard` must be completed. If the `format` file is damaged, the second return value
+    /// describes the damage, the shard count is derived from the shard folders, and
+    /// [`Self::store_format`] rewrites the file.
     pub fn inspect(path: &Path, to_write: bool) -> Result<(Self, Option<String>), DataDirError> {
         let io = io_at(path);
         let no_data = || DataDirError::NoData {
@@ -219,7 +223,8 @@ impl DataDir {
         let names = names.collect::<io::Result<Vec<_>>>().map_err(io)?;
         let held = match regular::open(&path.join(LOCK)) {
             Ok(file) => Some(take_lock(path, file)?),
-            // A copy may lack the file, and may be read-only.
+            // A copy of a data directory may lack the lock file and may be read-only, so continue
+            // without a lock.
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
             Err(e) => return Err(io(e)),
         };
@@ -250,8 +255,9 @@ impl DataDir {
         Ok((data, damage))
     }
 
-    /// Stores [`Self::format`] if the directory has an older one, so that older builds refuse it by name. To be called
-    /// before records or checkpoints are written. Nothing else changes: a newer format only adds to the older.
+    /// Writes [`Self::format`] to disk if the stored version is older, so that older builds reject
+    /// the directory with a clear error. Call this before writing records or checkpoints. No data
+    /// is converted, because a newer format only extends the older one.
     pub fn store_format(&self) -> Result<(), DataDirError> {
         let (from, to) = (self.version, self.format());
         if from < to.number() {
@@ -265,22 +271,23 @@ impl DataDir {
         Ok(())
     }
 
-    /// What may be written to the directory.
+    /// Returns the storage format version that may be written to the directory.
     pub fn format(&self) -> Format {
         self.format.get()
     }
 
-    /// The same for the threads of a broker, which may raise it.
+    /// Returns a shared handle to the directory's format version, through which the broker's
+    /// threads can read or raise it.
     pub fn format_file(&self) -> Arc<FormatFile> {
         Arc::clone(&self.format)
     }
 
-    /// Whether a broker has made `path` its data directory.
+    /// Returns whether a broker has initialized `path` as its data directory.
     pub fn exists(path: &Path) -> bool {
         path.join(FORMAT).exists()
     }
 
-    /// The directory.
+    /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -291,8 +298,8 @@ impl DataDir {
     }
 }
 
-/// Restricts an empty directory to its owner. A directory with contents keeps its mode, on which a backup may depend,
-/// and so does a volume of another user.
+/// Restricts an empty directory's permissions to its owner. A non-empty directory keeps its mode,
+/// because an external backup may depend on it. A volume owned by another user also keeps its mode.
 fn make_private(dir: &Path) -> io::Result<()> {
     let is_empty =
         fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|entry| entry.file_name() == AUTH_FOLDER));
@@ -300,7 +307,8 @@ fn make_private(dir: &Path) -> io::Result<()> {
     let private = fs::Permissions::from_mode(mode & 0o700);
     let closed = is_empty && fs::set_permissions(dir, private).is_ok();
     if !closed && mode & 0o007 != 0 {
-        // Not mode 700: Kubernetes needs the group's bits on a volume with `fsGroup`, or it changes every file's mode.
+        // Do not suggest mode 700: on a volume with `fsGroup`, Kubernetes needs the group bits or
+        // it changes the mode of every file.
         tracing::warn!(
             "the data directory {} has mode {mode:o}, which lets every user of this machine in: have its owner run \
              `chmod o-rwx` on it",
@@ -310,13 +318,15 @@ fn make_private(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the name of a new directory durable, and those of the directories that were made for it.
+/// Syncs the ancestors of a new directory, so that it and any parent directories created with it
+/// survive a crash.
 fn sync_ancestors(dir: &Path) -> io::Result<()> {
     let dir = dir.canonicalize()?;
     let device = dir.metadata()?.dev();
     for ancestor in dir.ancestors().skip(1) {
         match File::open(ancestor) {
-            // Neither a mount point nor a directory that it cannot read was made by this process.
+            // Stop at a mount point or an unreadable directory, because this process cannot have
+            // created either.
             Ok(file) if file.metadata()?.dev() != device => break,
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => break,
             opened => opened?.sync_all()?,
@@ -349,7 +359,7 @@ fn take_lock(dir: &Path, mut file: File) -> Result<File, DataDirError> {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut pid = String::new();
-            // Only for the message.
+            // The process id is used only in the error message, so ignore a failed read.
             let _ = file.read_to_string(&mut pid);
             let pid = pid
                 .trim()
@@ -372,7 +382,8 @@ mod tests {
     fn the_second_user_is_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();
         let first = DataDir::open(dir.path(), None, 4).unwrap();
-        // A second open file has its own lock, as in another process.
+        // Opening the lock file again conflicts with the first lock, just as it would from another
+        // process.
         let error = DataDir::open(dir.path(), None, 4).unwrap_err().to_string();
         assert!(error.contains(&std::process::id().to_string()), "{error}");
         assert!(error.contains(dir.path().to_str().unwrap()), "{error}");

@@ -1,7 +1,7 @@
-//! Metadata: small values under keys, changed by versioned compare-and-set.
+//! The metadata store: a key-value store for small values, updated with versioned compare-and-set.
 //!
-//! Tenants, namespaces, policies, partitions, schemas and properties of subscriptions live here. A [`Meta`] may block
-//! on disk; cores use it through a [`MetaService`].
+//! It holds tenants, namespaces, policies, partitions, schemas and subscription properties. A
+//! [`Meta`] may block on disk IO, so the cores access it through a [`MetaService`].
 
 use std::collections::BTreeMap;
 
@@ -21,16 +21,16 @@ pub use self::offline::{Contents, Damage, Inspection, inspect, rebuild};
 pub use self::redb::{RedbMeta, files_of};
 pub use self::service::{MetaReply, MetaRequest, MetaResult, MetaService, MetaStatus};
 
-/// The longest key, in bytes.
+/// Maximum length of a metadata key, in bytes.
 pub const KEY_LEN_MAX: usize = 4 << 10;
-/// The largest value, in bytes.
+/// Maximum size of a metadata value, in bytes.
 pub const VALUE_LEN_MAX: usize = 4 << 20;
 
-/// A value and its version. Versions are unique over all keys and rise with every change: a key that was deleted and
-/// made anew never has an old version again.
+/// A metadata value and its version. Versions are unique across all keys and increase with every
+/// change, so a key that is deleted and recreated never reuses an old version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versioned {
-    /// The value.
+    /// The stored bytes.
     pub value: Bytes,
     /// The value's version, at least 1.
     pub version: u64,
@@ -39,36 +39,37 @@ pub struct Versioned {
 /// Why a metadata operation failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
-    /// The key has another version than expected, because of a concurrent change. Read it again and retry.
+    /// The key's version differs from the expected one because of a concurrent change. Read the key
+    /// again and retry.
     #[error("metadata {key:?} has version {found}, not {expected} (0: it does not exist)")]
     Conflict {
-        /// The key.
+        /// The key whose version did not match.
         key: String,
-        /// The version expected; 0: the key must not exist.
+        /// The expected version, where 0 means that the key must not exist.
         expected: u64,
-        /// The version it has; 0: it does not exist.
+        /// The actual version, or 0 if the key does not exist.
         found: u64,
     },
-    /// There is nothing to delete.
+    /// The key to delete does not exist.
     #[error("metadata {0:?} does not exist")]
     Absent(String),
     /// The key or the value is too large.
     #[error("metadata {key:?} takes {bytes} bytes, more than the {max} allowed")]
     TooLarge {
-        /// The key (its beginning).
+        /// The affected key, possibly truncated.
         key: String,
-        /// The key's size, or its value's.
+        /// The size in bytes of the key or value that is too large.
         bytes: usize,
-        /// The limit.
+        /// The maximum allowed size, in bytes.
         max: usize,
     },
-    /// A cluster has as many keys or bytes as it may have.
+    /// A cluster's metadata store has reached its limit on keys or bytes.
     #[error("the metadata store is full: {0}")]
     Exhausted(String),
     /// Storage failed; whether the change happened is unknown.
     #[error("the metadata store is not available: {0}")]
     Unavailable(String),
-    /// The disk has no room for the change, which did not happen.
+    /// The disk is full, and the change was not applied.
     #[error("the disk is full: {0}. Free some space and try again")]
     Full(String),
     /// Stored metadata is damaged or missing.
@@ -77,16 +78,16 @@ pub enum MetaError {
          or restore a backup of the data directory"
     )]
     Damaged(String),
-    /// Too many requests wait; try again after the next replies.
+    /// Too many requests are queued. Retry after some of them have completed.
     #[error("the metadata store has too many requests waiting")]
     Backpressure,
-    /// The service has ended.
+    /// The metadata service has shut down.
     #[error("the metadata store is closed")]
     Closed,
 }
 
 impl MetaError {
-    /// Whether storage failed, as opposed to a request that was refused.
+    /// Returns whether the error is a storage failure, as opposed to a rejected request.
     pub fn is_storage_failure(&self) -> bool {
         matches!(
             self,
@@ -97,10 +98,10 @@ impl MetaError {
 
 /// A metadata store. Every change is synced when the call returns.
 pub trait Meta: Send {
-    /// The value of a key.
+    /// Returns the value and version of `key`, or `None` if the key does not exist.
     fn get(&self, key: &str) -> Result<Option<Versioned>, MetaError>;
 
-    /// All keys that begin with `prefix`, in byte order, with their values.
+    /// Returns all keys that start with `prefix`, in byte order, with their values.
     fn list(&self, prefix: &str) -> Result<Vec<(String, Versioned)>, MetaError>;
 
     /// Like [`list`](Self::list), but the values may be empty.
@@ -108,18 +109,21 @@ pub trait Meta: Send {
         self.list(prefix)
     }
 
-    /// Sets a key and returns its new version. With `expected` it must have that version, or not exist for `Some(0)`;
-    /// otherwise `Conflict`. `None` sets it whatever it was.
+    /// Sets a key and returns its new version. If `expected` is given, the key must have that
+    /// version (or not exist, for `Some(0)`); otherwise the error is `Conflict`. With `None` the
+    /// write is unconditional.
     fn put(&mut self, key: &str, value: Bytes, expected: Option<u64>) -> Result<u64, MetaError>;
 
-    /// Deletes a key. With `expected` it must have that version, otherwise `Conflict`. `Absent` when it does not exist.
+    /// Deletes a key. Returns `Conflict` if `expected` is given and differs from the key's version,
+    /// and `Absent` if the key does not exist.
     fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), MetaError>;
 
-    /// Returns an epoch above all earlier ones, from 1 on. It is synced before it is returned.
+    /// Allocates a new epoch number, starting at 1 and higher than all earlier ones. The number is
+    /// synced before it is returned.
     fn new_epoch(&mut self) -> Result<u64, MetaError>;
 
-    /// Makes the store usable again after a storage failure, and undoes the change that failed. `Ok` if it takes
-    /// writes.
+    /// Makes the store usable again after a storage failure, and rolls back the failed change.
+    /// Returns `Ok` if the store accepts writes.
     fn recover(&mut self) -> Result<(), MetaError> {
         Ok(())
     }
@@ -144,7 +148,8 @@ fn check_size(key: &str, value: &[u8]) -> Result<(), MetaError> {
     Ok(())
 }
 
-/// The compare half of compare-and-set.
+/// Returns `Conflict` if a version is expected and the key's actual version `found` differs from
+/// it.
 fn check_version(key: &str, found: u64, expected: Option<u64>) -> Result<(), MetaError> {
     match expected {
         Some(expected) if expected != found => Err(MetaError::Conflict {
@@ -156,7 +161,7 @@ fn check_version(key: &str, found: u64, expected: Option<u64>) -> Result<(), Met
     }
 }
 
-/// Metadata in memory, for tests and the simulator.
+/// An in-memory metadata store, for tests and the simulator.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryMeta {
     entries: BTreeMap<String, Versioned>,

@@ -5,11 +5,11 @@ use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-/// Fails if the path is anything other than a regular file or a link to one. A missing file is no error.
+/// Checks that `path` is a regular file or a symlink to one. A missing file is not an error.
 ///
 /// # Errors
-/// [`io::ErrorKind::Other`] with a text that says what is there and what to do, without the path; or the system's
-/// error.
+/// Returns [`io::ErrorKind::Other`] with a message that names the file type and the remedy (but not
+/// the path), or the underlying OS error.
 pub(super) fn check(path: &Path) -> io::Result<()> {
     let kind = match fs::metadata(path) {
         Ok(metadata) => metadata.file_type(),
@@ -31,16 +31,17 @@ pub(super) fn check(path: &Path) -> io::Result<()> {
 /// Opens a regular file for reading.
 ///
 /// # Errors
-/// As [`check`], [`io::ErrorKind::NotFound`] if there is none, or why it cannot be opened.
+/// Same as [`check`]. Also returns [`io::ErrorKind::NotFound`] if the file is missing, or any other
+/// error from opening it.
 pub(super) fn open(path: &Path) -> io::Result<File> {
     check(path)?;
     File::open(path)
 }
 
-/// The whole of a regular file.
+/// Reads the entire contents of a regular file.
 ///
 /// # Errors
-/// As [`open`], or why it cannot be read.
+/// Same as [`open`], or any error from reading the file.
 pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
     check(path)?;
     fs::read(path)

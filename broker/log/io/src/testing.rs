@@ -32,7 +32,7 @@ pub(crate) fn options() -> FileOptions {
     }
 }
 
-/// A shard as a broker writes it.
+/// Test helper that writes a shard's files the way a broker does.
 pub(crate) struct Writer {
     pub(crate) wal: FileWal,
     log: ShardLog,
@@ -119,7 +119,8 @@ impl Writer {
         });
     }
 
-    /// A new ledger for each topic, and eight blocks with three entries of each and an acknowledgment.
+    /// Opens a new ledger for each topic, and writes eight blocks, each with three entries per
+    /// topic and an acknowledgment.
     pub(crate) fn publish(&mut self, ledger: i64) {
         let topics: Vec<_> = self.state.topics.keys().copied().collect();
         for entry in 0..24 {
@@ -185,11 +186,12 @@ impl Writer {
     }
 }
 
-/// Topics of [`Writer::with_tables`]. Their rows fill more than a page of an index.
+/// Number of topics in [`Writer::with_tables`], chosen so that their rows fill more than one index
+/// page.
 pub(crate) const TOPICS: TopicId = 24;
 
 impl Writer {
-    /// Does a job, and appends its changes.
+    /// Runs a sort, merge or count job, and appends its changes to the log.
     fn run(&mut self, job: Job) {
         self.wal.begin(Work::Job(job, JobLimits::default()));
         let WalEvent::Done(done) = self.wait(|event| matches!(event, WalEvent::Done(_))) else {
@@ -205,7 +207,7 @@ impl Writer {
         self.commit();
     }
 
-    /// Sorts all entries. Their time is a thousand times the number of the sort.
+    /// Sorts all entries into a table. Their storage time is 1000 times the sort number.
     pub(crate) fn sort(&mut self) {
         let (upto, sort, mut extents) = (self.commit(), self.state.tables.next_sort(), Vec::new());
         for topic in self.state.topics.values() {
@@ -245,7 +247,8 @@ impl Writer {
         }));
     }
 
-    /// Moves the topics that are sorted into a catalog, and returns its file. No job may follow before the next start.
+    /// Moves the fully sorted topics into a catalog, and returns its file id. No other job may run
+    /// until the shard is reopened.
     pub(crate) fn store(&mut self) -> FileId {
         let (mut new, worker) = (Tables::default(), Worker::new(PlainIo));
         let (table, salt) = (self.state.tables.last_id() + 1, random_nonce() as u32);
@@ -268,7 +271,7 @@ impl Writer {
         FileId::catalog(table)
     }
 
-    /// Puts a stored topic back into the log.
+    /// Loads a topic from its catalog and writes its state back into the log.
     pub(crate) fn load(&mut self, topic: TopicId) {
         let mut all = self.state.clone();
         complete(all.load_all(&Worker::new(PlainIo).offline(&self.dir, 0))).unwrap();
@@ -278,7 +281,7 @@ impl Writer {
         self.commit();
     }
 
-    /// Has the tables' live bytes counted.
+    /// Runs a job that counts the live bytes of the tables.
     pub(crate) fn count(&mut self) {
         let (tables, floors) = (self.state.tables.all().to_vec(), self.floors());
         self.run(Job::Count(CountJob { tables, floors }));
@@ -304,8 +307,9 @@ impl Writer {
         }
     }
 
-    /// Four entries for each topic, in two blocks. Topic 0 gets one of 40 KB in ledger 2, and those of topic 2 have
-    /// 9 KB in ledger 3. Each has the text `<topic:ledger:entry>`.
+    /// Publishes four entries for each topic, in two blocks. Topic 0 gets a 40 KB entry in ledger
+    /// 2, and topic 2 gets 9 KB entries in ledger 3. Each entry contains the text
+    /// `<topic:ledger:entry>`.
     pub(crate) fn round(&mut self, ledger: i64) {
         for step in 0..4 {
             for topic in self.state.topics.keys().copied().collect::<Vec<_>>() {
@@ -318,7 +322,7 @@ impl Writer {
                     });
                 }
                 let entry = self.state.topics[&topic].ledgers.end().entry + 1;
-                // Metadata with a producer's name, a sequence id and a publish time.
+                // Encoded message metadata with a producer name, a sequence id and a publish time.
                 let mut data = vec![0, 0, 0, 7, 0x0a, 1, b'p', 0x10, 0, 0x18, 5];
                 data.extend(format!("<{topic}:{ledger}:{entry}>").bytes());
                 let len = match (topic, ledger, entry) {
@@ -341,9 +345,10 @@ impl Writer {
         }
     }
 
-    /// A shard whose checkpoints have a merged table and one of level 0, with short pieces, a long one, one in its
-    /// segment, and rows of a deleted topic. Topic 1 has a partly trimmed ledger. No other file has the sorted entries
-    /// of ledgers 1 and 3.
+    /// Builds a shard whose checkpoints list a merged table and a level 0 table. These have short
+    /// pieces (entry ranges), a long piece, a piece left in its segment, and rows of a deleted
+    /// topic. Topic 1 has a partly trimmed ledger. The sorted entries of ledgers 1 and 3 exist in
+    /// no other file.
     pub(crate) fn with_tables(data: &Path) -> Self {
         let mut shard = Self::open_shard(data, 0, 16 * PAGE);
         (0..TOPICS).for_each(|topic| shard.create(&topic.to_string()));
@@ -365,7 +370,7 @@ impl Writer {
         shard
     }
 
-    /// Begins a new epoch, and so a new segment.
+    /// Closes and reopens the log, which starts a new epoch and a new segment.
     pub(crate) fn reopen(mut self, data: &Path) -> Self {
         self.commit();
         self.wal.close().unwrap();
@@ -374,14 +379,14 @@ impl Writer {
     }
 }
 
-/// What clients can see of a shard.
+/// The entries and cursor states of a shard, as visible to clients.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub(crate) struct Served {
     pub(crate) entries: BTreeMap<(String, Position), Vec<u8>>,
     pub(crate) cursors: BTreeMap<(String, String), AckState>,
 }
 
-/// Starts on the directory, and reads everything.
+/// Opens the shard in `data` as a broker would, and reads all entries and cursors.
 pub(crate) fn served(data: &Path) -> Served {
     let mut served = Served::default();
     Writer::open(data).read_all(&mut served);
@@ -389,7 +394,7 @@ pub(crate) fn served(data: &Path) -> Served {
 }
 
 impl Writer {
-    /// Reads everything, and checks the sizes that the index states.
+    /// Reads all entries and cursors into `served`, and verifies the sizes recorded in the index.
     pub(crate) fn read_all(&mut self, served: &mut Served) {
         let worker = Worker::new(PlainIo);
         let disk = worker.offline(&self.dir, 0);

@@ -1,4 +1,5 @@
-//! The background work of a log: cold reads, sorts and merges, and the threads that do them with plain file calls.
+//! The background tasks of a log (reads of old entries, sorts and merges), and threads that run
+//! them with blocking file IO.
 
 use std::sync::{Arc, Weak};
 
@@ -13,20 +14,24 @@ use super::shared::{Completion, Shared};
 use super::table_files::{FileIo, OPEN_FOR, PlainIo, Worker, table_files};
 use super::{FileWal, KnownSegment, random_nonce, stub};
 
-/// The kinds of background work. None waits for one of another kind.
+/// The kinds of background task. A task never waits for a task of another kind.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum TaskKind {
-    /// A cold read. Many may run at once.
+    /// A read of old entries from sorted tables (a cold read). Many may run concurrently.
     Read,
-    /// A read of the log, which never waits for a bucket. Many may run at once, too.
+    /// A read of byte ranges from local log segments, which never waits for a bucket. Many may run
+    /// concurrently.
     Ranges,
-    /// A sort. A core runs one at a time, which bounds their memory.
+    /// A sort job, which builds a table from the log. Each core runs one at a time to bound memory
+    /// use.
     Sort,
-    /// A merge or a count; one at a time, too.
+    /// A job that merges tables, counts their live bytes or writes a catalog. Each core runs one at
+    /// a time.
     Merge,
 }
 
-/// One piece of a log's background work. While it waits it does not keep its log from closing.
+/// A background task of a log. A queued task holds only a weak reference, so it does not prevent
+/// the log from closing.
 #[derive(Debug)]
 pub struct Task {
     log: Weak<Shared>,
@@ -35,11 +40,12 @@ pub struct Task {
     segments: Vec<SegmentMap>,
 }
 
-/// Takes the tasks of a core's logs, and never blocks. The shards bound their number.
+/// Callback that schedules the background tasks of a core's logs. It never blocks; the shards limit
+/// the number of tasks.
 pub type Dispatch = Box<dyn Fn(Task) + Send + Sync>;
 
 impl Task {
-    /// Its kind.
+    /// Returns the kind of the task.
     pub fn kind(&self) -> TaskKind {
         match self.work {
             Work::Read(_) | Work::Load(_) => TaskKind::Read,
@@ -49,7 +55,7 @@ impl Task {
         }
     }
 
-    /// Does the work, and reports the outcome to its log.
+    /// Runs the task and reports the result to its log.
     pub async fn run<F: FileIo>(self, worker: &Worker<F>) {
         let Some(log) = self.log.upgrade() else {
             return;
@@ -69,7 +75,7 @@ impl Task {
         log.report(Completion::Done(Box::new(done)));
     }
 
-    /// Reports that no thread could take the task.
+    /// Fails the task because no thread was available to run it.
     pub fn refuse(self, why: &str) {
         if let Some(log) = self.log.upgrade() {
             let done = self.work.fail(WalError::Exhausted(why.to_owned()));
@@ -78,8 +84,9 @@ impl Task {
     }
 }
 
-/// Does each kind of task on a thread of its own, with plain file calls. A thread begins with its first task, and
-/// inherits the CPUs and the priority of the thread that brings it.
+/// Returns a dispatcher that runs each kind of task on a dedicated thread with blocking file IO.
+/// Each thread starts with its first task, and inherits the CPU affinity and priority of the
+/// submitting thread.
 pub fn plain_threads(core: u16) -> Dispatch {
     let queues = std::sync::Mutex::new([None::<Sender<Task>>, None, None, None]);
     Box::new(move |task| {
@@ -136,11 +143,13 @@ impl KnownSegment {
 }
 
 impl FileWal {
-    /// Checks that the files of the recovered tables exist, and has all other indexes and sorted files removed: a crash
-    /// has left them unfinished or undeleted. To be called once, before any work is begun.
+    /// Checks that all files of the recovered tables exist, and schedules the removal of all other
+    /// index and sorted files, which a crash left unfinished or undeleted. Call this once, before
+    /// starting any background work.
     ///
     /// # Errors
-    /// `Corrupt` if a file is missing. Nothing is removed then, since the others may have its entries.
+    /// Returns `Corrupt` if a file is missing. Nothing is removed in that case, because the other
+    /// files may contain its entries.
     pub fn keep_only(&mut self, tables: &Tables) -> Result<(), WalError> {
         let dir = &self.shared.dir;
         let mut found = table_files(dir).map_err(|e| wal_error("listing", dir, &e))?;
@@ -173,7 +182,8 @@ impl FileWal {
         Ok(())
     }
 
-    /// Tells the backup of the files that the log begins with. Both lists are in order.
+    /// Registers the log's existing table files and offloaded files with the backup. Both lists
+    /// must be sorted.
     fn fill_mirror(&self, needed: &[FileId], stubs: &[FileId]) -> Result<(), WalError> {
         let (dir, mirror) = (&self.shared.dir, &self.shared.options.mirror);
         let (Some(mirror), Some(chores)) = (mirror, &self.chores) else {

@@ -1,7 +1,8 @@
-//! The checkpoint files of a shard: the newest, and an older one that serves if the newest is damaged.
+//! The two checkpoint files of a shard: the newest, and an older fallback in case the newest is
+//! damaged.
 //!
-//! The older one is of use only with all blocks after it. Before any of these is dropped, a copy of the newest replaces
-//! it.
+//! The older checkpoint is usable only while all blocks after it exist. Before any of those blocks
+//! is dropped, the older checkpoint is replaced by a copy of the newest.
 
 use std::fs;
 use std::io;
@@ -29,16 +30,17 @@ pub(super) struct Checkpoints {
     shard: u32,
     /// Number of the next file.
     next: u64,
-    /// The newest intact file, and the last block that it covers.
+    /// The path of the newest intact checkpoint, and the last block that it covers.
     newest: Option<(PathBuf, u64)>,
-    /// The last block that the older one is known to cover.
+    /// The last block that the older checkpoint is known to cover.
     older_upto: u64,
-    /// It is told of each newest one.
+    /// The state shared with the backup, which is notified of each new checkpoint.
     mirror: Option<Arc<Mirror>>,
 }
 
 impl Checkpoints {
-    /// The checkpoint files in `dir`, none of which is known to be intact.
+    /// Scans `dir` for the next free checkpoint number, without loading or verifying any
+    /// checkpoint.
     pub(super) fn new(dir: &Path, shard: u32) -> io::Result<Self> {
         let last = files(dir)?.first().map_or(0, |(number, _)| *number);
         Ok(Self {
@@ -51,9 +53,10 @@ impl Checkpoints {
         })
     }
 
-    /// Reads the newest intact checkpoint. Damaged ones are skipped.
+    /// Loads the newest intact checkpoint, skipping damaged ones.
     ///
-    /// Checkpoints cover only what is synced, so the log must reach as far: see `recover::open`.
+    /// A checkpoint covers only synced blocks, so the log must extend at least that far; see
+    /// `recover::open`.
     pub(super) fn load(
         dir: &Path,
         shard: u32,
@@ -84,13 +87,13 @@ impl Checkpoints {
             .try_for_each(|it| it.set_checkpoint(path))
     }
 
-    /// The newest intact file, and the last block that it covers.
+    /// Returns the path of the newest intact checkpoint, and the last block that it covers.
     pub(super) fn newest(&self) -> Option<(&Path, u64)> {
         let (path, upto) = self.newest.as_ref()?;
         Some((path, *upto))
     }
 
-    /// Writes a checkpoint, and removes all others but the one that was the newest.
+    /// Writes a new checkpoint, keeps the previous one as a fallback, and removes all others.
     pub(super) fn store(&mut self, checkpoint: &Checkpoint, flush: Flush<'_>) -> io::Result<()> {
         let mut head = Vec::new();
         [MAGIC, VERSION, 0, self.shard]
@@ -121,27 +124,28 @@ impl Checkpoints {
         self.remove_all_but(&[Some(path), older]).map(drop)
     }
 
-    /// Blocks up to `seq` are about to be dropped: replaces an older checkpoint that needs them by a copy of the
-    /// newest.
+    /// Prepares for dropping the blocks up to `seq`. If the older checkpoint needs those blocks,
+    /// replaces it with a copy of the newest checkpoint.
     pub(super) fn prepare_drop(&mut self, seq: u64, flush: Flush<'_>) -> io::Result<()> {
         if self.older_upto >= seq || self.newest().is_none_or(|(_, upto)| upto < seq) {
             return Ok(());
         }
         let (path, upto) = self.verify_newest()?;
-        // First, so that the copy takes no more room.
+        // Remove the older checkpoint first, so that the copy needs no additional disk space.
         self.remove_older()?;
         self.add(upto, |dir, name| {
             write_pieces(dir, name, pieces(&path)?, flush)
         })
     }
 
-    /// Makes room by removing all but the newest, if that one is intact. False if there was nothing to remove.
+    /// Frees disk space by removing all checkpoints but the newest, provided that the newest is
+    /// intact. Returns false if there was nothing to remove.
     pub(super) fn make_room(&mut self) -> io::Result<bool> {
         self.verify_newest()?;
         self.remove_older()
     }
 
-    /// [`Self::newest`], if the file still matches its checksum.
+    /// Returns [`Self::newest`] after verifying the file's checksum.
     fn verify_newest(&self) -> io::Result<(PathBuf, u64)> {
         let (path, upto) = self.newest().ok_or(io::ErrorKind::NotFound)?;
         let (mut stated, mut crc) = (None, 0);
@@ -174,19 +178,19 @@ impl Checkpoints {
     }
 }
 
-/// A file, a part at a time: the checkpoint of many topics has tens of MiB.
+/// Reads a file in pieces, because the checkpoint of a shard with many topics can be tens of MiB.
 fn pieces(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Bytes>>> {
     let file = regular::open(path)?;
     let offsets = (0..file.metadata()?.len()).step_by(SYNC_STEP);
     Ok(offsets.map(move |offset| read_at(&file, offset, SYNC_STEP)))
 }
 
-/// The name of the file with this number.
+/// Returns the file name of the checkpoint with the given number.
 pub(super) fn name(number: u64) -> String {
     format!("{number:08}{SUFFIX}")
 }
 
-/// `None` if the file is damaged, or is another shard's.
+/// Decodes a checkpoint file. Returns `None` if the file is damaged or belongs to another shard.
 pub(super) fn decode(raw: Bytes, shard: u32) -> Option<Checkpoint> {
     let head = raw.get(..32)?;
     let mut zeroed = head.to_vec();
@@ -201,7 +205,7 @@ pub(super) fn decode(raw: Bytes, shard: u32) -> Option<Checkpoint> {
     })
 }
 
-/// Checkpoint files, newest first.
+/// Lists the checkpoint files in `dir` with their numbers, newest first.
 pub(super) fn files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     let entries = match fs::read_dir(dir) {

@@ -1,7 +1,7 @@
-//! Schedules the housekeeper of a log on the disk threads of its core.
+//! Schedules a log's housekeeper (its file maintenance) on the disk threads of its core.
 //!
-//! A housekeeper works in short turns, on one thread at a time, and goes to the end of the queue after each. So no log
-//! starves another, and a log with nothing to do has neither a job nor a timer.
+//! A housekeeper runs in short steps (turns), on one thread at a time, and is requeued after each
+//! step. No log can starve another, and an idle log has neither a queued job nor a timer.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,21 +13,22 @@ use super::threads::Job;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Priority {
-    /// Opening a segment, for which blocks wait. It has a lane of its own.
+    /// Opening a new segment. Block writes wait for this, so it has its own queue (lane).
     Opening,
     Background,
 }
 
 #[derive(Default)]
 struct Schedule {
-    /// `None` during a turn.
+    /// The housekeeper, or `None` while a thread is running it.
     keeper: Option<Housekeeper>,
     opening: Option<NextSegment>,
-    /// Bounded by the log: one drop per segment, one checkpoint, and a few chores for each segment that it fills.
+    /// Queued maintenance requests. The log bounds them to one drop per segment, one checkpoint,
+    /// and a few requests per filled segment.
     chores: VecDeque<Chore>,
-    /// By priority: whether a job is in the queue.
+    /// For each priority, whether a job is already queued on the disk threads.
     queued: [bool; 2],
-    /// When the timer is due. A timer job for any other time is stale.
+    /// Deadline of the current timer. A timer job with any other deadline is stale.
     timer: Option<Instant>,
 }
 
@@ -40,7 +41,8 @@ impl Schedule {
         }
     }
 
-    /// The chores of one turn: one, or consecutive drops, which share a manifest.
+    /// Takes the requests for one housekeeping step: a single request, or consecutive segment
+    /// drops, which share one manifest write.
     fn take_chores(&mut self) -> Vec<Chore> {
         let drops = self
             .chores
@@ -51,14 +53,14 @@ impl Schedule {
     }
 }
 
-/// The housekeeper of a log and the work that waits for it.
+/// Scheduler that owns a log's housekeeper and its queue of file maintenance requests.
 pub(super) struct Chores {
     shared: Arc<Shared>,
     schedule: Mutex<Schedule>,
 }
 
 impl Chores {
-    /// Gives the housekeeper its first turn.
+    /// Creates the scheduler and queues the housekeeper's first step.
     pub(super) fn start(shared: Arc<Shared>, keeper: Housekeeper) -> Arc<Self> {
         let schedule = Mutex::new(Schedule {
             keeper: Some(keeper),
@@ -73,7 +75,8 @@ impl Chores {
         self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks for a turn, which sets the timer anew. Needed after a change of threads: the old ones may end.
+    /// Queues a housekeeping step, which resets the timer. Required after the log moves to other
+    /// disk threads, because the old ones may exit.
     pub(super) fn restart(self: &Arc<Self>) {
         let mut schedule = self.lock();
         schedule.timer = None;
@@ -107,11 +110,12 @@ impl Chores {
         }
     }
 
-    /// Gives the housekeeper a turn on the calling thread, and schedules the next one.
+    /// Runs one housekeeping step on the calling thread, and schedules the next one.
     pub(super) fn take_turn(self: &Arc<Self>, priority: Priority) {
         let mut schedule = self.lock();
         *schedule.queued(priority) = false;
-        // If another thread has the housekeeper, that thread schedules whatever waits when its turn ends.
+        // If another thread is running the housekeeper, that thread schedules the pending work when
+        // it finishes.
         let wanted = priority == Priority::Background || schedule.opening.is_some();
         let Some(mut keeper) = schedule.keeper.take_if(|_| wanted) else {
             return;

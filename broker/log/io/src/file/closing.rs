@@ -1,5 +1,5 @@
-//! The end of a log that was closed: its last block is empty, written only so that its header calls everything before
-//! it synced.
+//! Verifies the end of a cleanly closed log. Its last block is empty, and exists only so that its
+//! header marks all earlier blocks as synced.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,15 +15,17 @@ use vela_log::wal::{TornTail, WalError};
 /// The expected location of a block, and its header if the block is there.
 struct BlockLocation {
     file: PathBuf,
-    /// The block's offset, or the offset at which the readable blocks before it end.
+    /// The block's offset or, if the block is missing, the offset at which the preceding readable
+    /// blocks end.
     offset: u64,
     header: Option<BlockHeader>,
 }
 
-/// Checks that a closed log has its last block. Nothing else reveals that the newest segment file is missing.
+/// Checks that a cleanly closed log contains its last block. This is the only way to detect that
+/// the newest segment file is missing.
 ///
-/// If only the empty closing block is damaged or missing, no data is lost: it is returned as a torn tail, and the log
-/// ends before it.
+/// If only the empty closing block is damaged or missing, no data is lost: that block is returned
+/// as a torn tail, and the log ends before it.
 pub(super) fn check(
     dir: &Path,
     live: &[LiveSegment],
@@ -34,7 +36,7 @@ pub(super) fn check(
     let dropped = |seq: u64| {
         let mut holes = manifest.holes.iter();
         let segment = live.iter().rev().find(|s| s.first_seq <= seq);
-        // An offloaded segment was whole when it was uploaded.
+        // An offloaded segment needs no check: it was complete when it was uploaded.
         segment.is_some_and(|s| s.is_offloaded)
             || seq < manifest.start_seq
             || holes.any(|h| (h.first_seq..=h.last_seq).contains(&seq))
@@ -54,7 +56,8 @@ pub(super) fn check(
         },
         None => "no block can be read there".to_owned(),
     };
-    // A checkpoint covers blocks with records only.
+    // A checkpoint covers only blocks with records, so if one covers the last block, that block was
+    // not the empty closing block.
     let empty = covered.is_none_or(|covered| covered.upto < last);
     let before = last - 1;
     let rest = dropped(before)
@@ -74,7 +77,8 @@ pub(super) fn check(
     Err(corrupt(&location.file, location.offset, last, what))
 }
 
-/// Searches for block `seq` in the segment where it belongs. `None` without segments.
+/// Searches for block `seq` in the segment that should contain it. Returns `None` if there is no
+/// such segment.
 fn find(dir: &Path, live: &[LiveSegment], seq: u64) -> Result<Option<BlockLocation>, WalError> {
     let Some(segment) = live.iter().rev().find(|s| s.first_seq <= seq) else {
         return Ok(None);
@@ -90,7 +94,8 @@ fn find(dir: &Path, live: &[LiveSegment], seq: u64) -> Result<Option<BlockLocati
     }))
 }
 
-/// What is wrong with a block whose header can be read.
+/// Verifies a block whose header is readable. Returns a description of the damage, or `None` if the
+/// block is intact.
 fn damage(location: &BlockLocation, header: &BlockHeader) -> Result<Option<String>, WalError> {
     let fail = |e: io::Error| wal_error("reading", &location.file, &e);
     let file = regular::open(&location.file).map_err(fail)?;

@@ -1,4 +1,5 @@
-//! Finds the end of a log that was not closed, by applying the rule in [`tail`] to its files.
+//! Finds the end of a log after an unclean shutdown, by applying the torn-tail rule of [`tail`] to
+//! the segment files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,10 +31,11 @@ pub(super) struct Ending {
     pub(super) torn: Option<TornTail>,
 }
 
-/// Where the unsealed epoch, whose segments are `segments`, ends.
+/// Finds the end of the last epoch, which was not closed cleanly and consists of `segments`.
 ///
-/// Reads backwards only as far as needed: the newest readable header states a synced prefix, and every block after that
-/// prefix is verified here. The earlier blocks are synced, and are verified when they are read.
+/// Reads backwards only as far as needed: the newest readable header states how far the log was
+/// synced, and every later block is verified here. The earlier, synced blocks are verified when
+/// they are read.
 pub(super) fn find_end(
     dir: &Path,
     segments: &[LiveSegment],
@@ -100,8 +102,9 @@ pub(super) fn find_end(
     }
 }
 
-/// Scans the last segments, back to the blocks that are known to be synced: all up to `proven` are, and so are those of
-/// an offloaded segment. Returns the index of the first segment that it has scanned, and the blocks.
+/// Scans segments backwards until it reaches blocks known to be synced: those up to `proven`, or
+/// those of an offloaded segment. Returns the index of the earliest scanned segment, and the blocks
+/// found.
 fn scan_back(
     dir: &Path,
     segments: &[LiveSegment],
@@ -127,8 +130,8 @@ fn scan_back(
     Ok((from, blocks))
 }
 
-/// All readable block headers of segment `at`, verified. After bytes that are no block, the scan continues page by
-/// page.
+/// Finds and verifies all blocks with a readable header in the segment at index `at`. After bytes
+/// that are not a block, the scan continues page by page.
 fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<FoundBlock>, WalError> {
     let Some(segment) = segments.get(at) else {
         return Ok(Vec::new());
@@ -176,7 +179,7 @@ fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<FoundBloc
     Ok(blocks)
 }
 
-/// What the scan of an unsealed epoch's end found.
+/// The blocks found by scanning the end of a log that was not closed cleanly.
 struct Tail<'a> {
     dir: &'a Path,
     segments: &'a [LiveSegment],
@@ -190,7 +193,8 @@ impl Tail<'_> {
             .map_or(self.dir.to_path_buf(), |s| segment_path(self.dir, s.id))
     }
 
-    /// The actual or expected location of block `seq`, and the damage there.
+    /// Returns the file and offset where block `seq` is or should be, and a description of the
+    /// damage there.
     fn locate(&self, seq: u64) -> (PathBuf, u64, String) {
         if let Some(block) = self.blocks.iter().find(|s| s.seen.seq == seq) {
             let (offset, what) = block.bad.unwrap_or((0, BlockError::Short));
@@ -208,7 +212,8 @@ impl Tail<'_> {
         (self.path(segment), offset, what)
     }
 
-    /// Where a block `seq` that left no header should begin: at the start of its segment, or after its predecessor.
+    /// Returns the segment index and offset where the missing block `seq` should begin: the start
+    /// of its segment, or the end of the previous block.
     fn expected_location(&self, seq: u64) -> (usize, u64) {
         if let Some(segment) = self.segments.iter().position(|s| s.first_seq == seq) {
             return (segment, SEGMENT_HEADER_LEN as u64);
@@ -222,7 +227,7 @@ impl Tail<'_> {
         before.map_or((segment, SEGMENT_HEADER_LEN as u64), |s| (s.segment, s.end))
     }
 
-    /// Reports a cut after `last`, or inside it.
+    /// Describes the torn tail for a log that is truncated after or within block `last`.
     fn describe(&self, last: u64, payload_len: Option<u32>, bad: u64) -> TornTail {
         let (file, offset, what) = self.locate(bad);
         let given_up: u64 = self
@@ -245,7 +250,8 @@ impl Tail<'_> {
         }
     }
 
-    /// A last block of which not even the header can be read is a torn tail as well: worth a report.
+    /// Reports a torn tail if the block after `last` was partly written and not even its header is
+    /// readable.
     fn unreadable_end(&self, last: u64, full_len: u64) -> Result<Option<TornTail>, WalError> {
         let (segment, offset) = self.expected_location(last + 1);
         let here = self.segments.get(segment).filter(|s| !s.is_offloaded);

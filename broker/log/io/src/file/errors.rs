@@ -1,12 +1,12 @@
-//! What an error of the kernel means for a log.
+//! Classifies operating system errors for the log.
 //!
-//! | error | meaning | what the log does |
+//! | error | meaning | reaction of the log |
 //! |---|---|---|
-//! | ENOSPC, EDQUOT | the disk is full | keeps its blocks and tries again |
-//! | EMFILE, ENFILE, ENOMEM, EINTR | the system is short of something | the same |
-//! | EAGAIN, ECANCELED, EOPNOTSUPP of the ring | the write was not tried | a writer thread does it |
-//! | EIO, EROFS, EUCLEAN, EBADMSG | the disk or the file system has failed | stops, whichever of its files it was writing |
-//! | any other | unknown | stops if a block cannot be written; other work is logged and tried again |
+//! | ENOSPC, EDQUOT | the disk is full | keeps its blocks and retries |
+//! | EMFILE, ENFILE, ENOMEM, EINTR | a system resource is exhausted | keeps its blocks and retries |
+//! | EAGAIN, ECANCELED, EOPNOTSUPP from io_uring | the write was not attempted | repeats it on a disk thread |
+//! | EIO, EROFS, EUCLEAN, EBADMSG | the disk or file system has failed | stops, whichever file it was writing |
+//! | any other | unknown | stops if a block write fails; logs and retries other work |
 
 use std::io;
 use std::path::Path;
@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use vela_log::wal::WalError;
 
-/// Maps an IO error onto the log's errors.
+/// Converts an IO error into the matching `WalError`.
 pub(super) fn wal_error(what: &str, path: &Path, error: &io::Error) -> WalError {
     let text = format!("{what} {}: {error}", path.display());
     match remedy(error) {
@@ -25,7 +25,8 @@ pub(super) fn wal_error(what: &str, path: &Path, error: &io::Error) -> WalError 
     }
 }
 
-/// The advice for an error of the system rather than the disk; `None` for any other error.
+/// Returns advice for the operator if `error` is a temporary lack of system resources, and `None`
+/// for any other error.
 fn remedy(error: &io::Error) -> Option<String> {
     match error.raw_os_error().map(Errno::from_raw_os_error)? {
         Errno::MFILE => Some(format!(
@@ -48,7 +49,7 @@ pub(super) fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Whether the ring has returned a write before the file system saw it.
+/// Returns whether io_uring rejected a write before it reached the file system.
 pub(super) fn was_not_tried(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
@@ -56,8 +57,8 @@ pub(super) fn was_not_tried(error: &io::Error) -> bool {
     )
 }
 
-/// Whether the disk or its file system has failed. A flush covers the writes to all files, so those of the log are in
-/// doubt, too.
+/// Returns whether the disk or its file system has failed. A device flush covers all files, so a
+/// failure on any file may also have lost the log's writes.
 pub(super) fn is_disk_failure(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),

@@ -1,4 +1,5 @@
-//! The housekeeper of a log: all work on its files other than reading and writing blocks.
+//! The housekeeper of a log, which performs all file maintenance other than reading and writing
+//! blocks.
 
 use std::io;
 use std::sync::Arc;
@@ -16,22 +17,22 @@ use super::{Operation, SyncMode, stub};
 use vela_log::sorted::FileId;
 use vela_log::wal::Checkpoint;
 
-/// The segment that the log waits for.
+/// A request to open the log's next segment.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct NextSegment {
     pub(super) id: u64,
     pub(super) first_seq: u64,
-    /// Size of that block, in bytes.
+    /// Size of the segment's first block, in bytes.
     pub(super) block_len: u64,
 }
 
-/// A request to the housekeeper.
+/// A file maintenance request for the log's housekeeper.
 #[derive(Debug)]
 pub(super) enum Chore {
     Drop(Hole),
     /// Remove indexes and sorted files.
     DropFiles(Vec<FileId>),
-    /// Replace a file that is uploaded by its stub.
+    /// Replace an uploaded file with a stub that points to its objects in the bucket.
     Offload(FileId),
     Checkpoint {
         token: u64,
@@ -40,9 +41,10 @@ pub(super) enum Chore {
     Seal(Seal),
     /// Sync the committed blocks.
     Sync,
-    /// The log is busy: keep a spare ready from now on.
+    /// The log has become busy: keep a spare segment file ready from now on.
     KeepSpare,
-    /// A write has failed for lack of disk space or of another resource: report [`Completion::Retry`] after a while.
+    /// A write failed for lack of disk space or another resource: send [`Completion::Retry`] after
+    /// a delay.
     RetryLater,
 }
 
@@ -53,18 +55,19 @@ pub(super) struct Housekeeper {
     checkpoints: Checkpoints,
     /// A segment that could not be opened yet.
     waiting: Option<NextSegment>,
-    /// Id and size of the newest segment, until the manifest has them.
+    /// Id and size of the newest segment, until they are recorded in the manifest.
     opened: Option<(u64, u64)>,
-    /// The first block of the newest segment.
+    /// The number of the newest segment's first block.
     newest_seq: u64,
     retry_at: Option<Instant>,
     /// Dropped segments that the manifest on disk does not list yet.
     to_drop: Vec<Hole>,
     /// Dropped files that the backup has yet to read.
     pinned: Vec<FileId>,
-    /// The manifest, or the copy of a checkpoint before it, could not be written, and that was logged.
+    /// Whether a failure to write the manifest, or the preceding checkpoint copy, has already been
+    /// logged.
     manifest_failed: bool,
-    /// The same for a stub.
+    /// Whether a failure to write the stub of an offloaded file has already been logged.
     offload_failed: bool,
 }
 
@@ -91,8 +94,9 @@ impl Housekeeper {
         }
     }
 
-    /// One turn: does the chores or, if there are none, work that no request waits for. Returns when the next turn is
-    /// due. Files that still wait to be removed when the log stops are removed at the next start.
+    /// Runs one housekeeping step: the given requests or, if there are none, background
+    /// maintenance. Returns when the next step is due. Files still awaiting removal when the log
+    /// stops are removed at the next start.
     pub(super) fn work(&mut self, chores: Vec<Chore>) -> Option<Instant> {
         let idle = chores.is_empty();
         let retry = self.retry_at.take_if(|at| *at <= Instant::now()).is_some();
@@ -127,11 +131,12 @@ impl Housekeeper {
             Chore::DropFiles(files) => self.discard(files),
             Chore::Offload(file) => self.offload(file),
             Chore::Sync => {
-                // A failure is reported to the log.
+                // `sync_dirty` reports any failure to the log itself.
                 let _ = self.shared.sync_dirty();
             }
             Chore::Checkpoint { token, checkpoint } => {
-                // The blocks that it covers are synced first: a checkpoint that is ahead of the log indicates a loss.
+                // Sync the covered blocks first, because recovery treats a checkpoint that is ahead
+                // of the log as data loss.
                 let result = self.shared.sync_dirty().and_then(|()| {
                     let stored = self.store_checkpoint(&checkpoint);
                     stored.map_err(|e| self.shared.classify("writing a checkpoint in", &e))
@@ -165,7 +170,8 @@ impl Housekeeper {
             checkpoints.store(checkpoint, &|file| shared.flush(file))
         };
         match self.spares.with_reserve(|| write(&mut self.checkpoints)) {
-            // The index of a large log outgrows any reserve, but is about as large as in the older checkpoint.
+            // The disk is full, and a large checkpoint may exceed the reserve. Removing the older
+            // checkpoint frees about as much space as the new one needs.
             Err(e) if is_full(&e) => match self.checkpoints.make_room() {
                 Ok(true) => write(&mut self.checkpoints),
                 Err(worse) if is_disk_failure(&worse) => Err(worse),
@@ -184,12 +190,14 @@ impl Housekeeper {
         })
     }
 
-    /// Opens the next segment and reports the outcome. After an error that heals, it is tried again every second.
+    /// Opens the next segment and reports the result to the log. After a transient error, retries
+    /// every second.
     pub(super) fn open(&mut self, next: NextSegment) {
         let shared = &self.shared;
         let header = shared.segment_header(next.id, next.first_seq);
         let dsync = shared.options.sync == SyncMode::Always;
-        // The page cache takes more than the disk, and receipts must not run ahead by more than two segments.
+        // Without synced writes, the page cache accepts data faster than the disk. Sync here so
+        // that send receipts are at most two segments ahead of the disk.
         if !dsync
             && shared.synced.load(Ordering::Acquire) + 1 < self.newest_seq
             && let Err(error) = shared.sync_dirty()
@@ -228,8 +236,8 @@ impl Housekeeper {
         }
     }
 
-    /// Records in the manifest a segment that takes blocks already. No receipt depends on that, so it does not use the
-    /// reserve.
+    /// Records the newly opened segment in the manifest. No send receipt depends on this write, so
+    /// it does not use the reserved disk space.
     fn record_opened(&mut self) {
         let Some((id, len)) = self.opened.take() else {
             return;
@@ -247,10 +255,11 @@ impl Housekeeper {
         }
     }
 
-    /// Stores the manifest first and recycles the files after it, so that a start recognises a leftover as dropped.
+    /// Drops the queued segments. Writes the manifest before recycling the files, so that after a
+    /// crash a leftover file is recognized as dropped.
     fn drop_segments(&mut self) {
-        // The records that made the segments dead, such as copies of their entries, must be synced before. A failure is
-        // reported to the log.
+        // First sync the records that made the segments obsolete, such as copies of their entries.
+        // `sync_dirty` reports any failure to the log.
         if self.to_drop.is_empty() || self.shared.sync_dirty().is_err() {
             return;
         }
@@ -286,7 +295,8 @@ impl Housekeeper {
         self.open_waiting();
     }
 
-    /// Gets rid of files that nothing needs: of their stubs if they are offloaded, and later if the backup reads them.
+    /// Deletes files that are no longer needed. For an offloaded file this deletes the stub.
+    /// Deletion is deferred while the backup is reading the file.
     fn discard(&mut self, mut files: Vec<FileId>) {
         if let Some(mirror) = &self.shared.options.mirror {
             (self.pinned).extend(files.extract_if(.., |file| mirror.is_pinned(*file)));
@@ -306,7 +316,8 @@ impl Housekeeper {
             return;
         };
         let flush = |open: &std::fs::File| shared.flush(open);
-        // As before a drop: what made the segment's blocks needless is synced, and no checkpoint needs them.
+        // As when dropping a segment, first sync the records that made its blocks obsolete, and
+        // ensure that no checkpoint needs those blocks.
         let stored = shared.sync_dirty().and_then(|()| {
             let last_block = file.as_segment().map_or(0, |_| stub.version);
             let write = || stub::write(&shared.dir, &stub, &flush);
@@ -324,7 +335,8 @@ impl Housekeeper {
             Ok(()) => {
                 shared.send(Job::Forget(shared.dir.join(file.to_string())));
                 self.spares.discard(&[file]);
-                // At once, since the free space decides whether the next file leaves.
+                // Remove the file immediately, because the free space determines whether the next
+                // file is offloaded.
                 self.spares.finish_removals();
             }
             Err(error) if is_new => tracing::warn!(

@@ -1,4 +1,4 @@
-//! Inspects the files of a shard without changing them and without relying on any one of them.
+//! Inspects the files of a shard read-only, tolerating damage to any of them.
 
 use std::fs;
 use std::io;
@@ -23,7 +23,8 @@ pub(crate) fn in_file(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// An intact file under the name of another is no damage, and a repair would give up what it holds.
+/// Returns the error for an intact file that has another file's name. This is not treated as
+/// damage, because a repair would discard the file's contents.
 fn misplaced(path: &Path, what: &str) -> io::Error {
     let path = path.display();
     io::Error::other(format!(
@@ -31,7 +32,8 @@ fn misplaced(path: &Path, what: &str) -> io::Error {
     ))
 }
 
-/// A small file; empty if the disk cannot read it, `None` if it is missing.
+/// Reads a small file. Returns empty contents after a disk failure, and `None` if the file is
+/// missing.
 fn read_small(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match regular::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -41,11 +43,11 @@ fn read_small(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 impl StoredFiles {
-    /// Reads the manifest, the checkpoints, the stubs, the headers of the segments and the end of the log. Damage goes
-    /// into the inventory.
+    /// Reads the manifest, checkpoints, offload stubs, segment headers and the end of the log. Any
+    /// damage is recorded in the inventory.
     ///
     /// # Errors
-    /// If a file cannot be read for another reason than damage.
+    /// Fails if a file cannot be read for a reason other than damage.
     pub(crate) fn inspect(
         data: &Path,
         shard: u32,
@@ -96,12 +98,12 @@ impl StoredFiles {
         Ok(files)
     }
 
-    /// The file of a segment.
+    /// Returns the path of a segment's file.
     pub(crate) fn path(&self, id: u64) -> PathBuf {
         segment_path(&self.dir, id)
     }
 
-    /// Notes damage with which no broker would start.
+    /// Records damage that would prevent a broker from opening the shard.
     fn found(&mut self, file: &Path, what: &str) {
         (self.refusal).get_or_insert_with(|| corrupt(file, 0, 0, format!("it {what}")));
         self.inventory
@@ -109,7 +111,8 @@ impl StoredFiles {
             .push(format!("{} {what}", file.display()));
     }
 
-    /// The backup stands in for a damaged stub, if it has the file.
+    /// Reads the stubs of offloaded files. If a stub is damaged, looks the file up in the backup
+    /// instead.
     fn read_stubs(&mut self) -> io::Result<()> {
         let stubs = match stub::list(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -134,7 +137,7 @@ impl StoredFiles {
         Ok(())
     }
 
-    /// The size of a segment, and its header if that is intact.
+    /// Returns the size of a segment, and its header if the header is intact.
     fn read_header(&self, id: u64) -> io::Result<(u64, Option<SegmentHeader>)> {
         Ok(match self.offloaded.get(&FileId::segment(id)) {
             Some(Some(file)) => (
@@ -149,7 +152,8 @@ impl StoredFiles {
         })
     }
 
-    /// Returns the file of the checkpoint that a start would take, and the last block that it covers.
+    /// Returns the path of the checkpoint that recovery would use, and the last block that it
+    /// covers.
     fn read_checkpoints(&mut self) -> io::Result<Option<(PathBuf, u64)>> {
         let mut newest = None;
         for (_, path) in checkpoints::files(&self.dir).map_err(in_file(&self.dir))? {
@@ -161,7 +165,7 @@ impl StoredFiles {
                     self.checkpoint = Some(CheckpointAt::Disk(path.clone()));
                     newest = Some((path, checkpoint.upto));
                 }
-                // A start takes the other one.
+                // Not fatal: recovery falls back to the other checkpoint.
                 _ => self
                     .inventory
                     .damage
@@ -197,7 +201,8 @@ impl StoredFiles {
         Ok(manifest)
     }
 
-    /// The segments that were not dropped, as far as their blocks can be determined.
+    /// Reads the segment headers, and returns the live (not dropped) segments whose blocks can be
+    /// identified.
     fn read_headers(
         &mut self,
         ids: &[u64],
@@ -211,7 +216,8 @@ impl StoredFiles {
         {
             let path = self.path(id);
             let (len, header) = self.read_header(id).map_err(in_file(&path))?;
-            // A spare has the header of the segment that it was, and keeps it if the disk loses the new one.
+            // A recycled file keeps the header of its previous, dropped segment if the disk loses
+            // the write of the new header.
             let is_stale = |h: &SegmentHeader| {
                 h.shard == self.inventory.shard && manifest.is_some_and(|m| m.dropped(h.id))
             };
@@ -253,8 +259,9 @@ impl StoredFiles {
         Ok(live)
     }
 
-    /// The header of a segment as its first block implies it. Further into the file, where message bytes may lie, a
-    /// block must agree with the other files about its epoch.
+    /// Infers a damaged segment header from the segment's first readable block. A block found
+    /// further into the file could be message bytes, so its epoch must be consistent with the other
+    /// files.
     fn infer_header(
         &self,
         id: u64,
@@ -280,7 +287,7 @@ impl StoredFiles {
                     shard: self.inventory.shard,
                     id,
                     epoch: block.epoch,
-                    // At least one block lies before one that is not on the first page.
+                    // If this block is not on the first page, at least one block precedes it.
                     first_seq: block.seq.saturating_sub(pages.min(1)).max(1),
                     nonce: block.nonce,
                 }));
@@ -316,8 +323,8 @@ impl StoredFiles {
         self.inventory.end_lost = true;
     }
 
-    /// Ends an epoch that was not closed where a start would. It stays open if that would cut off blocks that are
-    /// damaged rather than unfinished.
+    /// Determines the end of an uncleanly closed epoch as recovery would. Leaves the epoch open if
+    /// that would truncate blocks that are damaged rather than partly written.
     fn end_last_epoch(
         &mut self,
         live: &[LiveSegment],
@@ -364,7 +371,7 @@ impl StoredFiles {
     }
 }
 
-/// The numbers of the segment files.
+/// Returns the ids of the segment files in `dir`.
 fn segment_ids(dir: &Path) -> io::Result<Vec<u64>> {
     let mut ids = Vec::new();
     let entries = match fs::read_dir(dir) {
@@ -377,7 +384,8 @@ fn segment_ids(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(ids)
 }
 
-/// A segment ends where the next one or a dropped one begins, or where its epoch ends. Empty ones are left out.
+/// Returns the block range of each non-empty segment. A range ends where the next live or dropped
+/// segment begins, or where its epoch ends.
 pub(super) fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Span> {
     let mut spans = Vec::new();
     let mut next: Option<(u64, u64)> = None;
@@ -410,7 +418,7 @@ pub(super) fn spans(live: &[LiveSegment], manifest: Option<&Manifest>) -> Vec<Sp
 }
 
 impl SegmentHeader {
-    /// The segment with a file of this size, as far as its first block.
+    /// Returns the span of a segment file of `bytes` bytes, covering only its first block.
     pub(super) fn span(&self, bytes: u64, is_offloaded: bool) -> Span {
         let (epoch, nonce) = (self.epoch, self.nonce);
         Span {

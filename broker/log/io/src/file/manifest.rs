@@ -15,21 +15,22 @@ use vela_log::wal::WalError;
 const MANIFEST: &str = "manifest";
 const MANIFEST_MAGIC: u32 = u32::from_le_bytes(*b"VMAN");
 const VERSION: u32 = 1;
-/// Bytes of a large file that are synced at a time. Commits wait for a sync in progress, so each has to be short.
+/// Number of bytes of a large file that are synced at a time. Commits wait for any sync in
+/// progress, so each sync must be short.
 pub(super) const SYNC_STEP: usize = 1 << 20;
-/// Stands for "the last block is whole".
+/// Sentinel value meaning that the epoch's last block was not truncated.
 const UNCUT: u64 = u64::MAX;
 
-/// Where an epoch ended for good.
+/// The permanent end of a log epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Seal {
     pub(super) epoch: u64,
     pub(super) last_seq: u64,
-    /// Bytes of payload of the last block that count, when its tail was cut.
+    /// The number of valid payload bytes in the last block, if that block was truncated.
     pub(super) cut: Option<u32>,
 }
 
-/// Consecutive dropped segments with live ones before them.
+/// A range of consecutive dropped segments that follows a live segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Hole {
     pub(super) first_id: u64,
@@ -38,22 +39,24 @@ pub(super) struct Hole {
     pub(super) last_seq: u64,
 }
 
-/// A shard's bookkeeping on disk. Replaced as a whole, atomically.
+/// A shard's on-disk record of epoch ends and dropped segments. The file is always replaced
+/// atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Manifest {
     pub(super) shard: u32,
-    /// The newest epoch that opened the shard.
+    /// The newest epoch in which the shard was opened.
     pub(super) epoch: u64,
-    /// Segments below are deleted.
+    /// All segments with a lower id have been deleted.
     pub(super) start_id: u64,
-    /// Blocks below are deleted.
+    /// All blocks with a lower number have been deleted.
     pub(super) start_seq: u64,
-    /// Ascending; one for each epoch that still has blocks, and always one for the newest.
+    /// The ends of epochs in ascending order: one for each epoch that still has blocks, and always
+    /// one for the newest.
     pub(super) seals: Vec<Seal>,
-    /// Ascending, and never adjacent.
+    /// Ranges of dropped segments, in ascending order and never adjacent.
     pub(super) holes: Vec<Hole>,
-    /// Id and size of a segment that `epoch` has opened, as a rule its newest. Nothing else reveals the loss of the
-    /// last files of a log that was not closed. From format 3 on.
+    /// Id and size of a segment opened in `epoch`, usually the newest. This is the only way to
+    /// detect lost trailing files after an unclean shutdown. Stored since format 3.
     pub(super) opened: Option<(u64, u64)>,
 }
 
@@ -70,7 +73,8 @@ impl Manifest {
         }
     }
 
-    /// `None` when the shard has none yet; an error says what is wrong with it.
+    /// Loads the shard's manifest. Returns `None` if there is none yet, and a descriptive error if
+    /// it is unreadable or damaged.
     pub(super) fn load(dir: &Path) -> Result<Option<Self>, WalError> {
         let path = dir.join(MANIFEST);
         let raw = match regular::read(&path) {
@@ -97,7 +101,7 @@ impl Manifest {
         dir.join(MANIFEST)
     }
 
-    /// Makes this the shard's manifest, and syncs it.
+    /// Atomically writes and syncs the shard's manifest file.
     pub(super) fn store(&self, dir: &Path) -> io::Result<()> {
         self.store_with(dir, &File::sync_all)
     }
@@ -110,7 +114,7 @@ impl Manifest {
         self.seals.iter().find(|s| s.epoch == epoch)
     }
 
-    /// Number of the last block of all sealed epochs.
+    /// Returns the number of the last block in any sealed (ended) epoch.
     pub(super) fn sealed_upto(&self) -> u64 {
         self.seals
             .last()
@@ -118,7 +122,7 @@ impl Manifest {
             .max(self.start_seq - 1)
     }
 
-    /// The highest number of a block that was dropped; 0 if none was.
+    /// Returns the highest dropped block number, or 0 if no block was dropped.
     pub(super) fn dropped_upto(&self) -> u64 {
         self.holes.last().map_or(self.start_seq - 1, |h| h.last_seq)
     }
@@ -132,13 +136,14 @@ impl Manifest {
                 .any(|h| (h.first_id..=h.last_id).contains(&id))
     }
 
-    /// Id and size of a segment that must be there, because the epoch that opened it was not closed.
+    /// Returns the id and size of a segment that must exist because the epoch that opened it was
+    /// not closed.
     pub(super) fn required(&self) -> Option<(u64, u64)> {
         let open = self.seal_of(self.epoch).is_none();
         self.opened.filter(|(id, _)| open && !self.dropped(*id))
     }
 
-    /// Notes the end of an epoch.
+    /// Records the end of an epoch.
     pub(super) fn seal(&mut self, seal: Seal) {
         if self.seal_of(seal.epoch).is_none() {
             self.seals.push(seal);
@@ -146,14 +151,14 @@ impl Manifest {
         self.normalize();
     }
 
-    /// Moves the end of the newest epoch, which was closed, to before block `seq`.
+    /// Moves the recorded end of the newest closed epoch to just before block `seq`.
     pub(super) fn end_before(&mut self, seq: u64) {
         if let Some(seal) = self.seals.last_mut() {
             seal.last_seq = seal.last_seq.min(seq.saturating_sub(1));
         }
     }
 
-    /// Notes segments as dropped. They must not have been dropped before.
+    /// Records a range of segments as dropped. None of them may have been dropped before.
     pub(super) fn drop_segments(&mut self, hole: Hole) {
         invariant!(
             hole.first_id <= hole.last_id
@@ -267,7 +272,7 @@ fn sound(raw: &[u8]) -> bool {
     u32_at(raw, 8) == crc32c::crc32c(&zeroed)
 }
 
-/// Replaces `dir/name` by the concatenation of `parts`: all of it or nothing, synced on return.
+/// Atomically replaces `dir/name` with the concatenation of `parts`. The file is synced on return.
 pub fn write_atomically(dir: &Path, name: &str, parts: &[&[u8]]) -> io::Result<()> {
     write_atomically_with(dir, name, parts, &File::sync_all)
 }
@@ -282,7 +287,8 @@ pub(super) fn write_atomically_with(
     write_pieces(dir, name, pieces.map(Ok), flush)
 }
 
-/// The same from pieces of at most [`SYNC_STEP`] bytes.
+/// Atomically replaces `dir/name` with the concatenation of `pieces`, each of at most [`SYNC_STEP`]
+/// bytes.
 pub(super) fn write_pieces(
     dir: &Path,
     name: &str,
@@ -305,7 +311,7 @@ pub(super) fn write_pieces(
         flush(&File::open(dir)?)
     };
     write().inspect_err(|_| {
-        // Frees the space; a leftover is harmless and removed at the next start.
+        // Remove the temporary file to free space. If that fails, the next start removes it.
         let _ = fs::remove_file(&temporary);
     })
 }

@@ -1,6 +1,8 @@
-//! What a log shares with its backup: which of its files are uploaded, which are offloaded, and which must stay for now.
+//! State shared between a log and its backup: which files are uploaded, which are offloaded, and
+//! which are pinned on disk.
 //!
-//! The log's core adds and drops files, its housekeeper removes them, and the thread of the bucket uploads them.
+//! The log's core adds and drops files, its housekeeper deletes them, and the backup thread uploads
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -22,45 +24,48 @@ use super::manifest::Seal;
 use super::shared::{Completion, Shared};
 use super::snapshot::{OpenCheckpoint, Pins};
 
-/// Bytes that one step offloads because the disk is filling up, or one larger file.
+/// Maximum bytes offloaded in one step under disk pressure. A single larger file may exceed it.
 const STEP_BYTES: u64 = 64 << 20;
-/// Files of one step, at most.
+/// Maximum number of files offloaded in one step.
 const STEP_FILES: usize = 8;
 
-/// A read of an offloaded file.
+/// A request to read an offloaded file from the bucket.
 #[derive(Debug)]
 pub struct RemoteRead {
-    /// The shard.
+    /// The number of the shard that owns the file.
     pub shard: u32,
-    /// The file.
+    /// The offloaded file to read.
     pub file: Arc<File>,
-    /// The file in which a reader probably continues.
+    /// The file that a sequential reader will probably read next, for read-ahead.
     pub next: Option<Arc<File>>,
-    /// The bytes, which may end after the file.
+    /// The byte range to read, which may extend past the end of the file.
     pub range: Range<u64>,
-    /// Takes the bytes, or the text of an error.
+    /// Channel that receives the bytes or an error message.
     pub done: oneshot::Sender<Result<Bytes, String>>,
 }
 
-/// Takes reads of offloaded files, and never blocks. The shards bound their number.
+/// Callback that submits reads of offloaded files. It never blocks; the shards limit the number of
+/// reads.
 pub type Remote = Arc<dyn Fn(RemoteRead) + Send + Sync>;
 
-/// What a step of offloading leaves to the bucket's thread.
+/// The work that one offload step hands to the backup thread.
 #[derive(Debug, Default)]
 pub struct Step {
-    /// Files that are to leave the disk. No others are chosen until each is removed, kept or lost.
+    /// Files to verify and then remove from the disk. No further files are chosen until each of
+    /// these is removed, kept or reported lost.
     pub leaving: Vec<File>,
-    /// The disk needs room, and a file waits for its upload.
+    /// Whether a backup round should start now, because disk space is low and a file still awaits
+    /// upload.
     pub wants_round: bool,
 }
 
-/// A file that is whole in the bucket, and still on the disk.
+/// A file that is completely uploaded and still on the local disk.
 #[derive(Debug)]
 struct Uploaded {
     file: File,
-    /// Its number in the order of the uploads.
+    /// The file's sequence number in upload order.
     serial: u64,
-    /// It is being verified, or the housekeeper is to offload it.
+    /// Whether the file is being offloaded: it is being verified, or is queued for the housekeeper.
     is_leaving: bool,
 }
 
@@ -68,29 +73,31 @@ struct Uploaded {
 pub(super) struct State {
     log: Weak<Shared>,
     chores: Weak<Chores>,
-    /// The ends of the log's earlier epochs.
+    /// The last block of each earlier epoch of the log.
     seals: Vec<Seal>,
-    /// The finished catalogs and files of tables that are on the disk, each with its identity.
+    /// The completed catalog and table files on the local disk, each with its backup identity.
     pub(super) tables: BTreeMap<FileId, Vec<u64>>,
     pub(super) checkpoint: Option<OpenCheckpoint>,
     uploaded: BTreeMap<FileId, Uploaded>,
     uploads: u64,
     pub(super) offloaded: BTreeMap<FileId, Arc<File>>,
     offloaded_bytes: u64,
-    /// Of the current snapshot.
+    /// The files pinned by the current backup snapshot.
     pub(super) pins: Pins,
-    /// The snapshot of the log as it was closed.
+    /// The final snapshot, taken when the log was closed.
     pub(super) last: Option<(Shard, Pins)>,
-    /// The segments on the disk that take no more blocks, each with the time at which the one before it was closed.
+    /// The closed segments on the local disk, each with the time at which the previous segment was
+    /// closed.
     closed: BTreeMap<FileId, u64>,
-    /// The last block of the newest of them, and when it was closed, milliseconds since 1970.
+    /// The last block of the newest closed segment, and (`closed_ms`) its closing time in
+    /// milliseconds since the Unix epoch.
     closed_block: u64,
     closed_ms: u64,
     offloadable: Offloadable,
-    /// Files or tables have changed since [`OffloadState::gone_through`] was found.
+    /// Whether files or tables have changed since [`OffloadState::gone_through`] was last computed.
     has_changed: bool,
     told: Option<OffloadState>,
-    /// The log has not fetched that yet.
+    /// Whether the log has not yet fetched the offload state in `told`.
     is_news: bool,
 }
 
@@ -103,13 +110,14 @@ impl State {
         self.tables.keys().any(|file| !file.is_catalog())
     }
 
-    /// A catalog stays: a start reads it, and must not wait for the bucket.
+    /// Returns whether a file may be offloaded. Catalogs never are, because startup reads them and
+    /// must not wait for the bucket.
     fn can_leave(&self, file: FileId) -> bool {
         !file.is_catalog()
             && (file.as_segment()).is_none_or(|id| id <= self.offloadable.sorted_through)
     }
 
-    /// The files that policies want off the disk, and that are still on it. Nothing waits for the open segment.
+    /// Returns the local files that offload policies select. The active segment is never included.
     fn wanted(&self) -> BTreeSet<FileId> {
         let Some(mark) = self.offloadable.wanted else {
             return BTreeSet::new();
@@ -138,7 +146,8 @@ impl State {
         })
     }
 
-    /// The files that are next to leave: those that policies want, and under pressure the oldest.
+    /// Chooses the next files to offload: those selected by policies and, under disk pressure, the
+    /// oldest ones.
     fn choose(&self, pressure: Pressure, wanted: &BTreeSet<FileId>) -> Vec<FileId> {
         if self.uploaded.values().any(|it| it.is_leaving) {
             return Vec::new();
@@ -164,7 +173,8 @@ impl State {
     }
 }
 
-/// See the module.
+/// State shared between a shard's log and the backup thread. Tracks uploaded, offloaded and pinned
+/// files.
 pub struct Mirror {
     pub(super) shard: u32,
     pub(super) dir: PathBuf,
@@ -180,7 +190,7 @@ impl std::fmt::Debug for Mirror {
 }
 
 impl Mirror {
-    /// For the log of a shard that is about to be opened.
+    /// Creates the shared backup state for a shard whose log is about to be opened.
     pub fn new(data: &std::path::Path, shard: u32, remote: Remote) -> Arc<Self> {
         Arc::new(Self {
             shard,
@@ -199,32 +209,33 @@ impl Mirror {
         self.lock().log.upgrade()
     }
 
-    /// The log is recovered and whole, so snapshots may be taken.
+    /// Attaches the log once it is fully recovered, which enables backup snapshots.
     pub(super) fn attach(&self, log: &Arc<Shared>, chores: &Arc<Chores>, seals: Vec<Seal>) {
         let mut state = self.lock();
         (state.log, state.chores) = (Arc::downgrade(log), Arc::downgrade(chores));
         state.seals = seals;
     }
 
-    /// Whether the log has ended in this epoch before it reached this block. A start may give up the closing block.
+    /// Returns whether the log ended in `epoch` before reaching `block`. One missing block is
+    /// tolerated, because recovery may discard the empty closing block.
     pub fn lacks(&self, epoch: u64, block: u64) -> bool {
         let state = self.lock();
         (state.seals.iter()).any(|seal| seal.epoch == epoch && seal.last_seq + 1 < block)
     }
 
-    /// Bytes of the files that are only in the bucket.
+    /// Returns the total size in bytes of the offloaded files.
     pub fn offloaded_bytes(&self) -> u64 {
         self.lock().offloaded_bytes
     }
 
-    /// The objects of those files.
+    /// Returns the object runs that store the offloaded files.
     pub fn offloaded_runs(&self) -> Vec<Run> {
         let state = self.lock();
         let runs = state.offloaded.values().flat_map(|file| &file.runs);
         runs.copied().collect()
     }
 
-    /// A file of the current snapshot is in the bucket.
+    /// Records that a file of the current snapshot has been uploaded, and unpins it.
     pub fn uploaded(&self, file: &File) {
         let mut state = self.lock();
         if state.pins.files.remove(&FileId(file.id)) == Some(true) {
@@ -238,24 +249,25 @@ impl Mirror {
         }
     }
 
-    /// The current snapshot is no longer needed.
+    /// Releases the current snapshot, which unpins its files.
     pub fn release(&self) {
         self.lock().pins = Pins::default();
     }
 
-    /// Whether a file could leave the disk, once it is sorted and uploaded.
+    /// Returns whether any local file could be offloaded once it is sorted and uploaded.
     pub fn has_movable(&self) -> bool {
         let state = self.lock();
         !state.closed.is_empty() || state.has_tables()
     }
 
-    /// Whether files of tables are on the disk.
+    /// Returns whether any table files are on the local disk.
     pub(super) fn has_tables(&self) -> bool {
         self.lock().has_tables()
     }
 
-    /// One step of offloading: chooses files if the bucket `is_trusted`, and tells the engine what it has to do. Sorts
-    /// count on their files leaving the disk only if the backup `is_working`.
+    /// Runs one offload step: chooses files to offload if the bucket `is_trusted`, and publishes
+    /// the offload state to the engine. Sort jobs rely on offloading to free space only if the
+    /// backup `is_working`.
     pub fn offload(&self, pressure: Pressure, is_trusted: bool, is_working: bool) -> Step {
         let mut state = self.lock();
         let Some(log) = state.log.upgrade() else {
@@ -306,32 +318,35 @@ impl Mirror {
         }
     }
 
-    /// A file of a [`Step`] is whole in the bucket, and is to be removed.
+    /// Schedules the local removal of a file from a [`Step`], after the file was verified in the
+    /// bucket.
     pub fn remove(&self, file: &File) {
         let chores = self.lock().chores.upgrade();
         (chores.iter()).for_each(|it| it.push(Chore::Offload(FileId(file.id))));
     }
 
-    /// A file of a [`Step`] stays for now.
+    /// Cancels the offloading of a file from a [`Step`], so that the file stays on disk for now.
     pub fn keep(&self, file: &File) {
         (self.lock().uploaded.entry(FileId(file.id))).and_modify(|it| it.is_leaving = false);
     }
 
-    /// The bucket has lost a part of a file. True if the file is offloaded, so that this part is gone.
+    /// Records that the bucket has lost part of a file. Returns true if the file is offloaded, in
+    /// which case no local copy remains.
     pub fn lost(&self, file: u64) -> bool {
         let mut state = self.lock();
         state.uploaded.remove(&FileId(file));
         state.offloaded.contains_key(&FileId(file))
     }
 
-    /// What the engine has to know.
+    /// Returns the latest offload state for the engine, and marks it as fetched.
     pub(super) fn take_news(&self) -> Option<OffloadState> {
         let mut state = self.lock();
         state.is_news = false;
         state.told
     }
 
-    /// Whether files are leaving the disk as fast as they can, so that a job may wait for room.
+    /// Returns whether files are being offloaded as fast as possible, so that a job may wait for
+    /// disk space instead of failing.
     pub(super) fn is_making_room(&self) -> bool {
         self.is_making_room.load(Ordering::Relaxed)
     }
@@ -343,7 +358,7 @@ impl Mirror {
         (state.offloadable, state.has_changed) = (offloadable, true);
     }
 
-    /// A segment on the disk has taken its last block at this time.
+    /// Records that a local segment was closed at time `at`.
     pub(super) fn closed(&self, segment: &Segment, at: SystemTime) {
         let mut state = self.lock();
         let since = at
@@ -354,7 +369,7 @@ impl Mirror {
         (state.closed_block, state.has_changed) = (segment.last_seq, true);
     }
 
-    /// The log no longer needs a file.
+    /// Stops tracking a file that the log no longer needs.
     pub(super) fn forget(&self, file: FileId) {
         let mut state = self.lock();
         state.tables.remove(&file);
@@ -364,25 +379,27 @@ impl Mirror {
         state.offloaded_bytes -= state.offloaded.remove(&file).map_or(0, |it| it.bytes());
     }
 
-    /// Has the housekeeper remove a file of a job that has failed. If the log is closed, its last snapshot may have the
-    /// file, and the next start removes it.
+    /// Schedules the removal of a failed job's output file. If the log is closed, its final
+    /// snapshot may include the file, so the next start removes it instead.
     pub(super) fn discard(&self, file: FileId) {
         self.forget(file);
         let chores = self.lock().chores.upgrade();
         (chores.iter()).for_each(|it| it.push(Chore::DropFiles(vec![file])));
     }
 
-    /// Whether the current snapshot has yet to read a file.
+    /// Returns whether the current backup snapshot still needs to read the file.
     pub(super) fn is_pinned(&self, file: FileId) -> bool {
         self.lock().pins.files.contains_key(&file)
     }
 
-    /// What the stub of a file has to say; `None` if the file was dropped meanwhile.
+    /// Returns the contents for a file's offload stub, or `None` if the file was dropped in the
+    /// meantime.
     pub(super) fn stub_of(&self, file: FileId) -> Option<File> {
         Some(self.lock().uploaded.get(&file)?.file.clone())
     }
 
-    /// The stub of a file is written, so its reads go to the bucket, unless it was dropped meanwhile.
+    /// Records that a file's stub is written, so that reads of the file go to the bucket. A file
+    /// dropped in the meantime is ignored.
     pub(super) fn has_stub(&self, file: File) {
         let (mut state, id) = (self.lock(), FileId(file.id));
         state.uploaded.remove(&id);
@@ -391,12 +408,13 @@ impl Mirror {
         }
     }
 
-    /// A start has found the stub of a file.
+    /// Registers an offloaded file whose stub was found at startup.
     pub(super) fn found_offloaded(&self, file: File) {
         add_offloaded(&mut self.lock(), file);
     }
 
-    /// Reads from the bucket; `None` if the file is not offloaded.
+    /// Starts reading a range of an offloaded file from the bucket. Returns `None` if the file is
+    /// not offloaded.
     pub(super) fn read_remote(
         &self,
         id: FileId,

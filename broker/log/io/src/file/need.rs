@@ -1,18 +1,20 @@
-//! How many spare segments a shard is worth: about as many as it has opened recently.
+//! Estimates how many spare segments a shard should keep: about as many as it has opened recently.
 //!
-//! Recycling a segment costs one rename. A new segment is zeroed, which takes as much disk bandwidth as filling it, and
-//! removing one can stall a disk that discards. So a busy shard keeps the segments that it drops, and an idle shard
-//! removes them. PostgreSQL sizes its recycled segments likewise, between `min_wal_size` and `max_wal_size`:
+//! Recycling a segment costs one rename. A new segment must be zeroed, which takes as much disk
+//! bandwidth as filling it, and deleting one can stall a disk that uses discard (TRIM). So a busy
+//! shard keeps its dropped segments, and an idle shard deletes them. PostgreSQL sizes its recycled
+//! segments similarly, between `min_wal_size` and `max_wal_size`:
 //! <https://www.postgresql.org/docs/current/wal-configuration.html>.
 
 use std::time::{Duration, Instant};
 
-/// Spares that are kept in any case.
+/// Number of spare segments that a shard may always keep.
 pub(super) const SPARES_MIN: usize = 2;
-/// Spares beyond those may take this fraction of the free space.
+/// Spare segments beyond the minimum may use at most `1 / FREE_SHARE` of the free disk space.
 const FREE_SHARE: u64 = 8;
 
-/// Segments opened, of which each counts half as much after every half-life.
+/// An exponentially decaying count of recently opened segments, which estimates the demand for
+/// spare segments.
 #[derive(Debug)]
 pub(super) struct Need {
     level: f64,
@@ -21,7 +23,7 @@ pub(super) struct Need {
 }
 
 impl Need {
-    /// Begins with a need of `level`.
+    /// Creates the estimator with an initial count of `level` segments.
     pub(super) fn new(level: usize, at: Instant, half_life: Duration) -> Self {
         Self {
             level: level as f64,
@@ -30,7 +32,8 @@ impl Need {
         }
     }
 
-    /// Notes that a segment was opened. The need does not rise above `max`, so that it decays in bounded time.
+    /// Records that a segment was opened. The count is capped at `max`, so that it decays in
+    /// bounded time.
     pub(super) fn opened(&mut self, now: Instant, max: usize) {
         self.level = (self.level(now) + 1.0).min(max as f64);
         self.at = now;
@@ -42,8 +45,9 @@ impl Need {
         self.level * (-half_lives).exp2()
     }
 
-    /// Spares to keep: as many as are needed, at most `max`, and above [`SPARES_MIN`] only as many as fit in a fraction
-    /// of `free`. `free` and `segment_len` are bytes.
+    /// Returns the number of spare segments to keep: the estimated demand, capped at `max` and,
+    /// above [`SPARES_MIN`], at a fraction of the `free` space. `free` and `segment_len` are in
+    /// bytes.
     pub(super) fn spares(
         &self,
         now: Instant,
@@ -61,7 +65,7 @@ impl Need {
     }
 }
 
-/// Spares that fit in `bytes`, but never fewer than [`SPARES_MIN`].
+/// Returns the number of spare segments that fit in `bytes`, but at least [`SPARES_MIN`].
 pub(super) fn spares_max(bytes: u64, segment_len: u64) -> usize {
     let fit = bytes / segment_len.max(1);
     usize::try_from(fit).unwrap_or(usize::MAX).max(SPARES_MIN)
@@ -90,7 +94,8 @@ mod tests {
         assert_eq!(need.spares(start + HALF, 32, plenty, LEN), 5);
         assert_eq!(need.spares(start + 2 * HALF, 32, plenty, LEN), 3);
         assert_eq!(need.spares(start + 100 * HALF, 32, plenty, LEN), SPARES_MIN);
-        // However long it was busy before, a shard is small again after the same time.
+        // However long a shard was busy, its demand for spares decays to the minimum in the same
+        // time.
         for _ in 0..100_000 {
             need.opened(start + HALF, 32);
         }

@@ -1,23 +1,25 @@
-//! Whether a long write would keep a short one of another shard waiting for the disk.
+//! Detects when a long write would delay another shard's short writes on the same disk.
 //!
-//! A shard's own short writes do not count: they are committed after its long one in any case.
+//! A shard's own short writes are ignored, because they commit after its long write in any case.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// For how long after a short write the next one is expected, in seconds.
+/// After a short write, a shard is expected to make further short writes for this many seconds.
 const EXPECTED_SECONDS: u64 = 10;
 
-/// The shards that share a disk.
+/// Tracks which of the shards on one disk have recently made short writes.
 #[derive(Debug)]
 pub struct Neighbours {
     start: Instant,
-    /// By shard: the second after the start until which it is expected to make short writes.
+    /// For each shard, the time until which it is expected to make short writes, in seconds since
+    /// `start`.
     short_until: Box<[AtomicU64]>,
 }
 
 impl Neighbours {
-    /// For this many shards, none of which has written yet. Shards with higher numbers are ignored.
+    /// Creates the tracker for `shards` shards, none of which has written yet. Higher shard numbers
+    /// are ignored.
     pub fn new(shards: u32) -> Self {
         Self {
             start: Instant::now(),

@@ -9,18 +9,19 @@ use super::{DiskThreads, Mirror, Neighbours, need};
 use vela_log::block::{PAGE, padded};
 use vela_log::wal::Wake;
 
-/// When a block counts as committed.
+/// The durability that a block must reach to count as committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncMode {
-    /// When it is on the device: written and synced. Survives loss of power.
+    /// A block is committed once it is written and synced to the device. It survives a power loss.
     Always,
-    /// When it is written; synced every so often. Survives `kill -9`; loss of power may take the last interval.
+    /// A block is committed once it is written, and is synced periodically. It survives `kill -9`,
+    /// but a power loss may lose the last interval.
     Interval(Duration),
-    /// When it is written. Survives `kill -9`, not loss of power.
+    /// A block is committed once it is written. It survives `kill -9`, but not a power loss.
     Never,
 }
 
-/// An operation that a disk thread is about to do, for [`Faults`].
+/// A disk operation into which [`Faults`] can inject an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     /// Write block `seq`.
@@ -33,7 +34,7 @@ pub enum Operation {
         /// Number of the block.
         seq: u64,
     },
-    /// Read a range of a segment or of a table for a cold read, a sort or a merge.
+    /// Read a range of a segment or table file, for a read of old entries, a sort or a merge.
     ReadRange,
     /// Write a part of a table.
     WriteSorted,
@@ -41,11 +42,11 @@ pub enum Operation {
     NewSegment,
     /// Fill a slice of a new segment file with zeros.
     Zero,
-    /// Open a segment file for writing and give it its name.
+    /// Open a segment file for writing and rename it to its final name.
     UseSegment,
-    /// Make a spare of a dropped segment.
+    /// Recycle a dropped segment as a spare file.
     Recycle,
-    /// A step of removing a file.
+    /// Perform one step of the gradual removal of a file.
     Remove,
     /// Sync a segment whose writes were not synced.
     Sync,
@@ -57,18 +58,19 @@ pub enum Operation {
     Manifest,
 }
 
-/// Makes operations fail, for tests of what happens then.
+/// Fault injection hook that makes disk operations fail in tests.
 pub trait Faults: Send + Sync {
-    /// Called before an operation. An error is treated as the operation's own.
+    /// Called before each operation. A returned error is treated as if the operation had failed
+    /// with it.
     fn before(&self, operation: Operation) -> io::Result<()>;
 
-    /// The free space to assume, in bytes; `None`: what the file system reports.
+    /// Returns the free disk space to simulate, in bytes, or `None` to use the file system's value.
     fn free_bytes(&self) -> Option<u64> {
         None
     }
 }
 
-/// An unpredictable number.
+/// Returns an unpredictable random number for use as a nonce.
 pub fn random_nonce() -> u64 {
     // The standard library keys each `RandomState` from getrandom(2).
     RandomState::new().hash_one(0)
@@ -79,39 +81,43 @@ pub fn random_nonce() -> u64 {
 pub struct FileOptions {
     /// Size of a segment file in bytes; rounded up to whole pages, at least 8192.
     pub segment_bytes: usize,
-    /// Budget of blocks that are submitted and not committed, in bytes.
+    /// Maximum total size of the submitted but uncommitted blocks, in bytes.
     pub uncommitted_bytes_max: usize,
-    /// Reads that may wait.
+    /// Maximum number of pending block reads.
     pub reads_max: usize,
-    /// The most bytes of dropped segments that are kept as spares. Within that, a shard keeps as many as it has opened
-    /// recently, and at least two.
+    /// Maximum total size in bytes of dropped segments kept as spares. Within this limit a shard
+    /// keeps as many as it has opened recently, and at least two.
     pub spares_bytes_max: u64,
-    /// The time after which an opened segment counts half as much towards that number.
+    /// Half-life of the count of recently opened segments, which determines how many spares are
+    /// kept.
     pub spares_half_life: Duration,
-    /// Bytes that whole segments leave free on the disk, for what has to be written before segments can be dropped.
+    /// Disk space in bytes that full-size segments leave free, for the writes that are needed
+    /// before segments can be dropped.
     pub headroom: u64,
-    /// A log that has written large blocks within this time gets new segments that are not zeroed.
+    /// If the log has written large blocks within this period, its new segments are not zeroed in
+    /// advance.
     pub streaming_within: Duration,
-    /// Bytes of a file that are removed in one step.
+    /// Number of bytes by which a file is truncated in each step of its gradual removal.
     pub remove_step: u64,
-    /// The pause after each step, in which the disk serves other work.
+    /// The pause after each removal step, which lets the disk serve other requests.
     pub remove_pause: Duration,
-    /// When a block counts as committed.
+    /// The durability that a block must reach to count as committed.
     pub sync: SyncMode,
     /// The nonce in the headers of this epoch's segments and blocks. Use [`random_nonce`] wherever clients supply the
     /// messages.
     pub nonce: u64,
-    /// How long closing waits for writes and for other jobs, which a slow disk may hold up.
+    /// How long closing the log waits for pending writes and other jobs on a slow disk.
     pub close_wait: Duration,
-    /// Leave writes to the log's caller ([`Wal::take_writes`](vela_log::wal::Wal::take_writes)).
+    /// Whether the log's caller performs the writes itself; see
+    /// [`Wal::take_writes`](vela_log::wal::Wal::take_writes).
     pub hand_out: bool,
-    /// The shards on the same disk.
+    /// Tracks the short writes of all shards on the same disk.
     pub neighbours: Arc<Neighbours>,
-    /// The disk threads of the log's core. `None`: the log starts its own.
+    /// The disk threads of the log's core. If `None`, the log starts its own threads.
     pub threads: Option<Arc<DiskThreads>>,
     /// Called when there is an event to poll, or more blocks are synced.
     pub wake: Option<Wake>,
-    /// What the log shares with its backup, if it has one.
+    /// The state that the log shares with the backup thread, if backups are enabled.
     pub mirror: Option<Arc<Mirror>>,
     /// Failures to inject, for tests.
     pub faults: Option<Arc<dyn Faults>>,
@@ -124,7 +130,7 @@ impl Default for FileOptions {
             uncommitted_bytes_max: 32 << 20,
             reads_max: 256,
             spares_bytes_max: 2 << 30,
-            // Ledgers are rolled, and so dropped, every ten minutes at the earliest by default.
+            // By default, ledgers roll over (and can be dropped) at most every ten minutes.
             spares_half_life: Duration::from_secs(300),
             headroom: 0,
             streaming_within: Duration::from_secs(2),
@@ -149,7 +155,7 @@ impl FileOptions {
         padded(self.segment_bytes).max(2 * PAGE) as u64
     }
 
-    /// Spares to keep at most.
+    /// Returns the maximum number of spare segments to keep.
     pub(super) fn spares_max(&self) -> usize {
         need::spares_max(self.spares_bytes_max, self.segment_len())
     }

@@ -1,4 +1,4 @@
-//! How a log acts on the outcomes that the disk threads report.
+//! Handles the completions that the disk threads report to a log.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -33,7 +33,7 @@ impl FileWal {
             | Completion::Failed { error } => self.fail(error),
             Completion::Space(space) => {
                 self.outlook = space;
-                // `Full` lasts until blocks are written again.
+                // Stay in the `Full` state until the log can write blocks again.
                 if self.space != Space::Full || self.can_write() {
                     self.set_space(space);
                 }
@@ -41,7 +41,8 @@ impl FileWal {
             Completion::Done(done) => self.events.push(WalEvent::Done(done)),
             Completion::Snapshot(reply) => {
                 if let Some(mirror) = &self.shared.options.mirror {
-                    // The round may have been given up.
+                    // Ignore a send error: the backup round that requested the snapshot may have
+                    // been cancelled.
                     drop(reply.send(self.snapshot(mirror)));
                 }
             }
@@ -71,7 +72,7 @@ impl FileWal {
         self.pump();
     }
 
-    /// The housekeeper has a new segment ready.
+    /// Activates the new segment that the housekeeper has opened.
     fn on_opened(&mut self, id: u64, file: Arc<SegmentFile>, len: u64) {
         let requested = std::mem::replace(&mut self.opening, false);
         let last = self.segments.last().map(|known| known.segment.id);
@@ -105,7 +106,8 @@ impl FileWal {
 
     fn on_read(&mut self, token: u64, seq: u64, segment: u64, result: Result<Block, WalError>) {
         subtract!(self.reads, 1, "reads that wait");
-        // If the segment was dropped while the read waited, its file may have held anything.
+        // If the segment was dropped while the read was pending, its file may have been recycled,
+        // so discard the result.
         let dropped = !self.segments.iter().any(|k| k.segment.id == segment);
         let result = if dropped {
             Err(WalError::Trimmed)
@@ -115,7 +117,8 @@ impl FileWal {
         self.events.push(WalEvent::Read { token, seq, result });
     }
 
-    /// A block could not be written for now.
+    /// Handles a block write that failed with a transient error: schedules a retry and stalls the
+    /// log.
     fn on_refused(&mut self, seq: u64, error: WalError) {
         if self.refused.is_empty() {
             self.chore(Chore::RetryLater);
@@ -143,11 +146,11 @@ impl FileWal {
         }
     }
 
-    /// Writes a block again at its location.
+    /// Retries the write of a block at its assigned offset.
     pub(super) fn write_again(&mut self, seq: u64) {
         if self.failed.is_none() {
             self.write(seq, Writer::Thread);
-            // The earlier attempt has ended.
+            // The earlier attempt has ended, which may allow blocks that overlapped it to commit.
             self.commit();
         }
     }
@@ -168,7 +171,7 @@ impl FileWal {
         self.report_committed();
     }
 
-    /// Waits until `ready`, a failure or the deadline.
+    /// Processes completions until `ready` returns true, the log fails or the deadline passes.
     pub(super) fn wait(&mut self, deadline: Instant, ready: impl Fn(&Self) -> bool) {
         self.take_outcomes();
         while !ready(self) && self.failed.is_none() {

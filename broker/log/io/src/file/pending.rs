@@ -1,11 +1,12 @@
-//! The blocks that are submitted and not committed, and the rule that commits them.
+//! Tracks submitted but uncommitted blocks, and decides when they commit.
 //!
-//! A synced write is a write into the disk's cache and then a flush of that cache. If another flush fails between the
-//! two and the disk drops its cache, the write's own flush succeeds although the block is lost. So a block is committed
-//! only when every write and flush of the log that began before its write ended has ended without a disk failure.
+//! A synced write is a write into the disk's cache followed by a flush of that cache. If another
+//! flush fails between the two and the disk drops its cache, the write's own flush succeeds
+//! although the block is lost. So a block is committed only when every write and flush of the log
+//! that began before the block's write ended has completed without a disk failure.
 //!
-//! Those writes have to end, not to be committed, and writes that begin later do not count. So waits do not chain, and
-//! a write that overlaps nothing waits for nothing.
+//! Those overlapping writes must complete but need not be committed, and writes that begin later do
+//! not count. Waits therefore do not chain, and a write that overlaps no other commits immediately.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -14,23 +15,25 @@ use super::shared::WriteJob;
 use vela_base::invariant::subtract;
 use vela_log::block::Block;
 
-/// Counts the flushes of a log's housekeeper and its jobs, which are made one at a time.
+/// Counts the started and completed flushes of a log's housekeeper and background jobs. Only one
+/// such flush runs at a time.
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
     begun: AtomicU64,
-    /// Stays below the number of the first flush that met a disk failure.
+    /// Number of completed flushes. It stops advancing at the first flush that hits a disk failure.
     ended: AtomicU64,
-    /// A commit waits for the flush in progress.
+    /// Whether a commit is waiting for the flush in progress.
     awaited: AtomicBool,
 }
 
 impl Flushes {
-    /// Returns the number of the flush, for [`Self::end`].
+    /// Records the start of a flush, and returns its number for [`Self::end`].
     pub(super) fn begin(&self) -> u64 {
         self.begun.fetch_add(1, SeqCst) + 1
     }
 
-    /// Notes that flush `number` has ended without a disk failure. Returns whether a commit waits for that.
+    /// Records that flush `number` completed without a disk failure. Returns whether a commit is
+    /// waiting for it.
     pub(super) fn end(&self, number: u64) -> bool {
         let counted = self
             .ended
@@ -38,7 +41,8 @@ impl Flushes {
         counted.is_ok() && self.awaited.swap(false, SeqCst)
     }
 
-    /// Whether the first `count` flushes have ended. If not, [`Self::end`] will return true.
+    /// Returns whether the first `count` flushes have completed. If not, arranges for [`Self::end`]
+    /// to return true.
     fn have_ended(&self, count: u64) -> bool {
         self.ended.load(SeqCst) >= count || {
             self.awaited.store(true, SeqCst);
@@ -47,25 +51,27 @@ impl Flushes {
     }
 }
 
-/// Who carries out a write.
+/// The component that performs a block write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Writer {
-    /// The log's caller, through the core's ring.
+    /// The log's caller, using the core's io_uring.
     Caller,
     Thread,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The block has no location yet, or its write has to be repeated.
+    /// The block has no file offset yet, or its write must be retried.
     Waiting,
-    /// `number` counts the log's writes from 0.
+    /// The write is in flight. `number` is its sequence number among the log's writes, starting at
+    /// 0.
     Writing { number: u64, by: Writer },
-    /// The block waits for the first so many writes and flushes to end.
+    /// The block is written, and commits once the log's first `writes` writes and first `flushes`
+    /// flushes have completed.
     Written { writes: u64, flushes: u64 },
 }
 
-/// The block's memory is held until it is committed, so that it can be written again.
+/// An uncommitted block. Its memory is retained until it commits, so that its write can be retried.
 struct PendingBlock {
     block: Block,
     /// `None` until the block has a location in a segment.
@@ -73,15 +79,17 @@ struct PendingBlock {
     state: State,
 }
 
-/// All blocks after the committed ones, in order.
+/// The queue of submitted but uncommitted blocks, in order.
 pub(super) struct Pending {
     blocks: VecDeque<PendingBlock>,
     bytes: usize,
     committed: u64,
-    /// The first block that has no location; [`Self::next_seq`] if all have one.
+    /// The number of the first block without an assigned file offset, or [`Self::next_seq`] if all
+    /// blocks have one.
     unplaced: u64,
     writes_begun: u64,
-    /// Whether a commit promises that the block is synced. If not, overlaps do not matter.
+    /// Whether a commit guarantees that the block is synced. If not, overlapping writes do not
+    /// delay commits.
     synced_writes: bool,
 }
 
@@ -129,12 +137,12 @@ impl Pending {
         self.blocks.get_mut(usize::try_from(index).ok()?)
     }
 
-    /// The first block that has no location.
+    /// Returns the first block that has no assigned file offset.
     pub(super) fn next_unplaced(&mut self) -> Option<&Block> {
         self.get(self.unplaced).map(|pending| &pending.block)
     }
 
-    /// Gives that block its location.
+    /// Assigns a file and offset to the block returned by `next_unplaced`.
     pub(super) fn place(&mut self, job: WriteJob) {
         if let Some(pending) = self.get(self.unplaced) {
             pending.job = Some(job);
@@ -142,12 +150,13 @@ impl Pending {
         }
     }
 
-    /// The write of a block that has its location.
+    /// Returns the write job of block `seq`, if the block has an assigned file offset.
     pub(super) fn job(&mut self, seq: u64) -> Option<&WriteJob> {
         self.get(seq)?.job.as_ref()
     }
 
-    /// Notes that a write of block `seq` begins. `None` if the block is not pending or has no location.
+    /// Records the start of a write of block `seq`, and returns its job. Returns `None` if the
+    /// block is not pending or has no file offset.
     pub(super) fn begin_write(&mut self, seq: u64, by: Writer) -> Option<WriteJob> {
         let number = self.writes_begun;
         self.writes_begun += 1;
@@ -156,7 +165,8 @@ impl Pending {
         pending.job.clone()
     }
 
-    /// Notes that the write of block `seq` has succeeded. False if no such write was in flight.
+    /// Records that the write of block `seq` succeeded. Returns false if no such write was in
+    /// flight.
     pub(super) fn written(&mut self, seq: u64, flushes: &Flushes) -> bool {
         let (writes, flushes) = match self.synced_writes {
             true => (self.writes_begun, flushes.begun.load(SeqCst)),
@@ -165,7 +175,8 @@ impl Pending {
         self.end_write(seq, State::Written { writes, flushes })
     }
 
-    /// Notes that the write of block `seq` has ended with an error that is no disk failure.
+    /// Records that the write of block `seq` failed with a transient error. Returns false if no
+    /// such write was in flight.
     pub(super) fn refused(&mut self, seq: u64) -> bool {
         self.end_write(seq, State::Waiting)
     }
@@ -176,8 +187,9 @@ impl Pending {
         pending.map(|pending| pending.state = state).is_some()
     }
 
-    /// The blocks to write again if the caller will not report the outcomes of its writes: those blocks, and the
-    /// written ones, which a failure of those writes may have destroyed.
+    /// Returns the blocks to rewrite if the caller will never report the results of its writes: the
+    /// blocks that it was writing, and the written but uncommitted blocks that a failure of those
+    /// writes may have destroyed.
     pub(super) fn in_doubt(&self) -> Vec<u64> {
         let with_caller =
             |state| matches!(state, State::Writing { by, .. } if by == Writer::Caller);
@@ -191,8 +203,8 @@ impl Pending {
             .collect()
     }
 
-    /// Commits blocks in order, as far as the rule of this module allows. Blocks are committed nowhere else.
-    /// Returns whether any was.
+    /// Commits blocks in order, as far as the overlap rule in the module documentation allows. This
+    /// is the only place where blocks are committed. Returns whether any block was committed.
     pub(super) fn commit(&mut self, housekeeper: &Flushes) -> bool {
         let before = self.committed;
         while let Some(first) = self.blocks.front()

@@ -1,11 +1,11 @@
-//! Threads for calls that block. They begin as they are needed, and end when they no longer are.
+//! A thread pool for blocking calls. Threads start on demand and exit when idle.
 //!
-//! A thread that takes a call first starts another if none is left waiting. So a core never starts one, which would
-//! take its time and inherit its CPU.
+//! A thread that takes a call first starts another thread if no idle one is left. A core thread
+//! therefore never spawns a thread, which would cost it time and pass on its CPU affinity.
 //!
-//! The queue is not a channel, because the threads share a CPU with the core that feeds them. A channel yields the CPU
-//! a few times before it sleeps, which costs a time slice each beside a busy core, and it wakes a receiver under a lock
-//! that the receiver then needs.
+//! The queue is not a channel, because the threads share a CPU with the core that submits to them.
+//! A channel yields the CPU a few times before it sleeps, which costs a time slice each time next
+//! to a busy core, and it wakes a receiver while holding a lock that the receiver then needs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use vela_system::stalls::{STALLS, Subject};
 
-/// Threads that stay without work.
+/// Number of idle threads that are kept indefinitely.
 const IDLE_MAX: usize = 2;
-/// Further ones stay for so long after the last was started.
+/// Additional idle threads are kept for this long after the most recent thread was started.
 const LINGER: Duration = Duration::from_secs(10);
 
 type Call = Box<dyn FnOnce() + Send>;
@@ -32,21 +32,22 @@ struct Queue {
 #[derive(Default)]
 struct State {
     lanes: Vec<Queue>,
-    /// Calls that have a place in their lanes.
+    /// Calls that are within their lane's concurrency limit and are ready to run.
     ready: VecDeque<(LaneId, Call)>,
-    /// By due time and a serial number.
+    /// Delayed calls, keyed by due time and a serial number.
     timed: BTreeMap<(Instant, u64), (LaneId, Call)>,
     serial: u64,
-    /// Threads without a call, with those that are starting.
+    /// Number of idle threads, including threads that are still starting.
     idle: usize,
     lingers_until: Option<Instant>,
-    /// The last attempt to start a thread has failed, and that was logged.
+    /// Whether the last attempt to start a thread failed and the failure has been logged.
     is_refused: bool,
     is_closed: bool,
 }
 
 impl State {
-    /// Adds a call to a lane, or with `None` gives a place back. True if a call has become ready.
+    /// Queues `call` in a lane or, if `call` is `None`, releases one of the lane's concurrency
+    /// slots. Returns true if a call became ready to run.
     fn advance(&mut self, id: LaneId, call: Option<Call>) -> bool {
         let Some(lane) = self.lanes.get_mut(id.0) else {
             return false;
@@ -107,7 +108,7 @@ impl Threads {
         }
     }
 
-    /// Sleeps until a call is due. `None` if the thread is to end.
+    /// Blocks until a call is ready and returns it. Returns `None` if the thread should exit.
     fn next(self: &Arc<Self>, mut state: MutexGuard<'_, State>) -> Option<(LaneId, Call)> {
         loop {
             let now = Instant::now();
@@ -149,11 +150,13 @@ impl Threads {
     }
 }
 
-/// See the module. When it is dropped, the threads finish the calls that are due, and end.
+/// An on-demand thread pool for blocking calls. When the pool is dropped, its threads finish the
+/// calls that are due and exit.
 pub(super) struct Pool(Arc<Threads>);
 
 impl Pool {
-    /// Each thread calls `prepare` first, and inherits the CPUs of this function's caller.
+    /// Starts the pool. Each thread calls `prepare` first, and inherits the CPU affinity of this
+    /// function's caller.
     pub(super) fn start(name: &'static str, prepare: fn()) -> io::Result<Arc<Self>> {
         let threads = Arc::new(Threads {
             state: Mutex::default(),
@@ -165,7 +168,7 @@ impl Pool {
         Ok(Arc::new(Self(threads)))
     }
 
-    /// A new lane for so many calls at a time.
+    /// Creates a queue (lane) that runs at most `free` calls concurrently.
     pub(super) fn lane(self: &Arc<Self>, free: usize) -> Lane {
         let (lanes, waiting) = (&mut self.0.lock().lanes, VecDeque::new());
         lanes.push(Queue { free, waiting });
@@ -176,7 +179,8 @@ impl Pool {
     }
 }
 
-/// Calls that begin in order, a bounded number at a time. They wait for those of no other lane.
+/// A queue of blocking calls that start in order with bounded concurrency. Its calls never wait for
+/// those of another lane.
 pub(super) struct Lane {
     pool: Arc<Pool>,
     id: LaneId,
@@ -202,7 +206,8 @@ impl Lane {
         let is_first = state.timed.keys().next() == Some(&key);
         drop(state);
         if is_first {
-            // Any of them may be the one that stays idle.
+            // Wake all threads, because any of them may be the one that stays idle and must watch
+            // the new deadline.
             self.pool.0.changed.notify_all();
         }
     }

@@ -18,42 +18,44 @@ use vela_log::block::{Block, HEADER_LEN, PAGE, salt_of};
 use vela_log::stored::header_in;
 use vela_log::wal::WalError;
 
-/// Segments whose block offsets the reader keeps (64 KiB each at most, for 64 MiB segments). Those of the segment that
-/// was read longest ago are dropped, and found again by a scan.
+/// Maximum number of segments whose block offsets are cached (up to 64 KiB per 64 MiB segment). The
+/// least recently read segment is evicted, and is scanned again when needed.
 const TABLES_MAX: usize = 128;
-/// Segment files that the reader keeps open: those that it has read last.
+/// Maximum number of segment files kept open. The most recently read files are kept.
 const FILES_MAX: usize = 16;
 
-/// Bytes that are searched for the records of a block that has no header, and no block after it.
+/// Number of bytes to search for the records of a block whose header is damaged and that has no
+/// following block.
 const LAST_BLOCK_BYTES: usize = 8 << 20;
 
-/// One block to read.
+/// A request to read one block.
 #[derive(Debug)]
 pub(super) struct ReadJob {
     pub(super) token: u64,
     pub(super) block: Expected,
-    /// `None` if the reader has to find the block.
+    /// The block's offset in its segment, or `None` if the reader must scan for it.
     pub(super) offset: Option<u64>,
 }
 
-/// What the reader knows of a segment.
+/// The reader's cached file handle and block offsets for one segment.
 struct Table {
     path: PathBuf,
     file: Option<File>,
-    /// Page numbers of the segment's blocks from the first one on, as far as the file was scanned.
+    /// The page number at which each block starts, from the first block up to where the file has
+    /// been scanned.
     pages: Vec<u32>,
-    /// The offset at which the scan continues.
+    /// The file offset at which the scan for blocks continues.
     next: u64,
 }
 
 #[derive(Default)]
 pub(super) struct BlockReader {
-    /// The segment that was read last is last.
+    /// Cached block offsets per segment, with the most recently read segment last.
     tables: VecDeque<Table>,
 }
 
 impl BlockReader {
-    /// Reads a block and reports the outcome to its log.
+    /// Reads a block and reports the result to its log.
     pub(super) fn read(&mut self, log: &Shared, job: &ReadJob) {
         let result = match log.stopping() {
             true => Err(WalError::Closed),
@@ -67,7 +69,8 @@ impl BlockReader {
         });
     }
 
-    /// Forgets the segment at `path`, or all segments in that directory.
+    /// Evicts the cached state of the segment at `path`, or of all segments if `path` is a
+    /// directory.
     pub(super) fn forget(&mut self, path: &Path) {
         self.tables.retain(|table| !table.path.starts_with(path));
     }
@@ -90,7 +93,8 @@ impl BlockReader {
             .take()
             .map_or_else(|| regular::open(&table.path), Ok);
         let file = file.map_err(|e| match e.kind() {
-            // The log knows whether it has dropped the segment.
+            // Report a missing file as damage. The log replaces this error if it has dropped the
+            // segment meanwhile.
             io::ErrorKind::NotFound => corrupt(
                 &table.path,
                 0,
@@ -104,7 +108,7 @@ impl BlockReader {
             .map_or_else(|| table.locate(&file, job.block), Ok);
         let mut result = offset.and_then(|at| read_block(&file, &table.path, at, job.block));
         if let Err(damage @ WalError::Corrupt { .. }) = result {
-            // The file is closed, because a good copy may take its place.
+            // Do not keep the damaged file open, because an intact copy may replace it.
             result = table
                 .salvage(&file, job)
                 .and_then(|block| block.ok_or(damage));
@@ -123,7 +127,8 @@ impl BlockReader {
 }
 
 impl Table {
-    /// The intact entries of a damaged block. Without its header they are searched for up to the next block.
+    /// Recovers the intact entries of a damaged block. If the block's header is lost, searches for
+    /// records up to the next block.
     fn salvage(&mut self, file: &File, job: &ReadJob) -> Result<Option<Block>, WalError> {
         let Expected { segment, seq, .. } = job.block;
         let mut place = |seq| match self.locate(file, Expected { seq, ..job.block }) {
@@ -155,7 +160,8 @@ impl Table {
         ))
     }
 
-    /// The offset of a block. Scans from header to header, and page by page over a damaged header.
+    /// Returns the file offset of a block. Scans from header to header, and page by page past a
+    /// damaged header.
     fn locate(&mut self, file: &File, want: Expected) -> Result<u64, WalError> {
         let first_seq = want.segment.first_seq;
         let index = (want.seq - first_seq) as usize;
@@ -165,7 +171,8 @@ impl Table {
             let known = first_seq + self.pages.len() as u64;
             match read_header(file, self.next) {
                 Ok(h) if want.segment.owns(&h) && h.seq >= known && h.seq - known < len => {
-                    // Damaged blocks in between are read, and reported, where the first of them should begin.
+                    // Map any skipped, damaged blocks to the page after the previous block's
+                    // header, so that reading them reports the damage there.
                     let lost = self.pages.last().map_or(1, |p| p + 1);
                     self.pages.extend((known..h.seq).map(|_| lost));
                     self.pages.push((self.next / PAGE as u64) as u32);

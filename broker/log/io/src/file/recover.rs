@@ -1,4 +1,5 @@
-//! Opening a shard: what its files hold, where it ends, and making that end permanent.
+//! Opens a shard's directory at startup: lists its files, finds the end of the log, and records
+//! that end permanently.
 
 use std::fs;
 use std::io;
@@ -15,14 +16,15 @@ use super::{closing, stub};
 use vela_log::sorted::FileId;
 use vela_log::wal::{TornTail, WalError};
 
-/// A live segment found at opening.
+/// A live (not dropped) segment found when the log was opened.
 #[derive(Debug, Clone)]
 pub(super) struct LiveSegment {
     pub(super) header: SegmentHeader,
     pub(super) last_seq: u64,
-    /// Size of the file.
+    /// Size of the segment file, in bytes.
     pub(super) len: u64,
-    /// Only its stub is here. A checkpoint covers its blocks, and nothing reads them by number.
+    /// Whether the segment is offloaded, leaving only a stub on disk. A checkpoint covers its
+    /// blocks, and they are never read by block number.
     pub(super) is_offloaded: bool,
 }
 
@@ -34,38 +36,40 @@ impl Deref for LiveSegment {
     }
 }
 
-/// What opening a shard's directory found, after the cut was made permanent.
+/// The state of a shard's directory after recovery has permanently truncated any torn tail.
 #[derive(Debug)]
 pub(super) struct Opened {
     pub(super) manifest: Manifest,
     pub(super) live: Vec<LiveSegment>,
-    /// Files ready to be used again.
+    /// Spare files that can be reused as segments.
     pub(super) spares: Vec<PathBuf>,
     pub(super) next_id: u64,
     pub(super) last_seq: u64,
     pub(super) torn: Option<TornTail>,
 }
 
-/// What the newest checkpoint says of the log. Only synced blocks are covered.
+/// The part of the log that the newest checkpoint covers. A checkpoint covers only synced blocks.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Covered<'a> {
-    /// The checkpoint's file.
+    /// Path of the checkpoint file.
     pub(super) by: &'a Path,
-    /// The last block it covers.
+    /// The last block that the checkpoint covers.
     pub(super) upto: u64,
 }
 
-/// Name of the spare that the segment `id` becomes.
+/// Returns the path of the spare segment file with number `id`.
 pub(super) fn spare_path(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("{id:08}.spare"))
 }
 
-/// The file that keeps room for checkpoints and the manifest on a full disk.
+/// Returns the path of the reserve file, which holds disk space for writing checkpoints and the
+/// manifest on a full disk.
 pub(super) fn reserve_path(dir: &Path) -> PathBuf {
     dir.join("reserve")
 }
 
-/// Opens the directory in `epoch`. `spare_len` is the size of segment files now: spares of another size are removed.
+/// Opens and recovers a shard's directory in `epoch`. `spare_len` is the current segment size;
+/// spare files of any other size are removed.
 pub(super) fn open(
     dir: &Path,
     shard: u32,
@@ -172,7 +176,8 @@ pub(super) fn open(
     })
 }
 
-/// On a full disk, removing the reserve and then the spares makes room.
+/// Writes the manifest. If the disk is full, frees space by removing the reserve file and then the
+/// spare segments.
 fn store_manifest(dir: &Path, manifest: &Manifest, spares: &mut Vec<PathBuf>) -> io::Result<()> {
     while let Err(e) = manifest.store(dir) {
         let freed = fs::remove_file(reserve_path(dir)).is_ok()
@@ -195,7 +200,8 @@ pub(super) fn corrupt(file: &Path, offset: u64, seq: u64, what: String) -> WalEr
     }
 }
 
-/// The log does not reach as far as its newest checkpoint does.
+/// Returns the corruption error for a log that ends before the last block covered by its newest
+/// checkpoint.
 pub(super) fn ends_early(file: &Path, offset: u64, seq: u64, covered: Covered<'_>) -> WalError {
     let what = format!(
         "the log ends before it, but {} was made when there were blocks up to {}: the end of the log was lost, or comes from \
@@ -210,8 +216,8 @@ fn sync_file(path: &Path) -> io::Result<()> {
     regular::open(path)?.sync_data()
 }
 
-/// Segment numbers, ascending, offloaded ones too, and spare files. The log's own temporary files are removed, and unknown files are left
-/// alone.
+/// Returns the segment ids in ascending order (including offloaded segments) and the spare files.
+/// Removes the log's own temporary files and ignores unknown files.
 fn list(dir: &Path) -> Result<(Vec<u64>, Vec<PathBuf>), WalError> {
     let fail = |path: &Path, e: io::Error| wal_error("opening", path, &e);
     let (mut ids, mut spares) = (Vec::new(), Vec::new());
@@ -236,7 +242,8 @@ fn list(dir: &Path) -> Result<(Vec<u64>, Vec<PathBuf>), WalError> {
         }
     }
     for file in stub::list(dir).map_err(|e| fail(dir, e))? {
-        // A file beside its stub was being removed or recycled.
+        // If a file exists alongside its offload stub, it was being removed or recycled, so delete
+        // it.
         let path = dir.join(file.to_string());
         match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(fail(&path, e)),
@@ -248,7 +255,7 @@ fn list(dir: &Path) -> Result<(Vec<u64>, Vec<PathBuf>), WalError> {
     Ok((ids, spares))
 }
 
-/// Sorts segments into live ones and those that only wait to be used again.
+/// Splits segments into live segments and dropped segments that await recycling.
 fn classify(
     dir: &Path,
     ids: &[u64],
@@ -294,7 +301,8 @@ fn classify(
     Ok((live, unused))
 }
 
-/// What the file or the stub of a segment says of it. Its end is not known yet.
+/// Reads a segment's header and size from its file or its offload stub. The segment's last block is
+/// filled in later.
 fn read_segment(dir: &Path, id: u64, shard: u32, expected: u64) -> Result<LiveSegment, WalError> {
     let path = segment_path(dir, id);
     let fail = |e: io::Error| wal_error("opening", &path, &e);
@@ -325,7 +333,8 @@ fn read_segment(dir: &Path, id: u64, shard: u32, expected: u64) -> Result<LiveSe
     })
 }
 
-/// Every segment from the first one on must exist, except for dropped ones.
+/// Checks that every segment from the first live one onwards exists, unless the manifest lists it
+/// as dropped.
 fn check_complete(dir: &Path, live: &[LiveSegment], manifest: &Manifest) -> Result<(), WalError> {
     let mut next = manifest.start_id;
     let missing = |id: u64, seq: u64| {
@@ -366,7 +375,8 @@ fn check_complete(dir: &Path, live: &[LiveSegment], manifest: &Manifest) -> Resu
     Ok(())
 }
 
-/// Fills in the last block of each segment: it ends where the next segment, a hole, or its epoch's end begins.
+/// Fills in each segment's last block number. A segment ends before the next live or dropped
+/// segment, or at the end of its epoch.
 fn set_ends(live: &mut [LiveSegment], manifest: &Manifest) {
     let starts: Vec<u64> = live.iter().map(|s| s.first_seq).collect();
     for segment in live {
@@ -391,7 +401,8 @@ fn set_ends(live: &mut [LiveSegment], manifest: &Manifest) {
     }
 }
 
-/// Keeps up to `max` spares of the right size. Links are removed: their targets are not the log's files.
+/// Keeps up to `max` spare files of size `len` and removes the rest. Symlinks are removed, because
+/// their targets do not belong to the log.
 fn keep_spares(spares: Vec<PathBuf>, len: u64, max: usize) -> Result<Vec<PathBuf>, WalError> {
     let mut kept = Vec::new();
     for path in spares {

@@ -1,9 +1,9 @@
-//! Removes the files of a shard in small steps.
+//! Deletes the files of a shard gradually.
 //!
-//! Removing a segment of 64 MiB at once stalls a disk whose file system discards for many milliseconds, in which no
-//! block is synced. So files are shortened from their end, a step at a time and with a pause after each. A file gets a
-//! name of its own first: whatever length it is left with, it is never taken for a segment or a spare, and the next
-//! start removes it.
+//! On a file system that uses discard (TRIM), deleting a 64 MiB segment at once stalls the disk for
+//! many milliseconds, during which no block can be synced. Files are therefore truncated step by
+//! step, with a pause after each step. A file is renamed first, so that whatever length a crash
+//! leaves it with, it is never mistaken for a segment or a spare, and the next start deletes it.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -16,10 +16,11 @@ use super::shared::Shared;
 
 /// The suffix of a file that is being removed.
 pub(super) const REMOVING_SUFFIX: &str = ".removing";
-/// Files that may wait. When one more is added, the oldest is removed at once.
+/// Maximum number of files queued for gradual removal. When the queue is full, the oldest file is
+/// deleted immediately.
 const WAITING_MAX: usize = 1024;
 
-/// The file that is being shortened.
+/// A file that is being truncated step by step before its deletion.
 #[derive(Debug)]
 struct Shrinking {
     path: PathBuf,
@@ -27,16 +28,17 @@ struct Shrinking {
     len: u64,
 }
 
-/// The files to remove, oldest first.
+/// The queue of files to delete gradually, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
-    /// Whole files under their old names. All are spares, segments that the manifest on disk calls dropped, or files of
-    /// tables that the newest checkpoint does not have.
+    /// Files that are still untouched and have their original names. Each is a spare, a segment
+    /// that the stored manifest lists as dropped, or a table file that the newest checkpoint does
+    /// not reference.
     waiting: VecDeque<PathBuf>,
     shrinking: Option<Shrinking>,
-    /// Number of the last name given.
+    /// The number used in the most recent `*.removing` file name.
     named: u64,
-    /// When the last step ended.
+    /// The time at which the last removal step finished.
     stepped: Option<Instant>,
 }
 
@@ -50,14 +52,14 @@ impl Removals {
         self.waiting.push_back(path);
     }
 
-    /// Takes an untouched file of `len` bytes out of the queue.
+    /// Takes an untouched file of `len` bytes out of the removal queue, so that it can be reused.
     pub(super) fn take_whole(&mut self, len: u64) -> Option<PathBuf> {
         let whole = |path: &PathBuf| fs::metadata(path).is_ok_and(|m| m.len() == len);
         let at = self.waiting.iter().rposition(whole)?;
         self.waiting.remove(at)
     }
 
-    /// When the next step is due; `None` if there is nothing to do.
+    /// Returns when the next removal step is due, or `None` if no files are queued.
     pub(super) fn due(&self, shared: &Shared) -> Option<Instant> {
         if self.shrinking.is_none() && self.waiting.is_empty() {
             return None;
@@ -66,7 +68,7 @@ impl Removals {
         Some(due.unwrap_or_else(Instant::now))
     }
 
-    /// Does one step: frees no more than `remove_step` bytes.
+    /// Performs one removal step, which frees at most `remove_step` bytes.
     pub(super) fn step(&mut self, shared: &Shared) {
         if let Err(e) = self.shorten(shared) {
             let error = shared.classify("shortening a file in", &e);
@@ -94,7 +96,8 @@ impl Removals {
             .saturating_sub(shared.options.remove_step.max(1));
         if shrinking.len > 0 {
             shrinking.file.set_len(shrinking.len)?;
-            // The file system discards at once all that one of its commits frees.
+            // Sync after each step, because the file system discards all space freed in one journal
+            // commit at once.
             return shared.flush(&shrinking.file);
         }
         if let Some(shrinking) = self.shrinking.take() {
@@ -103,7 +106,7 @@ impl Removals {
         Ok(())
     }
 
-    /// Removes everything now; `false` if there was nothing.
+    /// Deletes all queued files immediately. Returns false if there were none.
     pub(super) fn finish(&mut self) -> bool {
         let shrinking = self.shrinking.take().map(|b| b.path);
         let any = shrinking.is_some() || !self.waiting.is_empty();
@@ -130,7 +133,7 @@ fn begin(shared: &Shared, path: &Path, number: u64) -> io::Result<Shrinking> {
     })
 }
 
-/// Removes a file; one that is left is removed at the next start.
+/// Deletes a file and logs any failure. A leftover file is deleted at the next start.
 fn remove(path: &Path) {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {

@@ -1,4 +1,4 @@
-//! Makes the directory of a shard from a restore point.
+//! Creates the directory of a shard from a restore point.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ use super::manifest::Manifest;
 use super::segment::SegmentHeader;
 use super::{shard_dir, stub};
 
-/// The directory of a shard that is being restored. Nothing in it is synced.
+/// The directory of a shard that is being restored. Its files are not synced here.
 #[derive(Debug)]
 pub struct RestoredShard<'a> {
     dir: PathBuf,
@@ -24,10 +24,10 @@ pub struct RestoredShard<'a> {
 }
 
 impl<'a> RestoredShard<'a> {
-    /// Makes the directory with its manifest.
+    /// Creates the shard's directory and writes its manifest.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn create(data: &Path, number: u32, shard: &'a Shard) -> io::Result<Self> {
         let dir = shard_dir(data, number);
         fs::create_dir(&dir)?;
@@ -35,12 +35,12 @@ impl<'a> RestoredShard<'a> {
         Ok(Self { dir, number, shard })
     }
 
-    /// The checkpoint, if the shard has had one.
+    /// Returns the shard's checkpoint file in the restore point, if there is one.
     pub fn checkpoint(&self) -> Option<&'a File> {
         self.shard.files.first().filter(|it| it.id == CHECKPOINT)
     }
 
-    /// Where the bytes of a file belong.
+    /// Returns the local path to which `file` must be downloaded.
     pub fn path(&self, file: &File) -> PathBuf {
         match file.id {
             CHECKPOINT => self.dir.join(checkpoints::name(1)),
@@ -48,11 +48,12 @@ impl<'a> RestoredShard<'a> {
         }
     }
 
-    /// The segments whose blocks a broker reads by number, so that they must be on the disk: those after the
-    /// checkpoint, and those with entries that it has not sorted. To be called when the checkpoint is in its place.
+    /// Returns the ids of the segments that must be on the local disk because the broker reads
+    /// their blocks by number: segments after the checkpoint, and segments with unsorted entries.
+    /// Call this after downloading the checkpoint.
     ///
     /// # Errors
-    /// If the checkpoint cannot be read.
+    /// Fails if the checkpoint cannot be read.
     pub fn unsorted_segments(&self) -> io::Result<BTreeSet<u64>> {
         let (mut upto, mut blocks) = (0, BTreeSet::new());
         if let Some(file) = self.checkpoint() {
@@ -73,19 +74,20 @@ impl<'a> RestoredShard<'a> {
         Ok(files.map(|file| file.id).collect())
     }
 
-    /// Leaves a file in the bucket.
+    /// Writes an offload stub for `file` instead of downloading it.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn leave_offloaded(&self, file: &File) -> io::Result<()> {
         stub::write(&self.dir, file, &|_| Ok(()))
     }
 }
 
-/// Whether any shard of a data directory has offloaded files.
+/// Returns whether any shard of a data directory has offloaded files.
 ///
 /// # Errors
-/// If the directory of a shard cannot be listed. One that does not exist has none.
+/// Fails if a shard's directory cannot be listed. A missing directory counts as having no offloaded
+/// files.
 pub fn has_offloaded(data: &Path, shards: u32) -> io::Result<bool> {
     for shard in 0..shards {
         match stub::list(&shard_dir(data, shard)) {

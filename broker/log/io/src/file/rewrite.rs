@@ -1,8 +1,9 @@
-//! The files that a repair writes: new segments after the old ones, new checkpoints, and a manifest without the damaged
-//! segments.
+//! Writes the output of a repair: new segments after the old ones, new checkpoints, and a manifest
+//! without the damaged segments.
 //!
-//! The manifest is written last. Until then the new segments are of an epoch that it does not know, so a start refuses
-//! the shard and another repair finishes the job. Nothing is removed before all that it held is synced in another file.
+//! The manifest is written last. Until then the new segments belong to an epoch that the manifest
+//! does not list, so the broker refuses to open the shard and running the repair again completes
+//! it. No file is removed before all of its data is synced in another file.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -22,23 +23,25 @@ use vela_log::stored::{Framing, Span};
 /// A new segment is closed at this size, in bytes.
 const SEGMENT_LEN: u64 = 64 << 20;
 
-/// A repair of one shard's files that is under way.
+/// An in-progress repair of one shard's files.
 #[derive(Debug)]
 pub(crate) struct Rewrite<'a> {
     files: &'a StoredFiles,
-    /// The header of the next new segment, whose first block is the next block.
+    /// The header for the next new segment. Its `first_seq` is the number of the next block to
+    /// append.
     next: SegmentHeader,
-    /// The new segments, under names that a start removes.
+    /// The new segments. They have temporary names, so a broker start deletes them.
     written: Vec<Span>,
     open: Option<File>,
 }
 
 impl<'a> Rewrite<'a> {
-    /// Continues the log in `epoch` with block `first_seq`.
+    /// Starts a repair that continues the log in `epoch` with block `first_seq`.
     pub(crate) fn new(files: &'a StoredFiles, epoch: u64, first_seq: u64) -> Self {
         let next = SegmentHeader {
             shard: files.inventory.shard,
-            // The id that is left out gives the manifest a hole for blocks that are lost from the end.
+            // Skip one segment id, so that the manifest can list blocks lost from the end of the
+            // log as a dropped range.
             id: files.last_id + 2,
             epoch,
             first_seq,
@@ -52,7 +55,7 @@ impl<'a> Rewrite<'a> {
         }
     }
 
-    /// The nonce that the blocks must carry.
+    /// Returns the nonce that the appended blocks must carry.
     pub(crate) fn nonce(&self) -> u64 {
         self.next.nonce
     }
@@ -94,8 +97,8 @@ impl<'a> Rewrite<'a> {
         self.open.take().map_or(Ok(()), |file| file.sync_all())
     }
 
-    /// Ends the repair. The replaced files and stubs are moved into the folder `aside`, with the old manifest and
-    /// checkpoints.
+    /// Commits the repair. Moves the replaced files and stubs, the old manifest and the old
+    /// checkpoints into the folder `aside`.
     pub(crate) fn finish(mut self, repaired: &Repaired, aside: &Path) -> io::Result<()> {
         let SegmentHeader {
             shard,
@@ -123,8 +126,8 @@ impl<'a> Rewrite<'a> {
             let mut checkpoints = Checkpoints::new(dir, shard)?;
             checkpoints.store(&repaired.checkpoint, &File::sync_all)?;
             checkpoints.store(&repaired.checkpoint, &File::sync_all)?;
-            // Before the manifest calls them dropped: a start would use them again, and the side folder has links to
-            // them.
+            // Remove the replaced files before the manifest lists them as dropped. Otherwise a
+            // broker start would recycle them, overwriting the hard-linked copies in `aside`.
             replaced.iter().try_for_each(fs::remove_file)?;
             sync_dir(dir)?;
             manifest.store(dir)?;
@@ -137,13 +140,14 @@ impl<'a> Rewrite<'a> {
 impl Drop for Rewrite<'_> {
     fn drop(&mut self) {
         for span in &self.written {
-            // Frees the space after an error; a leftover is removed at the next start.
+            // Free the disk space after an error. If this fails, the next start removes the file.
             let _ = fs::remove_file(self.unfinished(span.id));
         }
     }
 }
 
-/// The files that a repair removes, and after them the stubs, since a file beside its stub may have been recycled.
+/// Returns the paths that a repair removes. Stubs come last, because a file that exists alongside
+/// its stub may have been recycled and must not outlive the stub.
 fn replaced_paths(dir: &Path, repaired: &Repaired) -> io::Result<Vec<PathBuf>> {
     let mut stubs = stub::list(dir)?;
     stubs.retain(|file| match file.as_segment() {
@@ -156,7 +160,8 @@ fn replaced_paths(dir: &Path, repaired: &Repaired) -> io::Result<Vec<PathBuf>> {
     Ok(files.filter(|path| path.exists()).chain(stubs).collect())
 }
 
-/// Puts a link to a file into the folder `aside`, or a copy where links are not possible. A missing file is skipped.
+/// Preserves a file in the folder `aside` as a hard link, or as a copy if linking fails. A missing
+/// file is skipped.
 pub fn keep(file: &Path, aside: &Path) -> io::Result<()> {
     let Some(name) = file.file_name().filter(|_| file.exists()) else {
         return Ok(());
@@ -168,7 +173,8 @@ pub fn keep(file: &Path, aside: &Path) -> io::Result<()> {
             io::copy(&mut File::open(file)?, &mut File::create_new(&kept)?)?;
             File::open(&kept)?.sync_all()?;
         }
-        // The folders of the shard, of the repair and of all repairs may be new.
+        // Sync the parents too: the folders for this shard, this repair and all repairs may be
+        // newly created.
         let folders = aside.ancestors().take(4);
         folders
             .filter(|folder| folder.exists())
@@ -177,7 +183,7 @@ pub fn keep(file: &Path, aside: &Path) -> io::Result<()> {
     link().map_err(in_file(&kept))
 }
 
-/// The manifest of a closed log that consists of these segments.
+/// Builds the manifest of a cleanly closed log that consists of the given segments.
 fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a Span>) -> Manifest {
     let mut manifest = Manifest::new(shard);
     let mut before: Option<&Span> = None;
@@ -193,7 +199,8 @@ fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a Span>) -> Manifes
             }),
             Some(_) => {}
         }
-        // An epoch keeps the numbers of its replaced blocks, or the directory would look older than its backup.
+        // Extend the previous epoch over its replaced blocks. Otherwise the directory would appear
+        // older than its backup.
         if let Some(seal) = manifest.seals.last_mut().filter(|seal| seal.cut.is_none()) {
             seal.last_seq = first_seq - 1;
         }

@@ -24,10 +24,11 @@ use vela_log::wal::WalError;
 pub(super) const SEGMENT_HEADER_LEN: usize = PAGE;
 const MAGIC: u32 = u32::from_le_bytes(*b"VSEG");
 const VERSION: u32 = 1;
-/// rustix defines `OFlags::DSYNC` as O_SYNC, which commits the file system's journal for the time stamp of each write.
+/// Defined here because rustix maps `OFlags::DSYNC` to O_SYNC, which also commits the file system's
+/// journal to record the timestamp of each write.
 const O_DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
-/// The longest write that counts as short, in bytes. A disk serves requests in order, so a write waits for the whole of
-/// an earlier long write, and its flush waits for another.
+/// Maximum size of a write that counts as short, in bytes. A disk serves requests in order, so a
+/// write waits for any earlier long write to finish, and its flush then waits for another.
 pub(super) const STEP: usize = 256 << 10;
 
 /// Syncs a file or a directory.
@@ -40,13 +41,13 @@ pub(super) struct SegmentHeader {
     pub(super) id: u64,
     pub(super) epoch: u64,
     pub(super) first_seq: u64,
-    /// The nonce of the segment's blocks; 0 before format 3.
+    /// The random nonce that all blocks of the segment carry, or 0 before format 3.
     pub(super) nonce: u64,
 }
 
 impl SegmentHeader {
-    /// Whether this is the header of one of its blocks. Blocks of an earlier use of the file have another epoch or
-    /// lower numbers, and the bytes of a message lack the nonce.
+    /// Returns whether `block` belongs to this segment. Blocks left from an earlier use of the file
+    /// have another epoch or lower numbers, and message bytes that imitate a header lack the nonce.
     pub(super) fn owns(&self, block: &BlockHeader) -> bool {
         (block.shard, block.epoch, block.nonce) == (self.shard, self.epoch, self.nonce)
             && block.seq >= self.first_seq
@@ -66,7 +67,7 @@ impl SegmentHeader {
         raw
     }
 
-    /// Reads the header of an open segment file; an error says what is wrong with it.
+    /// Reads the header of an open segment file. The error describes the problem.
     pub(super) fn read(file: &File) -> Result<Self, String> {
         let mut raw = [0u8; 64];
         file.read_exact_at(&mut raw, 0)
@@ -92,12 +93,12 @@ impl SegmentHeader {
     }
 }
 
-/// `00000001.seg` of a shard's directory.
+/// Returns the path of a segment file, such as `00000001.seg`, in a shard's directory.
 pub(super) fn segment_path(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("{id:08}.seg"))
 }
 
-/// The number in `00000001.seg`; `None` for any other name.
+/// Parses the number in a file name such as `00000001.seg`. Returns `None` for any other name.
 pub(super) fn numbered(name: &str, suffix: &str) -> Option<u64> {
     let digits = name.strip_suffix(suffix)?;
     let plain = digits.len() >= 8 && digits.bytes().all(|b| b.is_ascii_digit());
@@ -109,13 +110,15 @@ pub(super) fn numbered(name: &str, suffix: &str) -> Option<u64> {
 /// A segment file open for writing.
 #[derive(Debug)]
 pub(super) struct SegmentFile {
-    /// With O_DSYNC if writes are to be synced when they return.
+    /// The open file, with O_DSYNC if each write must be synced when it returns.
     file: File,
-    /// The segment file without O_DSYNC, for large writes that are synced once at their end. Only with direct IO:
-    /// otherwise the sync would also write another writer's pages from the page cache, and consume their errors.
+    /// A second descriptor without O_DSYNC, for large writes that are synced once at the end. Used
+    /// only with direct IO: otherwise the sync would also write another writer's pages from the
+    /// page cache, and consume their errors.
     plain: Option<File>,
-    /// Synced writes through the page cache take turns. Linux reports a failed writeback once for each open file, to
-    /// the first sync, so the write whose pages were lost could succeed.
+    /// Serializes synced writes that go through the page cache. Linux reports a failed writeback
+    /// only once per open file, to the first sync, so a concurrent write whose pages were lost
+    /// could otherwise succeed.
     turn: Option<Mutex<()>>,
     dirty: AtomicBool,
 }
@@ -127,19 +130,21 @@ impl AsFd for SegmentFile {
 }
 
 impl SegmentFile {
-    /// Writes `data`, aligned and whole pages, at `offset`.
+    /// Writes `data`, which must be page-aligned and a whole number of pages, at `offset`.
     pub(super) fn write(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let _turn = self.turn.as_ref().map(Mutex::lock);
         self.file.write_all_at(data, offset)
     }
 
-    /// Whether a write may go straight to the descriptor, beside other writes.
+    /// Returns whether writes may be issued directly on the file descriptor, concurrently with
+    /// other writes.
     pub(super) fn takes_concurrent_writes(&self) -> bool {
         self.turn.is_none()
     }
 
-    /// Writes `data` in short writes, between which other shards get the disk. That takes about an eighth longer. There
-    /// is one sync after the last write, or one for each where there is no second descriptor.
+    /// Writes `data` as a series of short writes, so that other shards can use the disk in between.
+    /// This takes about 12% longer. Syncs once after the last write, or after each write if there
+    /// is no second descriptor.
     pub(super) fn write_in_pieces(&self, data: &[u8], offset: u64) -> io::Result<()> {
         if data.len() <= STEP {
             return self.write(data, offset);
@@ -154,7 +159,7 @@ impl SegmentFile {
         self.plain.as_ref().map_or(Ok(()), File::sync_data)
     }
 
-    /// Notes a write that is not synced yet; `true` for the first since the last sync.
+    /// Marks the file as having unsynced writes. Returns true if it had none since the last sync.
     pub(super) fn mark_dirty(&self) -> bool {
         !self.dirty.swap(true, Ordering::AcqRel)
     }
@@ -183,7 +188,7 @@ impl Calls {
         write: FileExt::write_all_at,
     };
 
-    /// Opens with direct IO, if the file system supports it.
+    /// Opens a file with direct IO if the file system supports it, and without otherwise.
     fn open_direct(self, path: &Path, flags: OFlags) -> io::Result<File> {
         match (self.open)(path, flags | OFlags::DIRECT) {
             Err(e) if is_invalid(&e) => (self.open)(path, flags),
@@ -215,8 +220,8 @@ fn is_invalid(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::INVAL.raw_os_error())
 }
 
-/// Turns the spare at `from` into the segment `header` names: header first, synced, then the name. So a file with a
-/// segment's name always had an intact header.
+/// Turns the spare file at `from` into the segment described by `header`. The header is written and
+/// synced before the rename, so a file with a segment's name has always had an intact header.
 pub(super) fn put_in_service(
     dir: &Path,
     from: &Path,
@@ -239,7 +244,7 @@ fn put_in_service_by(
     let file = if dsync {
         calls.open_for(from, O_DSYNC, write_header)?
     } else {
-        // Through the page cache, so that no write waits for the disk.
+        // Without `dsync`, write through the page cache so that no write waits for the disk.
         let file = (calls.open)(from, OFlags::empty())?;
         write_header(&file).and_then(|()| file.sync_data())?;
         file
@@ -259,14 +264,16 @@ fn put_in_service_by(
     })
 }
 
-/// Makes a file of `len` bytes that reads as zeros, and does not sync it. Where the file system can, the space is only
-/// allocated: then the first write to each page also changes the file system's metadata.
+/// Creates a file of `len` bytes that reads as zeros, without syncing it. If the file system
+/// supports it, the space is only allocated, so the first write to each page also updates file
+/// system metadata.
 pub(super) fn allocate(path: &Path, len: u64, stop: &AtomicBool) -> io::Result<File> {
     let file = File::create(path)?;
     match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, len) {
         Ok(()) => Ok(file),
         Err(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
-        // The file system does not know the call, or a seccomp profile forbids it.
+        // Fall back to writing zeros: the file system does not support `fallocate`, or a seccomp
+        // profile forbids it.
         Err(_) => write_zeros(path, 0..len, stop),
     }
 }
@@ -301,12 +308,12 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// The block that a read expects.
+/// Identifies the block that a read expects to find in a segment file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Expected {
     pub(super) segment: SegmentHeader,
     pub(super) seq: u64,
-    /// Bytes of payload to keep, when recovery has cut the block.
+    /// Number of payload bytes to keep, if recovery has truncated the block.
     pub(super) cut: Option<u32>,
 }
 
@@ -380,7 +387,8 @@ pub(super) fn find_block(
     Ok((end, None))
 }
 
-/// The block header at `offset`. `Err(Ok(_))`: none is there; `Err(Err(_))`: the disk failed.
+/// Reads the block header at `offset`. Returns `Err(Ok(_))` if no valid header is there, and
+/// `Err(Err(_))` on an IO error.
 pub(super) fn read_header(
     file: &File,
     offset: u64,
@@ -389,7 +397,7 @@ pub(super) fn read_header(
     BlockHeader::decode(&raw).map_err(Ok)
 }
 
-/// Up to `len` bytes at `offset`: fewer only at the end of the file.
+/// Reads `len` bytes at `offset`. Returns fewer bytes only at the end of the file.
 pub(super) fn read_at(file: &File, offset: u64, len: usize) -> io::Result<Bytes> {
     let mut raw = Vec::with_capacity(len);
     while raw.len() < len {
@@ -447,7 +455,7 @@ mod tests {
             .contains(OFlags::DIRECT)
     }
 
-    /// No direct IO at all, as on some overlay and network file systems.
+    /// Imitates a file system without direct IO, like some overlay and network file systems.
     const NONE: Calls = Calls {
         open: |path, flags| match flags.contains(OFlags::DIRECT) {
             true => Err(Errno::INVAL.into()),
@@ -456,7 +464,7 @@ mod tests {
         write: Calls::SYSTEM.write,
     };
 
-    /// Direct IO, but not with pages of 4096 bytes.
+    /// Imitates a file system whose direct IO requires an alignment other than 4096 bytes.
     const OTHER: Calls = Calls {
         open: Calls::SYSTEM.open,
         write: |file, data, at| match direct(file) {
@@ -482,9 +490,11 @@ mod tests {
             let flags = rustix::fs::fcntl_getfl(&segment.file).unwrap();
             let sync = flags.bits().cast_signed() & libc::O_SYNC;
             assert_eq!(sync, if dsync { libc::O_DSYNC } else { 0 }, "case {id}");
-            // Only one case asks for direct IO and may get it; whether the system has it is its own affair.
+            // Only case 4 may end up with direct IO, and whether it does depends on the test
+            // machine.
             assert!(id == 4 || !direct(&segment.file), "case {id}");
-            // A second descriptor would sync, and answer for, what the other writer has in the page cache.
+            // Without direct IO there must be no second descriptor: it would sync another writer's
+            // cached pages and consume their errors.
             let plain = segment.plain.as_ref();
             assert_eq!(plain.is_some(), dsync && direct(&segment.file), "case {id}");
             let concurrent = !dsync || direct(&segment.file);

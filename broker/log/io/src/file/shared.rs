@@ -1,5 +1,6 @@
-//! The state of a log that its [`FileWal`](super::FileWal) shares with the disk threads, and the writes and syncs that
-//! they do with it. The threads decide nothing: they report outcomes, and the `FileWal` acts on them on its core.
+//! The state that a [`FileWal`](super::FileWal) shares with the disk threads, and the writes and
+//! syncs that those threads perform. The threads make no decisions: they report results, which the
+//! `FileWal` handles on its core.
 
 use std::fs::File;
 use std::io;
@@ -22,8 +23,9 @@ use vela_log::block::Block;
 use vela_log::sorted::Done;
 use vela_log::wal::{Space, Wake, WalError};
 
-/// What the disk threads report. Bounded by the requests: blocks by the byte budget, reads by their limit, one opening,
-/// one checkpoint, one seal, two jobs, one snapshot, and one report on offloading.
+/// A result or notification that another thread sends to the log. The queue is bounded by the
+/// outstanding requests: block writes by the byte budget, reads by their limit, one segment
+/// opening, one checkpoint, one seal, two jobs, one snapshot, and one offload update.
 #[derive(Debug)]
 pub(super) enum Completion {
     Written {
@@ -46,15 +48,15 @@ pub(super) enum Completion {
         error: WalError,
     },
     Space(Space),
-    /// Background work has ended.
+    /// A background task (read, sort or merge) has finished.
     Done(Box<Done>),
-    /// The backup wants a snapshot.
+    /// The backup thread requests a snapshot of the log's files.
     Snapshot(oneshot::Sender<vela_backup::format::Shard>),
-    /// The mirror has news for the engine.
+    /// The offload state has changed, and the engine must be notified.
     Offload,
-    /// It is time to repeat the writes that were refused.
+    /// The retry delay has passed, so writes that failed temporarily should be retried.
     Retry,
-    /// A flush of the housekeeper has ended, and a commit waits for it.
+    /// A housekeeper flush that a commit was waiting for has completed.
     Flushed,
     Checkpoint {
         token: u64,
@@ -63,13 +65,13 @@ pub(super) enum Completion {
     Sealed {
         result: Result<(), WalError>,
     },
-    /// The disk has failed, and the log stops for good.
+    /// The disk has failed, and the log stops permanently.
     Failed {
         error: WalError,
     },
 }
 
-/// One block to write.
+/// A request to write one block at an offset in a segment file.
 #[derive(Debug, Clone)]
 pub(super) struct WriteJob {
     pub(super) seq: u64,
@@ -78,7 +80,7 @@ pub(super) struct WriteJob {
     pub(super) bytes: Bytes,
 }
 
-/// What ties a log to a core.
+/// The disk threads and waker of the core that currently owns a log.
 pub(super) struct Attachment {
     pub(super) threads: Arc<DiskThreads>,
     pub(super) wake: Option<Wake>,
@@ -88,31 +90,33 @@ pub(super) struct Shared {
     pub(super) dir: PathBuf,
     pub(super) shard: u32,
     pub(super) epoch: u64,
-    /// Without `threads` and `wake`, which are in `attachment`.
+    /// The log's options, except for `threads` and `wake`, which are moved to `attachment`.
     pub(super) options: FileOptions,
-    /// Size of a whole segment file, in bytes.
+    /// Size of a full-size segment file, in bytes.
     pub(super) segment_len: u64,
     attachment: RwLock<Attachment>,
     done: Sender<Completion>,
     pub(super) stop: AtomicBool,
     pub(super) flushes: Flushes,
-    /// Held during a flush, so that they end in the order of their numbers.
+    /// Held during each flush, so that flushes complete in the order of their numbers.
     flushing: Mutex<()>,
     committed: AtomicU64,
-    /// Blocks of this epoch, and their bytes.
+    /// The number of blocks submitted in this epoch, and their total size in bytes.
     submitted: [AtomicU64; 2],
     /// The last synced block. Unused with [`SyncMode::Always`], where every committed block is synced.
     pub(super) synced: AtomicU64,
     /// Files with writes that are not synced (never with [`SyncMode::Always`]).
     dirty: Mutex<Vec<Arc<SegmentFile>>>,
-    /// Held while files are synced. True after a sync has failed: no block may be called synced any more.
+    /// Held while files are synced. Set to true once a sync has failed, after which no further
+    /// block may be reported as synced.
     sync_failed: Mutex<bool>,
-    /// The timer of [`SyncMode::Interval`] is set.
+    /// Whether the sync timer for [`SyncMode::Interval`] is currently scheduled.
     sync_due: AtomicBool,
 }
 
 impl Shared {
-    /// For a log whose blocks up to `upto` are on disk. Starts disk threads if the options bring none.
+    /// Creates the shared state of a log whose blocks up to `upto` are on disk. Starts disk threads
+    /// if `options` provides none.
     pub(super) fn new(
         dir: PathBuf,
         shard: u32,
@@ -146,7 +150,7 @@ impl Shared {
         })
     }
 
-    /// The header of a segment of this epoch.
+    /// Builds the header for a new segment in the current epoch.
     pub(super) fn segment_header(&self, id: u64, first_seq: u64) -> SegmentHeader {
         SegmentHeader {
             shard: self.shard,
@@ -163,17 +167,17 @@ impl Shared {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends further jobs and wake-ups to another core.
+    /// Redirects all future jobs and wake-ups to another core.
     pub(super) fn attach(self: &Arc<Self>, attachment: Attachment) {
         *self
             .attachment
             .write()
             .unwrap_or_else(PoisonError::into_inner) = attachment;
         if self.sync_due.load(Ordering::SeqCst) {
-            // The old threads may end before their timer is due.
+            // Sync now, because the old core's threads may exit before their timer fires.
             self.send(Job::Sync(Arc::downgrade(self)));
         }
-        // Outcomes may wait whose wake-up went to the old core.
+        // Wake the new core, because the wake-ups for pending completions went to the old core.
         self.wake();
     }
 
@@ -186,7 +190,8 @@ impl Shared {
     }
 
     pub(super) fn dispatch(&self, task: Task) {
-        // The task may be refused at once, and its report takes the lock again.
+        // Release the lock before dispatching: a task that is rejected immediately takes the lock
+        // again to report that.
         let threads = Arc::clone(&self.attachment().threads);
         (threads.background)(task);
     }
@@ -198,7 +203,7 @@ impl Shared {
     }
 
     pub(super) fn report(&self, done: Completion) {
-        // Fails only if the log was dropped, and then the outcome does not matter.
+        // Sending fails only if the log was dropped, in which case the result is not needed.
         let _ = self.done.send(done);
         self.wake();
     }
@@ -214,8 +219,9 @@ impl Shared {
         error
     }
 
-    /// Runs work that flushes the disk's cache. Blocks whose writes overlap it are committed only after
-    /// it, and never if it meets a disk failure: see [`super::pending`].
+    /// Runs `work`, which flushes the disk's cache. Blocks whose writes overlap the flush are
+    /// committed only after it completes, and never if it hits a disk failure; see
+    /// [`super::pending`].
     pub(super) fn flushing<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let _turn = self.flushing.lock();
         let number = self.flushes.begin();
@@ -241,7 +247,8 @@ impl Shared {
         faults.map_or(Ok(()), |f| f.before(operation))
     }
 
-    /// Bytes that are available on the log's file system; 0 if it does not report them.
+    /// Returns the available bytes on the log's file system, or 0 if the file system does not
+    /// report them.
     pub(super) fn free_bytes(&self) -> u64 {
         let injected = self.options.faults.as_ref().and_then(|f| f.free_bytes());
         injected.unwrap_or_else(|| {
@@ -267,7 +274,8 @@ impl Shared {
             .map(|it| it.load(Ordering::Relaxed))
     }
 
-    /// Whether a block in one write would keep the short writes of other shards from the disk.
+    /// Returns whether `block` should be split into several writes, because a single write would
+    /// delay the short writes of other shards.
     pub(super) fn writes_in_pieces(&self, block: &[u8]) -> bool {
         block.len() > STEP
             && self.options.sync == SyncMode::Always
@@ -291,13 +299,14 @@ impl Shared {
                 false => file.write(&bytes, offset),
             }
         });
-        // Before the report, so that the commit releases the block's memory.
+        // Drop this reference before reporting, so that the commit can free the block's memory.
         drop(bytes);
         let result = result.map_err(|e| wal_error("writing a block in", &self.dir, &e));
         self.report(Completion::Written { seq, result });
     }
 
-    /// Has the next sync cover a write that has ended. To be called on the core, before its block is committed.
+    /// Registers a completed write to `file` for the next sync. Call this on the core thread before
+    /// committing the block.
     pub(super) fn note_unsynced(&self, file: &Arc<SegmentFile>) {
         if file.mark_dirty() {
             let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
@@ -305,7 +314,8 @@ impl Shared {
         }
     }
 
-    /// Publishes a new last committed block. With [`SyncMode::Interval`] it is synced within the interval.
+    /// Publishes the number of the last committed block. With [`SyncMode::Interval`], schedules a
+    /// sync within the interval.
     pub(super) fn set_committed(self: &Arc<Self>, upto: u64) {
         self.committed.store(upto, Ordering::Release);
         if let SyncMode::Interval(interval) = self.options.sync
@@ -317,17 +327,19 @@ impl Shared {
     }
 
     pub(super) fn sync_on_timer(&self) {
-        // A swap, so that the sync covers every commit that found the timer set.
+        // Use `swap` rather than `store`, so that this sync covers every commit that saw the timer
+        // as scheduled.
         self.sync_due.swap(false, Ordering::SeqCst);
-        // A failure is reported to the log.
+        // `sync_dirty` reports any failure to the log itself.
         let _ = self.sync_dirty();
     }
 
     /// Syncs all blocks that were committed before the call.
     ///
     /// # Errors
-    /// If this sync or any earlier one has failed: the page cache may have dropped the data, and a second attempt would
-    /// not notice. The first failure is reported to the log.
+    /// Fails if this sync or any earlier one has failed, because the page cache may have dropped
+    /// the data and a second attempt would not detect that. The first failure is reported to the
+    /// log.
     pub(super) fn sync_dirty(&self) -> Result<(), WalError> {
         let mut failed = self
             .sync_failed
@@ -337,7 +349,8 @@ impl Shared {
             let text = format!("a sync of a segment in {} has failed", self.dir.display());
             return Err(WalError::Unavailable(text));
         }
-        // In this order: the write of a committed block has listed its file before.
+        // Read `committed` before taking the dirty files: a block's file is marked dirty before the
+        // block is committed.
         let upto = self.committed.load(Ordering::Acquire);
         let files = std::mem::take(&mut *self.dirty.lock().unwrap_or_else(PoisonError::into_inner));
         for file in files {

@@ -1,7 +1,8 @@
-//! A snapshot of a running log: the files that a loss of power could leave, and reading them for the upload.
+//! Crash-consistent snapshots of a running log, and reads of their files for backup uploads.
 //!
-//! The log's core takes it between two events. Checkpoints and tables are immutable, a segment only grows, and nothing
-//! is dropped before a checkpoint allows it. So a list of the files and a last block are all that it takes.
+//! The log's core takes the snapshot between two events. Checkpoints and tables are immutable, a
+//! segment only grows, and nothing is dropped before a checkpoint allows it. A snapshot therefore
+//! consists of just a list of files and the last block number.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,25 +28,28 @@ use super::recover::corrupt;
 use super::segment::{SEGMENT_HEADER_LEN, STEP, SegmentHeader, find_block};
 use super::shared::Completion;
 
-/// A checkpoint file, which stays readable when it is removed.
+/// An open checkpoint file, which stays readable even after it is deleted.
 #[derive(Clone, Debug)]
 pub(super) struct OpenCheckpoint {
     file: Arc<fs::File>,
-    /// The file's size, and its header with the last block and the checksum.
+    /// The file's backup identity: its size and its header, which includes the last block and the
+    /// checksum.
     identity: Vec<u64>,
 }
 
-/// What it takes to read the files of a snapshot.
+/// The state that keeps a snapshot's files readable until they are uploaded.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pins {
-    /// Those that are not uploaded yet. True for those that will be whole and still needed.
+    /// The files that are not uploaded yet. The value is true if the upload will cover the whole
+    /// file and the log still needs the file.
     pub(super) files: BTreeMap<FileId, bool>,
     checkpoint: Option<OpenCheckpoint>,
-    /// The sizes of the segments, as far as the log knows them.
+    /// The size in bytes of each segment in the snapshot, if the log knows it without a scan.
     ends: BTreeMap<FileId, u64>,
 }
 
-/// The size and the time of the last change, which no other file of this name has had.
+/// Returns a file's backup identity: its size and modification time, which no earlier file of the
+/// same name has had.
 fn identity_of(path: &Path) -> io::Result<Vec<u64>> {
     let found = fs::metadata(path)?;
     let time = [found.mtime(), found.mtime_nsec()].map(i64::cast_unsigned);
@@ -53,7 +57,8 @@ fn identity_of(path: &Path) -> io::Result<Vec<u64>> {
 }
 
 impl Mirror {
-    /// The log has a new checkpoint. Nothing that the one before it needs may be dropped if this fails.
+    /// Registers the log's new checkpoint for future snapshots. If this fails, nothing that the
+    /// previous checkpoint needs may be dropped.
     pub(super) fn set_checkpoint(&self, path: &Path) -> io::Result<()> {
         let (file, mut head) = (regular::open(path)?, [[0; 8]; 4]);
         file.read_exact_at(head.as_flattened_mut(), 0)?;
@@ -64,14 +69,15 @@ impl Mirror {
         Ok(())
     }
 
-    /// A file of a table is finished.
+    /// Registers a completed table file for future snapshots.
     pub(super) fn add_table_file(&self, file: FileId) -> io::Result<()> {
         let identity = identity_of(&self.dir.join(file.to_string()))?;
         self.lock().tables.insert(file, identity);
         Ok(())
     }
 
-    /// Takes a snapshot of what is committed; [`Self::sync`] has to follow. `None` if the log is out of service.
+    /// Takes a snapshot of the committed data. The caller must then call [`Self::sync`]. Returns
+    /// `None` if the log is out of service.
     pub async fn snapshot(&self) -> Option<Shard> {
         let (reply, snapshot) = oneshot::channel();
         if let Some(log) = self.log() {
@@ -81,7 +87,8 @@ impl Mirror {
         }
         match snapshot.await {
             Ok(snapshot) => Some(snapshot),
-            // The log is closed, and its files no longer change.
+            // The log is closed and its files no longer change, so use the snapshot that it left
+            // when closing.
             Err(oneshot::Canceled) => {
                 let mut state = self.lock();
                 let (snapshot, pins) = state.last.clone()?;
@@ -91,18 +98,20 @@ impl Mirror {
         }
     }
 
-    /// Syncs the blocks of the snapshot, so that the backup is never ahead of the disk. Waits for the disk.
+    /// Syncs the blocks of the snapshot, so that the backup is never ahead of the disk. Blocks on
+    /// disk IO.
     ///
     /// # Errors
-    /// If a sync of the log has failed.
+    /// Fails if any sync of the log has failed.
     pub fn sync(&self) -> Result<(), WalError> {
         self.log().map_or(Ok(()), |log| log.sync_dirty())
     }
 
-    /// The size of a file of the snapshot. A segment ends with the snapshot's last block in it. Waits for the disk.
+    /// Returns the size in bytes of a file in the snapshot. A segment counts only up to its last
+    /// block in the snapshot. Blocks on disk IO.
     ///
     /// # Errors
-    /// If the file cannot be read, or lacks that block.
+    /// Fails if the file cannot be read or does not contain that block.
     pub fn length(&self, file: &File) -> Result<u64, WalError> {
         let Some(header) = SegmentHeader::of_file(self.shard, file) else {
             return Ok(file.identity.first().copied().unwrap_or(0));
@@ -123,10 +132,10 @@ impl Mirror {
         }
     }
 
-    /// Bytes of a file of the snapshot. Waits for the disk.
+    /// Reads a byte range from a file in the snapshot. Blocks on disk IO.
     ///
     /// # Errors
-    /// If they cannot be read.
+    /// Fails if the range cannot be read.
     pub fn read(&self, file: u64, range: Range<u64>) -> Result<Bytes, WalError> {
         let len = (range.end - range.start) as usize;
         if file != CHECKPOINT {
@@ -148,8 +157,8 @@ impl Mirror {
     }
 }
 
-/// Reads in short steps, between which the log's writes get the disk. Direct IO keeps pages that the log has yet to
-/// write out of the page cache.
+/// Reads a range in short requests, so that the log's writes can use the disk in between. With
+/// direct IO, pages that the log has yet to write stay out of the page cache.
 fn read_pages(path: &Path, flags: i32, offset: u64, len: usize) -> io::Result<Bytes> {
     regular::check(path)?;
     let file = fs::File::options()
@@ -166,7 +175,8 @@ fn read_pages(path: &Path, flags: i32, offset: u64, len: usize) -> io::Result<By
 }
 
 impl FileWal {
-    /// Lists the files as of the last committed block, and keeps those that are not uploaded from being removed.
+    /// Lists the log's files as of the last committed block, and pins the files that are not
+    /// uploaded yet.
     pub(super) fn snapshot(&self, mirror: &Mirror) -> Shard {
         let mut state = mirror.lock();
         let (snapshot, pins) = self.list(&state);
@@ -174,7 +184,8 @@ impl FileWal {
         snapshot
     }
 
-    /// Leaves a snapshot for the round after the log is closed. The current round keeps its own.
+    /// Stores a final snapshot for the backup round that runs after the log is closed. A round in
+    /// progress keeps its own snapshot.
     pub(super) fn leave_last_snapshot(&self, mirror: &Mirror) {
         let mut state = mirror.lock();
         state.last = Some(self.list(&state));
@@ -233,7 +244,8 @@ impl FileWal {
         (snapshot, pins)
     }
 
-    /// The manifest of this log if it were closed after a block, with all drops carried out.
+    /// Builds the manifest that the log would have if it were closed after block `last_seq` with
+    /// all pending segment drops applied.
     fn manifest_through(&self, last_seq: u64) -> Manifest {
         let mut manifest = Manifest::new(self.shared.shard);
         manifest.epoch = self.shared.epoch;

@@ -11,12 +11,12 @@ use super::segment::{Expected, SEGMENT_HEADER_LEN, find_block, read_block, segme
 use vela_log::block::Block;
 use vela_log::wal::{BlockSource, WalError};
 
-/// Blocks of a shard, read from its files in order.
+/// Reads a shard's blocks in order from its segment files, for recovery.
 pub(super) struct FileSource {
     dir: PathBuf,
     segments: Vec<LiveSegment>,
     seals: Vec<Seal>,
-    /// The segment being read, and where its next block lies.
+    /// The segment being read, and the offset of its next block.
     at: Option<Reading>,
 }
 
@@ -88,7 +88,8 @@ impl FileSource {
     }
 }
 
-/// How much of block `seq` counts, when it is the cut end of its epoch.
+/// Returns the number of valid payload bytes of block `seq`, if that block was truncated at the end
+/// of its epoch.
 pub(super) fn cut_of(seals: &[Seal], epoch: u64, seq: u64) -> Option<u32> {
     seals
         .iter()

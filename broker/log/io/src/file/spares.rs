@@ -1,7 +1,8 @@
-//! The disk space that a log holds beside its segments: spare segments, the reserve, and files that wait to be removed.
+//! Manages the disk space that a log holds besides its segments: spare segments, the reserve file,
+//! and files queued for removal.
 //!
-//! A log takes space as it shows a need for it, see [`Demand`]. A new spare is allocated at once and then zeroed in
-//! slices, so it can become a segment at any time.
+//! A log takes more space as its usage grows; see [`Demand`]. A new spare is allocated in full and
+//! then zeroed in slices, so it can become a segment at any time.
 
 use std::fs;
 use std::io;
@@ -21,34 +22,40 @@ use super::{Operation, SyncMode};
 use vela_log::sorted::FileId;
 use vela_log::wal::Space;
 
-/// How often a full disk is tried again, and how often spares are checked while any may have to change.
+/// Interval for retrying on a full disk, and for checking the spare segments while any of them may
+/// need to change.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
-/// Bytes set aside for checkpoints, the manifest and short segments on a disk that other programs fill.
+/// Size in bytes of the reserve file, which holds space for checkpoints, the manifest and short
+/// segments when other programs fill the disk.
 const RESERVE: u64 = 8 << 20;
-/// The reserve of a log without blocks, in bytes: enough for its manifest, which every start writes.
+/// Size in bytes of the reserve file of a log without blocks: enough for the manifest, which every
+/// start writes.
 const RESERVE_UNWRITTEN: u64 = 16 << 10;
-/// A short segment is this fraction of the reserve. Dropping one needs the next one and a checkpoint.
+/// On a full disk, a short segment is `1 / SHORT_SHARE` of the reserve. Dropping one needs space
+/// for the next segment and a checkpoint.
 const SHORT_SHARE: u64 = 4;
-/// Size of the first segment of an epoch in a log that has no spare, in bytes.
+/// Size in bytes of an epoch's first segment (the starter segment) if the log has no spare.
 const STARTER: u64 = 4 << 20;
-/// Bytes of a segment after which the log counts as busy. The rest of a starter segment gives time to zero a spare.
+/// The log counts as busy after writing this many bytes to a segment. The rest of the small starter
+/// segment leaves time to zero a spare.
 pub(super) const BUSY_AFTER: u64 = STARTER / 8;
 
-/// How much a log has been used. It only rises while the log is open.
+/// A log's usage level, which determines how much disk space it preallocates. The level never
+/// decreases while the log is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Demand {
-    /// No block was ever written: the log has a token reserve and nothing else.
+    /// No block was ever written. The log has only a minimal reserve file.
     Unwritten,
-    /// The log has its reserve, and begins an epoch with a small starter segment.
+    /// The log has a full reserve file, and begins each epoch with a small starter segment.
     Light,
-    /// The log also keeps a whole spare segment ready.
+    /// The log also keeps a full-size spare segment ready.
     Busy,
 }
 
 pub(super) struct Spares {
     shared: Arc<Shared>,
     demand: Demand,
-    /// The newest last.
+    /// Spare segment files that are ready for use, newest last.
     ready: Vec<PathBuf>,
     /// The spare that is allocated and not yet zeroed, and the offset at which zeroing continues.
     unzeroed: Option<(PathBuf, u64)>,
@@ -56,11 +63,12 @@ pub(super) struct Spares {
     streaming: Streaming,
     need: Need,
     removals: Removals,
-    /// The number in the last name given to a spare.
+    /// The number used in the most recent spare file name.
     last_name: u64,
-    /// Never `Full`: only the `FileWal` knows whether blocks wait.
+    /// The last reported disk space state. Never `Full`, because only the `FileWal` knows whether
+    /// blocks are waiting for space.
     space: Space,
-    /// The last attempt to make a spare has failed, and that was logged.
+    /// Whether the last attempt to create a spare segment failed and the failure has been logged.
     failed: bool,
 }
 
@@ -68,7 +76,8 @@ impl Spares {
     pub(super) fn new(shared: Arc<Shared>, ready: Vec<PathBuf>, demand: Demand) -> Self {
         Self {
             demand,
-            // The spares that exist were worth keeping when the log was last open.
+            // Initialize the demand from the existing spares, which the log chose to keep when it
+            // was last open.
             need: Need::new(ready.len(), Instant::now(), shared.options.spares_half_life),
             ready,
             unzeroed: None,
@@ -86,8 +95,9 @@ impl Spares {
         self.demand = self.demand.max(demand);
     }
 
-    /// Does a bounded amount of work towards the files that the log should have. Returns when to be called again;
-    /// `None` if only a chore can bring more work. With `prepare` false, it only removes files.
+    /// Performs a bounded amount of work to create, zero or remove spare files. If `prepare` is
+    /// false, only removes files. Returns when to call again, or `None` if only a new housekeeping
+    /// request can create more work.
     pub(super) fn maintain(&mut self, prepare: bool) -> Option<Instant> {
         let settled = !prepare || self.make_reserve() & self.prepare_spare();
         let zeroing = prepare && self.zero_slice();
@@ -95,7 +105,8 @@ impl Spares {
             self.shed(self.worth_keeping());
         }
         if let Some(due) = self.removals.due(&self.shared) {
-            // Another shard may be about to find no room.
+            // When disk space is low, delete the queued files immediately, because another shard
+            // may be about to run out.
             if self.space != Space::Ok || self.shared.free_bytes() < self.shared.segment_len {
                 self.removals.finish();
             } else if due <= Instant::now() {
@@ -111,7 +122,7 @@ impl Spares {
         }
     }
 
-    /// Has files of tables removed, and segments recycled.
+    /// Queues table files for removal, and recycles segment files.
     pub(super) fn discard(&mut self, files: &[FileId]) {
         for file in files.iter().filter(|file| file.as_part().is_some()) {
             self.removals.push(self.shared.dir.join(file.to_string()));
@@ -121,25 +132,26 @@ impl Spares {
         }
     }
 
-    /// Removes at once the files that wait for it.
+    /// Immediately deletes all files that are queued for removal.
     pub(super) fn finish_removals(&mut self) {
         self.removals.finish();
     }
 
-    /// Has the oldest spares removed until `kept` are left.
+    /// Queues the oldest spare segments for removal until `kept` remain.
     fn shed(&mut self, kept: usize) {
         for spare in self.ready.drain(..self.ready.len().saturating_sub(kept)) {
             self.removals.push(spare);
         }
     }
 
-    /// Removes at once all files but the reserve and the next spares. False if there were none.
+    /// Frees disk space by immediately deleting all queued files and all spares beyond the minimum.
+    /// Returns false if there were none.
     pub(super) fn make_room(&mut self) -> bool {
         self.shed(SPARES_MIN);
         self.removals.finish()
     }
 
-    /// Does `work`, and if the disk is full, once more after [`Self::make_room`].
+    /// Runs `work`. If the disk is full, calls [`Self::make_room`] and retries once.
     fn with_room<T>(&mut self, mut work: impl FnMut(&mut Self) -> io::Result<T>) -> io::Result<T> {
         match work(self) {
             Err(e) if is_full(&e) && self.make_room() => work(self),
@@ -147,8 +159,9 @@ impl Spares {
         }
     }
 
-    /// [`Self::with_room`], and a last time after removing the reserve. Checkpoints and the manifest are what frees
-    /// segments, so they must not need the room of freed segments.
+    /// Like [`Self::with_room`], with a final retry after deleting the reserve file. Writing a
+    /// checkpoint and the manifest is how segments are freed, so those writes must not depend on
+    /// freed segments.
     pub(super) fn with_reserve(
         &mut self,
         mut write: impl FnMut() -> io::Result<()>,
@@ -161,7 +174,8 @@ impl Spares {
         }
     }
 
-    /// Makes the reserve, if there is room. Returns whether the log has it.
+    /// Creates the reserve file if there is enough disk space. Returns whether the log has its
+    /// reserve.
     fn make_reserve(&mut self) -> bool {
         let path = reserve_path(&self.shared.dir);
         let len = match self.demand {
@@ -184,7 +198,8 @@ impl Spares {
         made.is_ok()
     }
 
-    /// Makes a spare if a busy log has none; any other log only checks that one would fit. False if that fails.
+    /// Creates a spare segment if a busy log has none. For other logs, only checks that a segment
+    /// would fit. Returns false on failure.
     fn prepare_spare(&mut self) -> bool {
         let outcome = match self.demand {
             _ if !self.ready.is_empty() => Ok(()),
@@ -214,7 +229,7 @@ impl Spares {
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 
-    /// No whole segment could be made.
+    /// Handles a failure to create a full-size segment: logs it once and reports low disk space.
     fn on_no_spare(&mut self, cause: &io::Error) {
         let shared = &self.shared;
         if shared.stopping() {
@@ -225,7 +240,8 @@ impl Spares {
             tracing::warn!(shard = shared.shard, "no further log segment yet: {error}");
         }
         if is_full(cause) {
-            // If a segment seemed to fit, a quota is in the way, and the rest of the quota is unknown.
+            // If the free space suggests that a segment should fit, a disk quota is the limit, and
+            // the remaining quota is unknown.
             let copies = shared.segment_len * 7 / 8..shared.segment_len + shared.options.headroom;
             self.announce(match copies.contains(&shared.free_bytes()) {
                 true => Space::Low,
@@ -241,7 +257,8 @@ impl Spares {
         }
     }
 
-    /// Zeroes the next slice of the unzeroed spare when it is due, unless the log streams. Returns whether to continue.
+    /// Zeroes the next slice of the new spare when it is due, unless the log is writing large
+    /// blocks (streaming). Returns whether zeroing should continue.
     fn zero_slice(&mut self) -> bool {
         self.unzeroed
             .take_if(|(path, _)| !self.ready.contains(path));
@@ -272,11 +289,12 @@ impl Spares {
         self.unzeroed.is_some()
     }
 
-    /// The number of spares to keep now.
+    /// Returns the number of spare segments to keep now.
     fn worth_keeping(&self) -> usize {
         let shared = &self.shared;
         if self.space != Space::Ok {
-            // The headroom is restored first.
+            // When disk space is low, restoring the free headroom takes priority over keeping
+            // spares.
             return if shared.has_room_for(0) {
                 SPARES_MIN
             } else {
@@ -288,7 +306,7 @@ impl Spares {
             .spares(Instant::now(), max, free, shared.segment_len)
     }
 
-    /// A spare's name that no file has.
+    /// Returns an unused path for a spare segment file.
     fn free_name(&mut self) -> PathBuf {
         loop {
             self.last_name += 1;
@@ -299,7 +317,7 @@ impl Spares {
         }
     }
 
-    /// Makes a spare of a file that waits to be removed, or else a new one.
+    /// Creates a spare segment, reusing a file that is queued for removal if possible.
     fn make_spare(&mut self) -> io::Result<PathBuf> {
         let (path, len) = (self.free_name(), self.shared.segment_len);
         if let Some(whole) = self.removals.take_whole(len) {
@@ -311,12 +329,13 @@ impl Spares {
         self.shared.fault(Operation::NewSegment)?;
         self.check_room()?;
         make_file(&self.shared, &path.with_extension("zeroing"), &path, len)?;
-        // Only a synced write gains from zeros.
+        // Only synced writes benefit from a zeroed file.
         self.unzeroed = (self.shared.options.sync == SyncMode::Always).then(|| (path.clone(), 0));
         Ok(path)
     }
 
-    /// Makes the file for a starter or a short segment, under a name that the next start removes.
+    /// Creates the file for a starter or short segment, under a temporary name that the next start
+    /// would remove.
     fn make_small(&mut self, len: u64) -> io::Result<(PathBuf, u64)> {
         let (path, shared) = (
             self.free_name().with_extension("zeroing"),
@@ -329,10 +348,11 @@ impl Spares {
         Ok((path, len))
     }
 
-    /// The file for the next segment, and its size. The segment's first block has `block_len` bytes.
+    /// Returns the path and size of a file for the next segment, whose first block has `block_len`
+    /// bytes.
     pub(super) fn take(&mut self, block_len: u64) -> io::Result<(PathBuf, u64)> {
         let (len, header) = (self.shared.segment_len, SEGMENT_HEADER_LEN as u64);
-        // A spare that has disappeared is no reason to stop.
+        // Skip any spare file that has disappeared or has the wrong size.
         while let Some(path) = self.ready.pop() {
             if fs::metadata(&path).is_ok_and(|m| m.len() == len) {
                 return Ok((path, len));
@@ -346,8 +366,9 @@ impl Spares {
             }
         }
         match self.with_room(Self::make_spare) {
-            // The log continues in a short segment. Segments are dropped only after the records that release them are
-            // written, so a log that stopped on a full disk would never get room again.
+            // The disk is full, so continue in a short segment. Segments are dropped only after the
+            // records that release them are written, so a log that stopped here could never free
+            // space.
             Err(e) if is_full(&e) => {
                 self.on_no_spare(&e);
                 let blocks = RESERVE.min(len) / SHORT_SHARE / block_len.max(1);
@@ -357,17 +378,18 @@ impl Spares {
         }
     }
 
-    /// Takes back a file from [`Self::take`] that could not be put in service.
+    /// Returns a file obtained from [`Self::take`] that could not be turned into a segment.
     pub(super) fn give_back(&mut self, path: PathBuf, len: u64) {
         if len != self.shared.segment_len {
             self.removals.push(path);
         } else if path.exists() {
-            // Otherwise the file has a segment's name already.
+            // Keep the file as a spare. If `path` no longer exists, the file has already been
+            // renamed to a segment.
             self.ready.push(path);
         }
     }
 
-    /// Notes that a segment of `len` bytes was opened for block `first_seq`.
+    /// Records that a segment of `len` bytes was opened, starting with block `first_seq`.
     pub(super) fn opened(&mut self, first_seq: u64, len: u64) {
         let now = Instant::now();
         self.need.opened(now, self.shared.options.spares_max());
@@ -378,7 +400,7 @@ impl Spares {
         }
     }
 
-    /// Makes spares of dropped segments, and has those removed that are not worth keeping.
+    /// Turns dropped segments into spares, and queues any surplus for removal.
     fn recycle(&mut self, ids: impl Iterator<Item = u64>) {
         let kept = self.worth_keeping();
         for id in ids {
@@ -406,7 +428,7 @@ fn make_file(shared: &Shared, unfinished: &Path, path: &Path, len: u64) -> io::R
         .and_then(|file| shared.flush(&file))
         .and_then(|()| fs::rename(unfinished, path))
         .inspect_err(|_| {
-            // Frees the space. A leftover is removed at the next start.
+            // Free the disk space. If this fails, the next start removes the file.
             let _ = fs::remove_file(unfinished);
         })
 }

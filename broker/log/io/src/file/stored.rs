@@ -1,4 +1,5 @@
-//! The files of a single broker's shard as a [`StoredShard`]: on the disk, in a bucket, or some in each.
+//! Implements [`StoredShard`] for a single broker's shard, whose files may be on disk, in a bucket,
+//! or both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -25,55 +26,58 @@ use crate::regular;
 
 const BAD_STUB: &str = "its stub does not match its checksum";
 
-/// The files that a bucket has. The calls block. As with [`StoredShard`], an error is a failure to find out, and only
-/// what is confirmed counts as damage.
+/// Blocking read access to files in a bucket. As with [`StoredShard`], an error means that the
+/// file's state is unknown; only a confirmed loss counts as damage.
 pub trait Offloaded: Debug + Send + Sync {
-    /// A range of a file; less at its end.
+    /// Reads a byte range of a file. Returns fewer bytes at the end of the file.
     fn read(&self, file: &File, range: Range<u64>) -> Result<Salvaged, WalError>;
 
-    /// The objects of a file that are missing or damaged, a sentence each.
+    /// Returns a description of each missing or damaged object of a file.
     fn verify(&self, file: &File) -> Result<Vec<String>, WalError>;
 
-    /// A file as the directory's newest restore point has it.
+    /// Looks up a file in the data directory's newest restore point.
     fn find(&self, _shard: u32, _file: FileId) -> Result<Option<File>, WalError> {
         Ok(None)
     }
 
-    /// Whether the whole bucket is lost, so that all its files are missing.
+    /// Returns whether the whole bucket is lost, in which case all its files count as missing.
     fn is_lost(&self) -> bool {
         false
     }
 }
 
-/// Where a checkpoint is. It is read when it is needed, since all shards may be open at once.
+/// The location of a shard's checkpoint. It is loaded on demand to save memory, because all shards
+/// may be open at once.
 #[derive(Debug)]
 pub(super) enum CheckpointAt {
     Disk(PathBuf),
     Bucket(File),
 }
 
-/// A shard of a data directory, or of a single broker's restore point. Its futures are never pending.
+/// Read-only access to a shard in a data directory or in a single broker's restore point. Its async
+/// methods block and never return `Pending`.
 #[derive(Debug)]
 pub struct StoredFiles {
-    /// Empty for a restore point.
+    /// The shard's directory, or an empty path for a restore point.
     pub(crate) dir: PathBuf,
     pub(super) inventory: Inventory,
     /// The newest checkpoint that is intact and could be decoded.
     pub(super) checkpoint: Option<CheckpointAt>,
-    /// The files that are not on the disk; `None` if it is unknown which objects have one.
+    /// The files that are only in the bucket. The value is `None` if the file's objects are
+    /// unknown.
     pub(super) offloaded: BTreeMap<FileId, Option<File>>,
-    /// Those of them whose stubs are damaged.
+    /// The offloaded files whose stubs are damaged.
     pub(super) bad_stubs: BTreeSet<FileId>,
-    /// The first damage with which no broker would start.
+    /// The first damage found that would prevent a broker from opening the shard.
     pub(super) refusal: Option<WalError>,
-    /// The highest segment id that the files name.
+    /// The highest segment id that any of the shard's files mentions.
     pub(super) last_id: u64,
     bucket: Option<Arc<dyn Offloaded>>,
-    /// The file of the disk that was read last.
+    /// The most recently read local file, kept open.
     open: Mutex<Option<(FileId, fs::File)>>,
 }
 
-/// Up to `len` bytes at `offset`, with zeros for pages that the disk cannot read.
+/// Reads up to `len` bytes at `offset`, substituting zeros for pages that the disk cannot read.
 pub(super) fn read_around_errors(file: &fs::File, offset: u64, len: usize) -> io::Result<Salvaged> {
     let damage = match read_at(file, offset, len) {
         Err(error) if is_disk_failure(&error) => Some(format!("the disk cannot read it: {error}")),
@@ -96,7 +100,8 @@ pub(super) fn read_around_errors(file: &fs::File, offset: u64, len: usize) -> io
     Ok(Salvaged { bytes, damage })
 }
 
-/// The inventory of a snapshot or a restore point, whose segments have at most these sizes.
+/// Builds the inventory of a snapshot or restore point. `size` returns an upper bound for each
+/// segment's size.
 pub(super) fn inventory_of(
     number: u32,
     shard: &Shard,
@@ -152,11 +157,12 @@ impl StoredFiles {
         }
     }
 
-    /// A shard of the data directory `data`, whose lock the caller holds. Nothing is written: an unfinished write at the
-    /// end of the log is left out.
+    /// Opens a shard of the data directory `data` read-only. The caller must hold the directory's
+    /// lock. An incomplete write at the end of the log is ignored.
     ///
     /// # Errors
-    /// `Corrupt` if no broker would start on its files; otherwise if they cannot be read.
+    /// Returns `Corrupt` if a broker would refuse to open the shard, and another error if its files
+    /// cannot be read.
     pub fn open(
         data: &Path,
         shard: u32,
@@ -167,11 +173,11 @@ impl StoredFiles {
         files.refusal.take().map_or(Ok(files), Err)
     }
 
-    /// Shard `number` of a restore point. A lost checkpoint goes into the inventory. The checkpoint can
-    /// also be read as the file [`CHECKPOINT`].
+    /// Opens shard `number` of a restore point. A lost checkpoint is recorded as damage in the
+    /// inventory. The checkpoint can also be read as the file [`CHECKPOINT`].
     ///
     /// # Errors
-    /// If the bucket cannot be read, or the point has no manifest for the shard.
+    /// Fails if the bucket cannot be read, or the restore point has no manifest for the shard.
     pub fn of_point(
         number: u32,
         shard: &Shard,
@@ -205,13 +211,13 @@ impl StoredFiles {
         self.bucket.as_ref().is_some_and(|it| it.is_lost())
     }
 
-    /// The bucket, for an offloaded file.
+    /// Returns the bucket from which to read an offloaded file, or an error if none is configured.
     pub(super) fn bucket(&self, file: FileId) -> Result<&dyn Offloaded, WalError> {
         let lacking = || WalError::Bucket(format!("{}: none is named", self.name(file)));
         self.bucket.as_deref().ok_or_else(lacking)
     }
 
-    /// The outcome of a call for a file of the disk; `None` if there is no such file.
+    /// Runs `call` on a local file. Returns `None` if the file does not exist on disk.
     fn with_file<T>(
         &self,
         id: FileId,

@@ -1,4 +1,4 @@
-//! The snapshot of a running log as a [`StoredShard`].
+//! Implements [`StoredShard`] for the snapshot of a running log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -13,21 +13,24 @@ use super::checkpoints;
 use super::mirror::Mirror;
 use super::stored::{inventory_of, nothing};
 
-/// What a round of the backup reads. Its futures wait for the disk, and are pending only for offloaded files.
+/// The snapshot of a shard that a backup round reads. Its async methods block on disk IO, and
+/// return `Pending` only for offloaded files.
 ///
-/// A file is kept until it is uploaded or the snapshot is released; a later read may fail. An error of the disk is an
-/// error here too, so that no zeros get into a backup. The checkpoint can also be read as the file [`CHECKPOINT`].
+/// A file is pinned until it is uploaded or the snapshot is released; later reads may fail. Disk
+/// errors are returned as errors, so that no zero-filled data gets into a backup. The checkpoint
+/// can also be read as the file [`CHECKPOINT`].
 #[derive(Debug)]
 pub struct StoredSnapshot {
     mirror: Arc<Mirror>,
     shard: Shard,
-    /// The end of a segment from an earlier start takes a scan, so sizes are found when they are needed.
+    /// File sizes, computed lazily because finding the end of a segment from an earlier epoch
+    /// requires a scan.
     sizes: BTreeMap<FileId, OnceLock<Result<u64, WalError>>>,
     inventory: OnceLock<Inventory>,
 }
 
 impl StoredSnapshot {
-    /// For what [`Mirror::snapshot`] has just returned.
+    /// Wraps the snapshot that [`Mirror::snapshot`] has just returned.
     pub fn new(mirror: Arc<Mirror>, shard: Shard) -> Self {
         let sizes = shard
             .files
@@ -54,7 +57,7 @@ impl StoredSnapshot {
 
 impl StoredShard for StoredSnapshot {
     fn inventory(&self) -> &Inventory {
-        // A read of a segment without a size returns the error.
+        // Use 0 if a segment's size cannot be determined. Reading that segment returns the error.
         let size = |it: &File| self.length(FileId(it.id)).and_then(Result::ok).unwrap_or(0);
         self.inventory.get_or_init(|| {
             inventory_of(self.mirror.shard, &self.shard, size).unwrap_or_else(|error| Inventory {

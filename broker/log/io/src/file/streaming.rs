@@ -1,24 +1,27 @@
-//! Whether new segments are worth zeroing.
+//! Decides whether new segments are worth zeroing in advance.
 //!
-//! A synced write into a zeroed file changes no metadata, which is much of what a small write costs. But zeroing writes
-//! every byte of a growing log twice. A log that *streams*, that is, writes large blocks, needs the disk's bandwidth more.
+//! A synced write into a zeroed file changes no file system metadata, which is a large part of the
+//! cost of a small write. However, zeroing writes every byte of a growing log twice. A *streaming*
+//! log, meaning one that writes large blocks, needs the disk bandwidth more.
 
 use std::time::{Duration, Instant};
 
-/// The average size from which blocks are large, bytes.
+/// Minimum average block size, in bytes, at which a log counts as streaming.
 const LARGE_BLOCK: u64 = 32 << 10;
 
-/// Judges a log by its blocks between two looks.
+/// Detects whether a log is streaming (writing large blocks), from the average block size between
+/// two checks.
 #[derive(Debug)]
 pub(super) struct Streaming {
     lasts: Duration,
-    /// The log's blocks and their bytes at the last look.
+    /// The log's total block count and byte count at the previous check.
     seen: [u64; 2],
     large_at: Option<Instant>,
 }
 
 impl Streaming {
-    /// A log streams for this time after its blocks were large.
+    /// Creates a detector that treats a log as streaming for `lasts` after large blocks were last
+    /// seen.
     pub(super) fn new(lasts: Duration) -> Self {
         Self {
             lasts,
@@ -27,7 +30,8 @@ impl Streaming {
         }
     }
 
-    /// Whether a log streams that has had so many blocks and bytes.
+    /// Returns whether the log is streaming (writing large blocks), given its current totals of
+    /// blocks and bytes.
     pub(super) fn is_on(&mut self, [blocks, bytes]: [u64; 2], now: Instant) -> bool {
         let [blocks_before, bytes_before] = std::mem::replace(&mut self.seen, [blocks, bytes]);
         if (bytes - bytes_before).checked_div(blocks - blocks_before) >= Some(LARGE_BLOCK) {

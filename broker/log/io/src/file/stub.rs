@@ -1,6 +1,8 @@
-//! The stub that stands for an offloaded file: `00000001.seg.offloaded` names the objects that have its bytes.
+//! Stub files for offloaded files. For example, `00000001.seg.offloaded` lists the bucket objects
+//! that store that segment.
 //!
-//! A stub is synced before its file is removed, and counts if both exist: the file may have been recycled by then.
+//! A stub is synced before the original file is removed. If both exist, the stub takes precedence,
+//! because the file may already have been recycled.
 
 use std::fs;
 use std::io;
@@ -22,7 +24,8 @@ fn name(file: FileId) -> String {
     format!("{file}{SUFFIX}")
 }
 
-/// What the checksum of a stub starts from, so that it passes in no other place.
+/// Returns the string that seeds a stub's checksum, so that a stub moved to another name or shard
+/// fails verification.
 fn place(dir: &Path, file: FileId) -> String {
     format!(
         "{}/{}",
@@ -35,13 +38,13 @@ pub(super) fn path(dir: &Path, file: FileId) -> PathBuf {
     dir.join(name(file))
 }
 
-/// The file that a stub of this name stands for.
+/// Parses a stub's file name and returns the id of the offloaded file.
 fn parse(name: &str) -> Option<FileId> {
     let name = name.strip_suffix(SUFFIX)?;
     (numbered(name, ".seg").map(FileId::segment)).or_else(|| FileId::parse(name))
 }
 
-/// Whether this is the name of a stub that a crash has left unfinished.
+/// Returns whether `name` is a temporary stub file left behind by a crash.
 pub(super) fn is_unfinished(name: &str) -> bool {
     name.strip_suffix(".tmp").and_then(parse).is_some()
 }
@@ -56,7 +59,8 @@ pub(super) fn write(dir: &Path, file: &File, flush: Flush<'_>) -> io::Result<()>
     )
 }
 
-/// Removes the stub of a file. False if it has none. One that is left is removed at the next start.
+/// Deletes the stub of a file. Returns false if there is no stub. If deletion fails, the next start
+/// deletes the stub.
 pub(super) fn remove(dir: &Path, file: FileId) -> bool {
     match fs::remove_file(path(dir, file)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return false,
@@ -68,7 +72,7 @@ pub(super) fn remove(dir: &Path, file: FileId) -> bool {
     true
 }
 
-/// The offloaded files of a shard, in the order of their ids.
+/// Lists the offloaded files of a shard, sorted by id.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<FileId>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -85,10 +89,10 @@ pub(super) fn load(dir: &Path, file: FileId) -> Result<File, WalError> {
         .map_err(|_| corrupt(&path, 0, 0, "it does not match its checksum".into()))
 }
 
-/// The offloaded files of all shards of a data directory.
+/// Loads the stubs of all offloaded files in a data directory.
 ///
 /// # Errors
-/// If a stub is damaged or cannot be read.
+/// Fails if a stub is damaged or cannot be read.
 pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<File>, WalError> {
     let mut files = Vec::new();
     for dir in (0..shards).map(|shard| super::shard_dir(data, shard)) {
@@ -100,7 +104,7 @@ pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<File>, WalError> 
 }
 
 impl SegmentHeader {
-    /// The segment as a file of a snapshot, up to this block.
+    /// Describes the segment, up to block `last_seq`, as a file in a backup snapshot.
     pub(super) fn as_file(&self, last_seq: u64) -> File {
         File {
             id: self.id,
@@ -110,7 +114,8 @@ impl SegmentHeader {
         }
     }
 
-    /// The header of a file of a snapshot, if that is a segment.
+    /// Reconstructs the segment header from a file in a backup snapshot. Returns `None` if the file
+    /// is not a segment.
     pub(super) fn of_file(shard: u32, file: &File) -> Option<Self> {
         let id = FileId(file.id).as_segment();
         let id = id.filter(|id| *id != format::CHECKPOINT)?;

@@ -1,4 +1,4 @@
-//! The files of a shard as a [`Disk`]: what sorts, merges and cold reads call.
+//! Implements the [`Disk`] trait over a shard's files, for sorts, merges and reads of old entries.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -28,53 +28,61 @@ use super::shared::Shared;
 use super::threads::Job;
 use super::{Mirror, Operation};
 
-/// Files that a thread keeps open for reading: those that it has read last.
+/// Maximum number of files that a background thread keeps open for reading. The most recently read
+/// files are kept.
 const OPEN_MAX: usize = 32;
-/// How long it keeps one. The room of a deleted file is free only when it is closed.
+/// How long a background thread keeps a file open. The space of a deleted file is freed only when
+/// the file is closed.
 pub const OPEN_FOR: Duration = Duration::from_secs(1);
-/// Pages of indexes that a thread keeps, bytes.
+/// Size of each background thread's cache of index pages, in bytes.
 const PAGES_BYTES: usize = 4 << 20;
-/// Bytes of a file in the page cache that are synced at a time. Commits wait for a sync in progress.
+/// Number of bytes of a buffered file that are synced at a time. Kept small because log commits
+/// wait for any sync in progress.
 const SYNC_STEP: u64 = 1 << 20;
-/// How long a job waits for offloading to make room for one write, and how often it looks.
+/// How long a job waits for offloading to free space for one write, and (`ROOM_STEP`) how often it
+/// polls.
 const ROOM_WAIT: Duration = Duration::from_secs(10);
 const ROOM_STEP: Duration = Duration::from_millis(20);
-/// While files are leaving the disk: the bytes of the smallest sort, and those that a sort leaves free for stubs.
+/// Limits while offloading frees disk space, in bytes: the minimum size of a sort, and
+/// (`STUBS_ROOM`) the space that a sort leaves free for stubs.
 const SORT_MIN: u64 = 1 << 20;
 const STUBS_ROOM: u64 = 256 << 10;
-/// Unused time of a job's rate that it may make up for.
+/// Maximum unused time that a rate-limited job may catch up on in a burst.
 const BURST: Duration = Duration::from_millis(20);
-/// Bytes a second that short requests, one at a time, do not reach beside a busy log.
+/// A read rate in bytes per second that small, sequential requests cannot reach alongside a busy
+/// log. Jobs with at least this rate count as urgent.
 const HURRIED_RATE: u64 = 128 << 20;
 
-/// How a background thread waits: with blocking calls, or on an executor with direct IO.
+/// The IO strategy of a background thread: blocking calls, or an async executor with direct IO.
 #[allow(async_fn_in_trait)] // The futures stay on their thread.
 pub trait FileIo {
     /// A file that is open for direct reads.
     type Direct;
 
-    /// Whether new files are written with direct IO. The disk threads do that, so this thread never blocks.
+    /// Whether new files are written with direct IO. The disk threads perform those writes, so the
+    /// background thread never blocks.
     const WRITES_DIRECTLY: bool;
 
     /// Prepares a file for direct reads.
     ///
     /// # Errors
-    /// Returns the file where that is not possible.
+    /// Returns the file unchanged if direct IO is not possible.
     fn direct(&self, file: File) -> Result<Self::Direct, File>;
 
-    /// Up to `len` bytes at any offset: fewer only at the end of the file.
+    /// Reads `len` bytes at an offset that need not be aligned. Returns fewer bytes only at the end
+    /// of the file.
     async fn read(&self, file: &Self::Direct, offset: u64, len: usize) -> io::Result<Bytes>;
 
-    /// Waits for another thread.
+    /// Waits for a result from another thread.
     async fn wait<T>(&self, answer: impl Future<Output = T>) -> T {
         answer.await
     }
 
-    /// Lets other work of the thread run, and returns after at least this time.
+    /// Sleeps for at least `time`, letting the thread's other tasks run.
     async fn pause(&self, time: Duration);
 }
 
-/// Plain file calls through the page cache. Its futures are never pending.
+/// Blocking file IO through the page cache. Its futures never return `Pending`.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct PlainIo;
 
@@ -100,9 +108,10 @@ impl FileIo for PlainIo {
     }
 }
 
-/// Switches a file to direct IO. False if its file system lacks that, or needs more alignment than a page.
+/// Switches a file to direct IO. Returns false if the file system does not support it, or requires
+/// more than page alignment.
 pub fn enable_direct_io(file: &File) -> bool {
-    // Kernels that cannot tell the alignment have no larger sectors.
+    // Kernels too old to report the alignment do not support sectors larger than a page.
     let alignment = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
         .map_or(0, |it| it.stx_dio_offset_align);
     let enabled = || {
@@ -117,19 +126,19 @@ enum Reading<D> {
     Plain(File),
 }
 
-/// A file that is open for reading: its shard and id, and when it was opened.
+/// A cached open file: its shard and file id, the time at which it was opened, and its handle.
 type OpenFile<D> = ((u32, FileId), Instant, Rc<Reading<D>>);
-/// A new file, and whether it has direct IO.
+/// A newly created file, and whether it uses direct IO.
 type NewFile = (Arc<File>, bool);
-/// A file that was created; `None` once it is finished.
+/// A file created by a job, with its handle, which becomes `None` once the file is finished.
 type Created = (FileId, Option<NewFile>);
 
-/// What one background thread keeps from one piece of work to the next.
+/// The caches that one background thread keeps between tasks.
 pub struct Worker<F: FileIo> {
     io: F,
-    /// The pages of indexes that it has read last.
+    /// Cache of recently read index pages.
     pub pages: PageCache,
-    /// The file that was read last is last.
+    /// Files kept open for reading, with the most recently read file last.
     open: RefCell<VecDeque<OpenFile<F::Direct>>>,
 }
 
@@ -140,7 +149,7 @@ impl<F: FileIo> std::fmt::Debug for Worker<F> {
 }
 
 impl<F: FileIo> Worker<F> {
-    /// A worker that has nothing open.
+    /// Creates a worker with empty caches.
     pub fn new(io: F) -> Self {
         Self {
             io,
@@ -149,12 +158,13 @@ impl<F: FileIo> Worker<F> {
         }
     }
 
-    /// Closes the files that are kept open. To be called when the thread has had no work for [`OPEN_FOR`].
+    /// Closes the cached open files. Call this when the thread has been idle for [`OPEN_FOR`].
     pub fn close_files(&self) {
         self.open.borrow_mut().clear();
     }
 
-    /// The files of a shard in `dir`, for a program that runs while no broker does.
+    /// Returns access to a shard's files in `dir`, for an offline command that runs while the
+    /// broker is stopped.
     pub fn offline(&self, dir: &Path, shard: u32) -> TableFiles<'_, F> {
         TableFiles {
             worker: self,
@@ -168,7 +178,7 @@ impl<F: FileIo> Worker<F> {
         }
     }
 
-    /// The files of an open log, for one piece of work.
+    /// Returns access to the files of an open log, for one background task.
     pub(super) fn online(&self, log: Arc<Shared>, limits: JobLimits) -> TableFiles<'_, F> {
         let mut files = self.offline(&log.dir, log.shard);
         (files.log, files.limits) = (Some(log), limits);
@@ -202,16 +212,17 @@ impl<F: FileIo> Worker<F> {
     }
 }
 
-/// See the module.
+/// Gives one sort, merge or read task access to a shard's files, as a [`Disk`].
 pub struct TableFiles<'a, F: FileIo> {
     worker: &'a Worker<F>,
     dir: PathBuf,
     shard: u32,
     log: Option<Arc<Shared>>,
     limits: JobLimits,
-    /// The job is a sort that was fitted to the free room, and whose files leave the disk soon.
+    /// Whether the job is a sort that was sized to fit the free disk space, and whose output will
+    /// soon be offloaded.
     is_fitted: Cell<bool>,
-    /// When the rate allows the next read.
+    /// The earliest time at which the job's rate limit allows the next read.
     read_at: Cell<Instant>,
     new: RefCell<Vec<Created>>,
 }
@@ -231,7 +242,8 @@ impl<F: FileIo> TableFiles<'_, F> {
         self.log.as_ref()?.options.mirror.as_ref()
     }
 
-    /// `None` if the file is not offloaded.
+    /// Reads a range of an offloaded file from the bucket. Returns `None` if the file is not
+    /// offloaded.
     async fn read_remote(
         &self,
         file: FileId,
@@ -244,7 +256,7 @@ impl<F: FileIo> TableFiles<'_, F> {
         Some(self.worker.io.wait(read).await)
     }
 
-    /// [`Self::check_room`], after a wait if files are leaving the disk.
+    /// Like [`Self::check_room`], but waits for disk space while offloading is freeing some.
     async fn await_room(&self, file: FileId, len: usize) -> Result<(), WalError> {
         let until = Instant::now() + ROOM_WAIT;
         loop {
@@ -258,7 +270,7 @@ impl<F: FileIo> TableFiles<'_, F> {
         }
     }
 
-    /// Removes the files that were created, after their job has failed. A start removes what is left.
+    /// Removes the files created by a failed job. The next start removes any leftovers.
     pub fn remove_new(&self) {
         for (file, _) in self.new.take() {
             if let Some(mirror) = self.mirror() {
@@ -279,7 +291,8 @@ impl<F: FileIo> TableFiles<'_, F> {
         }
     }
 
-    /// A job leaves the log the room for its next segment, unless it frees room: then it leaves a part of the headroom.
+    /// Checks that a job may write `len` more bytes. A job must leave space for the log's next
+    /// segment, except that a job that frees space may use most of the headroom.
     fn check_room(&self, len: usize) -> Result<(), WalError> {
         let Some(log) = self.log.as_ref().filter(|log| log.options.headroom > 0) else {
             return Ok(());
@@ -315,7 +328,8 @@ impl<F: FileIo> TableFiles<'_, F> {
         self.worker.io.pause(wait).await;
     }
 
-    /// Syncs a file or a directory. The log has to know of every flush, see [`Shared::flushing`].
+    /// Syncs a file or a directory. The sync goes through the log, which must track every flush;
+    /// see [`Shared::flushing`].
     async fn sync(&self, file: Arc<File>) -> io::Result<()> {
         let Some(log) = &self.log else {
             return file.sync_all();
@@ -383,7 +397,8 @@ impl<F: FileIo> TableFiles<'_, F> {
             *open = None;
         }
         self.mirror().map_or(Ok(()), |it| it.add_table_file(file))?;
-        // The index is the last file of a table, so one sync of the directory serves all.
+        // The index is the last file of a table to be written, so one directory sync here covers
+        // all its files.
         match file.is_index() || file.is_catalog() {
             true => self.sync(Arc::new(File::open(&self.dir)?)).await,
             false => Ok(()),
@@ -409,7 +424,8 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
             }
         };
         let read = read.await;
-        // The file may have left the disk meanwhile, and been recycled.
+        // Check again: the file may have been offloaded and its local copy recycled during the
+        // read.
         if let Some(read) = self.read_remote(file, offset, len).await {
             return read;
         }
@@ -420,7 +436,8 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
     }
 
     async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
-        // A remote read begins when it is made, and not when it is awaited.
+        // Start all bucket reads up front. Each begins when its future is created, not when it is
+        // awaited.
         let begin = |&(file, offset, len): &(FileId, u64, usize)| {
             self.mirror()?
                 .read_remote(file, offset..offset + len as u64)
@@ -451,8 +468,9 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
         synced.map_err(|e| wal_error("syncing", &self.path(file), &e))
     }
 
-    /// A segment leaves the disk only when it is sorted, and all of its table may not fit. So it is sorted in steps,
-    /// whose files make room for the next by leaving.
+    /// Returns the number of bytes that the next sort may write. A segment can be offloaded only
+    /// after it is sorted, and the whole table may not fit on a nearly full disk. So sorting
+    /// proceeds in steps, and offloading each step's output frees space for the next.
     async fn room_for_sort(&self) -> u64 {
         let mirror = self.mirror().filter(|it| it.is_making_room());
         let log =
@@ -460,7 +478,7 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
         let Some((mirror, log)) = mirror.zip(log) else {
             return u64::MAX;
         };
-        // The last block may double a small sort.
+        // Allow twice the minimum, because the last block may double the size of a small sort.
         let is_cramped = || log.free_bytes() < 2 * SORT_MIN + STUBS_ROOM;
         let until = Instant::now() + ROOM_WAIT;
         while is_cramped() && mirror.has_tables() && !log.stopping() && Instant::now() < until {
@@ -474,7 +492,8 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
             tracing::warn!(shard = self.shard, %error, "the reserve could not be removed for a sort");
         }
         self.is_fitted.set(true);
-        // The other half is for checkpoints and short segments.
+        // Use half of the free space, shared among the shards. The other half is left for
+        // checkpoints and short segments.
         (log.free_bytes() / 2 / log.options.neighbours.count()).max(SORT_MIN)
     }
 
@@ -492,7 +511,7 @@ impl<F: FileIo> Disk for TableFiles<'_, F> {
     }
 }
 
-/// The indexes, sorted files and catalogs in a shard's directory, in the order of their ids.
+/// Lists the index files, sorted files and catalogs in a shard's directory, sorted by id.
 pub fn table_files(dir: &Path) -> io::Result<Vec<FileId>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {

@@ -28,16 +28,16 @@ mod tables;
 
 use faults::{broken, full};
 
-/// Numbers of blocks and the bodies of their records.
+/// Each block's number and the bodies of its records.
 type Contents = Vec<(u64, Vec<Vec<u8>>)>;
 
-/// The longest wait for an event that must occur; generous, because the machine may be slow.
+/// Timeout for an event that must occur. It is generous because the machine may be slow.
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn small() -> FileOptions {
     FileOptions {
         segment_bytes: 64 << 10,
-        // A test waits for a slow disk.
+        // Use a long timeout, so that a slow disk does not fail the test.
         close_wait: LIMIT,
         nonce: random_nonce(),
         ..FileOptions::default()
@@ -48,14 +48,15 @@ fn open(data: &Path, epoch: u64, options: FileOptions) -> (FileWal, Recovery) {
     FileWal::open(data, 0, epoch, options).unwrap()
 }
 
-/// A new log in a new data directory.
+/// Opens a new log in a new temporary data directory.
 fn fresh(options: FileOptions) -> (TempDir, FileWal) {
     let data = tempfile::tempdir().unwrap();
     let (wal, _) = open(data.path(), 1, options);
     (data, wal)
 }
 
-/// Options with which `hook` is called before each disk operation, and may fail the operation.
+/// Returns options that call `hook` before each disk operation. The hook may make the operation
+/// fail.
 fn before_each(hook: impl Fn(Operation) -> io::Result<()> + Send + Sync + 'static) -> FileOptions {
     struct Hook<F>(F);
     impl<F: Fn(Operation) -> io::Result<()> + Send + Sync> Faults for Hook<F> {
@@ -80,7 +81,7 @@ fn submit(wal: &mut FileWal, bodies: &[Vec<u8>]) {
     wal.submit(block(wal, bodies)).unwrap();
 }
 
-/// Appends one block and waits for it.
+/// Appends one block, waits until it is committed, and returns its number.
 fn put(wal: &mut FileWal, bodies: &[Vec<u8>]) -> u64 {
     let seq = wal.next_seq();
     submit(wal, bodies);
@@ -179,7 +180,7 @@ fn segment(data: &Path, id: u64) -> PathBuf {
     segment::segment_path(&shard_dir(data, 0), id)
 }
 
-/// Offset and header of each block in a segment file.
+/// Returns the offset and header of each block in a segment file.
 fn layout(path: &Path) -> Vec<(usize, BlockHeader)> {
     let raw = fs::read(path).unwrap();
     let (mut at, mut blocks) = (SEGMENT_HEADER_LEN, Vec::new());
@@ -216,7 +217,8 @@ fn everything_acknowledged_is_there_after_a_restart_across_segments() {
     drop(wal);
     let (got, torn, mut wal) = recover(data.path(), 2).unwrap();
     assert_eq!((got, torn), (want.clone(), None));
-    // Reads of older segments find their way without the writer's tables.
+    // After reopening, reads must locate blocks by scanning, because the offsets recorded while
+    // writing are gone.
     for seq in [60, 1, 33] {
         assert_eq!(
             read(&mut wal, seq).unwrap().record_count() as usize,
@@ -281,7 +283,7 @@ fn dropped_segments_are_recycled_and_their_old_blocks_never_come_back() {
         Err(WalError::Backpressure)
     );
     assert_eq!(wal.drop_segment(99), Err(WalError::Absent));
-    // One from the middle, then all old ones.
+    // Drop one segment from the middle, then all old segments.
     let middle = wal.segments()[2].clone();
     wal.drop_segment(middle.id).unwrap();
     live.retain(|seq, _| !(middle.first_seq..=middle.last_seq).contains(seq));
@@ -385,7 +387,7 @@ fn outcomes_wake_the_executor_and_helpers_end_with_the_log() {
         wal.poll(&mut Vec::new());
     }
     drop(wal);
-    // The last holder of the wake function is gone with the threads.
+    // The last reference to the wake callback is dropped when the threads exit.
     while wakes.try_recv().is_ok() {}
     assert_eq!(
         wakes.try_recv(),
@@ -395,8 +397,9 @@ fn outcomes_wake_the_executor_and_helpers_end_with_the_log() {
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
-    /// A power cut at the end: the last `lost` blocks lose everything from some byte on, or one byte in the middle, in
-    /// any combination that two writes in flight can leave. Whatever was acknowledged stays.
+    /// Simulates a power loss: each of the last blocks may lose everything from some byte on, or
+    /// one byte in the middle, in any combination that two in-flight writes can leave. All
+    /// committed blocks must survive.
     #[test]
     fn a_torn_tail_never_takes_what_was_acknowledged(
         before in prop::collection::vec(prop::collection::vec(1usize..4000, 0..4), 1..12),
@@ -409,7 +412,8 @@ proptest! {
             want.push((put(&mut wal, &bodies(lens)), bodies(lens)));
         }
         let acked = wal.committed();
-        // Sent side by side: no block states another one synced.
+        // These blocks are written concurrently, so none of their headers marks another of them as
+        // synced.
         let durable = wal.synced();
         let mut sent = Vec::new();
         for (lens, _, _) in &tail {

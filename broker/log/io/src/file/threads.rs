@@ -1,8 +1,8 @@
-//! The blocking work of a core's logs, on threads that all cores share.
+//! Runs the blocking work of a core's logs on threads that all cores share.
 //!
-//! Each kind of work has its own lane, so the housekeeping of one log delays neither the writes of another
-//! nor the segment that it waits for. The logs bound the queues: writes by their byte budgets, reads by their limits,
-//! and all other jobs at one of a kind per log.
+//! Each kind of work has its own queue (lane), so one log's housekeeping delays neither another
+//! log's writes nor the opening of its next segment. The logs bound the queues: writes by their
+//! byte budgets, reads by their limits, and all other jobs to one of each kind per log.
 
 use std::fs::File;
 use std::io;
@@ -21,16 +21,18 @@ use super::shared::{Shared, WriteJob};
 use vela_log::block::AlignedBuf;
 use vela_log::wal::WalError;
 
-/// Writes of a core that threads do at a time.
+/// Maximum number of a core's block writes that run concurrently on disk threads.
 const WRITERS: usize = 16;
-/// The same for its sort and its merge.
+/// Maximum number of a core's concurrent table file writes: one for its sort and one for its merge.
 const APPENDERS: usize = 2;
 
-/// Jobs that wait for a time hold their log weakly, so that closing it does not wait for them.
+/// A blocking job for the disk threads. Timer jobs hold only a weak reference, so that closing the
+/// log does not wait for them.
 pub(super) enum Job {
     Write(Arc<Shared>, WriteJob),
     Read(Arc<Shared>, ReadJob),
-    /// Makes the reader forget this segment, or all segments in this directory.
+    /// Evicts the block reader's cached state for this segment, or for all segments in this
+    /// directory.
     Forget(PathBuf),
     /// The periodic sync of `--sync interval`.
     Sync(Weak<Shared>),
@@ -39,7 +41,7 @@ pub(super) enum Job {
     /// Syncs a file of a sort or a merge.
     Flush(Arc<Shared>, Arc<File>, oneshot::Sender<io::Result<()>>),
     Housekeep(Arc<Chores>, Priority),
-    /// The housekeeper's timer that was set for this time.
+    /// Fires the housekeeper's timer that was scheduled for the given time.
     Timer(Weak<Chores>, Instant),
 }
 
@@ -64,7 +66,8 @@ impl Job {
     }
 }
 
-/// The lanes that write, read, sync and keep house for the logs of one core.
+/// One core's queues on the shared disk threads, for the writes, reads, syncs and housekeeping of
+/// its logs.
 pub struct DiskThreads {
     writes: Lane,
     reads: Lane,
@@ -84,11 +87,12 @@ impl std::fmt::Debug for DiskThreads {
 }
 
 impl DiskThreads {
-    /// Starts the first threads. Each writer calls `prepare_writer` first. They inherit the caller's CPU affinity, so a pinned
-    /// core should not call this. Cold reads, sorts and merges go to `background`.
+    /// Starts the disk thread pools. Each writer thread calls `prepare_writer` first. The threads
+    /// inherit the caller's CPU affinity, so do not call this from a pinned core. Reads of old
+    /// entries, sorts and merges are sent to `background`.
     ///
     /// # Errors
-    /// `Unavailable` if the system refuses a thread.
+    /// Returns `Unavailable` if a thread cannot be spawned.
     pub fn start(prepare_writer: fn(), background: Dispatch) -> Result<Arc<Self>, WalError> {
         let refused = |e| WalError::Unavailable(format!("starting a helper thread: {e}"));
         let writers = Pool::start("vela-write", prepare_writer).map_err(refused)?;
@@ -96,7 +100,7 @@ impl DiskThreads {
         Ok(Self::on(&writers, &others, background))
     }
 
-    /// Lanes for another core on the same threads.
+    /// Creates a set of queues for another core that uses the same thread pools.
     pub fn for_another_core(&self, background: Dispatch) -> Arc<Self> {
         Self::on(self.writes.pool(), self.reads.pool(), background)
     }

@@ -1,4 +1,5 @@
-//! [`Wal`] for the embedded log: checks, bounds and accounting on the core.
+//! Implements [`Wal`] for the file-based log. The validation, limits and accounting here run on the
+//! core thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -110,7 +111,7 @@ impl Wal for FileWal {
     fn write_failed(&mut self, seq: u64, error: &std::io::Error) {
         match wal_error("writing a block in", &self.shared.dir, error) {
             fatal if !fatal.heals() && !was_not_tried(error) => self.fail(fatal),
-            // A writer thread finds out whether the cause lasts.
+            // Retry on a disk thread, which determines whether the error persists.
             _ => self.write_again(seq),
         }
     }
@@ -216,7 +217,7 @@ impl Wal for FileWal {
             return Ok(());
         }
         let deadline = self.finish_writes();
-        // A log without blocks has no end to record, and gets no segment for one.
+        // A log without blocks needs no closing block, so do not create a segment for one.
         self.sealed = self.pending.next_seq() == 1;
         if self.failed.is_none() && self.pending.is_empty() && !self.sealed {
             let pool =
@@ -253,14 +254,15 @@ impl Wal for FileWal {
 }
 
 impl FileWal {
-    /// Takes files out of the next snapshots.
+    /// Excludes `files` from future backup snapshots.
     fn forget(&self, files: &[FileId]) {
         if let Some(mirror) = &self.shared.options.mirror {
             files.iter().for_each(|file| mirror.forget(*file));
         }
     }
 
-    /// Waits until the submitted blocks are committed, or the deadline for closing, which it returns.
+    /// Waits until all submitted blocks are committed or the close timeout expires. Returns the
+    /// close deadline.
     fn finish_writes(&mut self) -> Instant {
         let deadline = Instant::now() + self.shared.options.close_wait;
         self.take_back();
@@ -268,15 +270,16 @@ impl FileWal {
         deadline
     }
 
-    /// Stops the log without sealing it, and without waiting for blocks that wait for room.
+    /// Stops the log without recording a clean end, and without waiting for blocks that are stalled
+    /// on disk space.
     pub(crate) fn abandon(&mut self) {
         self.stop(Instant::now() + self.shared.options.close_wait);
     }
 }
 
 impl Drop for FileWal {
-    /// Writes the submitted blocks, waiting no longer than closing does, but does not seal: the next start finds the
-    /// end.
+    /// Finishes writing the submitted blocks within the close timeout, but does not record a clean
+    /// end. The next start finds the end by scanning.
     fn drop(&mut self) {
         if !self.closed {
             let deadline = self.finish_writes();

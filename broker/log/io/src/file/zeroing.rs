@@ -1,41 +1,50 @@
-//! How fast a spare is zeroed.
+//! Paces the zeroing of a spare segment.
 //!
-//! Zeroing at full speed slows the log's writes while it lasts. Each block takes a page at least, so a log with frequent
-//! writes needs spares so often that this shows in its p99. Its spare is zeroed in small pieces instead, which are spread
-//! over most of the time until the spare is needed. So is that of a log with sparse writes: it may be one of many
-//! shards that fill their segments together.
+//! Zeroing at full speed slows down the log's writes. Each block takes at least one page, so a log
+//! with frequent writes needs spares so often that this affects its p99 latency. Its spare is
+//! therefore zeroed in small pieces, spread over most of the time until the spare is needed. The
+//! same applies to a log with sparse writes, because it may be one of many shards that fill their
+//! segments at the same time.
 
 use std::time::{Duration, Instant};
 
-/// Bytes that are zeroed in one turn of the housekeeper: at full speed, and when spread.
+/// Bytes zeroed in one housekeeping step at full speed (`SLICE`) and when paced (`PIECE`).
 const SLICE: u64 = 2 << 20;
 const PIECE: u64 = 128 << 10;
-/// Writes that follow each other within this time on average are frequent. Those of the default tick are not.
+/// Writes count as frequent if their average interval is at most this long. Writes at the default
+/// `--tick-us` do not qualify.
 const FREQUENT: Duration = Duration::from_micros(1400);
-/// The shortest and the longest interval between pieces. A log that needs them sooner gets full speed.
+/// The minimum and maximum interval between zeroing steps. If a log would need a shorter interval,
+/// it is zeroed at full speed.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(16));
-/// Writes are sparse from this time between them on.
+/// Writes count as sparse if their average interval is at least this long.
 const SPARSE: Duration = Duration::from_millis(4);
-/// That is judged over so long at least. The last segment may have been filled by quite another load.
+/// Minimum sampling period for detecting sparse writes. The previous segment is not used for this,
+/// because the load may have changed since.
 const SAMPLE: Duration = Duration::from_millis(50);
-/// The longest interval between the pieces of such a log.
+/// The maximum interval between zeroing steps for a log with sparse writes.
 const SPARSE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Judges a log by the segment that it filled last, and by its latest blocks.
+/// Chooses the pace for zeroing a spare segment, based on how fast the log filled its previous
+/// segment and on its recent writes.
 #[derive(Debug, Default)]
 pub(super) struct Zeroing {
-    /// The newest segment's first block and size, and when it was opened.
+    /// The newest segment's first block number, its size in bytes, and the time at which it was
+    /// opened.
     newest: Option<(u64, u64, Instant)>,
-    /// The log's blocks and their bytes when the current sample began.
+    /// The log's total block and byte counts at the start of the current sample, and that start
+    /// time.
     sample: Option<([u64; 2], Instant)>,
-    /// The interval between pieces for frequent writes, and for sparse ones. Neither: full speed.
+    /// The interval between zeroing steps if writes are `frequent` or `sparse`. If both are `None`,
+    /// zeroing runs at full speed.
     frequent: Option<Duration>,
     sparse: Option<Duration>,
     stepped: Option<Instant>,
 }
 
 impl Zeroing {
-    /// Notes that a segment of `len` bytes begins with block `first_seq`.
+    /// Records that a segment of `len` bytes was opened with block `first_seq`, and updates the
+    /// pace for frequent writes.
     pub(super) fn opened(&mut self, first_seq: u64, len: u64, now: Instant) {
         let filled = self.newest.replace((first_seq, len, now));
         self.frequent = filled.and_then(|(seq, len, at)| {
@@ -47,7 +56,8 @@ impl Zeroing {
         });
     }
 
-    /// Notes that the log has had so many blocks and bytes. The rest of a segment below `whole` bytes leaves no time to spread.
+    /// Samples the log's total block and byte counts to detect sparse writes. Zeroing is not paced
+    /// if the current segment is smaller than the full size `whole`, because it fills too soon.
     pub(super) fn observe(&mut self, [blocks, bytes]: [u64; 2], whole: u64, now: Instant) {
         let ([blocks_before, bytes_before], since) =
             *self.sample.get_or_insert(([blocks, bytes], now));
@@ -67,14 +77,14 @@ impl Zeroing {
         self.sparse.or(self.frequent)
     }
 
-    /// When to zero next.
+    /// Returns when the next zeroing step is due.
     pub(super) fn due(&self, now: Instant) -> Instant {
         self.stepped
             .zip(self.interval())
             .map_or(now, |(at, interval)| at + interval)
     }
 
-    /// Notes that a step begins, and returns its bytes.
+    /// Records the start of a zeroing step, and returns the number of bytes to zero.
     pub(super) fn step(&mut self, now: Instant) -> u64 {
         self.stepped = Some(now);
         self.interval().map_or(SLICE, |_| PIECE)

@@ -1,4 +1,5 @@
-//! What a data directory has to do with a bucket: the file `bucket`, and the place for a restore.
+//! The bucket-related parts of a data directory: the `bucket` file, and the staging folder for a
+//! restore.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,23 +16,25 @@ use crate::file::{has_offloaded, write_atomically};
 use crate::regular;
 
 const BUCKET: &str = "bucket";
-/// The folder that a restore fills.
+/// The name of the staging folder into which a restore downloads files.
 pub(super) const STAGING: &str = "restoring";
 
-/// Stores what a directory remembers of its bucket. The caller holds the directory's lock.
+/// Stores the data directory's bucket binding in the `bucket` file. The caller must hold the
+/// directory's lock.
 ///
 /// # Errors
-/// Those of the file system.
+/// Returns any file system error.
 pub fn bind(dir: &Path, binding: &Binding) -> Result<(), DataDirError> {
     let stored = write_atomically(dir, BUCKET, &[&format::seal(BUCKET, binding)]);
     stored.map_err(io_at(&dir.join(BUCKET)))
 }
 
 impl DataDir {
-    /// What the directory remembers of a bucket; nothing if it never had one.
+    /// Reads the directory's bucket binding. Returns an empty binding if the directory has never
+    /// used a bucket.
     ///
     /// # Errors
-    /// If the file is damaged or cannot be read.
+    /// Fails if the `bucket` file is damaged or cannot be read.
     pub fn binding(&self) -> Result<Binding, DataDirError> {
         let path = self.path.join(BUCKET);
         match regular::read(&path) {
@@ -43,23 +46,23 @@ impl DataDir {
         }
     }
 
-    /// Replaces that.
+    /// Replaces the directory's bucket binding.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn rebind(&self, binding: &Binding) -> Result<(), DataDirError> {
         bind(&self.path, binding)
     }
 
-    /// Whether a broker has had a bucket with this directory.
+    /// Returns whether a broker has ever used a bucket with this directory.
     pub fn has_used_bucket(&self) -> bool {
         self.path.join(BUCKET).exists()
     }
 
-    /// For work that has no bucket.
+    /// Checks that the directory has no offloaded files, for operations that run without a bucket.
     ///
     /// # Errors
-    /// `Offloaded` if some files are only in a bucket.
+    /// Returns `Offloaded` if some files exist only in a bucket.
     pub fn check_nothing_offloaded(&self) -> Result<(), DataDirError> {
         let may_have = self.version >= OFFLOAD_SINCE || self.has_used_bucket();
         if !may_have || !has_offloaded(&self.path, self.shards).map_err(io_at(&self.path))? {
@@ -89,7 +92,7 @@ fn check_empty(path: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// A locked directory without data, which a restore is to fill.
+/// A locked, empty data directory that is the target of a restore.
 #[derive(Debug)]
 pub struct Vacancy {
     path: PathBuf,
@@ -97,10 +100,11 @@ pub struct Vacancy {
 }
 
 impl Vacancy {
-    /// Locks the directory, making it if need be, and discards what an unfinished restore has left in it.
+    /// Locks the directory, creating it if necessary, and discards any files left by an unfinished
+    /// restore.
     ///
     /// # Errors
-    /// `NotEmpty` if it has anything else than keys.
+    /// Returns `NotEmpty` if the directory contains anything other than authentication keys.
     pub fn lock(path: &Path) -> Result<Self, DataDirError> {
         let io = io_at(path);
         fs::create_dir_all(path).map_err(io)?;
@@ -123,7 +127,7 @@ impl Vacancy {
     /// Checks that the directory is missing or has no data, without creating or locking it.
     ///
     /// # Errors
-    /// `NotEmpty`, as [`Self::lock`].
+    /// Returns `NotEmpty`, like [`Self::lock`].
     pub fn check(path: &Path) -> Result<(), DataDirError> {
         match path.try_exists().map_err(io_at(path))? {
             true => check_empty(path),
@@ -131,15 +135,15 @@ impl Vacancy {
         }
     }
 
-    /// The folder for the files.
+    /// Returns the staging folder into which the restored files are written.
     pub fn staging(&self) -> PathBuf {
         self.path.join(STAGING)
     }
 
-    /// Syncs the files, and makes them those of a data directory.
+    /// Completes the restore: syncs the staged files and moves them into the data directory.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn fill(
         &self,
         format: Format,
@@ -160,12 +164,13 @@ impl Vacancy {
         if let Some(binding) = binding {
             bind(&self.path, binding)?;
         }
-        // Last: a start refuses logs without the file `format`.
+        // Write the `format` file last, because a broker refuses to start on logs without it.
         super::format::write(&self.path, format, shards)
     }
 }
 
-/// A restore that has failed gives its room back. The empty folder keeps a broker from starting without the data.
+/// Deletes the staged files of a failed restore. The empty staging folder remains, so that a broker
+/// cannot start without the data.
 impl Drop for Vacancy {
     fn drop(&mut self) {
         match fs::remove_dir_all(self.staging()).and_then(|()| fs::create_dir(self.staging())) {

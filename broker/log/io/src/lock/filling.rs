@@ -1,4 +1,4 @@
-//! A new data directory that a copy fills, in as many runs as it takes.
+//! The target data directory of a copy that can be interrupted and resumed.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,11 +11,11 @@ use super::{DataDirError, FORMAT, Vacancy, format, io_at, lock, sync_ancestors};
 use crate::file::write_atomically;
 use crate::regular;
 
-/// The file in the staging folder that says what the other files are a copy of.
+/// The name of the file in the staging folder that identifies the source of the copy.
 const TOKEN: &str = "token";
 
-/// A locked directory on which no broker starts until [`Self::finish`]. Unlike a [`Vacancy`], it keeps its files when
-/// a run fails.
+/// A locked target directory of a resumable copy. No broker can start on it before
+/// [`Self::finish`]. Unlike a [`Vacancy`], it keeps its files when an attempt fails.
 #[derive(Debug)]
 pub struct Filling {
     path: PathBuf,
@@ -24,10 +24,11 @@ pub struct Filling {
 }
 
 impl Filling {
-    /// Locks the directory, making it if need be.
+    /// Locks the directory, creating it if necessary.
     ///
     /// # Errors
-    /// `NotEmpty` if it has anything else than keys and an unfinished copy.
+    /// Returns `NotEmpty` if the directory contains anything other than authentication keys and an
+    /// unfinished copy.
     pub fn lock(path: &Path) -> Result<Self, DataDirError> {
         let (staging, io) = (path.join(STAGING), io_at(path));
         let file = staging.join(TOKEN);
@@ -38,17 +39,19 @@ impl Filling {
         let token = file.exists().then(|| regular::read(&file));
         let token = token.transpose().map_err(io)?;
         if token.is_some() {
-            // The last run may have been cut short in `finish`.
+            // The previous attempt may have been interrupted in `finish`, so move any files back
+            // into the staging folder.
             move_data(path, &staging).map_err(io)?;
         }
         let path = path.to_path_buf();
         Ok(Self { path, token, _lock })
     }
 
-    /// Reads the token of an earlier run, without creating or locking the directory. Empty if there is none.
+    /// Reads the token of an earlier, unfinished copy without creating or locking the directory.
+    /// Returns an empty token if there is none.
     ///
     /// # Errors
-    /// `NotEmpty`, as [`Self::lock`].
+    /// Returns `NotEmpty`, like [`Self::lock`].
     pub fn check(path: &Path) -> Result<Vec<u8>, DataDirError> {
         let file = path.join(STAGING).join(TOKEN);
         match file.exists() {
@@ -57,19 +60,21 @@ impl Filling {
         }
     }
 
-    /// The token with which an earlier run has begun.
+    /// Returns the token with which an earlier, unfinished copy was started.
     pub fn token(&self) -> Option<&[u8]> {
         self.token.as_deref()
     }
 
-    /// The folder for the shards and the metadata. It is emptied unless its files are of the copy with this token.
+    /// Returns the staging folder for the shards and the metadata. The folder is emptied unless its
+    /// files belong to the copy identified by `token`.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn begin(&self, token: &[u8]) -> Result<PathBuf, DataDirError> {
         let staging = self.path.join(STAGING);
         let begin = || {
-            // First, so that no run continues with half of the files.
+            // Clear the token first, so that after a crash no attempt resumes with partly deleted
+            // files.
             write_atomically(&staging, TOKEN, &[])?;
             for path in data_in(&staging)? {
                 match path.is_dir() {
@@ -87,15 +92,16 @@ impl Filling {
         Ok(staging)
     }
 
-    /// Makes the files, which are synced, those of a data directory.
+    /// Completes the copy by moving the staged files, which must already be synced, into the data
+    /// directory.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn finish(self, format: Format, shards: u32) -> Result<(), DataDirError> {
         let (staging, io) = (self.path.join(STAGING), io_at(&self.path));
         format::write(&staging, format, shards)?;
         move_data(&staging, &self.path).map_err(io)?;
-        // One rename both lets brokers in and takes the token away.
+        // Renaming the staging folder atomically allows brokers to start and removes the token.
         let ended = staging.with_extension("done");
         fs::rename(&staging, &ended).map_err(io)?;
         fs::remove_dir_all(ended).map_err(io)?;
@@ -103,7 +109,7 @@ impl Filling {
     }
 }
 
-/// What a copy has made in `dir`.
+/// Lists the shard folders, metadata files and format files that a copy has created in `dir`.
 fn data_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {

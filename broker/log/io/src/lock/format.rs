@@ -1,4 +1,4 @@
-//! The file `format` of a data directory: its format and its number of shards.
+//! The `format` file of a data directory, which stores the format version and the number of shards.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,12 +12,12 @@ use crate::file::{shard_dir, write_atomically};
 use crate::regular;
 
 pub(super) const FORMAT: &str = "format";
-/// Has the same text.
+/// The name of the redundant copy of the `format` file.
 const COPY: &str = "format.copy";
-/// From this format on the file ends with a checksum.
+/// The first format version in which the `format` file ends with a checksum.
 const CHECKSUM_SINCE: u32 = 3;
 
-/// The format of a locked directory, which the threads of its broker share.
+/// The format version of a locked data directory, shared by the broker's threads.
 #[derive(Debug)]
 pub struct FormatFile {
     dir: PathBuf,
@@ -36,15 +36,16 @@ impl FormatFile {
         }
     }
 
-    /// What may be written to the directory. It never waits.
+    /// Returns the storage format version that may be written to the directory. Never blocks.
     pub fn get(&self) -> Format {
         Format::of_single_broker(self.number.load(Ordering::SeqCst))
     }
 
-    /// Gives the directory the newest format, durably. False if it had that.
+    /// Durably upgrades the directory to the newest format. Returns false if it already had that
+    /// format.
     ///
     /// # Errors
-    /// Those of the file system. The call may be repeated.
+    /// Returns any file system error. The call is safe to retry.
     pub fn upgrade(&self) -> Result<bool, DataDirError> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let is_older = self.get() < Format::NEWEST;
@@ -56,7 +57,8 @@ impl FormatFile {
     }
 }
 
-/// The last line of the file. Without it, a damaged number of shards would send topics to other logs.
+/// Returns the checksum line that ends the `format` file. Without it, a corrupted shard count would
+/// route topics to the wrong logs.
 fn checksum_line(before: &str) -> String {
     format!("checksum={:08x}\n", crc32c::crc32c(before.as_bytes()))
 }
@@ -73,7 +75,8 @@ pub(crate) fn write(dir: &Path, format: Format, shards: u32) -> Result<(), DataD
     Ok(())
 }
 
-/// Replaces a copy that is lost, damaged or behind. A failure stops nothing, since only a running broker can make room.
+/// Rewrites `format.copy` if it is missing, damaged or outdated. A failure is only logged, because
+/// on a full disk the broker must start in order to free space.
 pub(super) fn write_copy(dir: &Path, format: Format, shards: u32) {
     let (file, text) = (dir.join(COPY), text(format, shards));
     if format.allows(Feature::FormatCopies)
@@ -85,7 +88,8 @@ pub(super) fn write_copy(dir: &Path, format: Format, shards: u32) {
     }
 }
 
-/// The version and the shards of a directory; `None` for one without logs that has no file `format` yet.
+/// Reads the directory's format version and shard count. Returns `None` for a new directory with
+/// neither logs nor a `format` file.
 pub(super) fn read(dir: &Path) -> Result<Option<(u32, u32)>, DataDirError> {
     match read_file(dir, FORMAT)? {
         None if shard_dir(dir, 0).exists() => Err(DataDirError::Format {
@@ -96,7 +100,8 @@ pub(super) fn read(dir: &Path) -> Result<Option<(u32, u32)>, DataDirError> {
     }
 }
 
-/// The higher format of the two files, either of which may be damaged. A repair by an earlier version lowers only one.
+/// Returns the higher of the versions in `format` and `format.copy`, either of which may be
+/// damaged. A repair by an older build lowers only one of them.
 pub(crate) fn of_directory(dir: &Path) -> Result<Format, DataDirError> {
     use DataDirError::{Format as Damaged, Io};
     let own = match read_file(dir, FORMAT) {
@@ -104,9 +109,11 @@ pub(crate) fn of_directory(dir: &Path) -> Result<Format, DataDirError> {
         found => found?,
     };
     let copy = match read_file(dir, COPY) {
-        // The next start replaces it, or says why it cannot.
+        // Ignore an unusable copy if `format` is intact. The next start rewrites the copy or logs
+        // why it cannot.
         Err(Damaged { .. } | Io { .. }) if own.is_some() => None,
-        // Too high a format costs the way back. Too low a one may cost data.
+        // Neither file is usable, so assume the newest format. Guessing too high only prevents a
+        // rollback, whereas guessing too low may lose data.
         Err(Damaged { .. }) => return Ok(Format::NEWEST),
         found => found?,
     };

@@ -1,4 +1,5 @@
-//! The file under a redb database. It keeps disk space in reserve, and notices pages that change while it is open.
+//! The storage backend for a redb database file. It preallocates reserve disk space, and detects
+//! pages that are corrupted while the file is open.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,12 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
 
-/// redb's page size, bytes.
+/// redb's page size, in bytes.
 const PAGE: usize = 4096;
-/// Disk space that stays allocated after the last page in use, bytes. On a full disk new keys may take half of it.
+/// Disk space in bytes that stays preallocated after the last used page. On a full disk, new keys
+/// may use half of it.
 pub(super) const RESERVE: u64 = 1 << 20;
 
-/// A call to the file system that can fail.
+/// A file system call into which tests can inject a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Call {
     Allocate,
@@ -26,10 +28,11 @@ pub(super) enum Call {
 #[cfg(test)]
 pub(super) type Fault = Box<dyn FnMut(Call) -> io::Result<()> + Send>;
 
-/// Flags that the store shares with its files.
+/// Flags that the metadata store shares with the backends of its files.
 #[derive(Default)]
 pub(super) struct Control {
-    /// The transaction in progress adds a key, so it must leave half of the reserve for deletions and updates.
+    /// Whether the current transaction adds a key, in which case it must leave half of the reserve
+    /// for deletions and updates.
     pub(super) adds_key: AtomicBool,
     #[cfg(test)]
     pub(super) fault: Mutex<Option<Fault>>,
@@ -63,7 +66,7 @@ pub(super) struct Backend {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Bytes from the start of the file that have disk space.
+    /// Number of bytes from the start of the file for which disk space is allocated.
     allocated: u64,
     /// The CRC-32C of each page as it was first read or last written. redb verifies its own checksums only when it
     /// opens a file; later it would use a damaged page, or panic on it.
@@ -71,7 +74,8 @@ struct State {
 }
 
 impl State {
-    /// The checksum of the page at `offset`. The first page has none: redb reads it only when it opens the file.
+    /// Returns the checksum slot for the page at `offset`. The first page has none, because redb
+    /// reads it only when opening the file.
     fn checksum(&mut self, offset: u64) -> Option<&mut Option<u32>> {
         let page = usize::try_from(offset / PAGE as u64).ok()?;
         if page == 0 || !offset.is_multiple_of(PAGE as u64) {
@@ -110,14 +114,15 @@ impl Backend {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Allocates the reserve after the end of the file, as far as the disk has room.
+    /// Preallocates the reserve after the end of the file, if the disk has enough space.
     fn renew_reserve(&self, state: &mut State) -> io::Result<()> {
         let metadata = self.file.metadata()?;
         state.allocated = metadata.blocks() * 512;
         self.allocate(state, metadata.len() + RESERVE)
     }
 
-    /// Allocates the first `len` bytes. A full disk is no error: it leaves `state.allocated` as it is.
+    /// Allocates disk space for the first `len` bytes. A full disk is not an error, and leaves
+    /// `state.allocated` unchanged.
     fn allocate(&self, state: &mut State, len: u64) -> io::Result<()> {
         let allocated = self.control.before(Call::Allocate).and_then(|()| {
             fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len).map_err(io::Error::from)
@@ -126,7 +131,8 @@ impl Backend {
             Ok(()) => state.allocated = len,
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG | Errno::INTR) => {}
-                // This file system cannot allocate ahead, so there is no reserve to protect.
+                // This file system does not support preallocation, so there is no reserve to
+                // protect.
                 Some(Errno::OPNOTSUPP | Errno::NOSYS) => state.allocated = u64::MAX,
                 _ => return Err(error),
             },
@@ -159,7 +165,8 @@ impl redb::StorageBackend for Backend {
         let shrinks = len <= self.len()?;
         self.file.set_len(len)?;
         if shrinks {
-            // Truncating releases the space after the end of the file, too.
+            // Truncation also releases the preallocated reserve after the end of the file, so renew
+            // it.
             let mut state = self.state();
             let pages = usize::try_from(len / PAGE as u64).unwrap_or(usize::MAX);
             state.checksums.truncate(pages);

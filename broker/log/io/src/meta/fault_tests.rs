@@ -1,4 +1,4 @@
-//! The store on a disk that fails, fills up or changes its files.
+//! Tests the metadata store on a disk that fails, fills up or corrupts its files.
 
 use std::fs;
 use std::io;
@@ -13,7 +13,7 @@ use super::file::CACHE_BYTES;
 use super::*;
 
 fn new_path() -> (tempfile::TempDir, PathBuf) {
-    // In memory where possible: these tests sync thousands of times.
+    // Use a memory-backed file system if possible, because these tests sync thousands of times.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let dir = dir.unwrap();
     let path = dir.path().join("meta.redb");
@@ -35,7 +35,8 @@ fn put_back(path: &Path, images: &[Vec<u8>; 2]) {
     }
 }
 
-/// The files of a store after a crash and after a clean stop, and what they hold.
+/// Fills a store, and returns images of its two files after a crash and after a clean shutdown,
+/// along with the stored contents.
 fn filled(path: &Path) -> ([[Vec<u8>; 2]; 2], Contents) {
     let mut meta = RedbMeta::open(path).unwrap();
     meta.new_epoch().unwrap();
@@ -75,7 +76,8 @@ fn put(key: &str) -> MetaRequest {
     }
 }
 
-/// Every bit of the byte that selects the commit, and some of the header and of each page. `VELA_SIM_LARGE` takes more.
+/// Returns the bit positions to flip: every bit of the byte that selects the commit, and a sample
+/// from the header and from each page. `VELA_SIM_LARGE` selects more.
 fn bits(image: &[u8]) -> Vec<usize> {
     if std::env::var_os("VELA_SIM_LARGE").is_some() {
         let in_use =
@@ -114,7 +116,7 @@ fn a_flipped_bit_or_a_truncated_file_loses_nothing() {
         });
         for (n, (case, image)) in flipped.chain(cut).enumerate() {
             let mut damaged = [image, whole[1].clone()];
-            // Both files have the same contents, so either can stand for the other.
+            // Both files have the same contents, so sometimes swap them to damage the copy instead.
             damaged.rotate_left(usize::from(n % 5 == 0));
             put_back(&path, &damaged);
             let found = inspect(&path).unwrap();
@@ -148,7 +150,8 @@ fn a_store_without_an_intact_file_is_refused_and_can_be_rebuilt() {
     assert_eq!(RedbMeta::open(&path).unwrap().new_epoch(), Ok(41));
 }
 
-/// A new store would count its epoch up at each refused start, until the logs accept it.
+/// If a missing store were recreated empty, each failed start would increment its epoch until the
+/// logs accepted it.
 #[test]
 fn a_missing_store_is_never_replaced_by_an_empty_one() {
     let (dir, path) = new_path();

@@ -1,4 +1,4 @@
-//! One redb file with the metadata: its tables, and the meaning of its errors.
+//! One redb file of the metadata store: its tables, and the classification of its errors.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -22,21 +22,23 @@ const COUNTERS: TableDefinition<'_, &str, u64> = TableDefinition::new("counters"
 const REVISION: &str = "revision";
 const EPOCH: &str = "epoch";
 const COMMITS: &str = "commits";
-/// Pages of one file that redb keeps in memory, bytes. Others are read from the file again.
+/// Size of redb's page cache for each file, in bytes.
 pub(super) const CACHE_BYTES: usize = 2 << 20;
 
-/// The counters of a store. None of them ever falls.
+/// The monotonically increasing counters of a metadata store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Counters {
     /// The highest version assigned to a value.
     pub(super) revision: u64,
     /// The highest epoch assigned.
     pub(super) epoch: u64,
-    /// Rises with every transaction, and so tells which of two files is newer. Formats 1 and 2 do not store it.
+    /// Number of committed transactions, used to determine which of the two files is newer. Formats
+    /// 1 and 2 do not store it.
     pub(super) commits: u64,
 }
 
-/// An open file whose checksums were verified. After any error it must be dropped: redb accepts no further calls.
+/// An open redb file whose checksums have been verified. It must be dropped after any error,
+/// because redb accepts no further calls.
 #[derive(Debug)]
 pub(super) struct MetaFile {
     path: PathBuf,
@@ -44,7 +46,8 @@ pub(super) struct MetaFile {
     counters: Counters,
 }
 
-/// Distinguishes a full disk and a damaged file from other failures.
+/// Converts a redb error into a `MetaError`, distinguishing a full disk and a damaged file from
+/// other failures.
 pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> MetaError {
     let error = error.into();
     let text = format!("{}: {error}", path.display());
@@ -61,8 +64,8 @@ pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> MetaError 
     }
 }
 
-/// As [`classify`], for a file that is being verified. It is damaged, too, if the device cannot read one of its sectors
-/// or if it refers to a page beyond its end.
+/// Like [`classify`], for errors while verifying a file. An unreadable sector or a reference to a
+/// page beyond the end of the file also counts as damage.
 fn unverified(path: &Path, error: redb::Error) -> MetaError {
     match &error {
         redb::Error::Io(cause)
@@ -91,12 +94,13 @@ fn versioned((version, value): (u64, &[u8])) -> Versioned {
 }
 
 impl MetaFile {
-    /// Verifies the file and opens it for writing. `None` if it does not exist.
+    /// Verifies the file and opens it for writing. Returns `None` if the file does not exist.
     pub(super) fn open(path: &Path, control: &Arc<Control>) -> Result<Option<Self>, MetaError> {
         Self::verify(path, || Backend::open(path, control))
     }
 
-    /// Verifies an image of the file in memory, which leaves the file as it is. `None` if it does not exist.
+    /// Loads and verifies an in-memory copy of the file, leaving the file unchanged. Returns `None`
+    /// if the file does not exist.
     pub(super) fn load(path: &Path) -> Result<Option<Self>, MetaError> {
         Self::verify(path, || {
             let (bytes, image) = (fs::read(path)?, InMemoryBackend::new());
@@ -114,7 +118,8 @@ impl MetaFile {
             regular::check(path)?;
             match fs::metadata(path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                // redb would make a new database of it.
+                // Treat an empty file as damaged, because redb would initialize it as a new
+                // database.
                 Ok(metadata) if metadata.len() == 0 => {
                     return Err(redb::Error::Corrupted("the file is empty".into()));
                 }
@@ -131,7 +136,8 @@ impl MetaFile {
         open().map_err(|error| unverified(path, error))
     }
 
-    /// Writes a file under a temporary name and renames it to `path`, so that a crash leaves no half-written one.
+    /// Creates a file under a temporary name and renames it to `path`, so that a crash leaves no
+    /// partly written file.
     pub(super) fn create(
         path: &Path,
         control: &Arc<Control>,
@@ -158,7 +164,8 @@ impl MetaFile {
             Ok(file)
         };
         create().inspect_err(|_| {
-            // This only frees the space: the next attempt overwrites what is left.
+            // Free the disk space. A failure is harmless, because the next attempt overwrites the
+            // file.
             let _ = fs::remove_file(&temporary);
         })
     }
@@ -179,7 +186,7 @@ impl MetaFile {
         self.list_up_to(prefix, usize::MAX)
     }
 
-    /// Each value is cut to `length` bytes.
+    /// Lists the entries whose keys start with `prefix`, truncating each value to `length` bytes.
     pub(super) fn list_up_to(
         &self,
         prefix: &str,

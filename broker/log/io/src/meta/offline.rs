@@ -1,4 +1,4 @@
-//! Checking and rebuilding the metadata store while no broker runs.
+//! Checks and rebuilds the metadata store while the broker is stopped.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::file::{Counters, Entries, MetaFile};
 use super::redb::{copy_is_newer, files_of};
 use super::{MetaError, Versioned};
 
-/// Everything that a metadata store holds.
+/// The complete contents of a metadata store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Contents {
     /// All keys with their values.
@@ -22,25 +22,29 @@ pub struct Contents {
 /// A file of the metadata store that is missing or damaged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// The file.
+    /// The path of the affected file.
     pub file: PathBuf,
-    /// What is wrong with it. The text names the file.
+    /// A description of the problem, including the file name.
     pub what: String,
 }
 
 /// The outcome of [`inspect`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inspection {
-    /// The complete and verified contents. `None` if neither file is intact: then no value can be trusted.
+    /// The complete, verified contents, or `None` if neither file is intact and no value can be
+    /// trusted.
     pub contents: Option<Contents>,
-    /// Empty if the store is sound. A missing copy is no damage, since the next start makes it.
+    /// The damaged files, if any. A missing copy does not count as damage, because the next start
+    /// recreates it.
     pub damage: Vec<Damage>,
 }
 
-/// Verifies the store at `path` and its copy, and changes neither. Both are read into memory.
+/// Verifies the store at `path` and its copy without changing them. Both files are read into
+/// memory.
 ///
 /// # Errors
-/// `Unavailable` if a file cannot be read for another reason than damage, such as its permissions.
+/// Returns `Unavailable` if a file cannot be read for a reason other than damage, such as its
+/// permissions.
 pub fn inspect(path: &Path) -> Result<Inspection, MetaError> {
     let (files, damage) = load(path)?;
     let contents = match newest(&files) {
@@ -85,7 +89,8 @@ fn newest(files: &[Option<MetaFile>; 2]) -> Option<&MetaFile> {
     if copy_is_newer(files) { copy } else { first }.as_ref()
 }
 
-/// The files that are intact, and what is wrong with the others.
+/// Loads the store's two files. Returns the intact files, and a description of the damage to the
+/// others.
 fn load(path: &Path) -> Result<([Option<MetaFile>; 2], Vec<Damage>), MetaError> {
     let (mut files, mut damage) = ([None, None], Vec::new());
     for (file, slot) in files_of(path).into_iter().zip(&mut files) {
@@ -100,7 +105,7 @@ fn load(path: &Path) -> Result<([Option<MetaFile>; 2], Vec<Damage>), MetaError> 
         };
         damage.push(Damage { file, what });
     }
-    // The copy is written second, so a crash cannot explain this.
+    // The copy is always written second, so a newer copy indicates damage rather than a crash.
     if files[0].is_some() && copy_is_newer(&files) {
         damage.push(Damage {
             file: path.to_path_buf(),

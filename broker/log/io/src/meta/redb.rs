@@ -1,8 +1,9 @@
-//! Metadata in `meta.redb` and its copy.
+//! The metadata store in `meta.redb` and its redundant copy.
 //!
-//! Permissions and policies cannot be rebuilt from the logs, and redb takes a damaged last commit for an unfinished one
-//! and rolls it back silently. So every change is committed to two files before it is answered. Each file has all
-//! answered changes, and one that is damaged or was rolled back is restored from the other.
+//! Permissions and policies cannot be rebuilt from the logs, and redb mistakes a damaged last
+//! commit for an unfinished one and silently rolls it back. Every change is therefore committed to
+//! two files before it is confirmed. Each file contains all confirmed changes, and a file that is
+//! damaged or rolled back is restored from the other.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,25 +20,28 @@ use super::backend::Control;
 use super::file::{Counters, Entries, MetaFile, classify, sync_parent};
 use super::{Meta, MetaError, Versioned, check_size, check_version};
 
-/// The store at `path` and its copy, in the order in which they are written.
+/// Returns the paths of the store at `path` and of its copy, in the order in which they are
+/// written.
 pub fn files_of(path: &Path) -> [PathBuf; 2] {
     [path.to_path_buf(), path.with_extension("copy.redb")]
 }
 
 /// The embedded metadata store: `DATA/meta.redb` and `DATA/meta.copy.redb`.
 ///
-/// A change that fails is undone, and is not visible to reads in the meantime. Only a crash before that may keep it.
+/// A failed change is rolled back, and is not visible to reads in the meantime. It can persist only
+/// if the process crashes before the rollback.
 #[derive(Debug)]
 pub struct RedbMeta {
     paths: [PathBuf; 2],
-    /// A file is closed at its first error, until [`Meta::recover`] has opened it again.
+    /// The two open files. A file is closed at its first error, until [`Meta::recover`] reopens it.
     files: RefCell<[Option<MetaFile>; 2]>,
-    /// The disk had no room for a copy. The next start tries again.
+    /// Whether the store runs without a copy because the disk was full. The next start tries again
+    /// to create the copy.
     without_copy: bool,
     pub(super) control: Arc<Control>,
-    /// The counters as of the last change that was answered.
+    /// The counters as of the last confirmed change.
     counters: Counters,
-    /// The change that reverts a failed one, which either file may or may not have.
+    /// The pending rollback of a failed change, which may or may not have reached either file.
     undo: Option<Change>,
 }
 
@@ -48,7 +52,7 @@ fn one(key: &str, value: Option<Versioned>) -> Values {
     Values::from([(key.to_owned(), value)])
 }
 
-/// One transaction.
+/// The key changes and new counters of one metadata transaction.
 #[derive(Debug)]
 struct Change {
     values: Values,
@@ -70,11 +74,12 @@ impl Change {
 }
 
 impl RedbMeta {
-    /// Opens the store, or makes it in a data directory without logs. The caller holds the directory's lock.
+    /// Opens the store, or creates it if the data directory has no logs yet. The caller must hold
+    /// the directory's lock.
     ///
     /// # Errors
-    /// `Damaged` if the file is missing, or if neither it nor its copy is intact. `Full` or `Unavailable` if the files
-    /// cannot be written.
+    /// Returns `Damaged` if the file is missing, or if neither it nor its copy is intact. Returns
+    /// `Full` or `Unavailable` if the files cannot be written.
     pub fn open(path: &Path) -> Result<Self, MetaError> {
         let mut meta = Self {
             paths: files_of(path),
@@ -105,10 +110,11 @@ impl RedbMeta {
         self.counters.epoch
     }
 
-    /// Assigns `count` epochs in one transaction, as that many calls of [`Meta::new_epoch`] would.
+    /// Allocates `count` epochs in one transaction. Equivalent to calling [`Meta::new_epoch`]
+    /// `count` times.
     ///
     /// # Errors
-    /// If storage fails.
+    /// Fails on a storage error.
     pub fn new_epochs(&mut self, count: u32) -> Result<Range<u64>, MetaError> {
         self.recover()?;
         let mut counters = self.counters;
@@ -118,10 +124,10 @@ impl RedbMeta {
         Ok(first..counters.epoch + 1)
     }
 
-    /// Sets keys in one transaction, whatever versions they have.
+    /// Sets several keys in one transaction, regardless of their current versions.
     ///
     /// # Errors
-    /// If a key or a value is too large, or if storage fails. No key is changed then.
+    /// Fails if a key or value is too large, or on a storage error. No key is changed in that case.
     pub fn put_all(&mut self, entries: Vec<(String, Bytes)>) -> Result<(), MetaError> {
         self.recover()?;
         let (mut new, mut old, mut counters) = (Values::new(), Values::new(), self.counters);
@@ -135,7 +141,7 @@ impl RedbMeta {
         self.write(new, old, counters)
     }
 
-    /// Reads from the first file that is open.
+    /// Runs `read` on the first open file, and closes that file if the read fails.
     fn read<R>(&self, read: impl Fn(&MetaFile) -> Result<R, MetaError>) -> Result<R, MetaError> {
         for slot in self.files.borrow_mut().iter_mut() {
             if let Some(file) = slot {
@@ -148,12 +154,13 @@ impl RedbMeta {
         )))
     }
 
-    /// The keys that a failed change touched, with the values they had before.
+    /// Returns the keys affected by a failed change, with their previous values.
     fn reverted(&self) -> impl Iterator<Item = (&String, &Option<Versioned>)> {
         self.undo.iter().flat_map(|undo| &undo.values)
     }
 
-    /// Commits to both files. `old` has the current values of the keys in `values`.
+    /// Commits a change to both files. `old` holds the current values of the keys in `values`, for
+    /// rollback.
     fn write(
         &mut self,
         values: Values,
@@ -185,7 +192,8 @@ impl RedbMeta {
         Err(error)
     }
 
-    /// Opens and verifies the files that are closed. Returns them, and what is wrong with those that are damaged.
+    /// Reopens and verifies the closed files. Returns the opened files, and descriptions of any
+    /// damage.
     fn reopen(&mut self) -> Result<([Option<MetaFile>; 2], Vec<String>), MetaError> {
         let (mut opened, mut damage) = ([None, None], Vec::new());
         let files = self.paths.iter().zip(self.files.get_mut());
@@ -201,7 +209,8 @@ impl RedbMeta {
         Ok((opened, damage))
     }
 
-    /// Makes the file at `path` equal to `source`: in place if it is intact, otherwise as a new file.
+    /// Makes the file at `path` equal to `source`: in place if the file is intact, and otherwise by
+    /// creating a new file.
     fn restore(
         &self,
         path: &Path,
@@ -216,7 +225,7 @@ impl RedbMeta {
         match MetaFile::create(path, &self.control, source.counters(), fill) {
             Err(MetaError::Full(what)) if path == self.paths[1] => {
                 tracing::warn!("the metadata has no copy until the next start: {what}");
-                // A copy that misses changes must never be used.
+                // Delete the outdated copy, which must never be used once it misses changes.
                 if path.exists() {
                     let removed = fs::remove_file(path).and_then(|()| sync_parent(path));
                     removed.map_err(|error| classify(path, error))?;
@@ -228,7 +237,8 @@ impl RedbMeta {
     }
 }
 
-/// Of two intact files the one with more commits is right; `meta.redb` if they have the same number.
+/// Returns whether the copy has more commits than `meta.redb`. The file with more commits is
+/// authoritative, and `meta.redb` wins a tie.
 pub(super) fn copy_is_newer(files: &[Option<MetaFile>; 2]) -> bool {
     let commits = |file: &Option<MetaFile>| file.as_ref().map(|file| file.counters().commits);
     commits(&files[1]) > commits(&files[0])
@@ -291,7 +301,8 @@ impl Meta for RedbMeta {
             return Ok(());
         }
         let (mut files, mut damage) = self.reopen()?;
-        // A file that stayed open is known to be right, and continues to serve reads if the rest fails.
+        // A file that stayed open is known to be correct, and continues to serve reads if the rest
+        // of the recovery fails.
         let open = self.files.get_mut();
         let from_copy = open[0].is_none() && (open[1].is_some() || copy_is_newer(&files));
         for (file, open) in files.iter_mut().zip(open) {

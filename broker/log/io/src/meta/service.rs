@@ -1,4 +1,4 @@
-//! A metadata store on its own thread, so that no core waits for its disk.
+//! Runs a metadata store on a dedicated thread, so that no core blocks on its disk IO.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -14,55 +14,55 @@ use vela_system::RateLimitedWarning;
 /// Time between two attempts to recover a store that has failed.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One operation of [`Meta`].
+/// A request for one [`Meta`] operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaRequest {
     /// [`Meta::get`], answered by [`MetaReply::Value`].
     Get {
-        /// The key.
+        /// The key to read.
         key: String,
     },
     /// [`Meta::list`], answered by [`MetaReply::List`].
     List {
-        /// What the keys begin with.
+        /// The prefix of the keys to list.
         prefix: String,
     },
     /// [`Meta::put`], answered by [`MetaReply::Version`].
     Put {
-        /// The key.
+        /// The key to write.
         key: String,
         /// The new value.
         value: Bytes,
-        /// The version it must have.
+        /// The version that the key must have, or `None` for an unconditional write.
         expected: Option<u64>,
     },
     /// [`Meta::delete`], answered by [`MetaReply::Deleted`].
     Delete {
-        /// The key.
+        /// The key to delete.
         key: String,
-        /// The version it must have.
+        /// The version that the key must have, or `None` for an unconditional delete.
         expected: Option<u64>,
     },
     /// [`Meta::new_epoch`], answered by [`MetaReply::Epoch`].
     NewEpoch,
 }
 
-/// The answer to a [`MetaRequest`].
+/// The response to a [`MetaRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaReply {
-    /// A value, or that there is none.
+    /// The key's value, or `None` if the key does not exist.
     Value(Option<Versioned>),
-    /// Keys and values.
+    /// The matching keys and their values.
     List(Vec<(String, Versioned)>),
-    /// The version that was set.
+    /// The new version of the written key.
     Version(u64),
-    /// The key is deleted.
+    /// The key was deleted.
     Deleted,
-    /// A new epoch.
+    /// The newly allocated epoch.
     Epoch(u64),
 }
 
-/// An answer or why there is none.
+/// The response to a metadata request, or its error.
 pub type MetaResult = Result<MetaReply, MetaError>;
 
 type Callback = Box<dyn FnOnce(MetaResult) + Send>;
@@ -73,18 +73,18 @@ enum Job {
     Stop,
 }
 
-/// The condition of a metadata store, for health checks and metrics.
+/// The status of a metadata store, for health checks and metrics.
 #[derive(Debug, Clone, Default)]
 pub struct MetaStatus {
-    /// Why the store takes no changes, if it does not.
+    /// The error that currently prevents writes, if any.
     pub failure: Option<MetaError>,
-    /// When the operation in progress began.
+    /// The start time of the operation in progress, if any.
     pub busy_since: Option<Instant>,
-    /// Operations that failed because the disk was full.
+    /// Number of operations that failed because the disk was full.
     pub disk_full_errors: u64,
-    /// Operations that failed because of an I/O error or a damaged file.
+    /// Number of operations that failed because of an IO error or a damaged file.
     pub io_errors: u64,
-    /// Requests to change a key that have ended, in whatever way.
+    /// Number of completed requests to change a key, whether successful or not.
     pub changes: u64,
 }
 
@@ -92,7 +92,8 @@ fn lock(status: &Mutex<MetaStatus>) -> MutexGuard<'_, MetaStatus> {
     status.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Owns the store's thread. When it is dropped, the requests that wait are still carried out.
+/// Handle to the metadata store's thread. When the handle is dropped, queued requests are still
+/// executed.
 #[derive(Debug)]
 pub struct MetaService {
     jobs: Sender<Job>,
@@ -101,7 +102,8 @@ pub struct MetaService {
 }
 
 impl MetaService {
-    /// Starts the thread. At most `requests_max` requests wait; more are refused with `Backpressure`.
+    /// Starts the metadata thread. At most `requests_max` requests are queued; further requests are
+    /// rejected with `Backpressure`.
     pub fn spawn(meta: Box<dyn Meta>, requests_max: usize) -> Result<Self, MetaError> {
         let (jobs, receiver) = bounded(requests_max.max(1));
         let status = Arc::default();
@@ -121,7 +123,7 @@ impl MetaService {
         })
     }
 
-    /// The condition of the store. Never waits for the disk.
+    /// Returns the status of the store. Never blocks on disk IO.
     pub fn status(&self) -> MetaStatus {
         let mut status = lock(&self.status).clone();
         if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -139,7 +141,8 @@ impl MetaService {
         self.submit(Job::Run(request, Box::new(done)))
     }
 
-    /// The same for [`Meta::list_keys`], which is answered by [`MetaReply::List`].
+    /// Submits a [`Meta::list_keys`] request. `done` receives a [`MetaReply::List`] on the
+    /// service's thread and must not block.
     pub fn list_keys(
         &self,
         prefix: String,
@@ -167,7 +170,7 @@ impl Drop for MetaService {
     }
 }
 
-/// The service's thread.
+/// State of the thread that executes metadata requests.
 struct Worker {
     meta: Box<dyn Meta>,
     status: Arc<Mutex<MetaStatus>>,
@@ -211,7 +214,7 @@ impl Worker {
         }
     }
 
-    /// Runs a request. After an I/O error it is tried once more, if the store recovers.
+    /// Executes a request. After an IO error, retries it once if the store recovers.
     fn run(&mut self, request: impl Fn(&mut dyn Meta) -> MetaResult) -> MetaResult {
         let error = match request(self.meta.as_mut()) {
             Err(error) if error.is_storage_failure() => error,
@@ -239,7 +242,8 @@ impl Worker {
         }
     }
 
-    /// True if the store takes changes.
+    /// Tries to recover the store after a failure and updates the status. Returns true if the store
+    /// accepts writes.
     fn recover(&mut self) -> bool {
         let failure = self.meta.recover().err();
         let before = std::mem::replace(&mut lock(&self.status).failure, failure.clone());

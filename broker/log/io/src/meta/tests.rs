@@ -168,7 +168,7 @@ fn the_service_bounds_its_queue_and_answers_in_order() {
         service.request(request, move |result| reply.send((token, result)).unwrap())
     };
     request(1, MetaRequest::Get { key: "a".into() }).unwrap();
-    // The first is taken by the thread, two more wait, the next is refused.
+    // The thread takes the first request, two more are queued, and the next is rejected.
     let mut accepted = 1;
     let mut refused = false;
     let deadline = std::time::Instant::now() + Duration::from_secs(60);

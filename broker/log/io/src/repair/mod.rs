@@ -1,4 +1,4 @@
-//! [Checks and repairs](vela_log::repair) a shard of a data directory, while no broker runs.
+//! [Checks and repairs](vela_log::repair) a shard of a data directory while the broker is stopped.
 
 #[cfg(test)]
 mod tests;
@@ -16,27 +16,27 @@ use vela_log::{Format, TopicState};
 
 use crate::file::{Offloaded, PlainIo, Rewrite, StoredFiles, Worker};
 
-/// A shard that was checked.
+/// A shard of a data directory that has been checked and can now be repaired.
 #[derive(Debug)]
 pub struct Checked {
-    /// What was found.
+    /// The damage and lost entries that the check found.
     pub report: Report,
     files: StoredFiles,
     checked: repair::Checked,
 }
 
-/// Reads all files of a shard of the data directory `data`, and changes none.
+/// Checks all files of a shard in the data directory `data`, without changing any.
 ///
 /// # Errors
-/// If a file is offloaded, or cannot be read for another reason than damage.
+/// Fails if a file is offloaded, or cannot be read for a reason other than damage.
 pub fn check(data: &Path, shard: u32, cx: &Context<'_>) -> io::Result<Checked> {
     check_with(data, shard, None, cx)
 }
 
-/// [`check`] for a directory that may have files in a `bucket`.
+/// Like [`check`], for a directory that may have files offloaded to `bucket`.
 ///
 /// # Errors
-/// If a file cannot be read for another reason than damage.
+/// Fails if a file cannot be read for a reason other than damage.
 pub fn check_with(
     data: &Path,
     shard: u32,
@@ -58,29 +58,30 @@ impl Checked {
         self.files.inventory().epoch
     }
 
-    /// [`repair::Checked::topics`].
+    /// Returns the shard's topics; see [`repair::Checked::topics`].
     pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.checked.topics()
     }
 
-    /// [`repair::Checked::read_topics`].
+    /// Calls `visit` with the full state of each topic; see [`repair::Checked::read_topics`].
     ///
     /// # Errors
-    /// As that.
+    /// Fails if the state of a topic cannot be read.
     pub fn read_topics(&self, visit: impl FnMut(TopicState)) -> io::Result<()> {
         complete(self.checked.read_topics(&self.files, visit))
     }
 
-    /// Has a repair write this format, which is that of the directory.
+    /// Sets the storage format that a repair writes, which must be the data directory's format.
     pub fn set_format(&mut self, format: Format) {
         self.checked.format = format;
     }
 
-    /// Repairs the shard in `epoch`, which is above [`Self::epoch`]. The files and stubs that are replaced stay in the
-    /// folder `aside`. Nothing is written to a bucket.
+    /// Repairs the shard in `epoch`, which must be higher than [`Self::epoch`]. The replaced files
+    /// and stubs are preserved in the folder `aside`. Nothing is written to a bucket.
     ///
     /// # Errors
-    /// Errors of the file system and the bucket. They lose no data, and the repair can be run again.
+    /// Returns file system and bucket errors. No data is lost in that case, and the repair can be
+    /// run again.
     pub fn repair(self, epoch: u64, aside: &Path, cx: &Context<'_>) -> io::Result<()> {
         let (files, first_seq, worker) =
             (&self.files, self.checked.next_seq(), Worker::new(PlainIo));

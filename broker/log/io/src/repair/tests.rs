@@ -1,4 +1,5 @@
-//! Real log files, damaged in many ways, checked, repaired, and opened as a start opens them.
+//! Damages real log files in many ways, checks and repairs them, and then opens them as the broker
+//! would.
 
 mod catalogs;
 mod offloaded;
@@ -20,7 +21,8 @@ use vela_log::{Position, Record};
 
 const CX: Context<'static> = Context {
     now_ms: 99,
-    // Every topic is packed between its records, and searches take the smallest steps.
+    // With no memory budget, every topic is packed after each record, and searches use the smallest
+    // step size.
     memory: 0,
     shard_of: &|_| 0,
     progress: &|_, _, _| {},
@@ -40,7 +42,8 @@ fn files_in(dir: &Path) -> impl Iterator<Item = PathBuf> {
         .map(|entry| entry.unwrap().path())
 }
 
-/// The files of a shard with two epochs, two checkpoints and a log after them, and what it serves.
+/// A sample shard with two epochs, two checkpoints and later log blocks: its files, and the data
+/// that it serves to clients.
 struct Sample {
     files: BTreeMap<PathBuf, Vec<u8>>,
     served: Served,
@@ -82,7 +85,7 @@ impl Sample {
         SAMPLES[usize::from(closed)].get_or_init(|| Self::new(closed))
     }
 
-    /// A data directory with its files after `damage`.
+    /// Creates a data directory with the sample's files after applying `damage` to them.
     fn damaged(&self, damage: impl FnOnce(&mut BTreeMap<PathBuf, Vec<u8>>)) -> TempDir {
         let (data, mut files) = (tempfile::tempdir().unwrap(), self.files.clone());
         damage(&mut files);
@@ -93,7 +96,7 @@ impl Sample {
         data
     }
 
-    /// What it serves once these entries are given up.
+    /// Returns the data that the sample shard should serve once the `lost` entries are discarded.
     fn without(&self, lost: &[Lost]) -> Served {
         let mut served = self.served.clone();
         for ((topic, at), data) in &mut served.entries {
@@ -108,7 +111,7 @@ impl Sample {
     }
 }
 
-/// Checks, repairs if that is needed, and makes sure that nothing is left to repair.
+/// Checks the shard, repairs it if needed, and asserts that a second check finds no damage.
 fn repaired(data: &Path) -> Report {
     let mut checked = check(data, 0, &CX).unwrap();
     let report = std::mem::take(&mut checked.report);
@@ -122,7 +125,8 @@ fn repaired(data: &Path) -> Report {
     report
 }
 
-/// The segment file that has these bytes last, and where.
+/// Returns the contents of the last segment file that contains `text`, and the offset of `text` in
+/// it.
 fn find<'a>(files: &'a mut BTreeMap<PathBuf, Vec<u8>>, text: &[u8]) -> (&'a mut Vec<u8>, usize) {
     let segments = files.iter_mut().filter(|(name, _)| is_segment(name));
     let mut found = segments.filter_map(|(_, raw)| {
@@ -144,7 +148,8 @@ fn an_intact_shard_is_sound() {
 
 #[test]
 fn a_damaged_message_is_named_and_costs_no_other() {
-    // Before the checkpoints, after them, and in the very last block of a log that was not closed.
+    // Damage an entry before the checkpoints, after them, and in the last block of a log that was
+    // not closed.
     for (ledger, entry) in [(1, 5), (3, 5), (3, 23)] {
         let sample = Sample::get(false);
         let data = sample.damaged(|files| {
@@ -368,7 +373,7 @@ fn the_manifest_and_the_checkpoints_are_rebuilt_from_a_whole_log() {
 #[test]
 fn copies_of_entries_are_kept_when_all_else_that_told_of_them_is_lost() {
     let sample = Sample::get(true);
-    // A first repair copies what the first segment holds to the end of the log.
+    // A first repair copies the entries of the first segment to the end of the log.
     let data = sample.damaged(|files| files.get_mut(Path::new("00000001.seg")).unwrap()[0] ^= 1);
     repaired(data.path());
     for path in files_in(&shard_dir(data.path(), 0)).filter(|path| is_checkpoint(path)) {
@@ -382,7 +387,8 @@ fn copies_of_entries_are_kept_when_all_else_that_told_of_them_is_lost() {
 #[test]
 fn a_repair_that_was_cut_short_is_finished_by_the_next() {
     let sample = Sample::get(false);
-    // What is put back: the manifest; the damaged segment as well; the old checkpoints as well.
+    // Simulate an interrupted repair by restoring the old manifest, then also the damaged segment,
+    // then also the old checkpoints.
     for undone in [
         &["manifest"][..],
         &["manifest", "seg"],
@@ -410,7 +416,7 @@ fn a_repair_that_was_cut_short_is_finished_by_the_next() {
     }
 }
 
-/// Removes a file, cuts it short, or overwrites a stretch of it.
+/// Deletes a file, truncates it, or overwrites a range of it.
 fn wreck(
     files: &mut BTreeMap<PathBuf, Vec<u8>>,
     (file, place, how, len): (prop::sample::Index, prop::sample::Index, u8, u16),
@@ -441,7 +447,8 @@ proptest! {
             let file = file.index(files.len());
             let raw = files.values_mut().nth(file).unwrap();
             let at = place.index(raw.iter().rposition(|byte| *byte != 0).unwrap() + 1);
-            // Headers and first records are a small part of a file, and much depends on them.
+            // Target headers and first records more often, because they are a small but critical
+            // part of a file.
             raw[if in_header { at / PAGE * PAGE + at % 160 } else { at }] ^= 1_u8 << bit;
         });
         let report = repaired(data.path());
@@ -463,7 +470,8 @@ proptest! {
             let right = sample.served.entries.get(&(topic.clone(), *at)).map_or(published.contains(data), |d| d == data);
             prop_assert!(if named { data.is_empty() } else { right }, "{topic} {at} {report:?}");
         }
-        // Only the manifest says that a log was closed. The lost end of any other cannot be told from writes that never happened.
+        // Only the manifest records that a log was closed. Without that, a lost tail is
+        // indistinguishable from writes that never happened.
         let closed = closed && !report.damage.iter().any(|what| what.contains("manifest"));
         prop_assert!(!closed || !report.changes.is_empty() || served == sample.without(&report.lost), "{report:?}");
     }

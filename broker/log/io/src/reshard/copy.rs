@@ -1,4 +1,5 @@
-//! Copies the entries that topics still have from the old logs to the new ones, in one pass over each old log.
+//! Copies the retained entries of all topics from the old logs to the new logs, in one pass over
+//! each old log.
 
 use super::ReshardError;
 use super::plan::{Meter, NewShard, Source, Topic};
@@ -8,10 +9,12 @@ use vela_log::stored::{Blocks, StoredShard};
 use vela_log::wal::WalError;
 use vela_log::{Position, Record, ShardConfig, ShardLog, TooLarge, TopicId};
 
-/// An old shard and a block of its log, ordered as they are copied.
+/// The source of an entry: the index of the old shard and a block number in its log. Sorts in copy
+/// order.
 type Origin = (usize, u64);
 
-/// `writers` are in the order of their shards.
+/// Copies all unsorted entries from the old logs into the new logs. `writers` must be sorted by
+/// shard number.
 pub(super) async fn copy_unsorted(
     sources: &[Source<impl StoredShard>],
     writers: &mut [LogWriter<impl NewShard>],
@@ -26,7 +29,8 @@ pub(super) async fn copy_unsorted(
             let block = blocks.get(seq).await;
             let block = block.map_err(|cause| unreadable(writers, (number, seq), cause))?;
             for entry in entries(&block) {
-                // The other entries belong to deleted topics, or to the shards of another pass.
+                // Skip entries of deleted topics, and entries for new shards that another pass
+                // writes.
                 if let Some(&(shard, topic)) = source.destinations.get(&entry.topic)
                     && let Ok(index) = writers.binary_search_by_key(&shard, |it| it.shard)
                     && let Some(writer) = writers.get_mut(index)
@@ -43,7 +47,8 @@ pub(super) async fn copy_unsorted(
     Ok(())
 }
 
-/// Names an entry of an old block that cannot be read.
+/// Builds the error for an unreadable block of an old log, naming an affected topic and entry if
+/// possible.
 fn unreadable<N>(writers: &[LogWriter<N>], (source, seq): Origin, cause: WalError) -> ReshardError {
     let topics = writers.iter().flat_map(|writer| &writer.topics);
     for Topic { state, .. } in topics.filter(|topic| topic.source == source) {
@@ -68,7 +73,8 @@ pub(super) struct LogWriter<N> {
     topics: Vec<Topic>,
     /// For each topic, the block and the position of the entry that was appended last.
     last: Vec<(u64, Position)>,
-    /// The last entry that an earlier run has copied, until this one has passed it.
+    /// When resuming, the last entry that the interrupted attempt copied. Cleared once this attempt
+    /// has passed that entry.
     resume: Option<(Origin, TopicId, Position)>,
 }
 
@@ -94,7 +100,8 @@ impl<N: NewShard> LogWriter<N> {
         }
     }
 
-    /// The blocks of an old shard that have entries for this log which it still lacks.
+    /// Returns the numbers of the blocks in old shard `source` that hold entries still to be copied
+    /// into this log.
     fn wanted(&self, source: usize) -> impl Iterator<Item = u64> {
         let topics = self
             .topics
@@ -108,7 +115,8 @@ impl<N: NewShard> LogWriter<N> {
             .filter(move |seq| self.resume.is_none_or(|(from, ..)| (source, *seq) >= from))
     }
 
-    /// Appends an entry, unless it was trimmed, was moved to another block, or was copied already.
+    /// Appends an entry, unless it was trimmed, moved to another block, or already copied. Returns
+    /// whether it was appended.
     async fn offer(&mut self, from: Origin, entry: &Stored<'_>) -> Result<bool, ReshardError> {
         let (topic, at) = (entry.topic, entry.at);
         let live = origin(&self.topics, topic, at) == Some(from);
@@ -119,7 +127,8 @@ impl<N: NewShard> LogWriter<N> {
             self.resume.take_if(|resume| *resume == (from, topic, at));
             return Ok(false);
         }
-        // Entries that were moved arrive after their successors, and readers scan a block only forwards.
+        // Start a new block if the entry is out of order. Moved entries arrive after their
+        // successors, and readers scan a block only forwards.
         if last.0 == self.blocks.open_seq() && at < last.1 {
             self.blocks.cut();
         }
@@ -144,8 +153,9 @@ impl<N: NewShard> LogWriter<N> {
 
     pub(super) async fn finish(mut self) -> Result<(N, Vec<Topic>), ReshardError> {
         if !self.topics.is_empty() {
-            // Only the checkpoint creates the topics. Should it be lost, this record of an unknown topic stops the
-            // start, which would otherwise find an empty shard where no topic has entries.
+            // Topics are created only by the checkpoint. If the checkpoint is lost, this record for
+            // an unknown topic makes recovery fail, rather than yield an empty shard when no topic
+            // has entries.
             self.blocks
                 .append(&Record::TopicProperty {
                     topic: 0,
@@ -160,7 +170,8 @@ impl<N: NewShard> LogWriter<N> {
     }
 }
 
-/// Where the old logs have an entry; `None` if its topic no longer has it.
+/// Returns the old shard and block that hold an entry, or `None` if its topic no longer retains the
+/// entry.
 fn origin(topics: &[Topic], topic: TopicId, at: Position) -> Option<Origin> {
     let topic = topics.get(topic as usize)?;
     Some((topic.source, topic.state.ledgers.locate(at)?.seq))
@@ -170,7 +181,7 @@ fn too_large(TooLarge { bytes, max }: TooLarge) -> WalError {
     WalError::TooLarge { bytes, max }
 }
 
-/// An entry's record in a block.
+/// A decoded entry record in a log block.
 pub(super) struct Stored<'a> {
     pub(super) topic: TopicId,
     pub(super) at: Position,

@@ -16,13 +16,15 @@ use vela_log::{Extent, Feature, LedgerInfo, TopicId, TopicState, catalog, checkp
 /// The entries of one ledger in the new log.
 #[derive(Default)]
 struct CopiedLedger {
-    /// Each with the number of the entry after it.
+    /// The ledger's extents (runs of consecutive entries in one block), each with the id of the
+    /// entry that follows it.
     extents: Vec<(Extent, i64)>,
     bytes: u64,
 }
 
 impl CopiedLedger {
-    /// The extents in the order of their entries, if they are exactly the unsorted ones of the ledger.
+    /// Returns the extents in entry order, or `None` unless they cover exactly the ledger's
+    /// unsorted entries.
     fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<Extent>> {
         let mut extents = std::mem::take(&mut self.extents);
         extents.sort_unstable_by_key(|(extent, _)| extent.first);
@@ -35,7 +37,7 @@ impl CopiedLedger {
 
 type CopiedLedgers = FxHashMap<(TopicId, i64), CopiedLedger>;
 
-/// Gives a shard whose log is written its table, its catalogs and its checkpoint.
+/// Completes a new shard whose log is written, by writing its table, catalogs and checkpoint.
 pub(super) async fn complete_shard(
     mut new: impl NewShard,
     mut topics: Vec<Topic>,
@@ -50,7 +52,8 @@ pub(super) async fn complete_shard(
     };
     new.end_log(take).await?;
     let earlier = new.earlier_tables()?;
-    // The new shards must start in as little memory as the old ones.
+    // Write catalogs if the old shards had any, so that starting the new shards needs no more
+    // memory than before.
     let stores = earlier.is_none()
         && new.format().allows(Feature::Catalogs)
         && sources.iter().any(|it| it.has_stored);
@@ -85,7 +88,8 @@ pub(super) async fn complete_shard(
     new.commit(Checkpoint { upto, data }).await
 }
 
-/// Points a topic's index at its entries in the new shard. `None` if these are not the topic's entries.
+/// Updates a topic's index to the locations of its entries in the new shard. Returns `None` if the
+/// copied entries do not match the topic.
 fn relocate(state: &mut TopicState, sorted: &SortedLedgers, log: &mut CopiedLedgers) -> Option<()> {
     let (id, ledgers) = (state.id, &mut state.ledgers);
     ledgers.replace_extents(|ledger| log.entry((id, ledger.id)).or_default().extents(ledger))?;
@@ -94,7 +98,8 @@ fn relocate(state: &mut TopicState, sorted: &SortedLedgers, log: &mut CopiedLedg
         let in_log = log.get(&(id, ledger)).map_or(0, |copied| copied.bytes);
         (table(ledger).bytes, in_log)
     };
-    // With entries of format 1, only the size of a whole ledger is exact.
+    // For entries written in format 1, only the size of a whole ledger is exact, so skip trimmed
+    // and purged ledgers.
     let matches = |ledger: &LedgerInfo| {
         let (in_table, in_log) = bytes(ledger.id);
         ledger.trimmed.entries > 0

@@ -1,4 +1,4 @@
-//! New shards in a directory. Every call waits for the disk.
+//! Writes the new shards of a copy into a local directory. Every call blocks on disk IO.
 
 use std::fs;
 use std::path::Path;
@@ -17,10 +17,11 @@ use vela_log::stored::StoredShard;
 use vela_log::wal::{Checkpoint, Recovery, Wal, WalError, WalEvent};
 use vela_log::{Format, Position, TopicId, checkpoint};
 
-/// Makes the shards of a plan in `dir`, or resumes doing so. The `epochs` rise, and are above those of earlier runs.
+/// Writes the new shards of `plan` into `dir`, or resumes doing so. The two `epochs` must be
+/// increasing, and higher than those of earlier attempts.
 ///
 /// # Errors
-/// [`ReshardError`].
+/// See [`ReshardError`].
 pub async fn write_shards(
     plan: Plan<impl StoredShard>,
     dir: &Path,
@@ -67,15 +68,15 @@ fn last_entry(log: &mut Recovery) -> Result<Option<(TopicId, Position)>, WalErro
     Ok(None)
 }
 
-/// The folder of a new shard.
+/// A new shard that is being written into a local folder.
 struct Folder<'a> {
     shard: u32,
     layout: Layout,
     format: Format,
-    /// `None` while it is opened again.
+    /// The shard's open log, or `None` while it is being reopened.
     log: Option<Log>,
     checking: &'a Logs<'a>,
-    /// The checkpoint of an earlier run.
+    /// The checkpoint written by an earlier, interrupted attempt.
     earlier: Option<Checkpoint>,
     worker: Worker<PlainIo>,
 }
@@ -131,7 +132,8 @@ impl NewShard for Folder<'_> {
         if upto == 0 {
             return Ok(());
         }
-        // A start takes the older of two checkpoints if the newer is damaged, and this log cannot do without.
+        // Write the checkpoint twice. Recovery falls back to the older copy if the newer is
+        // damaged, and this log is unusable without a checkpoint.
         for token in 0..2 {
             log.0.put_checkpoint(token, upto, data.clone())?;
             while !log.wait()? {}
@@ -140,7 +142,7 @@ impl NewShard for Folder<'_> {
     }
 }
 
-/// The logs in one directory, which wake the thread that creates this value.
+/// Opens the logs in one directory. Their events unpark the thread that created this value.
 pub(super) struct Logs<'a> {
     dir: &'a Path,
     epoch: u64,
@@ -151,11 +153,14 @@ impl<'a> Logs<'a> {
     pub(super) fn new(dir: &'a Path, epoch: u64, options: &FileOptions) -> Self {
         let thread = std::thread::current();
         let options = FileOptions {
-            // Whatever the broker's setting: the old logs are deleted afterwards.
+            // Always sync, regardless of the broker's setting, because the old logs are deleted
+            // afterwards.
             sync: SyncMode::Always,
-            // The writer has its own bound, and a block may be as large as a segment.
+            // No limit: the copier bounds its own writes, and a single block may be as large as a
+            // segment.
             uncommitted_bytes_max: usize::MAX,
-            // No job of a log may still run when its directory is renamed.
+            // Wait practically forever on close, because no job may still be running when the log's
+            // directory is renamed.
             close_wait: Duration::from_secs(3600),
             wake: Some(Arc::new(move || thread.unpark())),
             ..options.clone()
@@ -183,7 +188,7 @@ impl Log {
         Ok(())
     }
 
-    /// Waits for the next outcomes. True if a checkpoint was stored.
+    /// Blocks until the log reports events. Returns true if a checkpoint was stored.
     fn wait(&mut self) -> Result<bool, ReshardError> {
         let (mut events, mut stored) = (Vec::new(), false);
         self.0.poll(&mut events);
@@ -211,7 +216,8 @@ impl Log {
 }
 
 impl Drop for Log {
-    /// After an error, blocks may wait for room that never comes.
+    /// Abandons the log instead of waiting for its writes, which after an error may wait forever
+    /// for disk space.
     fn drop(&mut self) {
         self.0.abandon();
     }

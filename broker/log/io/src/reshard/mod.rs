@@ -1,11 +1,14 @@
-//! Copies shards into any number of new ones ([`Plan`]), and so gives a data directory another number of shards.
+//! Resharding: copies shards into any number of new shards ([`Plan`]), which changes a data
+//! directory's shard count.
 //!
-//! 1. The unsorted entries that topics still have are copied into new logs ([`copy`]).
-//! 2. Each new shard gets one table with its sorted entries ([`table`]). The table and the log are read back, which
-//!    checks them and yields the log's index, and the shard gets a checkpoint with the topics' state.
+//! 1. The retained unsorted entries are copied into new logs ([`copy`]).
+//! 2. The sorted entries of each new shard are written into one table ([`table`]). The table and
+//!    the log are read back, which verifies them and yields the log's index. The shard then gets a
+//!    checkpoint with the state of its topics.
 //! 3. In a data directory, the new logs replace the old ones ([`staging`]).
 //!
-//! A new log in a directory continues after its last entry. A table is finished once a checkpoint names it.
+//! When an interrupted copy is resumed, a new log in a directory continues after its last entry. A
+//! table counts as finished once a checkpoint references it.
 
 mod copy;
 mod index;
@@ -32,7 +35,7 @@ use vela_log::wal::{Recovery, WalError};
 use vela_log::{Position, RecoverError};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 
-/// Why resharding stopped. The data directory has lost nothing.
+/// An error during resharding. No data in the data directory has been lost.
 #[derive(Debug, thiserror::Error)]
 pub enum ReshardError {
     /// A log cannot be read or written.
@@ -44,94 +47,98 @@ pub enum ReshardError {
     /// The metadata store failed.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// The file system refused.
+    /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// There is no room for the copy.
+    /// There is not enough disk space for the copy.
     #[error(
         "the new logs have no room beside the old ones ({0}): free some space and run the command again"
     )]
     Full(String),
-    /// A shard's directory cannot be replaced by renaming another.
+    /// A shard's directory is a symlink or mount point, so it cannot be replaced by a rename.
     #[error("{} is a link or a mount point: move its files into the data directory's own volume first", .0.display())]
     Elsewhere(PathBuf),
     /// A shard has no log.
     #[error("shard {0} has no log. {REMEDY}")]
     NoLog(u32),
-    /// An entry that a topic still has cannot be read.
+    /// An entry that a topic retains cannot be read.
     #[error(
         "the block or piece with entry {at} of {topic} cannot be copied, and the data directory is as it was: {cause}"
     )]
     Damaged {
-        /// The topic.
+        /// The name of the affected topic.
         topic: String,
-        /// Its first entry in the damaged block or piece.
+        /// The topic's first entry in the damaged block or table range.
         at: Position,
-        /// What is wrong.
+        /// The underlying read error.
         cause: WalError,
     },
-    /// The entries that were read back differ from those of the topic.
+    /// The entries read back from the copy do not match the index of the named topic.
     #[error("the copy of {0} does not match its index; the old logs stay in use")]
     Mismatch(String),
 }
 
-/// What the new shards hold.
+/// Entry counts of a completed copy.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Entries in all.
+    /// Total number of entries in the new shards.
     pub entries: u64,
-    /// The entries that this run has copied; an earlier one has copied the others.
+    /// Number of entries copied by this attempt. The rest were copied by an earlier, interrupted
+    /// attempt.
     pub copied: u64,
 }
 
-/// New shards that are complete and checked, beside the old ones.
+/// Complete and verified new shards in the staging directory, while the old shards are still in
+/// use.
 pub struct Staged {
-    /// What they hold.
+    /// Entry counts of the new shards.
     pub summary: Summary,
-    /// Stays the same while the copy is resumed. A broker discards the copy before it changes the old shards.
+    /// Identifies the copy, and stays the same when the copy is resumed. A broker discards the copy
+    /// before it changes the old shards.
     pub token: Bytes,
-    /// Above every epoch that the directory has had.
+    /// An epoch higher than any that the data directory has used.
     pub epoch: u64,
-    /// Above every ledger id that it has assigned.
+    /// A ledger id higher than any that the data directory has assigned.
     pub ledger_floor: i64,
     dir: PathBuf,
     options: FileOptions,
 }
 
 impl Staged {
-    /// The directory and the log of a new shard. Its tables point into none of its segments.
+    /// Opens a new shard, and returns its directory and its recovered log. The shard's tables
+    /// reference none of its segments.
     ///
     /// # Errors
-    /// If the log cannot be read.
+    /// Fails if the log cannot be read.
     pub fn open(&self, shard: u32) -> Result<(PathBuf, Recovery), WalError> {
         let (_, log) = Logs::new(&self.dir, self.epoch, &self.options).open(shard)?;
         Ok((shard_dir(&self.dir, shard), log))
     }
 
-    /// A new shard, to be copied further.
+    /// Opens a new shard read-only, as the source of a further copy.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the shard cannot be read.
     pub fn stored(&self, shard: u32) -> Result<StoredFiles, WalError> {
         StoredFiles::open(&self.dir, shard, None)
     }
 }
 
-/// Where the numbers of a copy begin, so that it repeats none of its source.
+/// The lowest epoch and ledger id that a copy may use without reusing any from its source.
 #[derive(Clone, Copy, Debug)]
 pub struct Floors {
-    /// Above every epoch. The names that brokers generate for producers have the epoch in them.
+    /// Higher than every epoch of the source. Generated producer names contain the epoch.
     pub epoch: u64,
-    /// Above every ledger id. The ids of transactions are made from ledger ids.
+    /// Higher than every ledger id of the source. Transaction ids are derived from ledger ids.
     pub ledger: i64,
 }
 
 impl Plan<StoredFiles> {
-    /// The plan for a data directory, whose offloaded files are in `bucket`. `shard_of` maps a topic's name to its new
-    /// shard.
+    /// Builds the copy plan for a data directory whose offloaded files are in `bucket`. `shard_of`
+    /// maps a topic name to its new shard.
     ///
     /// # Errors
-    /// If a shard is damaged or cannot be read.
+    /// Fails if a shard is damaged or cannot be read.
     pub fn of_directory(
         data: &DataDir,
         bucket: Option<&Arc<dyn Offloaded>>,
@@ -149,10 +156,11 @@ impl Plan<StoredFiles> {
         Ok(plan)
     }
 
-    /// Marks the directory as being copied. Returns the copy's token, see [`Staged::token`], and its floors.
+    /// Marks the directory as being copied. Returns the copy's token (see [`Staged::token`]) and
+    /// the lowest epoch and ledger id that the copy may use.
     ///
     /// # Errors
-    /// If the directory cannot be written.
+    /// Fails if the directory cannot be written.
     pub fn begin(
         &self,
         data: &DataDir,
@@ -165,10 +173,11 @@ impl Plan<StoredFiles> {
         Ok((token, Floors { epoch, ledger }))
     }
 
-    /// Replaces the directory's shards by the new ones, or resumes doing so.
+    /// Replaces the directory's shards with the new shards, or resumes doing so.
     ///
     /// # Errors
-    /// [`ReshardError`]; a broker can start on the directory as well as it could before.
+    /// See [`ReshardError`]. After an error, the directory is as usable for a broker as it was
+    /// before.
     pub fn replace(
         self,
         data: DataDir,
@@ -204,10 +213,10 @@ impl Plan<StoredFiles> {
     }
 }
 
-/// [`Plan::replace`] for a directory without offloaded files.
+/// Reshards a data directory that has no offloaded files; see [`Plan::replace`].
 ///
 /// # Errors
-/// As that.
+/// Same as `Plan::replace`.
 pub fn reshard(
     data: DataDir,
     meta: &mut dyn Meta,
@@ -232,8 +241,8 @@ pub fn stage(
     Plan::of_directory(data, None, shards, shard_of)?.stage(data, meta, options, &|_, _, _| {})
 }
 
-/// Replaces the shards' reservations, whose meaning depends on the number of shards, by one id above them all. That is
-/// right for the old number and for the new one.
+/// Replaces the per-shard ledger id reservations, whose meaning depends on the shard count, with a
+/// single floor above all of them. The floor is valid for both the old and the new shard count.
 fn retire_ledger_ids(
     meta: &mut dyn Meta,
     shards: u32,
@@ -251,12 +260,12 @@ fn retire_ledger_ids(
     keys.iter().try_for_each(|key| meta.delete(key, None))
 }
 
-/// The lowest ledger id that a shard without a reservation may assign in `epoch`.
+/// Returns the lowest ledger id that a shard without a reservation may assign in `epoch`.
 ///
 /// # Errors
-/// If the store cannot be read.
+/// Fails if the metadata store cannot be read.
 pub fn ledger_floor(meta: &dyn Meta, epoch: u64) -> Result<i64, MetaError> {
-    // Before ids were reserved they were `epoch << 24` and what follows it.
+    // Older builds did not reserve ledger ids, and assigned them from `epoch << 24` upwards.
     let by_epoch = i64::try_from(epoch << 24).unwrap_or(i64::MAX);
     Ok(number(meta, LEDGER_FLOOR)?.unwrap_or(by_epoch))
 }

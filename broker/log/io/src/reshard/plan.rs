@@ -1,6 +1,7 @@
-//! The one copier of shards: from any [`StoredShard`]s into any number of [`NewShard`]s.
+//! Copies any set of [`StoredShard`]s into any number of [`NewShard`]s.
 //!
-//! The same old shards always yield the same sequence of entries, so only the new shards record the progress.
+//! The same old shards always yield the same sequence of entries, so an interrupted copy can resume
+//! from the contents of the new shards alone.
 
 use std::cell::Cell;
 
@@ -15,13 +16,14 @@ use super::copy::{LogWriter, copy_unsorted};
 use super::index::complete_shard;
 use super::{ReshardError, Summary};
 
-/// New logs that are written at once, each with its own buffers. Further ones take another pass over the old logs.
+/// Maximum number of new logs written at once, each with its own buffers. Further logs need another
+/// pass over the old logs.
 const WRITERS_MAX: usize = 32;
 
-/// Receives a description of the work, the bytes done and the total bytes.
+/// Progress callback. Receives a description of the work, the bytes done and the total bytes.
 pub type Progress<'a> = &'a dyn Fn(&str, u64, u64);
 
-/// How the files of a new shard are to be written.
+/// Parameters for writing the files of a new shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
     /// The epoch of the blocks.
@@ -30,66 +32,69 @@ pub struct Layout {
     pub nonce: u64,
     /// The number of the next block.
     pub next_seq: u64,
-    /// Bytes of the largest block.
+    /// Maximum size of a block, in bytes.
     pub block_len_max: usize,
-    /// The last entry that an earlier run has put into the log.
+    /// The last entry that an earlier, interrupted attempt wrote to the log.
     pub last_entry: Option<(TopicId, Position)>,
-    /// For the table.
+    /// Output parameters for the shard's sorted table.
     pub table: Output,
 }
 
-/// A shard that a copy fills, in a directory or in a cluster. The methods are called in this order.
+/// The destination shard of a copy, in a directory or in a cluster. The methods are called in the
+/// order in which they are declared.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait NewShard {
-    /// See [`Layout`].
+    /// Returns the parameters for writing this shard's files.
     fn layout(&self) -> Layout;
 
-    /// What may be written to it.
+    /// Returns the storage format version that may be written to this shard.
     fn format(&self) -> Format;
 
-    /// Adds a block to the log. Returns the last block that it no longer waits for: this one, or the one before.
+    /// Appends a block to the log. Returns the number of the last block whose write is complete:
+    /// either this block or the previous one.
     async fn append(&mut self, block: Block) -> Result<u64, ReshardError>;
 
-    /// Ends the log, and hands all its blocks to `take`, as they are read back.
+    /// Closes the log, then reads all its blocks back and passes each to `take`.
     async fn end_log(&mut self, take: impl FnMut(&Block)) -> Result<(), ReshardError>;
 
-    /// The table that an earlier run has finished. If there is none, a new one can be written.
+    /// Returns the table completed by an earlier, interrupted attempt. If there is none, a new
+    /// table can be written.
     fn earlier_tables(&mut self) -> Result<Option<Tables>, ReshardError>;
 
-    /// Writes new files, and reads those of `tables`.
+    /// Returns a `Disk` that writes new table files and reads the files of `tables`.
     fn disk(&self, tables: &Tables) -> impl Disk;
 
-    /// Completes the shard.
+    /// Stores `checkpoint`, which completes the shard.
     async fn commit(self, checkpoint: Checkpoint) -> Result<(), ReshardError>;
 }
 
-/// An old shard.
+/// A source shard of a copy.
 pub(super) struct Source<S> {
     pub(super) stored: S,
     pub(super) tables: Tables,
-    /// Some of its topics were in catalogs.
+    /// Whether some of the shard's topics were stored in catalog files.
     pub(super) has_stored: bool,
-    /// The new shard and number of each of its topics.
+    /// Maps each topic id in this shard to its new shard and new topic id.
     pub(super) destinations: FxHashMap<TopicId, (u32, TopicId)>,
 }
 
-/// A topic of a new shard, whose topics are numbered from 0. Its index names blocks of the old log until the new one is
-/// read back.
+/// A topic assigned to a new shard, where topic ids start at 0. Its index refers to blocks of the
+/// old log until the new log is read back.
 pub(super) struct Topic {
     pub(super) source: usize,
-    /// Its number in the old shard.
+    /// The topic's id in the old shard.
     pub(super) old_id: TopicId,
     pub(super) state: TopicState,
 }
 
-/// The topics of the old shards, dealt out to the new ones.
+/// A copy plan, which assigns the topics of the old shards to the new shards.
 pub struct Plan<S> {
     sources: Vec<Source<S>>,
     targets: Vec<Vec<Topic>>,
 }
 
 impl<S: StoredShard> Plan<S> {
-    /// A plan for so many new shards, without topics yet.
+    /// Creates an empty plan with `shards` new shards.
     pub fn new(shards: u32) -> Self {
         Self {
             sources: Vec::new(),
@@ -109,10 +114,10 @@ impl<S: StoredShard> Plan<S> {
         self.add_part(stored, &|name| Some(shard_of(name))).await
     }
 
-    /// As [`Self::add`], without the topics that get no shard.
+    /// Like [`Self::add`], but skips topics for which `shard_of` returns `None`.
     ///
     /// # Errors
-    /// As `add`.
+    /// Same as `add`.
     pub async fn add_part(
         &mut self,
         stored: S,
@@ -143,7 +148,7 @@ impl<S: StoredShard> Plan<S> {
         Ok(())
     }
 
-    /// The old shard that was added last, and its topics.
+    /// Returns the most recently added source shard and its topics.
     pub fn last_added(&self) -> Option<(&S, impl Iterator<Item = &TopicState>)> {
         let source = self.sources.last()?;
         let topic = |&(shard, id): &(u32, TopicId)| {
@@ -165,7 +170,7 @@ impl<S: StoredShard> Plan<S> {
         self.targets.len() as u32
     }
 
-    /// The highest ledger id that a topic has.
+    /// Returns the highest ledger id of any topic.
     pub(super) fn newest_ledger(&self) -> i64 {
         let topics = self.targets.iter().flatten();
         topics
@@ -174,10 +179,11 @@ impl<S: StoredShard> Plan<S> {
             .unwrap_or(0)
     }
 
-    /// Writes each new shard, reads it back, and commits it. `open` returns `None` for a shard that is complete.
+    /// Writes each new shard, reads it back to verify it, and commits it. `open` returns `None` for
+    /// a shard that is already complete.
     ///
     /// # Errors
-    /// [`ReshardError`]. The old shards are only read.
+    /// See [`ReshardError`]. The old shards are never modified.
     pub async fn copy<N: NewShard>(
         self,
         open: impl Fn(u32) -> Result<Option<N>, ReshardError>,
@@ -222,9 +228,9 @@ impl<S: StoredShard> Plan<S> {
     }
 }
 
-/// How far a copy has come.
+/// Tracks and reports the progress of a copy.
 pub(super) struct Meter<'a> {
-    /// Entries that this run has copied.
+    /// Number of entries copied by this attempt.
     entries: Cell<u64>,
     bytes: Cell<u64>,
     total: u64,

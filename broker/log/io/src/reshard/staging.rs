@@ -1,8 +1,9 @@
-//! The directory `reshard/`, in which new logs are made, and the switch to them.
+//! The staging directory `reshard/`, in which the new logs are built, and the atomic switch to
+//! them.
 //!
-//! One file in it holds the new number of shards. While it is called `copying` the old logs are valid. Renaming it to
-//! `committed` is the switch: from then on, any process that opens the data directory first moves the new logs into
-//! place.
+//! A marker file in it holds the new number of shards. While the marker is named `copying`, the old
+//! logs are valid. Renaming it to `committed` performs the switch: from then on, any process that
+//! opens the data directory first moves the new logs into place.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,10 +26,10 @@ pub(super) fn path(data: &DataDir) -> PathBuf {
     data.path().join(STAGING)
 }
 
-/// Refuses shards that an operator has put on other volumes.
+/// Rejects a data directory whose shard folders are symlinks or are on other volumes.
 ///
 /// # Errors
-/// `Elsewhere`, or errors of the file system.
+/// Returns `Elsewhere` or a file system error.
 pub fn check(data: &DataDir) -> Result<(), ReshardError> {
     let device = data.path().metadata()?.dev();
     for dir in (0..data.shards()).map(|shard| shard_dir(data.path(), shard)) {
@@ -41,15 +42,18 @@ pub fn check(data: &DataDir) -> Result<(), ReshardError> {
     Ok(())
 }
 
-/// The directory for the new logs, with what an earlier run for as many shards has left.
+/// Returns the staging directory for the new logs. Keeps the files of an interrupted attempt with
+/// the same shard count.
 pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
-    // A build that does not know the staging directory must not change the old logs under it.
+    // Store the current format first, so that an older build that ignores the staging directory
+    // cannot change the old logs.
     data.store_format().map_err(io::Error::other)?;
     let dir = path(data);
     if shards_in(&dir.join(COPYING))? != Some(shards) {
         discard(data)?;
         fs::create_dir(&dir)?;
-        // Versions of format 9 complete a switch before they look at the format, unless they cannot read this.
+        // Builds of format 9 complete a committed switch before checking the format. Adding text
+        // that they cannot parse stops them.
         let text = match data.format().allows(Feature::FormatCopies) {
             true => format!("{shards} in format {}", data.format()),
             false => shards.to_string(),
@@ -60,7 +64,7 @@ pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
     Ok(dir)
 }
 
-/// The random name of the copy in `dir`.
+/// Returns the random token that identifies the copy in `dir`, creating it if necessary.
 pub(super) fn token(dir: &Path) -> io::Result<bytes::Bytes> {
     if !dir.join(TOKEN).try_exists()? {
         write_atomically(dir, TOKEN, &[format!("{:016x}", random_nonce()).as_bytes()])?;
@@ -68,20 +72,22 @@ pub(super) fn token(dir: &Path) -> io::Result<bytes::Bytes> {
     Ok(regular::read(&dir.join(TOKEN))?.into())
 }
 
-/// Whether there is a copy, finished or not.
+/// Returns whether the staging directory holds a copy, finished or not.
 pub fn exists(data: &DataDir) -> bool {
     path(data).join(COPYING).exists()
 }
 
-/// Whether a switch is unfinished, so that opening the data directory would change it.
+/// Returns whether a switch to new shards is committed but unfinished, so that opening the data
+/// directory would modify it.
 pub fn is_committed(data: &Path) -> bool {
     data.join(STAGING).join(COMMITTED).exists()
 }
 
-/// Removes an unfinished copy. To be called before the old logs are changed, because the copy would be out of date.
+/// Discards an unfinished copy with a warning. Call this before changing the old logs, which would
+/// make the copy outdated.
 ///
 /// # Errors
-/// Errors of the file system.
+/// Returns any file system error.
 pub fn discard(data: &DataDir) -> io::Result<()> {
     if exists(data) {
         tracing::warn!("discarding the copy of an unfinished `vela reshard` or `vela migrate`");
@@ -89,10 +95,10 @@ pub fn discard(data: &DataDir) -> io::Result<()> {
     remove(data)
 }
 
-/// Removes the copy.
+/// Removes the staging directory with the copy.
 ///
 /// # Errors
-/// Errors of the file system.
+/// Returns any file system error.
 pub fn remove(data: &DataDir) -> io::Result<()> {
     let dir = path(data);
     if present(fs::remove_file(dir.join(COPYING)))?.is_some() {
@@ -107,7 +113,8 @@ pub(super) fn commit(data: &Path) -> io::Result<()> {
     fs::rename(dir.join(COPYING), dir.join(COMMITTED))
 }
 
-/// Completes a committed switch, if there is one, from whatever point it has reached. The caller has the lock.
+/// Completes a committed switch to the new shards, if there is one, from wherever it was
+/// interrupted. The caller must hold the directory's lock.
 pub(crate) fn finish(data: &Path) -> io::Result<()> {
     let dir = data.join(STAGING);
     let Some(shards) = shards_in(&dir.join(COMMITTED))? else {
@@ -122,7 +129,8 @@ pub(crate) fn finish(data: &Path) -> io::Result<()> {
             fs::rename(new, place)?;
         }
     }
-    // The last one first, so that what a crash leaves is found again.
+    // Delete surplus shards from the highest number down, so that after a crash the remaining ones
+    // are still contiguous and are found again.
     let surplus = (shards..)
         .map(|shard| shard_dir(data, shard))
         .take_while(|old| old.exists());
@@ -150,7 +158,7 @@ fn shards_in(file: &Path) -> io::Result<Option<u32>> {
     present(regular::read(file))?.map(parse).transpose()
 }
 
-/// `None` if there is no such file.
+/// Converts a `NotFound` error into `Ok(None)`.
 fn present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

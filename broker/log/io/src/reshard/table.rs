@@ -1,7 +1,7 @@
 //! Copies the sorted entries of a new shard's topics into one table, and reads that table back.
 //!
-//! The topics of a new shard are numbered in the order of their old shards and numbers, so the rows of the old tables
-//! arrive in the order that the new table needs.
+//! The topics of a new shard are numbered in the order of their old shards and old ids, so the rows
+//! of the old tables arrive in the order that the new table needs.
 
 use std::sync::Arc;
 
@@ -15,12 +15,12 @@ use vela_log::stored::{Intact, StoredShard};
 use vela_log::wal::WalError;
 use vela_log::{Position, TopicId};
 
-/// What the new table has of a ledger.
+/// Summary of one ledger's entries in the new table.
 #[derive(Copy, Clone, Default)]
 pub(super) struct SortedLedger {
-    /// Of the entries that are not trimmed.
+    /// Total size in bytes of the entries that are not trimmed.
     pub(super) bytes: u64,
-    /// Some were removed, and have lost their sizes.
+    /// Whether a merge has removed some acknowledged entries, whose sizes are no longer known.
     pub(super) is_purged: bool,
 }
 
@@ -58,7 +58,8 @@ pub(super) async fn copy_sorted(
     Ok(tables)
 }
 
-/// The ledger of the entry that was copied last, and its bytes through that entry.
+/// The topic and ledger of the last copied entry, and the ledger's cumulative size in bytes up to
+/// and including that entry.
 type Before = Option<((TopicId, i64), u64)>;
 
 pub(super) fn written(error: WalError) -> ReshardError {
@@ -68,7 +69,7 @@ pub(super) fn written(error: WalError) -> ReshardError {
     }
 }
 
-/// Copies those entries of a piece that are not trimmed.
+/// Copies the untrimmed entries of one table row (a piece) into the new table.
 async fn copy_piece(
     old: &impl Disk,
     row: &Row,
@@ -111,7 +112,8 @@ async fn copy_piece(
     Ok(())
 }
 
-/// Reads all of a new shard's table, which must have exactly the sorted entries of its topics.
+/// Reads a new shard's entire table back, and verifies that it contains exactly the sorted entries
+/// of its topics.
 pub(super) async fn read_back(
     disk: &impl Disk,
     tables: &Tables,

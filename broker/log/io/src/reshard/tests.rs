@@ -31,7 +31,8 @@ fn options() -> FileOptions {
     }
 }
 
-/// Four topics with two ledgers each. Of the first ledger of some, entries are moved; of one it is trimmed.
+/// Writes four topics with two ledgers each. Some topics have entries of their first ledger moved,
+/// and one has that ledger trimmed.
 fn history(log: &mut ShardLog) {
     let data = |topic: u32, entry: i64| vec![topic as u8 * 16 + entry as u8; 50_000];
     for topic in 0..TOPICS {
@@ -140,7 +141,8 @@ impl Directory {
         reshard(self.open(), &mut self.meta, shards, &shard_of, &options)
     }
 
-    /// Each topic's state without its locations in a log, and its entries as a consumer reads them.
+    /// Returns each topic's state (without log locations) and its entries as a consumer would read
+    /// them.
     fn contents(&mut self) -> BTreeMap<String, (TopicState, Vec<Bytes>)> {
         let (data, mut all) = (self.open(), BTreeMap::new());
         let logs = Logs::new(data.path(), self.meta.new_epoch().unwrap(), &options());

@@ -1,20 +1,21 @@
-//! `kill -9` of a process of its own.
+//! Tests recovery after a writer in a child process is killed with `kill -9`.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use super::*;
 
-/// What a crashing child writes into record `r` of block `seq`.
+/// Returns the body that the child process writes into record `r` of block `seq`.
 fn crash_body(seq: u64, r: u64) -> Vec<u8> {
     let len = (seq * 7919 + r * 104_729) % 9000;
     (0..len).map(|i| (seq + r + i) as u8).collect()
 }
 
-/// Blocks that a child keeps when it drops segments.
+/// Number of recent blocks that the child process keeps when it drops segments.
 const KEPT: u64 = 20;
 
-/// The child of [`kill`]: writes for ever, drops old segments if it is told to, and says what is acknowledged.
+/// The child process of [`kill`]: writes forever, optionally drops old segments, and prints which
+/// blocks are committed.
 #[test]
 #[ignore = "run by another test, in a process of its own"]
 fn crash_child() {
@@ -64,7 +65,7 @@ fn neither_does_one_that_is_killed_while_segments_are_removed() {
 fn kill(dropping: bool) {
     let data = tempfile::tempdir().unwrap();
     let mut epoch = 0;
-    // Blocks that a crash cut: they were not acknowledged then.
+    // Blocks that were truncated by a crash, and were not yet committed at that time.
     let mut cut = std::collections::HashSet::new();
     for round in 0..4u64 {
         epoch += 1;

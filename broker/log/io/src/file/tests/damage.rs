@@ -1,4 +1,4 @@
-//! Files that are torn, damaged or missing at a start.
+//! Tests opening a log whose files are torn, damaged or missing.
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn a_last_block_cut_at_any_byte_keeps_its_earlier_records_and_starts() {
         let next = put(&mut wal, &[b"more".to_vec()]);
         assert_eq!(next, if kept > 0 { 3 } else { 2 });
         drop(wal);
-        // The cut is made for good: the next opening does not meet it again.
+        // The truncation is permanent, so the next recovery reports no torn tail.
         let (got, torn, _) = recover(data.path(), 3).unwrap();
         assert_eq!((got.len() as u64, torn), (next, None));
         assert_eq!(got.last().unwrap().1, vec![b"more".to_vec()]);
@@ -66,7 +66,8 @@ fn a_flipped_byte_in_an_earlier_block_names_file_and_offset() {
     }
 }
 
-/// After a clean end the last block is empty: losing it loses nothing. Everything before it was acknowledged.
+/// After a clean shutdown the last block is empty, so losing it loses no data. All earlier blocks
+/// were committed.
 #[test]
 fn after_a_clean_end_only_the_empty_last_block_may_be_damaged() {
     let (data, mut wal) = fresh(small());
@@ -109,7 +110,7 @@ fn after_a_clean_end_only_the_empty_last_block_may_be_damaged() {
             (3, last as u64),
             "{name}: {torn:?}"
         );
-        // The log goes on from there, and the next start finds all of it.
+        // The log accepts new blocks after the damage, and the next recovery finds all of them.
         assert_eq!(put(&mut wal, &[b"c".to_vec()]), 3);
         drop(wal);
         let (found, torn, _) = recover(data.path(), 3).unwrap();
@@ -118,7 +119,8 @@ fn after_a_clean_end_only_the_empty_last_block_may_be_damaged() {
     }
 }
 
-/// A start and an end with nothing between them leave a segment that holds only that block.
+/// Opening and closing a log without writing leaves a segment that contains only the empty closing
+/// block.
 #[test]
 fn the_empty_last_block_may_be_gone_with_its_segment() {
     let (data, mut wal) = fresh(small());
@@ -224,7 +226,7 @@ fn the_newest_intact_checkpoint_is_found() {
     assert_eq!(open(data.path(), 3, small()).1.checkpoint.unwrap().upto, 3);
 }
 
-/// A checkpoint covers only what is synced, so a log that does not reach as far has lost something.
+/// A checkpoint covers only synced blocks, so a log that ends before its checkpoint has lost data.
 #[test]
 fn a_log_that_ends_before_its_checkpoint_is_refused() {
     type Damage = fn(&Path);
@@ -253,13 +255,14 @@ fn a_log_that_ends_before_its_checkpoint_is_refused() {
     for (sync, closed) in syncs.into_iter().flat_map(|s| [(s, false), (s, true)]) {
         for (name, damage, file) in cases {
             if closed && name == ONE_BLOCK {
-                // Found when it is read, as any that is further back.
+                // In a cleanly closed log this damage is detected only when the block is read, as
+                // for any earlier block.
                 continue;
             }
             let options = FileOptions { sync, ..small() };
             let (data, mut wal) = fresh(options.clone());
             let mut seq = put(&mut wal, &[vec![1; 10]]);
-            // The last one has one block, which the checkpoint covers.
+            // Fill until the last segment has exactly one block, which the checkpoint will cover.
             while wal.segments().len() < 3
                 || wal.segments().last().is_none_or(|s| s.first_seq != seq)
             {
@@ -272,7 +275,7 @@ fn a_log_that_ends_before_its_checkpoint_is_refused() {
             drop(wal);
             damage(data.path());
             for epoch in [2, 3] {
-                // Again and again: refusing changes nothing.
+                // Opening fails the same way each time, because a failed open changes no files.
                 let error = FileWal::open(data.path(), 0, epoch, options.clone()).unwrap_err();
                 assert!(
                     matches!(&error, WalError::Corrupt { file: at, .. } if at.to_string_lossy().ends_with(file)),
@@ -285,12 +288,13 @@ fn a_log_that_ends_before_its_checkpoint_is_refused() {
 
 #[test]
 fn a_message_in_a_recycled_segment_does_not_pass_for_a_block() {
-    // The next block, which would be replayed, and a far one, which would call the log's end damage.
+    // Forge the next block, which would be replayed, and a much later block, which would make the
+    // log's end look damaged.
     for (seq, synced) in [(2, 1), (1 << 40, (1 << 40) - 1)] {
         let (data, mut wal) = fresh(small());
         put(&mut wal, &[b"real".to_vec()]);
         drop(wal);
-        // A publisher can know everything of a header but the nonce.
+        // A producer can know every field of a block header except the nonce.
         let mut forged = BlockBuilder::new(&BufferPool::new(1, 0), PAGE);
         forged.append(&[b"forged"]).unwrap();
         let forged = forged.seal(1, 0, seq, synced);

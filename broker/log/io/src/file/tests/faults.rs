@@ -1,18 +1,18 @@
-//! Disks that are full, nearly full, or broken.
+//! Tests the log on full, nearly full and failing disks.
 
 use rustix::io::Errno;
 
 use super::*;
 
-/// Makes an error.
+/// A function that creates the error to inject.
 pub(super) type Make = fn() -> io::Error;
 
-/// Fails chosen operations while `on`.
+/// Fault injector that fails the selected operations while `on` is set.
 pub(super) struct Broken {
     pub(super) on: AtomicBool,
     error: Make,
     hits: fn(Operation) -> bool,
-    /// How often it failed something.
+    /// Number of errors injected so far.
     count: AtomicU64,
 }
 
@@ -65,7 +65,7 @@ fn no_room_for_segments_is_said_early_and_ends_by_itself() {
     faults.on.store(false, Ordering::SeqCst);
     let (data, mut wal) = fresh(options);
     put(&mut wal, &[vec![0; 10]]);
-    // The next spare is made right after the first was taken.
+    // The next spare segment is created right after the first one is used.
     until(&mut wal, |_| !named(data.path(), ".spare").is_empty());
     faults.on.store(true, Ordering::SeqCst);
     for _ in 0..20 {
@@ -86,7 +86,7 @@ fn no_room_for_segments_is_said_early_and_ends_by_itself() {
     until(&mut wal, |w| w.committed() == 21 && w.space() == Space::Ok);
 }
 
-/// What the system says when it has nothing left to give, and nothing is wrong with the disk.
+/// Errors for exhausted system resources on a healthy disk, each with text expected in the advice.
 const EXHAUSTED: [(Make, &str); 4] = [
     (|| Errno::MFILE.into(), "ulimit -n"),
     (|| Errno::NFILE.into(), "fs.file-max"),
@@ -135,7 +135,7 @@ fn a_spare_that_could_not_be_opened_is_not_lost() {
     }
     until(&mut wal, |w| w.space() == Space::Full);
     let hits = faults.count.load(Ordering::SeqCst);
-    // The log tries again and again.
+    // The log keeps retrying the failed operation.
     until(&mut wal, |_| faults.count.load(Ordering::SeqCst) > hits + 1);
     assert_eq!(spares(), 1);
     faults.on.store(false, Ordering::SeqCst);
@@ -156,7 +156,7 @@ fn checkpoints_and_dropped_segments_wait_for_open_files_too() {
     assert!(matches!(result(&mut wal), Err(WalError::Exhausted(_))));
     let first = wal.segments()[0].id;
     wal.drop_segment(first).unwrap();
-    // The manifest was tried and failed.
+    // The attempt to write the manifest has failed, so the segment file must remain.
     assert!(matches!(result(&mut wal), Err(WalError::Exhausted(_))));
     assert!(segment(data.path(), first).exists());
     faults.on.store(false, Ordering::SeqCst);
@@ -169,7 +169,8 @@ fn the_reserve_lets_a_full_disk_drop_segments() {
     let data = tempfile::tempdir().unwrap();
     let reserve = shard_dir(data.path(), 0).join("reserve");
     let file = reserve.clone();
-    // The disk has room for checkpoints and the manifest only when the reserve is released.
+    // Simulate a disk that has space for checkpoints and the manifest only after the reserve file
+    // is deleted.
     let options = before_each(move |operation| match operation {
         Operation::Checkpoint | Operation::Manifest if file.exists() => Err(full()),
         _ => Ok(()),
@@ -180,7 +181,7 @@ fn the_reserve_lets_a_full_disk_drop_segments() {
     }
     until(&mut wal, |_| reserve.exists());
     checkpoint(&mut wal, 30, b"all").unwrap();
-    // The reserve comes back as soon as there is room again.
+    // The reserve file is recreated as soon as there is space again.
     until(&mut wal, |_| reserve.exists());
     let first = wal.segments()[0].id;
     wal.drop_segment(first).unwrap();
@@ -208,7 +209,8 @@ fn an_io_error_stops_the_shard_for_good() {
     assert!(matches!(wal.close(), Err(WalError::Unavailable(_))));
 }
 
-/// On a real full file system: `VELA_TEST_SMALL_DISK` names an empty one of about a MiB.
+/// Runs on a real file system that fills up. `VELA_TEST_SMALL_DISK` must name an empty one of about
+/// 1 MiB.
 #[test]
 #[ignore = "needs a small file system of its own"]
 fn a_really_full_disk_recovers_by_itself_once_segments_are_dropped() {
@@ -241,7 +243,8 @@ fn a_disk_failure_in_any_file_of_the_shard_stops_the_log() {
     ];
     for hits in operations {
         let (faults, mut options) = broken(|| Errno::IO.into(), hits);
-        // A log that streams zeroes nothing.
+        // Disable streaming detection, because a log that writes large blocks does not zero its
+        // spares.
         options.streaming_within = Duration::ZERO;
         faults.on.store(false, Ordering::SeqCst);
         let (_data, mut wal) = fresh(options);
@@ -251,7 +254,8 @@ fn a_disk_failure_in_any_file_of_the_shard_stops_the_log() {
         faults.on.store(true, Ordering::SeqCst);
         wal.put_checkpoint(1, 3, Bytes::new()).unwrap();
         drop_below(&mut wal, 2);
-        // Blocks use up the spares. How many it takes depends on when the dropped segment becomes one.
+        // Write blocks until the spares are used up. The number needed depends on when the dropped
+        // segment is recycled.
         let (is_hit, mut events) = (|| faults.count.load(Ordering::SeqCst) > 0, Vec::new());
         for seq in (wal.next_seq()..1000).take_while(|_| !is_hit()) {
             assert!(wal.submit(block(&wal, &[vec![1; 40_000]])).is_ok() || is_hit());

@@ -1,8 +1,9 @@
-//! Which blocks the log leaves to the core's ring.
+//! Tests which block writes the log hands to the core's io_uring.
 
 use super::*;
 
-/// A log that hands out its writes, with a committed block 1, which has opened the segment.
+/// Returns a log that hands its writes to the caller. Block 1 is already committed, so the segment
+/// is open.
 fn with_ring(sync: SyncMode) -> (TempDir, FileWal) {
     let (data, mut wal) = fresh(FileOptions {
         neighbours: Arc::new(Neighbours::new(2)),
@@ -15,7 +16,8 @@ fn with_ring(sync: SyncMode) -> (TempDir, FileWal) {
     (data, wal)
 }
 
-/// The numbers of the blocks that are handed out, when blocks of these sizes in KiB are submitted in a row.
+/// Submits blocks of the given sizes in KiB, and returns the numbers of the blocks whose writes are
+/// handed to the caller.
 fn handed(sync: SyncMode, has_neighbour: bool, sizes: &[usize]) -> Vec<u64> {
     let (_data, mut wal) = with_ring(sync);
     if has_neighbour {
@@ -25,7 +27,7 @@ fn handed(sync: SyncMode, has_neighbour: bool, sizes: &[usize]) -> Vec<u64> {
             .note_short_write(1, Instant::now());
     }
     for kib in sizes {
-        // With its header it has exactly that size.
+        // Leave space for the headers, so that the padded block has exactly `kib` KiB.
         submit(&mut wal, &[vec![1; (kib << 10) - 100]]);
     }
     let mut writes = Vec::new();
@@ -44,7 +46,7 @@ fn writes_that_are_not_synced_go_to_the_ring_too() {
     assert_eq!(handed(SyncMode::Never, true, &[4, 260]), [2, 3]);
 }
 
-/// A log whose blocks 2 and 3 are with the ring.
+/// Returns a log whose writes of blocks 2 and 3 are in flight on the simulated io_uring.
 pub(super) fn two_in_flight() -> (TempDir, FileWal) {
     let (data, mut wal) = with_ring(SyncMode::Always);
     for _ in 0..2 {
@@ -61,14 +63,15 @@ fn a_failed_flush_of_the_ring_stops_the_log_and_is_named() {
     for errno in [libc::EIO, libc::EROFS, libc::EINVAL] {
         let (data, mut wal) = two_in_flight();
         let cause = io::Error::from_raw_os_error(errno);
-        // The flush of block 3 covered block 2, whose own flush then found nothing to do.
+        // Simulate that block 3's failed flush also covered block 2, whose own flush then succeeded
+        // with nothing to do.
         wal.write_failed(3, &cause);
         wal.wrote(2, true);
         let error = failure(&mut wal);
         assert!(!error.heals() && error.to_string().contains(&cause.to_string()));
         assert_eq!(wal.committed(), 1);
         assert_eq!(wal.close(), Err(error));
-        // Nothing was written once more, not even by closing.
+        // No block was written again after the failure, not even when closing the log.
         assert_eq!(recover(data.path(), 2).unwrap().0.len(), 1);
     }
 }

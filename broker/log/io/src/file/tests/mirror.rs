@@ -1,4 +1,5 @@
-//! A log with a backup: its snapshots are directories that open, whatever it drops and offloads meanwhile.
+//! Tests that a log's backup snapshots can be restored and opened, even if the log drops or
+//! offloads files meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,7 +12,7 @@ use vela_log::wal::Offloadable;
 
 use super::*;
 
-/// The bytes of each upload, by the number of its run.
+/// The bytes of each upload, indexed by the first serial number of its object run.
 type Objects = Arc<Mutex<Vec<Bytes>>>;
 
 struct Backed {
@@ -19,7 +20,7 @@ struct Backed {
     wal: FileWal,
     mirror: Arc<Mirror>,
     objects: Objects,
-    /// The record of each block that was not dropped.
+    /// The record body of each block that has not been dropped, by block number.
     blocks: BTreeMap<u64, Vec<u8>>,
     covered: u64,
 }
@@ -82,7 +83,8 @@ impl Backed {
     }
 
     fn reopen(&mut self, is_clean: bool) {
-        // A drop that a crash undoes would bring blocks back. The housekeeper does its chores in order.
+        // Wait for pending segment drops, which a crash would undo. The housekeeper works in order,
+        // so a checkpoint serves as a barrier.
         until(&mut self.wal, |wal| wal.committed() + 1 == wal.next_seq());
         self.checkpoint();
         match is_clean {
@@ -114,7 +116,7 @@ impl Backed {
         self.mirror.release();
     }
 
-    /// Has all closed segments leave the disk that are uploaded.
+    /// Offloads all closed segments that have been uploaded.
     fn offload(&mut self) {
         self.wal.offloadable(Offloadable {
             sorted_through: self.closed().last().map_or(0, |it| it.id),
@@ -127,7 +129,7 @@ impl Backed {
         self.checkpoint();
     }
 
-    /// The blocks of the directory that a restore makes.
+    /// Restores `snapshot` into a new directory and returns the blocks recovered from it.
     fn restore(&self, snapshot: &Shard) -> BTreeMap<u64, Vec<u8>> {
         let data = tempfile::tempdir().unwrap();
         let restored = RestoredShard::create(data.path(), 0, snapshot).unwrap();
@@ -149,7 +151,8 @@ impl Backed {
         blocks.filter_map(record).collect()
     }
 
-    /// Takes a snapshot, lets the log go on, and only then reads the files.
+    /// Simulates a backup round: takes a snapshot, runs `meanwhile` on the log, and only then reads
+    /// the files.
     fn round(&mut self, meanwhile: impl FnOnce(&mut Self)) {
         let mut snapshot = self.wal.snapshot(&self.mirror);
         let mut wanted = self.blocks.clone();
@@ -161,7 +164,7 @@ impl Backed {
             assert!(block.bytes()[block.records().next().unwrap().1] == record[..]);
         }
         meanwhile(self);
-        // The real backup reads no file twice; this one does.
+        // Unlike the real backup, this test uploads files again in each round.
         for file in snapshot.files.iter_mut() {
             let known = self.mirror.stub_of(FileId(file.id));
             file.runs = known.map_or(std::mem::take(&mut file.runs), |it| it.runs);
@@ -217,7 +220,7 @@ fn an_offloaded_segment_is_read_from_the_bucket_also_after_a_crash_and_goes_when
     log.round(|_| {});
     log.offload();
     assert!(!dir.join("00000001.seg").exists() && has_offloaded(log.data.path(), 1).unwrap());
-    // A crash may leave the file, with whatever its next use has written.
+    // A crash may leave the offloaded file on disk, overwritten by its reuse as another segment.
     fs::write(dir.join("00000001.seg"), b"recycled").unwrap();
     log.reopen(false);
     let worker = Worker::new(PlainIo);

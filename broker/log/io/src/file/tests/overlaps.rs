@@ -1,10 +1,11 @@
-//! A block is committed only when the writes and flushes that overlapped its write have ended well.
+//! Tests that a block commits only after all writes and flushes that overlapped its write have
+//! succeeded.
 
 use super::super::pending::Flushes;
 use super::handing::two_in_flight;
 use super::*;
 
-/// Blocks 1 to `count`, none of whose writes has begun.
+/// Returns a queue of blocks 1 to `count`, none of whose writes has started.
 fn pending(count: u64, synced_writes: bool) -> Pending {
     let mut pending = Pending::new(0, synced_writes);
     for seq in 1..=count {
@@ -13,8 +14,9 @@ fn pending(count: u64, synced_writes: bool) -> Pending {
     pending
 }
 
-/// Plays steps: `+N` begins the write of block N, `N` ends it well, `-N` refuses it; `(` begins a flush, `)` ends it
-/// well and `!` with a disk failure. Returns the committed block after each step.
+/// Runs a script of steps and returns the last committed block after each step. `+N` starts the
+/// write of block N, `N` completes it, and `-N` fails it temporarily. `(` starts a flush, `)`
+/// completes it, and `!` ends it with a disk failure.
 fn committed_after(steps: &str, synced_writes: bool) -> String {
     let (mut pending, flushes) = (pending(9, synced_writes), Flushes::default());
     let (mut flush, mut committed) = (0, Vec::new());
@@ -69,7 +71,7 @@ fn a_success_that_is_reported_before_the_failure_of_the_next_write_commits_nothi
 #[test]
 fn closing_writes_a_block_again_whose_neighbour_has_no_outcome() {
     let (data, mut wal) = two_in_flight();
-    // The test has not written block 2, as if the disk had lost it.
+    // Report block 2 as written without writing it, as if the disk had lost it.
     wal.wrote(2, true);
     wal.close().unwrap();
     assert_eq!(recover(data.path(), 2).unwrap().0.len(), 4);
@@ -80,7 +82,8 @@ fn the_end_of_a_flush_commits_the_block_that_waited_unless_the_disk_has_failed()
     for (errno, committed) in [(libc::ENOSPC, 2), (libc::EIO, 1)] {
         let (data, mut wal) = fresh(small());
         put(&mut wal, &[vec![1]]);
-        // The manifest is the last thing that the housekeeper writes for a new segment, and the checkpoint is after it.
+        // Wait for the housekeeper to become idle: the manifest is its last write for a new
+        // segment, and the checkpoint is queued after that.
         let manifest = || manifest::Manifest::load(&shard_dir(data.path(), 0)).unwrap();
         until(&mut wal, |_| manifest().unwrap().opened.is_some());
         checkpoint(&mut wal, 1, b"").unwrap();

@@ -1,9 +1,10 @@
-//! Broken invariants and their messages. A release build counts them instead, and commits nothing for them.
+//! Tests the messages for violated invariants. A release build counts a violation instead of
+//! panicking, and commits no block because of it.
 
 use super::super::manifest::{Hole, Manifest};
 use super::*;
 
-/// A log that leaves its short writes to the test, with two blocks on their way.
+/// Returns a log that hands its short writes to the test, with two block writes in flight.
 fn handing() -> (TempDir, FileWal) {
     let (data, mut wal) = fresh(FileOptions {
         hand_out: true,

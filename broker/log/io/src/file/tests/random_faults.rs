@@ -1,4 +1,5 @@
-//! The real log under load, with one error of the kernel at a random step: what was acknowledged is there afterwards.
+//! Injects one OS error at a random step while the real log is under load, and checks that all
+//! committed blocks survive.
 
 use std::os::unix::fs::FileExt;
 
@@ -6,7 +7,7 @@ use super::*;
 
 const BLOCKS: u64 = 40;
 
-/// Fails one operation, whichever comes after so many others.
+/// Fault injector that fails one operation after `left` others have succeeded.
 struct Countdown {
     left: AtomicU64,
     errno: i32,
@@ -25,7 +26,8 @@ fn body(seq: u64) -> Vec<u8> {
     vec![seq as u8; (seq * 2741 % 14_000) as usize]
 }
 
-/// Does what the ring does with the writes that the log hands out. One that fails has written its first page.
+/// Simulates io_uring by performing the writes that the log hands out. A failing write still writes
+/// its first page.
 fn play_ring(wal: &mut FileWal, faults: &Countdown) {
     let mut writes = Vec::new();
     wal.take_writes(&mut writes);
@@ -46,8 +48,8 @@ fn play_ring(wal: &mut FileWal, faults: &Countdown) {
     }
 }
 
-/// Writes, reads, stores checkpoints and drops segments until all blocks are acknowledged or the log stops.
-/// Returns the last block that was reported as acknowledged, and whether the log stopped.
+/// Writes, reads, stores checkpoints and drops segments until all blocks are committed or the log
+/// stops. Returns the last block reported as committed, and whether the log stopped.
 fn load(wal: &mut FileWal, faults: &Countdown) -> (u64, bool) {
     let (mut committed, deadline) = (0, Instant::now() + LIMIT);
     while committed < BLOCKS {
@@ -62,7 +64,8 @@ fn load(wal: &mut FileWal, faults: &Countdown) -> (u64, bool) {
             match event {
                 WalEvent::Committed { upto } => {
                     committed = upto;
-                    // Each may be refused while an earlier one is under way.
+                    // Ignore errors: a read or checkpoint may be rejected while an earlier one is
+                    // in progress.
                     let _ = wal.read(0, upto);
                     let _ = wal.put_checkpoint(upto, upto, Bytes::new());
                 }

@@ -1,4 +1,4 @@
-//! What becomes of dropped segments: spares, and files that are removed step by step.
+//! Tests that dropped segments are recycled as spares or deleted gradually.
 
 use std::sync::Mutex;
 
@@ -7,7 +7,8 @@ use super::*;
 const NEVER: Duration = Duration::from_secs(1 << 20);
 const LEN: u64 = 64 << 10;
 
-/// Segments of 64 KiB that are removed in four steps; no more spares than must be.
+/// Returns options for 64 KiB segments that are deleted in four steps, with the minimum number of
+/// spares.
 fn few_spares() -> FileOptions {
     FileOptions {
         spares_bytes_max: 0,
@@ -39,7 +40,7 @@ fn body(seq: u64) -> Vec<u8> {
     vec![seq as u8; 5000]
 }
 
-/// Appends blocks until there are `count` segments more.
+/// Appends blocks until the log has `count` more segments.
 pub(super) fn fill(wal: &mut FileWal, count: usize) {
     let wanted = wal.segments().len() + count;
     while wal.segments().len() < wanted {
@@ -55,18 +56,21 @@ pub(super) fn drop_old(wal: &mut FileWal) -> u64 {
     first
 }
 
-/// Fills and drops segments until a new log has twelve spares. Returns the first block that is left.
+/// Fills and drops segments until a new log has twelve spares. Returns the number of the first
+/// remaining block.
 fn recycle_twelve(data: &Path, wal: &mut FileWal) -> u64 {
     let spares = || named(data, ".spare").len();
     fill(wal, 12);
-    // Eleven are dropped. The twelfth is made when the housekeeper is idle, and only while there is no other.
+    // Eleven spares come from dropped segments. The twelfth is created when the housekeeper is
+    // idle, and only while no other spare exists.
     until(wal, |_| spares() >= 1);
     let first = drop_old(wal);
     until(wal, |w| dropped(data, w) == 0 && spares() >= 12);
     first
 }
 
-/// The blocks of a directory are those from `first` to `last`.
+/// Asserts that the log in `data` contains exactly the blocks `first` to `last`, and returns the
+/// reopened log.
 pub(super) fn holds(data: &Path, epoch: u64, first: u64, last: u64) -> FileWal {
     let (got, torn, wal) = recover(data, epoch).unwrap();
     assert_eq!(torn, None);
@@ -158,17 +162,18 @@ impl Faults for Count {
 fn spares_give_way_when_the_disk_gets_full() {
     let (faults, options) = Count::options(FileOptions {
         spares_bytes_max: 64 * LEN,
-        // With enough free space nothing would ever be removed.
+        // Pause removals indefinitely, so that files are deleted only when free space is low.
         remove_pause: NEVER,
         ..few_spares()
     });
     let (data, mut wal) = fresh(options);
     recycle_twelve(data.path(), &mut wal);
     let spares = || named(data.path(), ".spare").len();
-    // Room for four segments beside what others need: four are kept, the rest waits to be removed.
+    // Leave enough free space for four spare segments: four are kept, and the rest are queued for
+    // removal.
     faults.free.store(8 * 4 * LEN, Ordering::SeqCst);
     until(&mut wal, |_| removing(data.path()));
-    // No room at all: no more waiting.
+    // With almost no free space, the queued files are deleted immediately.
     faults.free.store(LEN - 1, Ordering::SeqCst);
     until(&mut wal, |_| spares() <= 2 && !removing(data.path()));
 }
@@ -187,7 +192,7 @@ fn a_full_disk_gets_everything_at_once() {
     });
     fill(&mut wal, 12);
     let first = drop_old(&mut wal);
-    // The removal has begun, and would wait for ever.
+    // The removal has started, and the pause before its next step never ends.
     until(&mut wal, |_| removing(data.path()));
     assert!(dropped(data.path(), &wal) > 0);
     faults.on.store(true, Ordering::SeqCst);
@@ -213,7 +218,7 @@ fn requests_are_answered_while_files_are_still_to_be_removed() {
     drop_old(&mut wal);
     until(&mut wal, |_| removing(data.path()));
     let before = count.made();
-    // Files that wait become segments again, before any is made anew.
+    // Files queued for removal are reused as segments before any new file is created.
     fill(&mut wal, 6);
     assert_eq!(count.made(), before);
     let acked = wal.committed();
@@ -222,7 +227,7 @@ fn requests_are_answered_while_files_are_still_to_be_removed() {
     let last = wal.committed();
     wal.close().unwrap();
     assert!(removing(data.path()));
-    // The next start removes the rest.
+    // The next start deletes the partly removed files.
     let (wal, mut recovery) = open(data.path(), 2, few_spares());
     let got = contents(&mut recovery).unwrap();
     assert!(got.iter().map(|c| c.0).eq(first..=last + 1));
@@ -230,7 +235,8 @@ fn requests_are_answered_while_files_are_still_to_be_removed() {
     assert_eq!(dropped(data.path(), &wal), 0);
 }
 
-/// Copies the shard's directory before every step: what a `kill -9` there leaves.
+/// Fault hook that copies the shard's directory before every operation, capturing the state that a
+/// `kill -9` would leave.
 struct Killed {
     from: PathBuf,
     on: AtomicBool,
@@ -247,7 +253,8 @@ impl Faults for Killed {
     }
 }
 
-/// The last block may hold the copies of what the dropped segments had.
+/// Segments may be dropped only after a sync, because the last block may hold the only copies of
+/// their entries.
 #[test]
 fn segments_go_only_when_all_that_is_acknowledged_is_synced() {
     for sync_fails in [false, true] {
@@ -299,7 +306,7 @@ fn a_kill_at_any_step_is_harmless() {
     let steps = |wanted| left.iter().filter(|(step, _)| *step == wanted).count();
     assert!(steps(Operation::Manifest) >= 1);
     assert!(steps(Operation::Recycle) >= 1);
-    // Each file: its name, and four steps.
+    // Each file takes five removal operations: the rename and four truncation steps.
     assert!(steps(Operation::Remove) >= 2 * 5);
     let mut halves = 0;
     for (step, left) in &left {
@@ -307,7 +314,8 @@ fn a_kill_at_any_step_is_harmless() {
             .iter()
             .filter(|path| fs::metadata(path).unwrap().len() < LEN)
             .count();
-        // Until the manifest says so nothing is dropped; segments may be dropped in several goes.
+        // A segment counts as dropped only once the manifest lists it, and segments may be dropped
+        // in several batches.
         let (got, torn, mut wal) = recover(left.path(), 2).unwrap();
         assert_eq!(torn, None, "killed before {step:?}");
         let start = got[0].0;

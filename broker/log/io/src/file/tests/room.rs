@@ -1,11 +1,12 @@
-//! A log that has filled its disk.
+//! Tests a log that has filled its disk.
 
 use super::removal::{drop_old, fill, holds};
 use super::*;
 
 const LEN: u64 = 64 << 10;
 
-/// A disk of eight segments with this data directory on it. It has room for two checkpoints.
+/// Simulates a disk with a capacity of eight segments under this data directory. It can hold two
+/// checkpoints.
 struct Disk(PathBuf);
 
 impl Faults for Disk {

@@ -1,4 +1,4 @@
-//! Logs that share the disk threads of a core, and what an idle log costs.
+//! Tests logs that share a core's disk threads, and the resource use of an idle log.
 
 use crossbeam_channel::bounded;
 
@@ -59,7 +59,7 @@ fn a_log_takes_disk_space_as_it_is_used() {
     assert_eq!(recover(data.path(), 5).unwrap().0.len(), 9);
 }
 
-/// Counts what a log does to its disk, and reports a disk that is nearly full while `full`.
+/// Counts a log's disk operations, and reports a nearly full disk while `full` is set.
 #[derive(Default)]
 struct Watched {
     calls: AtomicU64,
@@ -108,7 +108,7 @@ fn the_housekeeping_of_one_log_delays_no_write_or_read_of_another() {
         ..small()
     };
     let (held, rendezvous) = bounded(0);
-    // A checkpoint is held between two rendezvous with the test.
+    // Block each checkpoint write until the test has received twice from the channel.
     let mut slow = before_each(move |operation| {
         if operation == Operation::Checkpoint {
             (0..2).for_each(|_| held.send(()).unwrap());
@@ -153,7 +153,7 @@ fn a_log_moves_to_another_core_with_its_timers() {
     put(&mut wal, &[vec![1]]);
     let moved = std::thread::spawn(move || {
         let (wake, wakes) = waker();
-        // The log's own threads end.
+        // Moving the log makes the threads that it had started exit.
         wal.move_to(threads(), wake);
         assert_eq!(wakes.try_recv(), Ok(()));
         until(&mut wal, |wal| wal.synced() == 1);

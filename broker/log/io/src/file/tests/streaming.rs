@@ -1,4 +1,4 @@
-//! Segments that are only allocated.
+//! Tests that segments are only allocated, not zeroed, while the log writes large blocks.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -17,12 +17,14 @@ fn counting(streaming_within: Duration) -> (TempDir, FileWal, impl Fn() -> usize
     (data, wal, move || zeroed.load(Ordering::SeqCst))
 }
 
-/// Fills ten segments with blocks of `bytes`, reads them back after a restart, and tells how many files were zeroed.
+/// Fills ten segments with blocks of `bytes` bytes, reads them back after a restart, and returns
+/// the number of files zeroed.
 fn zeroed_for(bytes: usize, awaits_zeros: bool) -> usize {
     let (data, mut wal, count) = counting(Duration::from_secs(3600));
     let mut written = Vec::new();
     while wal.segments().len() < 10 {
-        // Zeroing is paced by the clock, so a spare may be taken before its turn.
+        // Zeroing is paced by the clock, so without this wait a spare could be used before it is
+        // zeroed.
         if !written.is_empty() {
             until(&mut wal, |_| !named(data.path(), ".spare").is_empty());
             until(&mut wal, |it| {
@@ -51,7 +53,8 @@ fn the_allocated_spare_is_zeroed_when_the_log_calms_down_and_no_segment_is() {
     let (data, mut wal, count) = counting(Duration::from_millis(700));
     let has_spare = |_: &FileWal| !named(data.path(), ".spare").is_empty();
     let mut written = vec![(put(&mut wal, &[vec![0; 40_000]]), vec![vec![0; 40_000]])];
-    // Each further block takes the spare. Until the next one was made without zeros:
+    // Each further block uses up the spare segment. Continue until a new spare is created without
+    // being zeroed.
     let before = loop {
         until(&mut wal, has_spare);
         let (before, records) = (count(), vec![vec![wal.next_seq() as u8; 40_000]]);

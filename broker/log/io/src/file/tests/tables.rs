@@ -1,4 +1,4 @@
-//! The files of tables: the rate and the room of a job, and what a start keeps.
+//! Tests table files: a job's rate and disk space limits, and the files that are kept at startup.
 
 use std::sync::atomic::AtomicU64;
 

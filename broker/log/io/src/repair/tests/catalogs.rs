@@ -1,4 +1,4 @@
-//! The same for a shard whose topics are in catalogs.
+//! Repair tests for a shard whose idle topics are stored in catalog files.
 
 use super::tables::sample_of;
 use super::*;
@@ -7,7 +7,8 @@ use crate::testing::TOPICS;
 const FIRST: &str = "00000005.catalog";
 const SEVEN: &str = "persistent://t/n/7";
 
-/// [`Writer::with_tables`] with an acknowledgment, and with all topics in [`FIRST`].
+/// Builds the [`Writer::with_tables`] shard with one acknowledgment added and all topics stored in
+/// the catalog [`FIRST`].
 fn sample(then: impl FnOnce(&mut Writer)) -> Sample {
     let data = tempfile::tempdir().unwrap();
     let mut shard = Writer::with_tables(data.path());
@@ -23,7 +24,8 @@ fn without(sample: &Sample, suffix: &str) -> TempDir {
     sample.damaged(|files| files.retain(|name, _| !name.to_str().unwrap().ends_with(suffix)))
 }
 
-/// Damages the name of topic 7 in its state (0), in the directory (1) or in the second copy (2).
+/// Corrupts the name of topic 7 in the catalog: in its state (place 0), in the directory (1) or in
+/// the second copy of the state (2).
 fn spoiled(sample: &Sample, places: &[usize]) -> TempDir {
     sample.damaged(|files| {
         let raw = files.get_mut(Path::new(FIRST)).unwrap();

@@ -1,4 +1,4 @@
-//! The same shard as a directory with offloaded files, and as a restore point.
+//! Repair tests for the sample shard as a directory with offloaded files, and as a restore point.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,16 +14,16 @@ use super::tables::sample;
 use super::*;
 use crate::file::{RestoredShard, has_offloaded};
 
-/// A bucket with one restore point of the sample.
+/// A mock bucket that holds one restore point of the sample shard.
 #[derive(Debug, Default)]
 struct Backup {
     shard: Shard,
     contents: BTreeMap<u64, Vec<u8>>,
-    /// A file, and a range of it that fails the bucket's checksums.
+    /// The id of a file, and the byte range of it that fails the bucket's checksums.
     damage: (u64, Range<usize>),
     is_lost: bool,
     reads: AtomicUsize,
-    /// The number of the read that fails.
+    /// The sequence number of the read that should fail, if any.
     fails_at: Option<usize>,
 }
 
@@ -55,7 +55,8 @@ impl Offloaded for Backup {
     }
 }
 
-/// The backup, a directory that is restored from it, and the files that stay offloaded.
+/// Returns a backup of the sample, a directory restored from it, and the files that remain
+/// offloaded.
 fn restored() -> (Backup, TempDir, Vec<FileId>) {
     let (whole, files, mut backup) = (sample().damaged(|_| {}), &sample().files, Backup::default());
     let stored = StoredFiles::open(whole.path(), 0, None).unwrap();
@@ -118,7 +119,8 @@ fn try_repair(data: &Path, backup: &Arc<Backup>) -> io::Result<Report> {
     Ok(report)
 }
 
-/// Repairs, fetches what is still offloaded, and expects all entries but those that the report names.
+/// Repairs the shard, downloads the files that are still offloaded, and asserts that all entries
+/// are served except those reported as lost.
 fn repaired_exactly(data: &Path, backup: &Arc<Backup>) -> Report {
     let (report, dir) = (try_repair(data, backup).unwrap(), shard_dir(data, 0));
     let again = check_with(data, 0, Some(backup.clone()), &CX)
@@ -214,7 +216,8 @@ proptest! {
         let file = *file.get(&offloaded);
         let content = backup.contents.get_mut(&file.0).unwrap();
         let at = place.index(content.len());
-        // Otherwise only the bucket's checksum is wrong.
+        // Zero the range if `wipes` is set. Otherwise the data is intact and only the bucket's
+        // checksum is wrong.
         content.iter_mut().skip(at).take(len).filter(|_| wipes).for_each(|byte| *byte = 0);
         let on_disk = sample().damaged(|files| drop(files.insert(file.to_string().into(), content.clone())));
         (backup.damage, backup.fails_at) = ((file.0, at..at + len), Some(fails_at));

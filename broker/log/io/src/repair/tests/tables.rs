@@ -1,4 +1,4 @@
-//! The same for a shard with tables.
+//! Repair tests for a shard with sorted tables.
 
 use std::sync::OnceLock;
 
@@ -10,7 +10,7 @@ use vela_log::sorted::FileId;
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// The merged table of [`Writer::with_tables`], and the newer one.
+/// The ids of the merged table and of the newer table created by [`Writer::with_tables`].
 const MERGED: u64 = 3;
 const NEWER: u64 = 4;
 
@@ -35,7 +35,7 @@ pub(super) fn sample_of(data: &Path, mut shard: Writer) -> Sample {
     Sample { files, served }
 }
 
-/// [`Writer::with_tables`], and a round of entries that are not sorted.
+/// Returns the [`Writer::with_tables`] shard with an additional batch of unsorted entries.
 pub(super) fn sample() -> &'static Sample {
     static SAMPLE: OnceLock<Sample> = OnceLock::new();
     SAMPLE.get_or_init(|| {
@@ -53,7 +53,8 @@ pub(super) fn sample() -> &'static Sample {
     })
 }
 
-/// The same with sorts, a merge and a count after the checkpoints, and so with the files that these have replaced.
+/// Like `sample`, but with sorts, a merge and a count after the checkpoints, so the files that
+/// those jobs replaced still exist.
 fn busy_sample() -> &'static Sample {
     static SAMPLE: OnceLock<Sample> = OnceLock::new();
     SAMPLE.get_or_init(|| {
@@ -71,7 +72,8 @@ fn busy_sample() -> &'static Sample {
     })
 }
 
-/// Overwrites bytes of an entry wherever a file has it, from `from` bytes before its text. Returns the files' names.
+/// Corrupts an entry in every file that contains it, starting `from` bytes before its `text`.
+/// Returns the names of those files.
 fn spoil(files: &mut Files, text: &str, from: usize, with: impl Fn(&mut [u8])) -> Vec<PathBuf> {
     let mut names = Vec::new();
     for (name, raw) in files {
@@ -93,7 +95,7 @@ fn assert_names(report: &Report, file: &Path) {
     assert!(report.damage.iter().any(names), "{file:?} {report:?}");
 }
 
-/// Repairs, and expects all entries to be served but those that the report names.
+/// Repairs the shard, and asserts that all entries are served except those reported as lost.
 fn repaired_exactly(sample: &Sample, data: &Path) -> Report {
     let report = repaired(data);
     assert!(served(data) == sample.without(&report.lost), "{report:?}");
@@ -115,7 +117,8 @@ fn a_shard_with_tables_is_sound() {
 
 #[test]
 fn a_damaged_sorted_entry_is_named_and_costs_no_other() {
-    // In a short piece of either table, in a long one, in a segment, and in a partly trimmed ledger.
+    // Damage an entry in a short range of each table, in a long range, in a segment, and in a
+    // partly trimmed ledger.
     for (topic, ledger, entry) in [(7, 3, 1), (7, 3, 6), (2, 3, 2), (0, 2, 1), (1, 1, 2)] {
         let mut names = Vec::new();
         let text = format!("<{topic}:{ledger}:{entry}>");
@@ -135,7 +138,8 @@ fn a_damaged_sorted_entry_is_named_and_costs_no_other() {
 
 #[test]
 fn a_flipped_bit_in_the_frame_of_a_sorted_entry_costs_nothing() {
-    // The text follows the length, the checksum, the head and the metadata.
+    // In a record, the message text follows the length, the checksum, the entry header and the
+    // message metadata.
     for (text, byte) in ["<7:3:0>", "<7:3:3>", "<0:2:1>"]
         .into_iter()
         .flat_map(|it| [(it, 0), (it, 3), (it, 5)])
@@ -154,7 +158,8 @@ fn a_flipped_bit_in_the_frame_of_a_sorted_entry_costs_nothing() {
 fn a_damaged_index_or_header_costs_nothing() {
     let (merged, newer) = (name(FileId::index(MERGED)), name(FileId::index(NEWER)));
     let short = name(FileId::part(MERGED, 1));
-    // A leaf's checksum, row and padding, the other leaf, the root, a table of one page, and the salt in a header.
+    // Corrupt a leaf page's checksum, row and padding, the other leaf, the root page, a single-page
+    // table, and the salt in a file header.
     let places = [0, 30, PAGE - 1, PAGE + 20, 2 * PAGE + 70].map(|at| (&merged, at));
     for (file, at) in places.into_iter().chain([(&newer, 99), (&short, 9)]) {
         let data = sample().damaged(|files| files.get_mut(file).unwrap()[at] ^= 2);
@@ -198,7 +203,8 @@ fn a_missing_data_file_costs_the_entries_that_no_other_file_has() {
     let report = repaired_exactly(sample(), data.path());
     assert_names(&report, &names[0]);
     assert_eq!(lost_of(&report), ["2 3:4 3:7"]);
-    // The segment that stays for a long entry has all of ledger 2.
+    // All of ledger 2 survives in the segment that is kept because a table references a long entry
+    // in it.
     let data = sample().damaged(|files| drop(files.remove(&name(FileId::part(MERGED, 1)))));
     let report = repaired_exactly(sample(), data.path());
     assert!(!report.lost.is_empty() && report.lost.iter().all(|it| it.first.ledger != 2));
@@ -240,7 +246,7 @@ fn the_intact_entries_of_an_extent_that_a_sort_found_damaged_are_saved() {
     assert_eq!(lost_of(&report), ["7 3:9 3:9"]);
 }
 
-/// The segments and offsets of the records that change the tables, in the blocks that have nothing else.
+/// Returns the segment and offset of each table-change record that is alone in its block.
 fn changes_of(files: &Files) -> Vec<(PathBuf, usize)> {
     let mut places = Vec::new();
     for (name, raw) in files.iter().filter(|(name, _)| is_segment(name)) {
@@ -262,7 +268,8 @@ fn lost_changes_of_the_tables_cost_no_entry() {
             for (_, (name, at)) in (0..).zip(changes).filter(|(n, _)| wiped >> n & 1 == 1) {
                 files.get_mut(name).unwrap()[*at..][..30].fill(0xee);
             }
-            // A newer checkpoint, which is lost too, has let the replaced files go.
+            // Simulate that a newer checkpoint, which is also lost, had allowed the replaced files
+            // to be deleted.
             let file = |name: &Path| FileId::parse(name.to_str().unwrap());
             files.retain(|name, _| wiped % 3 == 0 || file(name).is_none_or(|it| needed.needs(it)));
         });
@@ -280,7 +287,8 @@ fn sorted_entries_outlive_both_checkpoints() {
     for sample in [sample(), busy_sample()] {
         let data = sample.damaged(|files| files.retain(|name, _| !is_checkpoint(name)));
         let report = repaired(data.path());
-        // Nothing tells any more that these two were trimmed.
+        // Without checkpoints nothing records that these two entries were trimmed, so they are
+        // reported as lost.
         assert_eq!(report.lost.len(), 1, "{report:?}");
         assert_eq!(
             (report.lost[0].first.entry, report.lost[0].last.entry),
@@ -315,8 +323,8 @@ fn a_topic_that_only_sorted_files_tell_of_is_found() {
 
 #[test]
 fn a_repair_of_tables_that_was_cut_short_is_finished_by_the_next() {
-    // What is put back, beside the manifest: nothing; the replaced files; the old checkpoints too; and the new segment
-    // is not in place yet.
+    // Simulate an interrupted repair by restoring the old manifest, and in further steps also the
+    // replaced files and the old checkpoints. In the last step the new segment is not in place yet.
     for step in 0..4 {
         let data = sample().damaged(|files| {
             spoil(files, "<7:3:1>", 0, |raw| raw[0] ^= 1);
@@ -374,7 +382,7 @@ proptest! {
         let served = served(data.path());
         for ((topic, at), data) in &served.entries {
             let named = report.lost.iter().any(|l| l.topic == *topic && (l.first..=l.last).contains(at));
-            // Entries that were trimmed or deleted may be back.
+            // Entries that were trimmed or deleted may reappear after the repair.
             let text = format!(":{}:{}>", at.ledger, at.entry);
             let has_text = data.windows(text.len()).any(|it| it == text.as_bytes());
             let right = sample.served.entries.get(&(topic.clone(), *at)).map_or(has_text, |d| d == data);

@@ -15,7 +15,7 @@ fn with_tables() -> Directory {
     Directory { dir, meta }
 }
 
-/// The time that the rows have for each sorted entry of each topic.
+/// The storage time that the table's rows record for each sorted entry, by topic and position.
 type Times = BTreeMap<(String, Position), u64>;
 
 fn contents(directory: &mut Directory) -> (Served, Times) {
@@ -41,13 +41,13 @@ fn sorted_entries_go_into_one_table_of_each_new_shard() {
     let mut directory = with_tables();
     let (served, times) = contents(&mut directory);
     let entries = served.entries.len() as u64;
-    // The last has shards without a topic.
+    // With the last shard count, some shards have no topic.
     for shards in [5, 2, 1, TOPICS + 1] {
         let summary = directory.reshard(shards, None).unwrap();
         assert_eq!((summary.entries, summary.copied), (entries, entries));
         let (now, new_times) = contents(&mut directory);
         assert!(now == served, "{shards} shards");
-        // A piece has the time of the last of those that were joined in it.
+        // When table rows are joined, the combined row has the storage time of the last of them.
         assert!(new_times.len() >= 3 * (TOPICS as usize - 1));
         assert!(new_times.iter().all(|(end, ms)| times[end] == *ms));
         let shard = Writer::open(directory.dir.path());
@@ -136,7 +136,8 @@ fn an_unfinished_table_is_written_again_and_a_finished_one_is_kept() {
     for file in table_files(&unfinished).unwrap() {
         fs::write(unfinished.join(file.to_string()), "torn").unwrap();
     }
-    // The odd topics but the deleted one, less what is trimmed.
+    // Only the sorted entries of the odd-numbered topics are copied again, minus the deleted topic
+    // and the trimmed entries.
     let sorted = (u64::from(TOPICS) / 2 - 1) * 16 - 2;
     assert_eq!(directory.reshard(2, None).unwrap().copied, sorted);
     assert!(contents(&mut directory).0 == before);
